@@ -2,20 +2,13 @@
 //! disks, with the invariants of FAULTS.md checked after each step. A seed makes a script, a script makes a run, and the
 //! same script makes the same run everywhere.
 
-mod act;
-mod agent;
-mod client;
 mod disk;
-mod duties;
 mod event;
-mod host;
 mod net;
 mod oracle;
 mod rng;
-mod roll;
 mod script;
 mod shrink;
-mod story;
 mod world;
 
 pub use oracle::Violation;

@@ -299,7 +299,7 @@ impl Oracle {
 
     fn intent_changed(&mut self, old: &Intent, new: &Arc<Intent>) -> Check {
         check_intent(new)?;
-        crate::roll::moved(old, new)?;
+        moved(old, new)?;
         let now = self.state.now_ms();
         for (id, node) in &new.nodes {
             if self.nodes_gone.contains(id) {
@@ -469,6 +469,32 @@ pub(crate) fn check_intent(i: &Intent) -> Check {
         true => Ok(()),
         false => broken(17, "no manager is left"),
     }
+}
+
+/// Whether every slot that moved off a living node goes on there.
+fn moved(old: &Intent, new: &Arc<Intent>) -> Check {
+    for (name, was) in &old.placements {
+        let (Some(is), Some(_)) = (new.placements.get(name), new.services.get(name)) else {
+            continue;
+        };
+        if was == is {
+            continue;
+        }
+        let placed: BTreeSet<u32> = is.values().flat_map(|s| s.iter()).collect();
+        for (node, slots) in was {
+            if new.nodes.get(node).is_none_or(|n| n.down) {
+                continue;
+            }
+            let lost = slots.iter().find(|s| placed.contains(s) && !new.holds(name, *node, *s));
+            if let Some(slot) = lost {
+                return broken(
+                    10,
+                    format!("slot {slot} of {name} moved off {node}, which lives, and does not go on"),
+                );
+            }
+        }
+    }
+    Ok(())
 }
 
 /// What a request gave out, if it was carried out.

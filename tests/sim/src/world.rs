@@ -1,5 +1,13 @@
 //! The whole: hosts, clients, network and time, driven by a script.
 
+mod acts;
+mod agent;
+mod client;
+mod host;
+mod role;
+mod rollouts;
+mod trace;
+
 use std::{
     collections::{BTreeMap, BTreeSet, BinaryHeap},
     sync::Arc,
@@ -7,17 +15,19 @@ use std::{
 
 use cluster::{
     raft_node::Input,
-    state::{Command, InitCluster, Secret, TOKEN_WORKER},
+    state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
 use ipnet::{Ipv4Net, Ipv6Net};
 use model::{ClusterSettings, NetworkSpec, NodeId, Vni, intent::Role};
 
-use crate::{
+use self::{
     agent::CLUSTER,
     client::{ADMIN, ALL, Client, Purpose},
+    host::SimHost,
+};
+use crate::{
     disk::Keep,
     event::{Event, Packet, Planned},
-    host::SimHost,
     net::Net,
     oracle::{Check, Oracle, Violation, broken},
     rng::Rng,
@@ -145,6 +155,16 @@ impl World {
     /// Where a host's managers' RPC listens.
     pub(crate) fn rpc(host: usize) -> String {
         format!("198.18.0.{}:2377", host + 1)
+    }
+
+    /// A node as it joins.
+    pub(crate) fn newcomer(&self, host: usize, role: Role) -> NewNode {
+        NewNode {
+            hostname: format!("host{host}"),
+            role,
+            key: agent::public_key(host),
+            rpc: (role == Role::Manager).then(|| World::rpc(host)),
+        }
     }
 
     /// A network's subnet: small, so that it runs out.

@@ -1,9 +1,9 @@
 //! What happened: as a hash, and as text.
 
+use super::World;
 use crate::{
     event::{Event, Packet},
     rng::mix,
-    world::World,
 };
 
 impl World {

@@ -14,13 +14,15 @@ use cluster::{
 };
 use model::{Intent, NodeId};
 
-use crate::{
+use super::{
+    World,
     agent::{Agent, NodeDisk},
     client::of_host,
+};
+use crate::{
     disk::{Keep, SimDisk},
     event::{ClientReply, ClientRequest, Event},
     oracle::{Check, broken, digest},
-    world::World,
 };
 
 pub(crate) const KEY: [u8; 32] = [7; 32];
@@ -205,7 +207,7 @@ impl World {
         for e in lost.endpoints.values() {
             self.addresses.retain(|at, _| *at != e.place());
         }
-        self.clients[of_host(host)] = crate::client::Client::default();
+        self.clients[of_host(host)] = super::client::Client::default();
     }
 
     /// Makes a host's manager go round at a time, or before.

@@ -14,12 +14,14 @@ use model::{
     intent::{IntentDelta, Role},
 };
 
-use crate::{
+use super::{
+    World,
     client::{Job, Purpose, of_host},
-    event::{ClientRequest, Packet},
     host::KEY,
+};
+use crate::{
+    event::{ClientRequest, Packet},
     oracle::{Check, broken},
-    world::World,
 };
 
 /// Between two looks of a leader at what is to be done, µs.

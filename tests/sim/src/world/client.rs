@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use cluster::{
     raft_node::RequestError,
-    state::{Applied, Command, NewNode, Secret, ServiceUpdate, TOKEN_WORKER},
+    state::{Applied, Command, Secret, ServiceUpdate, TOKEN_WORKER},
 };
 use model::{
     Name, NetworkSpec, NodeId, PortSpec, ServiceSpec,
@@ -14,11 +14,11 @@ use model::{
     spec::{Order, RollingUpdate},
 };
 
+use super::World;
 use crate::{
     event::{ClientReply, ClientRequest, Event},
     oracle::{Check, gave},
     script::{CLIENTS, MAX_HOSTS, Want},
-    world::World,
 };
 
 /// Whoever asks on behalf of a host: its place among the clients.
@@ -228,16 +228,6 @@ impl World {
             }
         };
         Some(ClientRequest::Propose(Box::new(command)))
-    }
-
-    /// A node as it joins.
-    pub(crate) fn newcomer(&self, host: usize, role: Role) -> NewNode {
-        NewNode {
-            hostname: format!("host{host}"),
-            role,
-            key: crate::agent::public_key(host),
-            rpc: (role == Role::Manager).then(|| World::rpc(host)),
-        }
     }
 
     /// Puts a job into a client's queue.

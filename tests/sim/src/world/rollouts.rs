@@ -1,19 +1,17 @@
 //! What a leader's daemon does for rollouts and moves: the core decides, from what the agents' hosts have now; and whether
 //! it may.
 
-use std::{collections::BTreeSet, sync::Arc};
-
 use cluster::{
     rollout::{ObservedTask, Rollouts, SlotNode},
     state::Command,
 };
 use model::{Name, NodeId, api::TaskState};
 
-use crate::{
+use super::{
+    World,
     client::{Purpose, of_host},
-    oracle::{Check, broken},
-    world::World,
 };
+use crate::oracle::{Check, broken};
 
 impl World {
     /// One round of a leader.
@@ -112,30 +110,4 @@ fn allowed(name: &Name, service: &model::intent::Service, places: &[SlotNode], c
         },
         _ => Ok(()),
     }
-}
-
-/// Whether every slot that moved off a living node goes on there.
-pub(crate) fn moved(old: &model::Intent, new: &Arc<model::Intent>) -> Check {
-    for (name, was) in &old.placements {
-        let (Some(is), Some(_)) = (new.placements.get(name), new.services.get(name)) else {
-            continue;
-        };
-        if was == is {
-            continue;
-        }
-        let placed: BTreeSet<u32> = is.values().flat_map(|s| s.iter()).collect();
-        for (node, slots) in was {
-            if new.nodes.get(node).is_none_or(|n| n.down) {
-                continue;
-            }
-            let lost = slots.iter().find(|s| placed.contains(s) && !new.holds(name, *node, *s));
-            if let Some(slot) = lost {
-                return broken(
-                    10,
-                    format!("slot {slot} of {name} moved off {node}, which lives, and does not go on"),
-                );
-            }
-        }
-    }
-    Ok(())
 }

@@ -3,15 +3,12 @@
 use cluster::{raft_node::Input, state::Command};
 use model::{NodeId, intent::Role};
 
-use crate::{
+use super::{
+    World,
     client::{ADMIN, Job, Purpose},
-    disk::Keep,
-    event::Event,
     host::SimHost,
-    oracle::Check,
-    script::Act,
-    world::World,
 };
+use crate::{disk::Keep, event::Event, oracle::Check, script::Act};
 
 impl World {
     pub(crate) fn act(&mut self, act: &Act) -> Check {

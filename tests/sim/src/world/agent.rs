@@ -25,11 +25,13 @@ use model::{
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
-use crate::{
+use super::{
+    World,
     client::{Purpose, of_host},
+};
+use crate::{
     event::Packet,
     oracle::{Check, broken, hash},
-    world::World,
 };
 
 /// Id of the simulated cluster.
