@@ -13,9 +13,9 @@ use crate::test_programs::{Sums, TestProgram};
 /// At a time.
 const WORKERS: usize = 2;
 /// These run alone.
-const ALONE: &[&str] = &["failures", "mesh"];
+const ALONE: &[&str] = &["node_failures", "mesh"];
 /// Hundreds of connections a second for minutes: one after the other, from the beginning.
-const LOADED: &[&str] = &["rolling", "globals"];
+const LOADED: &[&str] = &["rolling_updates", "global_services"];
 
 /// Runs them all, or the tests whose name contains `filter`. Answers whether all passed.
 ///

@@ -41,7 +41,7 @@ const KERNEL: [(&str, &str); 3] = [
 /// Those of them that are for kernels with nf_tables.
 const NFTABLES: &str = "firewall::tests::nft::";
 /// The end-to-end tests that are for kernels with both data paths (lane `kernel61`).
-const BOTH: [&str; 2] = ["mixed::", "switch::"];
+const BOTH: [&str; 2] = ["two_datapaths::", "datapath_switch::"];
 /// Which of this program's own: what becomes of a guest that goes wrong.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.

@@ -54,9 +54,9 @@ const KERNEL: [(&str, &str, &str); 4] = [
     ("overlay", "fabric::tests::routed::", " --include-ignored"),
 ];
 /// The end-to-end stories that are run, over each data path, where none is asked for.
-const SMOKE: [&str; 2] = ["mesh", "names"];
+const SMOKE: [&str; 2] = ["mesh", "dns"];
 /// Those that are of both.
-const BOTH: [&str; 2] = ["switch", "mixed"];
+const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
 /// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(40 * 60);
 

@@ -10,7 +10,7 @@ use tests::in_lab;
 use tests::managers::{SETTLED, all_reached, leader};
 
 /// A signer as an operator may have one: cfssl's JSON, and openssl to sign.
-const SIGNER: &str = include_str!("signer.py");
+const SIGNER: &str = include_str!("external_signer.py");
 
 #[test]
 fn every_certificate_comes_from_a_signer_outside() {
@@ -29,11 +29,14 @@ fn every_certificate_comes_from_a_signer_outside() {
 
         // It knows the managers by the cluster's root, and later by its own.
         let dir = client.folder();
-        fs::write(dir.join("signer.py"), SIGNER)?;
+        fs::write(dir.join("external_signer.py"), SIGNER)?;
         make_ca(lab)?;
         let roots = [root_of(n1)?, fs::read_to_string(dir.join("ca.pem"))?].concat();
         fs::write(dir.join("clients.pem"), roots)?;
-        let (script, at) = (dir.join("signer.py").display().to_string(), dir.display().to_string());
+        let (script, at) = (
+            dir.join("external_signer.py").display().to_string(),
+            dir.display().to_string(),
+        );
         let mut signer = client.spawn("signer", &["python3", "-u", &script, &client.v4().to_string(), &at])?;
         signer.line("ready", Duration::from_secs(10))?;
 
