@@ -34,7 +34,7 @@ const NEEDED: [&str; 5] = [
 ///
 /// # Errors
 /// A tool is missing and cannot be installed, the build fails, or (`check`) what is committed is not what was built.
-pub fn run(check: bool) -> anyhow::Result<()> {
+pub(crate) fn run(check: bool) -> anyhow::Result<()> {
     let root = root()?;
     toolchain()?;
     let bitcode = compile(&root)?;

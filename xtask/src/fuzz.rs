@@ -19,13 +19,13 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
     /// Only this door.
-    #[arg(long)]
-    door: Option<String>,
+    #[arg(long, alias = "door")]
+    target: Option<String>,
     /// The same seed makes the same inputs.
     #[arg(long, conflicts_with = "guided")]
     seed: Option<u64>,
     /// Brings this file's octets to the door, and nothing else.
-    #[arg(long, requires = "door", conflicts_with = "guided")]
+    #[arg(long, requires = "target", conflicts_with = "guided")]
     replay: Option<PathBuf>,
     /// Names the doors.
     #[arg(long)]
@@ -42,8 +42,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let dir = build::programs(Profile::Debug, &[("fuzz", &["fuzz"])])?;
     let mut command = Command::new(dir.join("fuzz"));
     command.args(["--seconds", &args.seconds.to_string()]);
-    if let Some(door) = &args.door {
-        command.args(["--door", door]);
+    if let Some(target) = &args.target {
+        command.args(["--target", target]);
     }
     if let Some(seed) = args.seed {
         command.args(["--seed", &seed.to_string()]);
@@ -59,7 +59,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 
 /// libFuzzer's corpus and what it finds are in `<target>/fuzz/<door>`.
 fn guided(args: &Args) -> anyhow::Result<()> {
-    let target = build::target_dir()?.join("fuzz");
+    let folder = build::target_dir()?.join("fuzz");
     // Names the doors and writes the examples: what counts edges can be linked with libFuzzer alone.
     let plain = build::programs(Profile::Debug, &[("fuzz", &["fuzz"])])?.join("fuzz");
     let build = [
@@ -80,47 +80,51 @@ fn guided(args: &Args) -> anyhow::Result<()> {
         .args(build)
         .args(["--target", host])
         .arg("--target-dir")
-        .arg(&target);
+        .arg(&folder);
     well(cargo.env("RUSTFLAGS", COVERAGE))?;
-    let programs = target.join(host).join("release");
-    let doors: Vec<String> = match &args.door {
-        Some(door) => vec![door.clone()],
+    let programs = folder.join(host).join("release");
+    let targets: Vec<String> = match &args.target {
+        Some(target) => vec![target.clone()],
         None => {
             let listed = Command::new(&plain)
                 .arg("--list")
                 .output()
-                .context("listing the doors")?;
+                .context("listing the targets")?;
             String::from_utf8_lossy(&listed.stdout)
                 .lines()
                 .map(str::to_owned)
                 .collect()
         }
     };
-    let each = (args.seconds / doors.len() as f64).ceil().max(1.0);
+    let each = (args.seconds / targets.len() as f64).ceil().max(1.0);
     let mut broken = Vec::new();
-    for door in doors {
-        let dir = target.join(&door);
+    for target in targets {
+        let dir = folder.join(&target);
         std::fs::create_dir_all(dir.join("corpus")).with_context(|| format!("making {}", dir.display()))?;
         let seeded = Command::new(&plain)
-            .args(["--door", &door, "--write-seeds"])
+            .args(["--target", &target, "--write-seeds"])
             .arg(dir.join("corpus"))
             .status()
             .context("writing the examples")?;
         let mut fuzzer = Command::new(programs.join("guided"));
-        fuzzer.env("NETD_DOOR", &door).current_dir(&dir).arg("corpus");
+        fuzzer.env("NETD_FUZZ_TARGET", &target).current_dir(&dir).arg("corpus");
         fuzzer.args([
             &format!("-max_total_time={each}"),
             "-timeout=5",
             "-rss_limit_mb=1024",
             "-print_final_stats=1",
         ]);
-        println!("== {door}, {each} s");
+        println!("== {target}, {each} s");
         if !seeded.success() || well(&mut fuzzer).is_err() {
-            broken.push(door);
+            broken.push(target);
         }
     }
     if !broken.is_empty() {
-        bail!("{}: what was found is in {}/DOOR", broken.join(", "), target.display());
+        bail!(
+            "{}: what was found is in {}/TARGET",
+            broken.join(", "),
+            folder.display()
+        );
     }
     Ok(())
 }

@@ -4,7 +4,6 @@
 mod bench;
 mod build;
 mod demo;
-#[allow(unreachable_pub, reason = "its one door is written as of a library")]
 mod ebpf;
 mod fuzz;
 mod load;

@@ -47,11 +47,11 @@ fn quietly() {
 }
 
 /// Brings octets to a door once; `Some`: what went wrong.
-pub fn once(door: &FuzzTarget, input: &[u8]) -> Option<String> {
+pub fn once(target: &FuzzTarget, input: &[u8]) -> Option<String> {
     quietly();
     let begun = Instant::now();
     TRYING.with(|t| *t.borrow_mut() = true);
-    let done = catch_unwind(AssertUnwindSafe(|| (door.open)(input)));
+    let done = catch_unwind(AssertUnwindSafe(|| (target.open)(input)));
     TRYING.with(|t| *t.borrow_mut() = false);
     let took = begun.elapsed();
     match done {
@@ -63,7 +63,7 @@ pub fn once(door: &FuzzTarget, input: &[u8]) -> Option<String> {
         // Looked at again: something else may have had the processor.
         Ok(()) if took > SLOW => {
             let begun = Instant::now();
-            (door.open)(input);
+            (target.open)(input);
             (begun.elapsed() > SLOW).then(|| format!("it took longer than {} s", SLOW.as_secs()))
         }
         Ok(()) => None,
@@ -71,22 +71,22 @@ pub fn once(door: &FuzzTarget, input: &[u8]) -> Option<String> {
 }
 
 /// Tries a door for a while; the same `seed` makes the same inputs. Answers how many were tried, and the first fault.
-pub fn drive(door: &FuzzTarget, seed: u64, limit: Duration) -> (u64, Option<Fault>) {
-    let seeds = (door.seeds)();
+pub fn drive(target: &FuzzTarget, seed: u64, limit: Duration) -> (u64, Option<Fault>) {
+    let seeds = (target.seeds)();
     let mut rng = StdRng::seed_from_u64(seed);
     let begun = Instant::now();
     let mut tried = 0;
     for seed in &seeds {
         tried += 1;
-        if let Some(what) = once(door, seed) {
-            return (tried, Some(shortest(door, seed.clone(), what)));
+        if let Some(what) = once(target, seed) {
+            return (tried, Some(shortest(target, seed.clone(), what)));
         }
     }
     while begun.elapsed() < limit {
         let input = mutate::mutated(&seeds, &mut rng);
         tried += 1;
-        if let Some(what) = once(door, &input) {
-            return (tried, Some(shortest(door, input, what)));
+        if let Some(what) = once(target, &input) {
+            return (tried, Some(shortest(target, input, what)));
         }
     }
     (tried, None)
@@ -97,7 +97,7 @@ fn place(what: &str) -> &str {
     what.lines().next().unwrap_or(what)
 }
 
-fn shortest(door: &FuzzTarget, mut input: Vec<u8>, mut what: String) -> Fault {
+fn shortest(target: &FuzzTarget, mut input: Vec<u8>, mut what: String) -> Fault {
     let mut left = match what.starts_with("panicked") {
         true => CUTS,
         // One that takes its time is told as it was found.
@@ -110,7 +110,7 @@ fn shortest(door: &FuzzTarget, mut input: Vec<u8>, mut what: String) -> Fault {
             left -= 1;
             let mut shorter = input.clone();
             shorter.drain(at..(at + step).min(input.len()));
-            match once(door, &shorter) {
+            match once(target, &shorter) {
                 Some(now) if place(&now) == place(&what) => (input, what) = (shorter, now),
                 _ => at += step,
             }

@@ -7,10 +7,10 @@
 #![allow(clippy::disallowed_methods, reason = "a tool around the cores: it measures time")]
 
 pub mod drive;
-mod found;
 mod mutate;
+mod regressions;
 mod targets;
 
-pub use found::{found, keep};
 pub use netd::doors::FuzzTarget;
+pub use regressions::{found, keep};
 pub use targets::{all, raft_kinds};

@@ -109,7 +109,7 @@ impl Host {
             argv.splice(0..0, strace);
         }
         let notify_path = notify.display().to_string();
-        daemons.netd = Some(self.door.spawn("netd", &argv, &[("NOTIFY_SOCKET", &notify_path)])?);
+        daemons.netd = Some(self.entry.spawn("netd", &argv, &[("NOTIFY_SOCKET", &notify_path)])?);
         Ok(socket)
     }
 
@@ -121,7 +121,7 @@ impl Host {
     pub fn start_runner(&self) -> anyhow::Result<()> {
         // Hosts share this machine's files: each has its own logs.
         let logs = self.folder().join("log").display().to_string();
-        let runner = self.door.spawn("netd-run", &["netd-run", "--log-dir", &logs], &[])?;
+        let runner = self.entry.spawn("netd-run", &["netd-run", "--log-dir", &logs], &[])?;
         self.daemons()?.runner = Some(runner);
         Ok(())
     }

@@ -66,7 +66,7 @@ pub struct Lab {
 /// A host of a lab.
 #[derive(Debug)]
 pub struct Host {
-    pub(crate) door: HostEntry,
+    pub(crate) entry: HostEntry,
     pub(crate) daemons: Mutex<Daemons>,
     pub(crate) daemon_options: DaemonOptions,
     pub(crate) more_config: Mutex<String>,
@@ -183,7 +183,7 @@ impl Lab {
     pub fn tail(&self, lines: usize) -> String {
         let mut text = String::new();
         for host in &self.hosts {
-            let Ok(entries) = fs::read_dir(&host.door.folder) else {
+            let Ok(entries) = fs::read_dir(&host.entry.folder) else {
                 continue;
             };
             let mut logs: Vec<PathBuf> = entries
@@ -233,15 +233,15 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
         false => IpAddr::V6(fabric::SWITCH_V6),
     };
     fs::write(&resolv, format!("nameserver {resolver}\n")).context("writing the lab's resolv.conf")?;
-    let start = |name: &str, place: u8, switch: Option<u32>| -> anyhow::Result<Host> {
+    let start = |name: &str, number: u8, switch: Option<u32>| -> anyhow::Result<Host> {
         let own = folder.path().join(name);
         fs::create_dir_all(&own).with_context(|| format!("making {}", own.display()))?;
         let anchor = Anchor::start(&bin_dir.join("lab-anchor"), name, folder.path(), &resolv)?;
         folder.add_anchor(anchor.pid())?;
-        let (v4, v6) = fabric::address(place);
+        let (v4, v6) = fabric::address(number);
         let init = anchor.init();
         Ok(Host {
-            door: HostEntry {
+            entry: HostEntry {
                 host: name.to_owned(),
                 init,
                 bin_dir: bin_dir.to_owned(),
@@ -307,7 +307,7 @@ fn default_bin_dir() -> anyhow::Result<PathBuf> {
 impl Host {
     /// Its name.
     pub fn name(&self) -> &str {
-        &self.door.host
+        &self.entry.host
     }
 
     /// Its IPv4 address on the underlay.
@@ -354,12 +354,12 @@ impl Host {
 
     /// Its folder for logs, configuration and state; at the same path inside and outside.
     pub fn folder(&self) -> &Path {
-        &self.door.folder
+        &self.entry.folder
     }
 
     /// The path of `lab-tool`, which needs no PATH: for the commands of services.
     pub fn tool(&self) -> String {
-        self.door.bin_dir.join("lab-tool").display().to_string()
+        self.entry.bin_dir.join("lab-tool").display().to_string()
     }
 
     /// PID 1 of the host, as seen by the owner of the lab.
@@ -372,7 +372,7 @@ impl Host {
         format!(
             "nsenter -t {} -a env PATH={}:$PATH bash",
             self.anchor.init(),
-            self.door.bin_dir.display()
+            self.entry.bin_dir.display()
         )
     }
 
@@ -382,7 +382,7 @@ impl Host {
     ///
     /// When it cannot be started or does not end. An exit code other than 0 is no error here: see [`Output::ok`].
     pub fn run(&self, argv: &[&str]) -> anyhow::Result<Output> {
-        self.door.run(argv, None)
+        self.entry.run(argv, None)
     }
 
     /// As [`Host::run`], from one line split at blanks (no quoting).
@@ -410,7 +410,7 @@ impl Host {
     ///
     /// When it cannot be started.
     pub fn spawn(&self, name: &str, argv: &[&str]) -> anyhow::Result<Process> {
-        self.door.spawn(name, argv, &[])
+        self.entry.spawn(name, argv, &[])
     }
 
     /// As [`Host::spawn`]; the host holds it until the lab ends.

@@ -1,10 +1,10 @@
 //! The doors of the cores, and those of the daemon.
 
 mod api;
-mod log;
-mod names;
+mod dns;
+mod gossip;
 mod raft;
-mod rows;
+mod raft_log;
 mod state;
 
 pub use raft::raft_kinds;
@@ -21,13 +21,13 @@ pub fn all() -> Vec<FuzzTarget> {
         },
         FuzzTarget {
             name: "log-segment",
-            seeds: log::seeds,
-            open: log::open,
+            seeds: raft_log::seeds,
+            open: raft_log::open,
         },
         FuzzTarget {
             name: "log-snapshot",
-            seeds: log::snapshot_seeds,
-            open: log::open_snapshot,
+            seeds: raft_log::snapshot_seeds,
+            open: raft_log::open_snapshot,
         },
         FuzzTarget {
             name: "state-snapshot",
@@ -41,28 +41,28 @@ pub fn all() -> Vec<FuzzTarget> {
         },
         FuzzTarget {
             name: "membership",
-            seeds: rows::swim_seeds,
-            open: rows::open_swim,
+            seeds: gossip::swim_seeds,
+            open: gossip::open_swim,
         },
         FuzzTarget {
             name: "row-stream",
-            seeds: rows::seeds,
-            open: rows::open,
+            seeds: gossip::seeds,
+            open: gossip::open,
         },
         FuzzTarget {
             name: "sealed-packet",
-            seeds: rows::sealed_seeds,
-            open: rows::open_sealed,
+            seeds: gossip::sealed_seeds,
+            open: gossip::open_sealed,
         },
         FuzzTarget {
             name: "dns-query",
-            seeds: names::seeds,
-            open: names::open,
+            seeds: dns::seeds,
+            open: dns::open,
         },
         FuzzTarget {
             name: "dns-upstream",
-            seeds: names::upstream_seeds,
-            open: names::open_upstream,
+            seeds: dns::upstream_seeds,
+            open: dns::open_upstream,
         },
         FuzzTarget {
             name: "api-json",

@@ -6,14 +6,16 @@ use ring::digest::{SHA256, digest};
 
 use crate::FuzzTarget;
 
-fn folder(door: &FuzzTarget) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("found").join(door.name)
+fn folder(target: &FuzzTarget) -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("found")
+        .join(target.name)
 }
 
 /// Inputs that a door once failed at.
-pub fn found(door: &FuzzTarget) -> io::Result<Vec<(String, Vec<u8>)>> {
+pub fn found(target: &FuzzTarget) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut out = Vec::new();
-    let files = match fs::read_dir(folder(door)) {
+    let files = match fs::read_dir(folder(target)) {
         Ok(files) => files,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(out),
         Err(e) => return Err(e),
@@ -27,15 +29,15 @@ pub fn found(door: &FuzzTarget) -> io::Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// Keeps one more; answers the file.
-pub fn keep(door: &FuzzTarget, input: &[u8]) -> io::Result<PathBuf> {
-    fs::create_dir_all(folder(door))?;
+pub fn keep(target: &FuzzTarget, input: &[u8]) -> io::Result<PathBuf> {
+    fs::create_dir_all(folder(target))?;
     let name: String = digest(&SHA256, input)
         .as_ref()
         .iter()
         .take(6)
         .map(|b| format!("{b:02x}"))
         .collect();
-    let path = folder(door).join(name);
+    let path = folder(target).join(name);
     fs::write(&path, input)?;
     Ok(path)
 }

@@ -10,7 +10,7 @@ use fuzz::{FuzzTarget, drive};
 const EACH: Duration = Duration::from_millis(400);
 
 #[test]
-fn every_door_stands() {
+fn no_target_panics_or_hangs() {
     let each = std::env::var("NETD_FUZZ_MS").ok().and_then(|ms| ms.parse().ok());
     let each = each.map_or(EACH, Duration::from_millis);
     // Other inputs each time; what fails is kept, and told.
@@ -19,18 +19,18 @@ fn every_door_stands() {
         .unwrap()
         .as_secs();
     let mut faults = Vec::new();
-    for door in fuzz::all() {
-        for (name, input) in fuzz::found(&door).unwrap() {
-            if let Some(what) = drive::once(&door, &input) {
-                faults.push(format!("found/{}/{name}: {what}", door.name));
+    for target in fuzz::all() {
+        for (name, input) in fuzz::found(&target).unwrap() {
+            if let Some(what) = drive::once(&target, &input) {
+                faults.push(format!("found/{}/{name}: {what}", target.name));
             }
         }
-        let (tried, fault) = drive::drive(&door, seed, each);
-        println!("{:24} {tried} inputs", door.name);
+        let (tried, fault) = drive::drive(&target, seed, each);
+        println!("{:24} {tried} inputs", target.name);
         if let Some(fault) = fault {
             faults.push(format!(
                 "{}: {}\ninput: {}",
-                door.name,
+                target.name,
                 fault.what,
                 fault.input.escape_ascii()
             ));
@@ -43,7 +43,7 @@ fn every_door_stands() {
 fn examples_are_taken() {
     // A door that refuses its own examples tries nothing behind its first check.
     let all = fuzz::all();
-    let seeds = |name: &str| (all.iter().find(|d| d.name == name).unwrap().seeds)();
+    let seeds = |name: &str| (all.iter().find(|t| t.name == name).unwrap().seeds)();
     for m in seeds("row-stream") {
         assert!(!cluster::rows::decode_all(&m).unwrap().is_empty());
     }
@@ -118,24 +118,24 @@ mod planted {
 
 #[test]
 fn what_is_planted_is_found() {
-    let door = |name, seeds, open| FuzzTarget { name, seeds, open };
-    let doors = [
-        door("length", || vec![b"N\0\x05hello".to_vec()], planted::length_is_believed),
-        door(
+    let target = |name, seeds, open| FuzzTarget { name, seeds, open };
+    let targets = [
+        target("length", || vec![b"N\0\x05hello".to_vec()], planted::length_is_believed),
+        target(
             "sum",
             || vec![br#"{"from":1,"count":2}"#.to_vec()],
             planted::sum_overflows,
         ),
-        door("range", || vec![vec![b'R', 2, 8]], planted::range_is_backwards),
-        door("step", || vec![b"S\x01some".to_vec()], planted::never_ends),
+        target("range", || vec![vec![b'R', 2, 8]], planted::range_is_backwards),
+        target("step", || vec![b"S\x01some".to_vec()], planted::never_ends),
     ];
-    for door in doors {
+    for target in targets {
         let begun = Instant::now();
-        let (tried, fault) = drive::drive(&door, 7, Duration::from_secs(10));
-        let fault = fault.unwrap_or_else(|| panic!("{} was not found in {tried} inputs", door.name));
+        let (tried, fault) = drive::drive(&target, 7, Duration::from_secs(10));
+        let fault = fault.unwrap_or_else(|| panic!("{} was not found in {tried} inputs", target.name));
         println!(
             "{}: found by input {tried}, in {:?}: {}",
-            door.name,
+            target.name,
             begun.elapsed(),
             fault.what
         );
@@ -143,8 +143,8 @@ fn what_is_planted_is_found() {
         if !fault.what.starts_with("panicked") {
             continue;
         }
-        assert!(drive::once(&door, &fault.input).is_some(), "and does it again");
-        let (again, same) = drive::drive(&door, 7, Duration::from_secs(10));
+        assert!(drive::once(&target, &fault.input).is_some(), "and does it again");
+        let (again, same) = drive::drive(&target, 7, Duration::from_secs(10));
         assert_eq!(again, tried, "the same seed makes the same inputs");
         assert_eq!(same.map(|f| f.input), Some(fault.input));
     }
