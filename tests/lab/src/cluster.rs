@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
-use crate::host::{Host, Lab};
+use crate::host::Host;
+use crate::lab::Lab;
 use crate::wait::eventually;
 
 impl Lab {

@@ -1,67 +1,22 @@
-//! A lab and its hosts.
+//! A host of a lab: its addresses, its commands and its cable.
+
+mod daemon;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::anchor::Anchor;
-use crate::daemon::{DaemonOptions, Daemons};
 use crate::exec::{HostEntry, Output, Process};
-use crate::fabric::{self, Port};
-use crate::folder::{self, RunFolder};
-use crate::host_kind::HostKind;
-use crate::neighbours::Limit;
-
-/// What a lab consists of.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// Hosts for daemons, named n1, n2, ... Range 0-80, default 3.
-    pub nodes: u8,
-    /// Hosts without a daemon, named client, client2, ... Range 0-80, default 1.
-    pub clients: u8,
-    /// IPv4 on the underlay. Default: yes. One of the two it must have.
-    pub ipv4: bool,
-    /// IPv6 on the underlay too. Default: yes.
-    pub ipv6: bool,
-    /// Folder with netd, netctl, netd-run, lab-anchor and lab-tool. Default: the folder of this program, without
-    /// cargo's `deps`.
-    pub bin_dir: Option<PathBuf>,
-    /// How daemons are started.
-    pub daemon: DaemonOptions,
-    /// What the hosts for daemons have beside them. Default: what the environment variable `NETD_LAB_HOST` names, else nothing.
-    pub kind: Option<HostKind>,
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        Options {
-            nodes: 3,
-            clients: 1,
-            ipv4: true,
-            ipv6: true,
-            bin_dir: None,
-            daemon: DaemonOptions::default(),
-            kind: None,
-        }
-    }
-}
-
-/// Hosts on a switch. Everything ends when this value is dropped, or when the process ends.
-#[derive(Debug)]
-pub struct Lab {
-    // Order matters: processes and hosts end before their folder goes.
-    hosts: Vec<Host>,
-    switch: Host,
-    nodes: usize,
-    folder: RunFolder,
-    kept: bool,
-}
+use crate::fabric;
+pub use daemon::DaemonOptions;
+use daemon::Daemons;
 
 /// A host of a lab.
 #[derive(Debug)]
@@ -72,236 +27,12 @@ pub struct Host {
     pub(crate) more_config: Mutex<String>,
     pub(crate) data_path: Mutex<Option<String>>,
     pub(crate) v4: Ipv4Addr,
-    v6: Ipv6Addr,
+    pub(crate) v6: Ipv6Addr,
     /// The underlay has IPv4.
-    has_v4: bool,
-    switch: u32,
-    background: Mutex<Vec<Process>>,
-    anchor: Anchor,
-}
-
-impl Lab {
-    /// Makes the hosts and the wire between them; sweeps what dead labs left.
-    ///
-    /// # Errors
-    ///
-    /// Without root, without the binaries, or when the kernel lacks a namespace, a bridge or veth.
-    pub fn new(name: &str, options: Options) -> anyhow::Result<Lab> {
-        if !nix::unistd::geteuid().is_root() {
-            bail!("a lab makes namespaces and needs root; try: sudo -E env PATH=\"$PATH\" cargo xtask ...");
-        }
-        if options.nodes > 80 || options.clients > 80 {
-            bail!("a lab has at most 80 nodes and 80 clients");
-        }
-        folder::sweep();
-        let bin_dir = match options.bin_dir.clone() {
-            Some(dir) => dir,
-            None => default_bin_dir()?,
-        };
-        for program in ["lab-anchor", "lab-tool"] {
-            if !bin_dir.join(program).is_file() {
-                bail!("{program} is not in {}; try: cargo build -p lab", bin_dir.display());
-            }
-        }
-        let hosts = usize::from(options.nodes) + usize::from(options.clients);
-        let families = [options.ipv4.then(Limit::v4), options.ipv6.then(Limit::v6)];
-        for warning in families.into_iter().flatten().filter_map(|l| l.warning(hosts)) {
-            eprintln!("{warning}");
-        }
-        let folder = RunFolder::create(name)?;
-        let made = make(&options, &bin_dir, &folder);
-        if made.is_err() {
-            folder.remove();
-        }
-        let (switch, hosts) = made?;
-        Ok(Lab {
-            hosts,
-            switch,
-            nodes: usize::from(options.nodes),
-            folder,
-            kept: false,
-        })
-    }
-
-    /// The hosts for daemons.
-    pub fn nodes(&self) -> &[Host] {
-        self.hosts.get(..self.nodes).unwrap_or_default()
-    }
-
-    /// A host by its name.
-    ///
-    /// # Errors
-    ///
-    /// When there is none of this name.
-    pub fn host(&self, name: &str) -> anyhow::Result<&Host> {
-        self.hosts
-            .iter()
-            .find(|h| h.name() == name)
-            .with_context(|| format!("this lab has no host {name}"))
-    }
-
-    /// The first host without a daemon.
-    ///
-    /// # Errors
-    ///
-    /// When the lab was made without one.
-    pub fn client(&self) -> anyhow::Result<&Host> {
-        self.host("client")
-    }
-
-    /// The host with the bridge, which is also gateway, resolver and "the outside".
-    pub fn switch(&self) -> &Host {
-        &self.switch
-    }
-
-    /// The folder with all logs.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
-    }
-
-    /// How to enter each host from a shell.
-    pub fn entrances(&self) -> Vec<(String, String)> {
-        self.hosts.iter().map(|h| (h.name().to_owned(), h.entrance())).collect()
-    }
-
-    /// Lets the lab outlive this process, with what runs in it. [`end_kept`](crate::end_kept) ends it.
-    ///
-    /// # Errors
-    ///
-    /// When a host is gone already.
-    pub fn keep(mut self) -> anyhow::Result<()> {
-        self.folder.mark_kept()?;
-        self.switch.stay()?;
-        for host in &mut self.hosts {
-            host.stay()?;
-        }
-        self.kept = true;
-        Ok(())
-    }
-
-    /// The last lines of every log, for a test that failed.
-    pub fn tail(&self, lines: usize) -> String {
-        let mut text = String::new();
-        for host in &self.hosts {
-            let Ok(entries) = fs::read_dir(&host.entry.folder) else {
-                continue;
-            };
-            let mut logs: Vec<PathBuf> = entries
-                .flatten()
-                .map(|e| e.path())
-                .filter(|p| p.extension().is_some_and(|e| e == "log"))
-                .collect();
-            logs.sort();
-            for log in logs {
-                let all = fs::read_to_string(&log).unwrap_or_default();
-                let skipped = all.lines().count().saturating_sub(lines);
-                text.push_str(&format!(
-                    "---- {} {}\n",
-                    host.name(),
-                    log.file_name().unwrap_or_default().display()
-                ));
-                for line in all.lines().skip(skipped) {
-                    text.push_str(line);
-                    text.push('\n');
-                }
-            }
-        }
-        text
-    }
-}
-
-impl Drop for Lab {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.tail(40));
-        }
-        if self.kept {
-            return;
-        }
-        for host in self.hosts.drain(..) {
-            drop(host);
-        }
-        self.switch.clear();
-        self.folder.remove();
-    }
-}
-
-fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result<(Host, Vec<Host>)> {
-    let resolv = folder.path().join("resolv.conf");
-    let resolver = match options.ipv4 {
-        true => IpAddr::V4(fabric::SWITCH_V4),
-        false => IpAddr::V6(fabric::SWITCH_V6),
-    };
-    fs::write(&resolv, format!("nameserver {resolver}\n")).context("writing the lab's resolv.conf")?;
-    let start = |name: &str, number: u8, switch: Option<u32>| -> anyhow::Result<Host> {
-        let own = folder.path().join(name);
-        fs::create_dir_all(&own).with_context(|| format!("making {}", own.display()))?;
-        let anchor = Anchor::start(&bin_dir.join("lab-anchor"), name, folder.path(), &resolv)?;
-        folder.add_anchor(anchor.pid())?;
-        let (v4, v6) = fabric::address(number);
-        let init = anchor.init();
-        Ok(Host {
-            entry: HostEntry {
-                host: name.to_owned(),
-                init,
-                bin_dir: bin_dir.to_owned(),
-                folder: own,
-            },
-            daemons: Mutex::default(),
-            daemon_options: options.daemon.clone(),
-            more_config: Mutex::default(),
-            data_path: Mutex::default(),
-            v4,
-            v6,
-            has_v4: options.ipv4,
-            switch: switch.unwrap_or(init),
-            background: Mutex::default(),
-            anchor,
-        })
-    };
-    let switch = start("switch", 1, None)?;
-    let mut hosts = Vec::new();
-    for node in 1..=options.nodes {
-        hosts.push(start(&format!("n{node}"), 10 + node, Some(switch.anchor.init()))?);
-    }
-    for client in 1..=options.clients {
-        let name = if client == 1 {
-            "client".to_owned()
-        } else {
-            format!("client{client}")
-        };
-        hosts.push(start(&name, 100 + client, Some(switch.anchor.init()))?);
-    }
-    let ports: Vec<Port> = hosts
-        .iter()
-        .map(|h| Port {
-            name: h.name().to_owned(),
-            init: h.anchor.init(),
-            v4: h.v4,
-            v6: h.v6,
-        })
-        .collect();
-    fabric::build(switch.anchor.init(), &ports, (options.ipv4, options.ipv6))?;
-    let kind = options.kind.map_or_else(HostKind::of_environment, Ok)?;
-    for node in hosts.iter().take(options.nodes.into()) {
-        kind.furnish(node)
-            .with_context(|| format!("making {} a host of kind {kind:?}", node.name()))?;
-    }
-    // The switch is the outside's router.
-    switch
-        .run(&["sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])?
-        .ok()?;
-    Ok((switch, hosts))
-}
-
-fn default_bin_dir() -> anyhow::Result<PathBuf> {
-    let exe = std::env::current_exe().context("asking for this program's path")?;
-    let dir = exe.parent().context("this program lies in no folder")?;
-    Ok(if dir.ends_with("deps") {
-        dir.parent().unwrap_or(dir).to_owned()
-    } else {
-        dir.to_owned()
-    })
+    pub(crate) has_v4: bool,
+    pub(crate) switch: u32,
+    pub(crate) background: Mutex<Vec<Process>>,
+    pub(crate) anchor: Anchor,
 }
 
 impl Host {
@@ -524,7 +255,7 @@ impl Host {
         fabric::set_link(self.switch, self.name(), true)
     }
 
-    fn stay(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn stay(&mut self) -> anyhow::Result<()> {
         if let Ok(mut daemons) = self.daemons.lock() {
             daemons.detach();
         }
@@ -535,7 +266,7 @@ impl Host {
     }
 
     /// Ends what runs in the background here.
-    fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if let Ok(mut background) = self.background.lock() {
             background.clear();
         }

@@ -26,12 +26,12 @@
 
 mod anchor;
 mod cluster;
-mod daemon;
 mod exec;
 mod fabric;
 mod folder;
 mod host;
 mod host_kind;
+mod lab;
 pub mod neighbours;
 mod proc;
 mod reach;
@@ -39,11 +39,11 @@ pub mod traffic;
 mod wait;
 
 pub use cluster::Attached;
-pub use daemon::DaemonOptions;
 pub use exec::{Output, Process};
 pub use fabric::{OUTSIDE_V4, OUTSIDE_V6, SWITCH_V4, SWITCH_V6};
 pub use folder::{end_kept, kept, leave, sweep};
-pub use host::{Host, Lab, Options};
+pub use host::{DaemonOptions, Host};
 pub use host_kind::HostKind;
+pub use lab::{Lab, Options};
 pub use proc::resident;
 pub use wait::{eventually, until};
