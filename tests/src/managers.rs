@@ -48,7 +48,7 @@ pub fn members(host: &Host) -> anyhow::Result<Vec<MemberView>> {
 ///
 /// When netd does not answer.
 pub fn quorum(host: &Host) -> anyhow::Result<QuorumView> {
-    let answer = http(&socket(host), "GET", "/v1/cluster/quorum", None, "")?;
+    let answer = http(&host.socket(), "GET", "/v1/cluster/quorum", None, "")?;
     ensure!(answer.0 == 200, "{answer:?}");
     Ok(serde_json::from_str(&answer.1)?)
 }
@@ -91,11 +91,6 @@ pub fn leader<'a>(lab: &'a Lab, seen_by: &Host) -> anyhow::Result<&'a Host> {
 pub fn voters(host: &Host) -> anyhow::Result<BTreeSet<String>> {
     let all = members(host)?.into_iter().filter(|m| m.vote == Some(Vote::Voter));
     Ok(all.map(|m| m.hostname).collect())
-}
-
-/// Path of a host's socket, from outside.
-pub fn socket(host: &Host) -> PathBuf {
-    PathBuf::from(format!("/proc/{}/root/run/netd/netd.sock", host.init_pid()))
 }
 
 /// One request on a socket: status and body.
@@ -160,7 +155,7 @@ fn exchange(
 ///
 /// When it says that it may not.
 pub fn fresh(host: &Host, path: &str) -> anyhow::Result<String> {
-    let (head, body) = exchange(Duration::from_secs(5), &socket(host), "GET", path, None, "")?;
+    let (head, body) = exchange(Duration::from_secs(5), &host.socket(), "GET", path, None, "")?;
     let whole = head.starts_with("HTTP/1.1 200 ") && !head.contains(STALE_HEADER);
     ensure!(whole, "{}: {head} {body}", host.name());
     Ok(body)
@@ -186,7 +181,7 @@ pub struct Writers {
 impl Writers {
     /// Starts `count` clients of these hosts, each with `pause` between two writes.
     pub fn start(hosts: &[&Host], count: usize, pause: Duration) -> Writers {
-        let sockets: Vec<PathBuf> = hosts.iter().map(|h| socket(h)).collect();
+        let sockets: Vec<PathBuf> = hosts.iter().map(|h| h.socket()).collect();
         let record: Arc<Mutex<Record>> = Arc::default();
         let (stop, tries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let threads = (0..count).map(|client| {

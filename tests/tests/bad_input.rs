@@ -24,7 +24,7 @@ fn errors_say_what_why_and_what_to_try() {
         check(n1, &("service ls", 1, &["cluster init"]))?;
         check(n1, &("network create app", 1, &["cluster init"]))?;
 
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         let token = n1.join_token()?;
         // One sign of the secret; both are in the alphabet of base32.
         let mut wrong = token.clone();

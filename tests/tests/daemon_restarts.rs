@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::{Host, Lab, eventually};
-use model::api::{NodeView, TaskState, TaskView};
+use model::api::{TaskState, TaskView};
 use tests::load::{Load, command};
-use tests::{SERVICE, in_cluster, known, tasks};
+use tests::{SERVICE, create_app_network, desired_tasks, in_cluster, known, list_nodes};
 
 /// Longest wait for daemons that were started again to be of one mind.
 const BACK: Duration = Duration::from_secs(30);
@@ -19,16 +19,12 @@ fn unchanged(host: &Host, before: &[TaskView], after: &str) -> anyhow::Result<()
         of(a) == of(b) && a.message.is_empty()
     };
     eventually(&format!("the tasks to be as they were after {after}"), BACK, || {
-        let now = wanted(host)?;
+        let now = desired_tasks(host)?;
         let unchanged = now.len() == before.len() && now.iter().zip(before).all(|(a, b)| same(a, b));
         ensure!(unchanged, "{now:?} instead of {before:?}");
         Ok(true)
     })?;
     Ok(())
-}
-
-fn wanted(host: &Host) -> anyhow::Result<Vec<TaskView>> {
-    Ok(tasks(host)?.into_iter().filter(|t| t.desired).collect())
 }
 
 /// How a daemon is ended.
@@ -80,14 +76,14 @@ const STEPS: [&[&[Step]]; 3] = [
 fn daemons_come_and_go_and_tasks_stay() {
     in_cluster("restarts", 3, |lab: &Lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         let line = format!(
             "service create {SERVICE} --network app --replicas 6 --publish 80 -- {}",
             command(n1, "one")
         );
         n1.netctl(&line)?.ok()?;
         known(lab, SERVICE, 6)?;
-        let before = wanted(n1)?;
+        let before = desired_tasks(n1)?;
         let runs = |t: &TaskView| t.state == TaskState::Running && t.pid.is_some() && !t.addresses.is_empty();
         ensure!(before.len() == 6 && before.iter().all(runs), "{before:?}");
         let mut load = Load::start(client, "restarts", &lab.host("n2")?.at(80), 10)?;
@@ -120,7 +116,7 @@ fn a_new_name_is_shown_after_the_restart() {
         let argv = ["env", "NETD_NODE__NAME=gamma", "netd", "--config", &config];
         n2.keep(n2.spawn("renamed", &argv)?)?;
         eventually("the new name", BACK, || {
-            let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(n1)?;
             let names: Vec<&str> = nodes.iter().map(|n| n.hostname.as_str()).collect();
             Ok(names == ["n1", "gamma"])
         })?;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::{Host, Lab, eventually};
-use model::api::{NodeView, ServiceView};
+use model::api::NodeView;
 use model::row::Datapath;
-use tests::{SERVICE, address_kept, all_answered, create_web, in_lab, status};
+use tests::{SERVICE, address_kept, all_answered, create_app_network, create_web, in_lab, inspect_service, status};
 
 /// For what is so a moment later.
 const SOON: Duration = Duration::from_secs(40);
@@ -23,7 +23,7 @@ fn a_node_changes_its_data_path() {
         }
         lab.form_cluster()?;
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t1", "app", None)?;
         create_web(lab, "app", 2)?;
         n1.netctl("service publish 80")?.ok()?;
@@ -152,7 +152,7 @@ fn inspect(host: &Host) -> anyhow::Result<NodeView> {
 fn answered(lab: &Lab, host: &Host) -> anyhow::Result<()> {
     address_kept(lab.client()?, None, &format!("--to {} -n 20", host.at(80)))?;
     all_answered(host, None, "--to 127.0.0.1:80 -n 10")?;
-    let web: ServiceView = host.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+    let web = inspect_service(host, SERVICE)?;
     for vip in web.service.vips.values() {
         address_kept(host, Some("t1"), &format!("--to {}:80 -n 20", vip.v4))?;
         if let Some(v6) = vip.v6 {

@@ -3,25 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{DaemonOptions, Host, Lab, Options, eventually};
-use model::api::NodeView;
-use tests::{in_lab_with, status};
+use lab::{Host, Lab, eventually};
+use tests::{in_lab_with, list_nodes, status, without_addresses};
 
 /// For what becomes so by itself; how long it took is printed where that is of interest.
 const SOON: Duration = Duration::from_secs(20);
 
 const ZK_CLASSES: &str = "/usr/share/java/zookeeper.jar";
-
-fn plain(nodes: u8) -> Options {
-    Options {
-        nodes,
-        daemon: DaemonOptions {
-            no_addresses: true,
-            ..DaemonOptions::default()
-        },
-        ..Options::default()
-    }
-}
 
 /// What `netctl discover` finds; nothing is no error here.
 fn found(host: &Host, url: &str) -> anyhow::Result<Vec<String>> {
@@ -87,7 +75,7 @@ fn registries(lab: &Lab) -> anyhow::Result<[String; 2]> {
 
 #[test]
 fn managers_are_found_and_nodes_join_by_themselves() {
-    in_lab_with("discovery", plain(3), |lab| {
+    in_lab_with("discovery", without_addresses(3), |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         for node in lab.nodes() {
             node.start_netd()?;
@@ -208,7 +196,7 @@ fn managers_are_found_and_nodes_join_by_themselves() {
 
 #[test]
 fn a_node_joins_at_its_first_boot() {
-    in_lab_with("autojoin", plain(3), |lab| {
+    in_lab_with("autojoin", without_addresses(3), |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         let file = n3.folder().join("token");
         n3.configure(&format!(
@@ -250,7 +238,7 @@ fn a_node_joins_at_its_first_boot() {
             ensure!(seen.me == me && seen.problems.is_empty(), "{seen:?}");
             Ok(true)
         })?;
-        let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+        let nodes = list_nodes(n1)?;
         ensure!(nodes.len() == 2, "{nodes:?}");
 
         // The token of another cluster: said, and left alone.

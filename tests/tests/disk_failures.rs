@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{DaemonOptions, Options, eventually, until};
-use model::api::ServiceView;
 use model::intent::RolloutState;
-use tests::managers::{SETTLED, http, http_within, socket};
-use tests::{in_lab, in_lab_with, status};
+use tests::managers::{SETTLED, http, http_within};
+use tests::{in_lab, in_lab_with, inspect_service, status};
 
 #[test]
 fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
@@ -20,7 +19,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         // Room for one segment of the log, not for two.
         n1.sh(&format!("mount -t tmpfs -o size=24m none {raft}"))?.ok()?;
         n1.start_netd()?;
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         n1.netctl("network create kept")?.ok()?;
         n1.start_runner()?;
         // The delay is longer than the disk takes to fill.
@@ -28,13 +27,13 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
             .ok()?;
         n1.netctl("service update web --detach -- sleep 1001")?.ok()?;
         let change = || -> anyhow::Result<(RolloutState, String)> {
-            let web: ServiceView = n1.netctl("service inspect web -o json")?.json()?;
+            let web = inspect_service(n1, "web")?;
             let rollout = web.service.rollout.context("no change is under way")?;
             Ok((rollout.state, web.stuck.unwrap_or_default()))
         };
 
         // 1. Full: nothing is changed, all is shown, and it is said.
-        let at = socket(n1);
+        let at = n1.socket();
         let full = fill(&at)?;
         ensure!(full.contains("disk") && full.contains("full"), "{full}");
         let (seen, _) = until("status to say so", SETTLED, || {
@@ -143,7 +142,7 @@ fn the_log_has_a_folder_of_its_own() {
         };
         set(&fast)?;
         n1.start_netd()?;
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         n1.netctl("network create kept")?.ok()?;
         ensure!(
             holds_log(&fast) && !holds_log(&n1.folder().join("state/raft")),

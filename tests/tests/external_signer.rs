@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
-use model::api::CustodyView;
-use tests::in_lab;
 use tests::managers::{SETTLED, all_reached, leader};
+use tests::{custody, in_lab};
 
 /// A signer as an operator may have one: cfssl's JSON, and openssl to sign.
 const SIGNER: &str = include_str!("external_signer.py");
@@ -19,10 +18,10 @@ fn every_certificate_comes_from_a_signer_outside() {
         for node in lab.nodes() {
             node.start_netd()?;
         }
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         let token = n1.join_token()?;
         for node in lab.nodes().iter().skip(1).take(3) {
-            join(n1, node, &token)?.ok()?;
+            node.join(n1, &token)?.ok()?;
         }
         n1.netctl("node promote n2 n3")?.ok()?;
         all_reached(n1, 3)?;
@@ -69,7 +68,7 @@ fn every_certificate_comes_from_a_signer_outside() {
         eventually("another leader", SETTLED, || {
             Ok(other.netctl("network create later --detach")?.success())
         })?;
-        join(other, n5, &other.join_token()?)?.ok()?;
+        n5.join(other, &other.join_token()?)?.ok()?;
         ensure!(is_outside(n5)?, "n5's certificate is from elsewhere");
         leads.start_netd()?;
         all_reached(other, 3)?;
@@ -77,7 +76,7 @@ fn every_certificate_comes_from_a_signer_outside() {
         // Without the signer nobody comes in, which is said; who is in goes on.
         signer.kill();
         n5.netctl("cluster leave")?.ok()?;
-        let refused = join(other, n5, &other.join_token()?)?;
+        let refused = n5.join(other, &other.join_token()?)?;
         ensure!(
             refused.code == 1 && refused.stderr.contains(&client.at(8443)) && refused.stderr.contains("reached"),
             "{refused:?}"
@@ -85,19 +84,6 @@ fn every_certificate_comes_from_a_signer_outside() {
         other.netctl("network create goes-on")?.ok()?;
         Ok(())
     });
-}
-
-fn custody(host: &Host) -> anyhow::Result<CustodyView> {
-    host.netctl("cluster ca show -o json")?.json()
-}
-
-fn join(manager: &Host, node: &Host, token: &str) -> anyhow::Result<lab::Output> {
-    let line = format!(
-        "cluster join {token} {} --advertise-addr {}",
-        manager.at(2377),
-        node.v4()
-    );
-    node.netctl(&line)
 }
 
 fn credentials(host: &Host, what: &str) -> anyhow::Result<String> {

@@ -10,11 +10,11 @@ use model::api::{TaskState, TaskView};
 use model::intent::RolloutState;
 use tests::load::{Load, command, releases};
 use tests::managers::{SETTLED, all_reached, leader, voters};
-use tests::{SERVICE, in_cluster, in_lab, running, tasks};
+use tests::{SERVICE, create_app_network, in_cluster, in_lab, inspect_service, running, tasks};
 
 /// A task of the first release on each node, published on port 80.
 fn create(n1: &Host, nodes: usize, flags: &str) -> anyhow::Result<()> {
-    n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+    create_app_network(n1)?;
     let line = format!(
         "service create {SERVICE} --global --network app --publish 80 --drain-timeout 8s {flags} -- {}",
         command(n1, "one")
@@ -72,7 +72,7 @@ fn updated_start_first_it_loses_nothing() {
         ensure!(told.code == 3 && told.stderr.contains("was taken back"), "{told:?}");
         ensure!(load.runs(), "the load ended before the updates did: nothing is proved");
         load.unharmed("start-first, global")?;
-        let web: model::api::ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+        let web = inspect_service(n1, SERVICE)?;
         let state = web.service.rollout.as_ref().map(|r| r.state);
         ensure!(state == Some(RolloutState::RollbackCompleted), "{state:?}");
         ensure!(by_host(n1)? == seen, "what it had not reached was not touched");
@@ -128,7 +128,7 @@ fn nodes_join_and_change_their_roles() {
         let (n1, n2, n4, n5) = (lab.host("n1")?, lab.host("n2")?, lab.host("n4")?, lab.host("n5")?);
         let client = lab.client()?;
         n1.start_netd()?;
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         n1.start_runner()?;
         for name in ["n2", "n3"] {
             join(n1, lab.host(name)?, "")?;

@@ -10,16 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use lab::traffic::Tally;
 use lab::{Host, Lab, Process, eventually};
-use model::api::{CustodyView, NodeHealth, NodeView, TokenAnswer};
-use tests::{all_answered, create_web, in_cluster, in_lab, running, status, tally};
+use model::api::{NodeHealth, TokenAnswer};
+use tests::{all_answered, create_web, custody, in_cluster, in_lab, list_nodes, running, start_steady, status, tally};
 
 const SOON: Duration = Duration::from_secs(40);
 /// How long a refusal may take that is asked for at once: TLS, and a busy machine.
 const REFUSAL: Duration = Duration::from_secs(5);
-
-fn custody(host: &Host) -> anyhow::Result<CustodyView> {
-    host.netctl("cluster ca show -o json")?.json()
-}
 
 fn begin_cluster(lab: &Lab, joined: usize, init: &str) -> anyhow::Result<()> {
     let (first, others) = lab.nodes().split_first().context("no node")?;
@@ -32,20 +28,12 @@ fn begin_cluster(lab: &Lab, joined: usize, init: &str) -> anyhow::Result<()> {
         .ok()?;
     let token = first.join_token()?;
     for node in others.iter().take(joined.saturating_sub(1)) {
-        join(first, node, &token)?.ok()?;
+        node.join(first, &token)?.ok()?;
     }
     for node in lab.nodes().iter().take(joined) {
         node.sees_ready(joined, SOON)?;
     }
     Ok(())
-}
-
-fn join(manager: &Host, node: &Host, token: &str) -> anyhow::Result<lab::Output> {
-    node.netctl(&format!(
-        "cluster join {token} {} --advertise-addr {}",
-        manager.at(2377),
-        node.v4()
-    ))
 }
 
 /// Requests to a published port, from outside, until it is asked.
@@ -56,20 +44,8 @@ struct Load {
 
 impl Load {
     fn begin(lab: &Lab, through: &Host, seconds: u32) -> anyhow::Result<Load> {
-        let (to, seconds) = (through.at(80), seconds.to_string());
-        let argv = [
-            "lab-tool",
-            "tally",
-            "--announce",
-            "--to",
-            &to,
-            "--rate",
-            "50",
-            "--duration",
-            &seconds,
-        ];
-        let mut process = lab.client()?.spawn(&format!("load-{}", through.name()), &argv)?;
-        process.line("ready", Duration::from_secs(20))?;
+        let name = format!("load-{}", through.name());
+        let process = start_steady(lab.client()?, &name, &through.at(80), seconds)?;
         Ok(Load {
             process,
             through: through.name().to_owned(),
@@ -77,9 +53,7 @@ impl Load {
     }
 
     fn nothing_lost(mut self) -> anyhow::Result<u64> {
-        let out = self.process.wait(Duration::from_secs(180))?;
-        let json = out.stdout.lines().find(|l| l.starts_with('{')).context("no report")?;
-        let seen: Tally = serde_json::from_str(json)?;
+        let seen: Tally = self.process.report(Duration::from_secs(180))?;
         ensure!(
             seen.errors() == 0 && seen.tried > 100,
             "requests through {} were lost: {seen}",
@@ -136,12 +110,12 @@ fn everything_rotates_and_no_request_is_lost() {
             after.ca.signs.fingerprint != before && after.ca.trusted.len() == 1 && after.ca.phase.is_none(),
             "{after:?}"
         );
-        let refused = join(n1, n4, &old_token)?;
+        let refused = n4.join(n1, &old_token)?;
         ensure!(
             refused.code == 1 && refused.stderr.contains("does not match the token"),
             "the old pin: {refused:?}"
         );
-        join(n1, n4, &n1.join_token()?)?.ok()?;
+        n4.join(n1, &n1.join_token()?)?.ok()?;
         n4.sees_ready(4, SOON)?;
 
         // Certificates have been renewed under all this.
@@ -176,7 +150,7 @@ fn tokens(n1: &Host, n4: &Host) -> anyhow::Result<()> {
     let old = n1.join_token()?;
     let new: TokenAnswer = n1.netctl("cluster token worker --rotate -o json")?.json()?;
     let asked = Instant::now();
-    let refused = join(n1, n4, &old)?;
+    let refused = n4.join(n1, &old)?;
     ensure!(
         refused.code == 1 && refused.stderr.contains("not valid") && asked.elapsed() < REFUSAL,
         "after {:?}: {refused:?}",
@@ -193,7 +167,7 @@ fn tokens(n1: &Host, n4: &Host) -> anyhow::Result<()> {
         "a"
     };
     other.replace_range(10..=10, sign);
-    let refused = join(n1, n4, &other)?;
+    let refused = n4.join(n1, &other)?;
     ensure!(
         refused.code == 1
             && refused
@@ -217,7 +191,7 @@ fn removed(lab: &Lab, n1: &Host, n4: &Host) -> anyhow::Result<()> {
     let keys = custody(n1)?.gossip.keys;
     signal(n4, "-STOP")?;
     eventually("n4's silence to be noticed", SOON, || {
-        let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+        let nodes = list_nodes(n1)?;
         Ok(nodes
             .iter()
             .any(|n| n.hostname == "n4" && n.health != NodeHealth::Ready))
@@ -235,7 +209,7 @@ fn removed(lab: &Lab, n1: &Host, n4: &Host) -> anyhow::Result<()> {
     })?;
     println!("what it knew of gossip was worth nothing after {:?}", asked.elapsed());
     for node in lab.nodes().iter().take(3) {
-        let nodes: Vec<NodeView> = node.netctl("node ls -o json")?.json()?;
+        let nodes = list_nodes(node)?;
         ensure!(
             nodes.iter().all(|n| n.hostname != "n4"),
             "{} still lists n4",
@@ -446,9 +420,9 @@ fn several_managers_keep_the_secrets_together() {
         .ok()?;
         let token = n1.netctl("cluster token manager -q")?.ok()?.stdout.trim().to_owned();
         for node in [n2, n3] {
-            join(n1, node, &token)?.ok()?;
+            node.join(n1, &token)?.ok()?;
         }
-        join(n1, n4, &n1.join_token()?)?.ok()?;
+        n4.join(n1, &n1.join_token()?)?.ok()?;
         for node in lab.nodes().iter().take(4) {
             node.start_runner()?;
             node.sees_ready(4, SOON)?;
@@ -464,7 +438,7 @@ fn several_managers_keep_the_secrets_together() {
         n2.netctl("cluster token worker --rotate")?.ok()?;
         for manager in &managers {
             let asked = Instant::now();
-            let refused = join(manager, n5, &old)?;
+            let refused = n5.join(manager, &old)?;
             ensure!(
                 refused.code == 1 && refused.stderr.contains("not valid") && asked.elapsed() < REFUSAL,
                 "{} after {:?}: {refused:?}",
@@ -516,7 +490,7 @@ fn several_managers_keep_the_secrets_together() {
             node.sees_ready(4, SOON)?;
         }
         tests::managers::all_reached(n2, 2)?;
-        join(n2, n5, &n2.join_token()?)?.ok()?;
+        n5.join(n2, &n2.join_token()?)?.ok()?;
         println!("all had expired: the cluster was back after {:?}", asked.elapsed());
         println!("{} requests, none lost", load.nothing_lost()?);
         Ok(())

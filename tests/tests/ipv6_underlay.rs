@@ -4,33 +4,19 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::traffic::Transfer;
-use lab::{DaemonOptions, Host, Lab, Options, eventually};
-use model::api::{MemberView, NodeView, ServiceView};
-use tests::{SERVICE, address_kept, all_answered, by_ipvs, create_web, in_lab_with, status, tally, tunnel};
+use lab::{Host, Lab, Options, eventually};
+use model::api::MemberView;
+use tests::{
+    SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, fetch_whole, in_lab_with, list_nodes,
+    no_problems, status, tally, tunnel, vip_of, without_addresses,
+};
 
 /// Nodes that find their addresses by themselves.
 fn plain(nodes: u8, ipv4: bool) -> Options {
     Options {
-        nodes,
         ipv4,
-        daemon: DaemonOptions {
-            no_addresses: true,
-            ..DaemonOptions::default()
-        },
-        ..Options::default()
+        ..without_addresses(nodes)
     }
-}
-
-/// Waits until a node has nothing to complain of.
-fn no_problems(node: &Host) -> anyhow::Result<()> {
-    let what = format!("{} to have no problem", node.name());
-    eventually(&what, Duration::from_secs(30), || {
-        let problems = status(node)?.problems;
-        ensure!(problems.is_empty(), "{problems:?}");
-        Ok(true)
-    })?;
-    Ok(())
 }
 
 /// Waits until a node complains of something that contains `text`.
@@ -57,14 +43,14 @@ fn nodes_have_ipv6_addresses_alone() {
     in_lab_with("six", plain(3, false), |lab| {
         form(lab)?;
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         plain_traffic(lab)?;
         create_web(lab, "app", 3)?;
         virtual_addresses(n1)?;
         published(lab)?;
         to_itself(n1)?;
         for node in lab.nodes() {
-            no_problems(node)?;
+            no_problems(node, Duration::from_secs(30))?;
             untracked(node)?;
         }
         managers(lab)
@@ -108,9 +94,9 @@ fn form(lab: &Lab) -> anyhow::Result<()> {
     }
     for node in lab.nodes() {
         node.sees_ready(lab.nodes().len(), Duration::from_secs(40))?;
-        no_problems(node)?;
+        no_problems(node, Duration::from_secs(30))?;
     }
-    let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+    let nodes = list_nodes(n1)?;
     for node in lab.nodes() {
         let seen = nodes.iter().find(|n| n.hostname == node.name());
         let at = seen.and_then(|n| n.addr.clone());
@@ -153,17 +139,14 @@ fn plain_traffic(lab: &Lab) -> anyhow::Result<()> {
 
 /// VIPs of both families, both protocols, from a task; and many octets.
 fn virtual_addresses(n1: &Host) -> anyhow::Result<()> {
-    let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
-    let vip = *web.service.vips.values().next().context("web has no VIP")?;
+    let vip = vip_of(n1, SERVICE)?;
     let v6 = vip.v6.context("web has no IPv6 VIP")?;
     for to in [format!("{}:80", vip.v4), format!("[{v6}]:80")] {
         for udp in ["", "--udp"] {
             let seen = address_kept(n1, Some("t-n1"), &format!("--to {to} -n 100 {udp}"))?;
             ensure!(seen.answered.len() == 3, "{to} {udp}: {seen}");
         }
-        let argv = ["lab-tool", "fetch", "--to", &to, "--octets", "5000000"];
-        let stream: Transfer = n1.in_netns("t-n1", &argv)?.json()?;
-        ensure!(stream.lost() == 0 && stream.error.is_none(), "{to}: {stream:?}");
+        fetch_whole(n1, Some("t-n1"), &to, 5_000_000)?;
     }
     for to in [vip.v4.to_string(), v6.to_string()] {
         n1.in_netns("t-n1", &["ping", "-c1", "-W2", &to])?.ok()?;
@@ -181,9 +164,7 @@ fn published(lab: &Lab) -> anyhow::Result<()> {
             let seen = address_kept(client, None, &format!("--to {} -n 60 {udp}", node.at(80)))?;
             ensure!(seen.answered.len() == 3, "{udp}: {seen}");
         }
-        let argv = ["lab-tool", "fetch", "--to", &node.at(80), "--octets", "5000000"];
-        let stream: Transfer = client.run(&argv)?.json()?;
-        ensure!(stream.lost() == 0 && stream.error.is_none(), "{stream:?}");
+        fetch_whole(client, None, &node.at(80), 5_000_000)?;
         all_answered(node, None, &format!("--to {} -n 30", node.at(80)))?;
         // It has no IPv4 address but this one.
         all_answered(node, None, "--to 127.0.0.1:80 -n 30")?;
@@ -202,8 +183,7 @@ fn to_itself(n1: &Host) -> anyhow::Result<()> {
     n1.netctl("service create solo --network app")?.ok()?;
     n1.attach("s1", "app", Some("solo"))?;
     n1.serve_in_netns("s1", "serve-s1", &["lab-tool", "serve", "--port", "80"])?;
-    let solo: ServiceView = n1.netctl("service inspect solo -o json")?.json()?;
-    let vip = *solo.service.vips.values().next().context("solo has no VIP")?;
+    let vip = vip_of(n1, "solo")?;
     let v6 = vip.v6.context("solo has no IPv6 VIP")?;
     for to in [format!("{}:80", vip.v4), format!("[{v6}]:80")] {
         eventually(&format!("{to} to lead somewhere"), Duration::from_secs(10), || {
@@ -270,10 +250,10 @@ fn a_service_leads_a_task_back_to_itself_on_a_host_without_ipv6() {
     in_lab_with("four", options, |lab| {
         lab.form_cluster()?;
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t-n1", "app", None)?;
         to_itself(n1)?;
-        no_problems(n1)
+        no_problems(n1, Duration::from_secs(30))
     });
 }
 
@@ -301,7 +281,7 @@ fn nodes_of_two_families_are_apart_and_say_so() {
         complains(n3, "node n1 (@1) is not reached through networks")?;
         complains(n3, "node n2 (@2) is not reached through networks")?;
 
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.netctl("service create web --network app")?.ok()?;
         n1.attach("t1", "app", None)?;
         let t2 = n2.attach("t2", "app", Some("web"))?;
@@ -319,8 +299,7 @@ fn nodes_of_two_families_are_apart_and_say_so() {
             "{said:?}"
         );
         // Nor a share of the flows: what is not reached is no backend here.
-        let web: ServiceView = n1.netctl("service inspect web -o json")?.json()?;
-        let vip = web.service.vips.values().next().context("web has no VIP")?.v4;
+        let vip = vip_of(n1, "web")?.v4;
         eventually("the VIP to answer", Duration::from_secs(20), || {
             Ok(tally(n1, Some("t1"), &format!("--to {vip}:80 -n 1 --timeout-ms 500"))?.errors() == 0)
         })?;
@@ -332,7 +311,7 @@ fn nodes_of_two_families_are_apart_and_say_so() {
         n3.kill_netd()?;
         n3.start_netd()?;
         for node in lab.nodes() {
-            no_problems(node)?;
+            no_problems(node, Duration::from_secs(30))?;
         }
         eventually("n1 to reach n3's task", Duration::from_secs(20), || {
             Ok(n1.in_netns("t1", &["ping", "-c1", "-W1", &t3.v4])?.success())

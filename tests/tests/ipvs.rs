@@ -7,7 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lab::traffic::HeldConnections;
 use lab::{Host, Lab, Output, Process, eventually};
-use tests::{address_kept, all_answered, by_ipvs, create_web, homes, in_cluster, in_lab, running, status, tally};
+use tests::{
+    address_kept, all_answered, by_ipvs, create_app_network, create_web, homes, in_cluster, in_lab, running, status,
+    tally,
+};
 
 /// Within which a foreign flush is repaired.
 const REPAIRED: Duration = Duration::from_secs(1);
@@ -21,7 +24,7 @@ fn servers_are_to_be_seen_and_what_others_do_is_mended() {
     }
     in_cluster("ipvs", 3, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         println!("{}", seen(n1, "before")?);
         create_web(lab, "app", 3)?;
         n1.netctl("service publish 80")?.ok()?;
@@ -284,9 +287,7 @@ fn hold(client: &Host, name: &str, node: &Host) -> anyhow::Result<Process> {
 
 /// They ended by themselves, and nothing was lost on them.
 fn unharmed(mut held: Process) -> anyhow::Result<()> {
-    let out = held.wait(Duration::from_secs(40))?;
-    let json = out.stdout.lines().find(|l| l.starts_with('{')).context("no report")?;
-    let held: HeldConnections = serde_json::from_str(json)?;
+    let held: HeldConnections = held.report(Duration::from_secs(40))?;
     ensure!(held.errors() == 0 && held.cut == 0 && held.requests > 0, "{held:?}");
     Ok(())
 }

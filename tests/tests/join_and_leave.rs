@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::eventually;
-use model::api::{MemberView, NodeHealth, NodeView};
+use model::api::{MemberView, NodeHealth};
 use model::intent::Role;
-use tests::{in_lab, status};
+use tests::{in_lab, list_nodes, status};
 
 #[test]
 fn init_join_restart_leave() {
@@ -17,21 +17,16 @@ fn init_join_restart_leave() {
             node.start_netd()?;
             ensure!(status(node)?.me.is_none(), "{} is in no cluster yet", node.name());
         }
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         let token = n1.join_token()?;
         for node in [n2, n3] {
-            node.netctl(&format!(
-                "cluster join {token} {} --advertise-addr {}",
-                n1.at(2377),
-                node.v4()
-            ))?
-            .ok()?;
+            node.join(n1, &token)?.ok()?;
         }
         for node in lab.nodes() {
             node.sees_ready(3, Duration::from_secs(20))?;
         }
 
-        let nodes: Vec<NodeView> = n2.netctl("node ls -o json")?.json()?;
+        let nodes = list_nodes(n2)?;
         let names: BTreeSet<&str> = nodes.iter().map(|n| n.hostname.as_str()).collect();
         ensure!(
             names == BTreeSet::from(["n1", "n2", "n3"]),
@@ -77,7 +72,7 @@ fn init_join_restart_leave() {
         n3.netctl("cluster leave")?.ok()?;
         ensure!(status(n3)?.me.is_none(), "n3 is in no cluster any more");
         eventually("n3 to be out of the list", Duration::from_secs(20), || {
-            let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(n1)?;
             Ok(nodes
                 .iter()
                 .all(|n| n.hostname != "n3" || n.health != NodeHealth::Ready))

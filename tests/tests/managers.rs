@@ -4,12 +4,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use lab::eventually;
 use lab::traffic::Tally;
-use lab::{Process, eventually};
-use model::api::NodeView;
 use model::intent::Role;
 use tests::managers::{self, SETTLED, Writers, all_reached, form, fresh, leader, members, quorum, spread, voters};
-use tests::{create_web, in_lab, status};
+use tests::{create_web, in_lab, list_nodes, start_steady, status};
 
 /// How often the leader is killed: `NETD_LEADER_KILLS`, default 5.
 fn kills() -> usize {
@@ -52,7 +51,7 @@ fn leaders_die_under_writes() {
         create_web(lab, "app", 2)?;
         follower.netctl("service publish 80")?.ok()?;
 
-        let mut traffic = steady(client, &n5.at(80))?;
+        let mut traffic = start_steady(client, "steady", &n5.at(80), 20)?;
         let writers = Writers::start(&hosts, 2, Duration::from_millis(40));
         let mut gaps = Vec::new();
         for _ in 0..kills() {
@@ -65,7 +64,7 @@ fn leaders_die_under_writes() {
         }
         let slowest = gaps.iter().max().copied().unwrap_or_default();
         eprintln!("leader killed -> next acknowledged write: {}", spread(gaps));
-        let seen = report(&mut traffic)?;
+        let seen = traffic.report::<Tally>(Duration::from_secs(60))?;
         ensure!(seen.errors() == 0, "a published port does not need managers: {seen}");
         for host in &hosts {
             // Every manager has all of it.
@@ -75,34 +74,6 @@ fn leaders_die_under_writes() {
         ensure!(slowest < Duration::from_secs(5), "a leader was missed for {slowest:?}");
         Ok(())
     });
-}
-
-/// 50 connections a second until it is ended.
-fn steady(client: &lab::Host, to: &str) -> anyhow::Result<Process> {
-    let mut load = client.spawn(
-        "steady",
-        &[
-            "lab-tool",
-            "tally",
-            "--announce",
-            "--to",
-            to,
-            "--rate",
-            "50",
-            "--duration",
-            "20",
-        ],
-    )?;
-    load.line("ready", Duration::from_secs(20))?;
-    Ok(load)
-}
-
-fn report(process: &mut Process) -> anyhow::Result<Tally> {
-    let out = process.wait(Duration::from_secs(60))?;
-    let json = out.stdout.lines().find(|l| l.starts_with('{'));
-    Ok(serde_json::from_str(
-        json.with_context(|| format!("no report: {}", out.stdout))?,
-    )?)
 }
 
 #[test]
@@ -139,7 +110,7 @@ fn all_are_killed_at_once_and_one_loses_its_disk() {
         wiped.start_netd()?;
         all_reached(leads, 3)?;
         eventually("the same four nodes", SETTLED, || {
-            let nodes: Vec<NodeView> = wiped.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(wiped)?;
             ensure!(nodes.len() == 4, "{nodes:?}");
             Ok(true)
         })?;
@@ -262,12 +233,7 @@ fn roles_change_under_writes() {
         std::fs::remove_dir_all(n3.folder().join("state"))?;
         n3.start_netd()?;
         let token = n2.netctl("cluster token manager -q")?.ok()?.stdout.trim().to_owned();
-        n3.netctl(&format!(
-            "cluster join {token} {} --advertise-addr {}",
-            n2.at(2377),
-            n3.v4()
-        ))?
-        .ok()?;
+        n3.join(n2, &token)?.ok()?;
         all_reached(n3, 3)?;
         eventually("n3 to vote, as n1 sees it", SETTLED, || Ok(voters(n1)?.contains("n3")))?;
         let said = n1.netctl("node demote n3")?.ok()?;
@@ -279,7 +245,7 @@ fn roles_change_under_writes() {
         ensure!(quorum(n1)?.voters == 1, "one is left");
         // Who leaves does not wait until the others have heard it.
         eventually("n4 to see n1 as the only manager", SETTLED, || {
-            let nodes: Vec<NodeView> = n4.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(n4)?;
             let managers = nodes.iter().filter(|n| n.role == Role::Manager);
             let managers: Vec<&str> = managers.map(|n| n.hostname.as_str()).collect();
             ensure!(managers == ["n1"], "{managers:?}");

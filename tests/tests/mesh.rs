@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::traffic::{Tally, Transfer};
+use lab::traffic::Tally;
 use lab::{Lab, eventually};
-use model::api::ServiceView;
-use tests::{SERVICE, address_kept, all_answered, by_ipvs, create_web, in_cluster, rate, running, tally};
+use tests::{
+    SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, fetch_whole, in_cluster, rate,
+    running, start_tally, tally, vip_of,
+};
 
 #[test]
 fn every_node_answers_everybody() {
     in_cluster("mesh", 3, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t1", "app", None)?;
         create_web(lab, "app", 2)?;
         let said = n1.netctl("service publish 80")?.ok()?.all();
@@ -41,14 +43,7 @@ fn every_node_answers_everybody() {
                 .run(&["curl", "-sS", "--max-time", "5", &format!("http://{}/", node.at(80))])?
                 .ok()?;
             ensure!(page.stdout.contains(&client.v4().to_string()), "{page:?}");
-            let stream: Transfer = client
-                .run(&["lab-tool", "fetch", "--to", &node.at(80), "--octets", "20000000"])?
-                .json()?;
-            ensure!(
-                stream.lost() == 0 && stream.error.is_none(),
-                "through {}: {stream:?}",
-                node.name()
-            );
+            fetch_whole(client, None, &node.at(80), 20_000_000)?;
         }
         let page = n1.run(&["curl", "-sS", "--max-time", "5", "http://localhost/"])?.ok()?;
         ensure!(page.stdout.contains("/web."), "{page:?}");
@@ -61,31 +56,16 @@ fn every_node_answers_everybody() {
         // (IPVS knows one of them: a difference.)
         for node in ["n2", "n3"].into_iter().filter(|_| !by_ipvs()) {
             let to = lab.host(node)?.at(80);
-            let argv = [
-                "lab-tool",
-                "tally",
-                "--announce",
-                "--to",
-                &to,
-                "--rate",
-                &often,
-                "--duration",
-                "5",
-            ];
-            let mut load = client.spawn(&format!("both-{node}"), &argv)?;
-            load.line("ready", Duration::from_secs(20))?;
-            both.push(load);
+            let words = format!("--to {to} --rate {often} --duration 5");
+            both.push(start_tally(client, &format!("both-{node}"), &words)?);
         }
         for mut load in both {
-            let out = load.wait(Duration::from_secs(30))?;
-            let json = out.stdout.lines().find(|l| l.starts_with('{')).context("no report")?;
-            let seen: Tally = serde_json::from_str(json)?;
+            let seen: Tally = load.report(Duration::from_secs(30))?;
             ensure!(seen.errors() == 0, "{seen}");
         }
 
         // The virtual address, from a task, both families, both protocols; by its name too.
-        let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
-        let vip = *web.service.vips.values().next().context("web has no VIP")?;
+        let vip = vip_of(n1, SERVICE)?;
         let v6 = vip.v6.context("web has no IPv6 VIP")?;
         for to in [format!("{}:80", vip.v4), format!("[{v6}]:80")] {
             for udp in ["", "--udp"] {
@@ -109,22 +89,10 @@ fn every_node_answers_everybody() {
                 .len()
                 == 4)
         })?;
-        let argv = [
-            "lab-tool",
-            "tally",
-            "--announce",
-            "--to",
-            &n1.at(80),
-            "--rate",
-            &rate(100),
-            "--duration",
-            "8",
-        ];
-        let mut load = client.spawn("drain", &argv)?;
-        load.line("ready", Duration::from_secs(20))?;
+        let words = format!("--to {} --rate {} --duration 8", n1.at(80), rate(100));
+        let mut load = start_tally(client, "drain", &words)?;
         n1.netctl("service scale web=2")?.ok()?;
-        let out = load.wait(Duration::from_secs(30))?;
-        let seen: Tally = serde_json::from_str(out.stdout.lines().find(|l| l.starts_with('{')).context("no report")?)?;
+        let seen: Tally = load.report(Duration::from_secs(30))?;
         ensure!(seen.errors() == 0, "drained without a loss: {seen}");
 
         // No backend: refused at once, not a silence. Then unpublished: closed.

@@ -6,24 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lab::traffic::{Figure, Tally, Transfer};
-use lab::{DaemonOptions, Host, Lab, Options, Process, eventually};
-use model::api::{MemberView, NodeView, ServiceView};
-use serde::de::DeserializeOwned;
-use tests::{by_ipvs, in_lab_with, status, tally, tunnel};
+use lab::{Host, Lab, Process, eventually};
+use model::api::{MemberView, ServiceView};
+use tests::{
+    by_ipvs, in_lab_with, list_nodes, no_problems, start_fetch, start_tally, status, tally, tunnel, without_addresses,
+};
 
 /// Longest time without an answer from a node that has moved.
 const GAP: Duration = Duration::from_secs(3);
-
-fn plain(nodes: u8) -> Options {
-    Options {
-        nodes,
-        daemon: DaemonOptions {
-            no_addresses: true,
-            ..DaemonOptions::default()
-        },
-        ..Options::default()
-    }
-}
 
 /// A cluster of all nodes, without a word about addresses.
 fn form(lab: &Lab) -> anyhow::Result<()> {
@@ -60,31 +50,11 @@ fn change(host: &Host, old: &str, new: &str) -> anyhow::Result<()> {
 /// 200 datagrams a second for so many seconds, each with a limit of 2 s: none is sent twice, so one that is lost stays
 /// lost, and one that is late is not.
 fn datagrams(host: &Host, name: &str, to: &str, seconds: &str) -> anyhow::Result<Process> {
-    let argv = [
-        "lab-tool",
-        "tally",
-        "--announce",
-        "--udp",
-        "--to",
-        to,
-        "--rate",
-        "200",
-        "--timeout-ms",
-        "2000",
-        "--duration",
-        seconds,
-    ];
-    let mut load = host.spawn(name, &argv)?;
-    load.line("ready", Duration::from_secs(20))?;
-    Ok(load)
-}
-
-fn report<T: DeserializeOwned>(process: &mut Process) -> anyhow::Result<T> {
-    let out = process.wait(Duration::from_secs(60))?;
-    let json = out.stdout.lines().find(|l| l.starts_with('{'));
-    Ok(serde_json::from_str(
-        json.with_context(|| format!("no report: {}", out.stdout))?,
-    )?)
+    start_tally(
+        host,
+        name,
+        &format!("--udp --to {to} --rate 200 --timeout-ms 2000 --duration {seconds}"),
+    )
 }
 
 /// Waits until `observer` knows `name` by `address`.
@@ -93,7 +63,7 @@ fn known_at(observer: &Host, name: &str, address: &str) -> anyhow::Result<Durati
         &format!("{} to know {name} at {address}", observer.name()),
         Duration::from_secs(20),
         || {
-            let nodes: Vec<NodeView> = observer.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(observer)?;
             let seen = nodes.iter().find(|n| n.hostname == name).and_then(|n| n.addr.clone());
             ensure!(seen.as_deref() == Some(address), "it is known at {seen:?}");
             Ok(true)
@@ -111,23 +81,9 @@ fn made(by: &Host, network: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a node has nothing to complain of.
-fn no_problems(node: &Host) -> anyhow::Result<()> {
-    eventually(
-        &format!("{} to have no problem", node.name()),
-        Duration::from_secs(20),
-        || {
-            let problems = status(node)?.problems;
-            ensure!(problems.is_empty(), "{problems:?}");
-            Ok(true)
-        },
-    )?;
-    Ok(())
-}
-
 #[test]
 fn nodes_move_under_traffic() {
-    in_lab_with("address", plain(3), |lab| {
+    in_lab_with("address", without_addresses(3), |lab| {
         form(lab)?;
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         n1.netctl("network create app --subnet 10.77.0.0/16")?.ok()?;
@@ -170,11 +126,7 @@ fn nodes_move_under_traffic() {
             "8",
         ];
         let mut talk = n2.spawn("talk", &talk)?;
-        let stream = [
-            "lab-tool", "fetch", "--to", &to, "--octets", "24000000", "--rate", "4000000",
-        ];
-        let mut stream = lab.client()?.spawn("stream", &stream)?;
-        stream.line("receiving", Duration::from_secs(10))?;
+        let mut stream = start_fetch(lab.client()?, "stream", &to, 24_000_000, 4_000_000)?;
 
         // 1. The backend's node gets another address; nothing restarts, nobody is told.
         let mut load = datagrams(lab.client()?, "move-n2", &to, "6")?;
@@ -182,7 +134,7 @@ fn nodes_move_under_traffic() {
         change(n2, &n2.v4().to_string(), "198.18.0.212")?;
         known_at(n1, "n2", "198.18.0.212")?;
         let told = start.elapsed();
-        let seen: Tally = report(&mut load)?;
+        let seen: Tally = load.report(Duration::from_secs(60))?;
         eprintln!(
             "n2 moved: the others knew after {} ms; longest gap {} ms, {} of {} datagrams lost",
             told.as_millis(),
@@ -194,17 +146,19 @@ fn nodes_move_under_traffic() {
             seen.ok() > 0 && u128::from(seen.longest_gap_ms) <= GAP.as_millis(),
             "{seen}"
         );
-        let kept: Transfer = report(&mut stream)?;
+        let kept: Transfer = stream.report(Duration::from_secs(60))?;
         ensure!(
             kept.lost() == 0 && kept.error.is_none(),
             "a stream to its backend: {kept:?}"
         );
-        let kept: Figure = report(&mut talk).context("a connection of its task")?;
+        let kept: Figure = talk
+            .report(Duration::from_secs(60))
+            .context("a connection of its task")?;
         eprintln!("{} answers on a connection that outlived the move", kept.count);
         for node in lab.nodes() {
             node.sees_ready(3, Duration::from_secs(20))?;
         }
-        no_problems(n2)?;
+        no_problems(n2, Duration::from_secs(20))?;
         // And it takes intent as before.
         made(n1, "later")?;
 
@@ -213,7 +167,7 @@ fn nodes_move_under_traffic() {
         let mut load = datagrams(lab.client()?, "move-n1", &n3.at(80), "6")?;
         change(n1, &n1.v4().to_string(), "198.18.0.211")?;
         known_at(n3, "n1", "198.18.0.211")?;
-        let seen: Tally = report(&mut load)?;
+        let seen: Tally = load.report(Duration::from_secs(60))?;
         eprintln!(
             "n1 moved: longest gap through n3 {} ms, {} lost",
             seen.longest_gap_ms,
@@ -251,7 +205,7 @@ fn nodes_move_under_traffic() {
 
 #[test]
 fn addresses_and_ports_are_chosen_or_refused_by_name() {
-    in_lab_with("ports", plain(3), |lab| {
+    in_lab_with("ports", without_addresses(3), |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         for node in lab.nodes() {
             node.start_netd()?;
@@ -344,7 +298,7 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
             "{said}"
         );
         eventually("n3 not to be in the list", Duration::from_secs(10), || {
-            let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(n1)?;
             Ok(nodes.iter().all(|n| n.hostname != "n3"))
         })?;
         n3.sh("ip link del vx0")?.ok()?;
@@ -416,7 +370,7 @@ fn nat(lab: &Lab, outside: &str) -> anyhow::Result<()> {
 
 #[test]
 fn ipv6_for_control_and_a_node_behind_nat() {
-    in_lab_with("families", plain(3), |lab| {
+    in_lab_with("families", without_addresses(3), |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         for node in lab.nodes() {
             node.start_netd()?;
@@ -448,7 +402,7 @@ fn ipv6_for_control_and_a_node_behind_nat() {
         .ok()?;
         for node in lab.nodes() {
             node.sees_ready(3, Duration::from_secs(20))?;
-            no_problems(node)?;
+            no_problems(node, Duration::from_secs(20))?;
         }
         known_at(n1, "n3", outside)?;
         let members: Vec<MemberView> = n3.netctl("cluster members -o json")?.json()?;
@@ -489,7 +443,7 @@ fn ipv6_for_control_and_a_node_behind_nat() {
 
 #[test]
 fn managers_move_and_keep_their_quorum() {
-    in_lab_with("quorum", plain(3), |lab| {
+    in_lab_with("quorum", without_addresses(3), |lab| {
         form(lab)?;
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         for node in ["n2", "n3"] {
@@ -553,7 +507,7 @@ fn managers_move_and_keep_their_quorum() {
 
 #[test]
 fn nodes_are_never_inside_a_network() {
-    in_lab_with("inside", plain(2), |lab| {
+    in_lab_with("inside", without_addresses(2), |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         for node in lab.nodes() {
             node.start_netd()?;

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, HostKind, OUTSIDE_V4, eventually};
-use tests::{address_kept, all_answered, by_ipvs, counter, grows, in_cluster, status, tally};
+use tests::{
+    address_kept, all_answered, answers_ping, by_ipvs, counter, create_app_network, fetch_whole, grows, in_cluster,
+    ping_from_foreign_source, send_vxlan, status, tally,
+};
 
 #[test]
 fn attached_namespaces_talk_and_strangers_do_not() {
     in_cluster("overlay", 2, |lab| {
         let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.netctl("network create other --subnet 10.78.0.0/16")?.ok()?;
         let t1 = n1.attach("t1", "app", None)?;
         let t2 = n2.attach("t2", "app", None)?;
@@ -20,9 +23,7 @@ fn attached_namespaces_talk_and_strangers_do_not() {
         ensure!(t1.v4 != t2.v4 && t1.v4 != t3.v4, "addresses are unique");
         n2.serve_in_netns("t2", "t2", &["lab-tool", "serve", "--port", "9000", "--task", "t2"])?;
         n1.serve_in_netns("t3", "t3", &["lab-tool", "serve", "--port", "9000", "--task", "t3"])?;
-        eventually("t1 to know where t2 is", Duration::from_secs(10), || {
-            Ok(n1.in_netns("t1", &["ping", "-c", "1", "-W", "1", &t2.v4])?.success())
-        })?;
+        answers_ping(n1, "t1", &t2.v4)?;
 
         // Ping, TCP and UDP, IPv4 and IPv6, to another node and to the same one.
         for address in [&t2.v4, &v6, &t3.v4] {
@@ -49,20 +50,7 @@ fn attached_namespaces_talk_and_strangers_do_not() {
             &["ping", "-c", "3", "-i", "0.05", "-M", "do", "-s", &payload, &t2.v4],
         )?
         .ok()?;
-        let fetched: lab::traffic::Transfer = n1
-            .in_netns(
-                "t1",
-                &[
-                    "lab-tool",
-                    "fetch",
-                    "--to",
-                    &format!("{}:9000", t2.v4),
-                    "--octets",
-                    "20000000",
-                ],
-            )?
-            .json()?;
-        ensure!(fetched.lost() == 0 && fetched.error.is_none(), "{fetched:?}");
+        fetch_whole(n1, Some("t1"), &format!("{}:9000", t2.v4), 20_000_000)?;
 
         // The outside, masqueraded.
         lab.switch()
@@ -91,31 +79,13 @@ fn attached_namespaces_talk_and_strangers_do_not() {
         // (IPVS mode tells no counters: that the kernel drops these is shown by its own tests, `fabric::tests::routed`.)
         let told = !by_ipvs();
         let before = counter(n2, "drop_vxlan_from_stranger")?;
-        let frame = format!("0800000000000100{}0800{}", "020000000001020000000002", "00".repeat(46));
-        client
-            .run(&["lab-tool", "send", "--to", &n2.at(4789), "--hex", &frame, "-n", "10"])?
-            .ok()?;
+        send_vxlan(client, n2, 10)?;
         if told {
             grows(n2, "drop_vxlan_from_stranger", before, 10)?;
         }
         let before = counter(n1, "drop_task_source_not_its_own")?;
-        n1.sh("ip -n t1 addr add 10.77.200.200/32 dev eth0")?.ok()?;
-        let forged = n1.in_netns(
-            "t1",
-            &[
-                "ping",
-                "-c",
-                "3",
-                "-i",
-                "0.05",
-                "-W",
-                "1",
-                "-I",
-                "10.77.200.200",
-                &t2.v4,
-            ],
-        )?;
-        ensure!(!forged.success(), "a foreign source got through");
+        let answered = ping_from_foreign_source(n1, "t1", &t2.v4, 3)?;
+        ensure!(!answered, "a foreign source got through");
         if told {
             grows(n1, "drop_task_source_not_its_own", before, 3)?;
         }
@@ -151,7 +121,6 @@ fn attached_namespaces_talk_and_strangers_do_not() {
 /// The packet filters of other programs, and a reload of them all: a task of the first node reaches the outside, and gets a
 /// stream from one of the second node, within a second or two.
 fn others(nodes: &[&Host; 2], to: &str) -> anyhow::Result<()> {
-    let fetch = ["lab-tool", "fetch", "--to", to, "--octets", "3000000"];
     let outside = format!("--to {OUTSIDE_V4}:8000 -n 3 --timeout-ms 200");
     for kind in [HostKind::Docker, HostKind::Firewalld, HostKind::Ufw] {
         for rules in [kind, HostKind::Plain] {
@@ -161,8 +130,7 @@ fn others(nodes: &[&Host; 2], to: &str) -> anyhow::Result<()> {
                 Ok(tally(nodes[0], Some("t1"), &outside)?.errors() == 0)
             })?;
             println!("--- {rules:?}: after {} ms", after.as_millis());
-            let fetched: lab::traffic::Transfer = nodes[0].in_netns("t1", &fetch)?.json()?;
-            ensure!(fetched.lost() == 0 && fetched.error.is_none(), "{rules:?}: {fetched:?}");
+            fetch_whole(nodes[0], Some("t1"), to, 3_000_000).context(what)?;
             let problems = status(nodes[0])?.problems;
             ensure!(problems.is_empty(), "{rules:?}: {problems:?}");
         }

@@ -4,18 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{Host, eventually};
-use model::api::{NodeView, PlacementView, ServiceView};
-use tests::{in_cluster, tasks};
-
-/// Host names of the nodes that `web`'s tasks are wanted on.
-fn on(n1: &Host) -> anyhow::Result<BTreeSet<String>> {
-    Ok(tasks(n1)?
-        .into_iter()
-        .filter(|t| t.desired)
-        .map(|t| t.hostname)
-        .collect())
-}
+use lab::eventually;
+use model::api::PlacementView;
+use tests::{homes, in_cluster, inspect_node, inspect_service, list_nodes};
 
 fn names<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
     names.map(str::to_owned).into()
@@ -29,7 +20,7 @@ fn tasks_go_where_they_may() {
 
         // Nodes tell what they are.
         eventually("machines in the log", Duration::from_secs(20), || {
-            let nodes: Vec<NodeView> = n1.netctl("node ls -o json")?.json()?;
+            let nodes = list_nodes(n1)?;
             Ok(nodes
                 .iter()
                 .all(|n| n.machine.os == "linux" && n.machine.capacity.memory > 0))
@@ -54,8 +45,12 @@ fn tasks_go_where_they_may() {
             "{late:?}"
         );
         n1.netctl("node label n2 zone=a")?.ok()?;
-        eventually("both on n2", Duration::from_secs(20), || Ok(on(n1)? == names(["n2"])))?;
-        let n2: NodeView = n1.netctl("node inspect n2 -o json")?.json()?;
+        eventually(
+            "both on n2",
+            Duration::from_secs(20),
+            || Ok(homes(n1)? == names(["n2"])),
+        )?;
+        let n2 = inspect_node(n1, "n2")?;
         ensure!(
             n2.reserved.cpu_milli == 200 && n2.reserved.memory == 2 << 20,
             "{:?}",
@@ -67,7 +62,11 @@ fn tasks_go_where_they_may() {
         // A label that goes moves them.
         n1.netctl("node label n3 zone=a")?.ok()?;
         n1.netctl("node label n2 zone-")?.ok()?;
-        eventually("both on n3", Duration::from_secs(20), || Ok(on(n1)? == names(["n3"])))?;
+        eventually(
+            "both on n3",
+            Duration::from_secs(20),
+            || Ok(homes(n1)? == names(["n3"])),
+        )?;
         n1.netctl("node update n3 --max-tasks 2")?.ok()?;
         let full = n1.netctl("service scale web=3 --timeout 5s")?;
         ensure!(full.code != 0 && full.stderr.contains("max-tasks 1"), "{full:?}");
@@ -75,27 +74,27 @@ fn tasks_go_where_they_may() {
         // A rebalance moves as much as it may.
         n1.netctl("service scale web=2")?.ok()?;
         n1.netctl("node label n2 zone=a")?.ok()?;
-        ensure!(on(n1)? == names(["n3"]), "a node that fits moves nothing");
+        ensure!(homes(n1)? == names(["n3"]), "a node that fits moves nothing");
         let seen: PlacementView = n1
             .netctl("service rebalance web --budget 5 --dry-run -o json")?
             .json()?;
         ensure!(seen.moved == 1, "{seen:?}");
         n1.netctl("service rebalance web --budget 5")?.ok()?;
-        ensure!(on(n1)? == names(["n2", "n3"]), "{:?}", on(n1)?);
+        ensure!(homes(n1)? == names(["n2", "n3"]), "{:?}", homes(n1)?);
 
         // A global service follows the nodes.
         n1.netctl(&format!("service create agent --global -- {tool} serve --port 81"))?
             .ok()?;
         let agent = || -> anyhow::Result<u32> {
-            let s: ServiceView = n1.netctl("service inspect agent -o json")?.json()?;
+            let s = inspect_service(n1, "agent")?;
             Ok(s.wanted)
         };
         ensure!(agent()? == 3);
         // With its agent n3 has as many as it may have: what has no other place would go on on n2.
         n1.netctl("node update n3 --max-tasks 0")?.ok()?;
         n1.netctl("node drain n2")?.ok()?;
-        ensure!(agent()? == 2 && on(n1)? == names(["n3"]), "n2 is drained");
-        let n2: NodeView = n1.netctl("node inspect n2 -o json")?.json()?;
+        ensure!(agent()? == 2 && homes(n1)? == names(["n3"]), "n2 is drained");
+        let n2 = inspect_node(n1, "n2")?;
         ensure!(n2.tasks == 0, "{n2:?}");
         n1.netctl("node activate n2")?.ok()?;
         eventually("an agent on each node", Duration::from_secs(20), || Ok(agent()? == 3))?;

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
-use model::api::ServiceView;
-use tests::{SERVICE, address_kept, create_web, in_cluster, tally};
+use tests::{SERVICE, address_kept, create_app_network, create_web, in_cluster, inspect_service, tally};
 
 /// What the `try`s of a client at a node say.
 fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
@@ -24,7 +23,7 @@ fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
 fn chosen_by_the_log_and_kept() {
     in_cluster("auto", 3, |lab| {
         let (n1, n3, client) = (lab.host("n1")?, lab.host("n3")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         create_web(lab, "app", 2)?;
         // A process of one host is in the way of the second number.
         n3.serve("held", &["lab-tool", "serve", "--port", "30001"])?;
@@ -76,7 +75,7 @@ fn chosen_by_the_log_and_kept() {
 fn of_the_nodes_that_run_a_task() {
     in_cluster("hostports", 3, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         create_web(lab, "app", 2)?;
         let said = n1.netctl("service publish web 81:80 --mode host")?.ok()?.all();
         ensure!(said.contains(":81 on n") && said.contains("its own task"), "{said}");
@@ -132,7 +131,7 @@ fn of_the_nodes_that_run_a_task() {
 fn of_one_address_or_device() {
     in_cluster("addresses", 3, |lab| {
         let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         create_web(lab, "app", 2)?;
         let device = n1
             .sh(&format!("ip -o -4 addr show to {}", n1.v4()))?
@@ -184,7 +183,7 @@ fn of_one_address_or_device() {
 fn a_name_that_means_the_tasks() {
     in_cluster("dnsrr", 2, |lab| {
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t1", "app", None)?;
         let serve = format!("-- {} serve --port 80", n1.tool());
         let create = format!("service create {SERVICE} --network app --replicas 3 --endpoint-mode dnsrr");
@@ -194,7 +193,7 @@ fn a_name_that_means_the_tasks() {
             "{e:?}"
         );
         n1.netctl(&format!("{create} {serve}"))?.ok()?;
-        let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+        let web = inspect_service(n1, SERVICE)?;
         ensure!(web.service.vips.is_empty(), "no VIP");
         let dig = |words: &str| -> anyhow::Result<Vec<String>> {
             let line = format!("nsenter --net=/run/netns/t1 -- dig @127.0.0.11 +short +time=3 +tries=2 {words}");

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::eventually;
-use model::api::NodeView;
 use model::intent::Role;
 use tests::managers::{SETTLED, all_reached, form, leader, quorum, voters};
-use tests::{address_kept, create_web, in_cluster, in_lab, running, status};
+use tests::{address_kept, create_web, in_cluster, in_lab, list_nodes, running, status};
 
 #[test]
 fn a_survivor_goes_on_alone() {
@@ -72,7 +71,7 @@ fn a_survivor_goes_on_alone() {
         n1.sees_ready(4, SETTLED)?;
         for host in [n2, n3] {
             eventually(&format!("{} to be a worker", host.name()), SETTLED, || {
-                let nodes: Vec<NodeView> = host.netctl("node ls -o json")?.json()?;
+                let nodes = list_nodes(host)?;
                 let managers = nodes.iter().filter(|n| n.role == Role::Manager).count();
                 Ok(managers == 1 && host.netctl("service scale web=3 --detach")?.stderr.contains("worker"))
             })?;

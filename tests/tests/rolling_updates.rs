@@ -5,24 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
-use model::api::{NodeView, ServiceView, TaskState};
+use model::api::TaskState;
 use model::intent::RolloutState;
 use tests::load::{Load, command, releases};
-use tests::{SERVICE, in_cluster, running, tasks};
+use tests::{SERVICE, create_app_network, in_cluster, inspect_node, inspect_service, running, tasks};
 
 fn create(lab: &Lab, replicas: u32, flags: &str) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
-    n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+    create_app_network(n1)?;
     let line = format!(
         "service create {SERVICE} --network app --replicas {replicas} --publish 80 {flags} -- {}",
         command(n1, "one")
     );
     n1.netctl(&line)?.ok()?;
     running(n1, replicas as usize)
-}
-
-fn inspect(host: &Host) -> anyhow::Result<ServiceView> {
-    host.netctl(&format!("service inspect {SERVICE} -o json"))?.json()
 }
 
 fn update_under_load(name: &str, order: &str) {
@@ -79,7 +75,7 @@ fn a_release_that_fails_goes_back_by_itself() {
         );
         ensure!(load.runs(), "the load ended too early: nothing is proved");
         load.unharmed("a release that fails")?;
-        let web = inspect(n1)?;
+        let web = inspect_service(n1, SERVICE)?;
         let state = web.service.rollout.as_ref().map(|r| r.state);
         ensure!(state == Some(RolloutState::RollbackCompleted), "{state:?}");
         ensure!(releases(client, &to)? == ["one"], "the first release answers");
@@ -128,11 +124,14 @@ fn health_checks_and_restarts_go_by_the_rules_of_updates() {
             told.stderr.contains("was taken back") && told.stderr.contains("the new health check fails"),
             "{told:?}"
         );
-        let health = inspect(n1)?.service.spec.health;
+        let health = inspect_service(n1, SERVICE)?.service.spec.health;
         ensure!(health.is_none(), "what was is back by itself: {health:?}");
         n1.netctl(&format!("service update {SERVICE} --health tcp:80,interval=1s"))?
             .ok()?;
-        ensure!(inspect(n1)?.service.spec.health.is_some(), "the right one is there");
+        ensure!(
+            inspect_service(n1, SERVICE)?.service.spec.health.is_some(),
+            "the right one is there"
+        );
         ensure!(processes(n1)? == before, "no task was restarted");
 
         n1.netctl(&format!("service restart {SERVICE}"))?.ok()?;
@@ -166,7 +165,7 @@ fn a_drained_node_loses_nothing() {
         let mut load = Load::start(client, "drain", &to, 30)?;
         n1.netctl("node drain n2")?.ok()?;
         ensure!(load.runs(), "the load ended before the drain did: nothing is proved");
-        let n2: NodeView = n1.netctl("node inspect n2 -o json")?.json()?;
+        let n2 = inspect_node(n1, "n2")?;
         ensure!(n2.tasks == 0, "{n2:?}");
         let left = lab.host("n2")?.processes("lab-tool serve --port 80")?;
         ensure!(left.is_empty(), "processes on n2: {left:?}");
@@ -186,7 +185,7 @@ fn a_drained_node_loses_nothing() {
         n1.netctl("node activate n2")?.ok()?;
         eventually("all tasks on n2", Duration::from_secs(30), || {
             let wanted: Vec<_> = tasks(n1)?.into_iter().filter(|t| t.desired).collect();
-            let n1_now: NodeView = n1.netctl("node inspect n1 -o json")?.json()?;
+            let n1_now = inspect_node(n1, "n1")?;
             let there = wanted
                 .iter()
                 .filter(|t| t.hostname == "n2" && t.state == TaskState::Running);
@@ -205,7 +204,7 @@ fn everything_can_be_changed_in_the_middle() {
         create(lab, 4, "--update-monitor 500ms --drain-timeout 1s")?;
         n1.netctl("network create db --subnet 10.78.0.0/16")?.ok()?;
         let to = n1.at(80);
-        let one = inspect(n1)?;
+        let one = inspect_service(n1, SERVICE)?;
         // An update in the middle of another one, and a change of networks: the last one counts.
         n1.netctl(&format!("service update {SERVICE} --detach -- {}", command(n1, "two")))?
             .ok()?;
@@ -219,7 +218,7 @@ fn everything_can_be_changed_in_the_middle() {
         n1.netctl(&line)?.ok()?;
         ensure!(releases(client, &to)? == ["three"], "the last one answers");
         ensure!(releases(client, &n1.at(8080))? == ["three"], "at its new port too");
-        let now = inspect(n1)?;
+        let now = inspect_service(n1, SERVICE)?;
         let networks: Vec<&str> = now.service.vips.keys().map(|n| n.as_str()).collect();
         ensure!(
             networks == ["db"],
@@ -253,7 +252,7 @@ fn everything_can_be_changed_in_the_middle() {
 fn a_changed_target_on_one_node_cuts_nothing() {
     in_cluster("roll-target1", 1, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         let release = |name: &str, port: u16| format!("{} serve --port {port} --one-thread --task {name}", n1.tool());
         let line = format!(
             "service create {SERVICE} --network app --replicas 2 --publish 80:8080 --drain-timeout 8s -- {}",
@@ -291,7 +290,7 @@ fn a_changed_target_on_one_node_cuts_nothing() {
 fn a_changed_target_loses_nothing() {
     in_cluster("roll-target", 3, |lab| {
         let (n1, client) = (lab.host("n1")?, lab.client()?);
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         let release = |name: &str, port: u16| format!("{} serve --port {port} --one-thread --task {name}", n1.tool());
         let line = format!(
             "service create {SERVICE} --network app --replicas 6 --publish 80:8080 --drain-timeout 8s -- {}",

@@ -5,27 +5,30 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Lab, eventually};
-use model::api::{ServiceView, TaskState, TaskView};
-use tests::{SERVICE, attached, create_web, homes, in_cluster, running, tasks};
+use model::api::{TaskState, TaskView};
+use tests::{
+    SERVICE, attached, create_app_network, create_web, homes, in_cluster, inspect_service, kill_task_until_restarted,
+    running, tasks_of,
+};
 
 #[test]
 fn created_scaled_restarted_removed() {
     in_cluster("services", 3, |lab| {
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         create_web(lab, "app", 3)?;
         ensure!(
             homes(n1)? == BTreeSet::from(["n1", "n2", "n3"].map(str::to_owned)),
             "spread: one task a node"
         );
-        let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+        let web = inspect_service(n1, SERVICE)?;
         ensure!(
             web.service.vips.len() == 1,
             "a VIP on its network: {:?}",
             web.service.vips
         );
         eventually("three ready backends", Duration::from_secs(10), || {
-            let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+            let web = inspect_service(n1, SERVICE)?;
             Ok(web.ready == 3)
         })?;
 
@@ -45,24 +48,7 @@ fn created_scaled_restarted_removed() {
         ensure!(count == 2, "{count} processes when the command has come back");
 
         // A task that dies is started again where it was.
-        let task = tasks(n1)?
-            .into_iter()
-            .find(|t| t.desired)
-            .context("no task is wanted")?;
-        let home = lab.host(&task.hostname)?;
-        let pid = *home
-            .processes("lab-tool serve --port 80")?
-            .first()
-            .context("the task has no process")?;
-        home.kill_process(pid)?;
-        eventually("the task to be started again", Duration::from_secs(20), || {
-            Ok(tasks(n1)?.iter().any(|t| {
-                t.id == task.id
-                    && t.hostname == task.hostname
-                    && t.restarts > task.restarts
-                    && t.state == TaskState::Running
-            }))
-        })?;
+        let (home, _) = kill_task_until_restarted(lab, n1)?;
 
         // netd-run dies: the tasks live on, and the next one finds them.
         let before = home.processes("lab-tool serve --port 80")?;
@@ -125,7 +111,7 @@ fn without_runner(lab: &Lab) -> anyhow::Result<()> {
     n1.netctl("service create late --network app --replicas 3 --detach -- sleep 1000")?
         .ok()?;
     let late = || -> anyhow::Result<Vec<TaskView>> {
-        let all: Vec<TaskView> = n1.netctl("service ps late -o json")?.json()?;
+        let all = tasks_of(n1, "late")?;
         Ok(all.into_iter().filter(|t| t.desired).collect())
     };
     let runs = |t: &TaskView| t.state == TaskState::Running;

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{Host, eventually};
-use model::api::{EndpointView, ServiceView};
+use lab::eventually;
+use model::api::EndpointView;
 use model::{Name, intent::Vip};
-use tests::{SERVICE, address_kept, all_answered, attached, in_cluster, known, running, tasks};
+use tests::{
+    SERVICE, address_kept, all_answered, attached, in_cluster, inspect_service, known, resolve, running, tasks, vip_of,
+};
 
 /// A published service on two networks is what Swarm's users could not have: moby issue 24637.
 #[test]
@@ -59,7 +61,7 @@ fn a_published_service_on_two_networks() {
             }
         }
         // By its name, on each network the VIP of that network; a task on both has them in its own order.
-        let web: ServiceView = n1.netctl(&format!("service inspect {SERVICE} -o json"))?.json()?;
+        let web = inspect_service(n1, SERVICE)?;
         let vip = |net: &str| -> anyhow::Result<Vip> {
             let net: Name = net.parse()?;
             web.service
@@ -72,11 +74,11 @@ fn a_published_service_on_two_networks() {
             let vip = vip(net)?;
             let v6 = vip.v6.context("no IPv6")?;
             ensure!(
-                short(n1, netns, "web A")? == [vip.v4.to_string()].into(),
+                resolve(n1, netns, "web A")? == [vip.v4.to_string()].into(),
                 "{netns}: web"
             );
             ensure!(
-                short(n1, netns, "web AAAA")? == [v6.to_string()].into(),
+                resolve(n1, netns, "web AAAA")? == [v6.to_string()].into(),
                 "{netns}: web, IPv6"
             );
             for to in [format!("{}:80", vip.v4), format!("[{v6}]:80")] {
@@ -87,7 +89,7 @@ fn a_published_service_on_two_networks() {
                 }
             }
         }
-        ensure!(short(n1, "only-front", "db A")?.is_empty(), "db is not on front");
+        ensure!(resolve(n1, "only-front", "db A")?.is_empty(), "db is not on front");
         // A task of web finds db on its second network.
         let home = tasks(n1)?.into_iter().find(|t| t.desired).context("no task")?;
         let (id, host) = (home.id.to_string(), lab.host(&home.hostname)?);
@@ -98,8 +100,7 @@ fn a_published_service_on_two_networks() {
         );
         let inside = format!("nsenter --net=/run/netd/netns/{id} --");
         let answer = host.sh(&format!("{inside} dig @127.0.0.11 +short +time=3 +tries=1 db A"))?;
-        let db: ServiceView = n1.netctl("service inspect db -o json")?.json()?;
-        let db = db.service.vips.values().next().context("db has no VIP")?.v4;
+        let db = vip_of(n1, "db")?.v4;
         ensure!(answer.stdout.trim() == db.to_string(), "{answer:?}");
         let asked = host.sh(&format!("{inside} lab-tool tally --to {db}:80 -n 20"))?.ok()?;
         ensure!(asked.stdout.contains("\"failed\":{}"), "{asked:?}");
@@ -157,9 +158,4 @@ fn a_published_service_on_two_networks() {
         })?;
         Ok(())
     });
-}
-
-fn short(host: &Host, netns: &str, words: &str) -> anyhow::Result<BTreeSet<String>> {
-    let line = format!("nsenter --net=/run/netns/{netns} -- dig @127.0.0.11 +short +time=3 +tries=2 {words}");
-    Ok(host.sh(&line)?.stdout.lines().map(str::to_owned).collect())
 }

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use lab::traffic::Transfer;
 use lab::{Host, Lab, eventually, until};
-use model::api::{ServiceView, TaskState, TaskView};
-use tests::{SERVICE, in_cluster, tally, tasks};
+use model::api::{TaskState, TaskView};
+use tests::{SERVICE, in_cluster, inspect_service, start_fetch, tally, tasks, tasks_of};
 
 /// For what is so a moment later.
 const SOON: Duration = Duration::from_secs(20);
 
 fn ready(host: &Host, service: &str) -> anyhow::Result<u32> {
-    let web: ServiceView = host.netctl(&format!("service inspect {service} -o json"))?.json()?;
+    let web = inspect_service(host, service)?;
     Ok(web.ready)
 }
 
@@ -24,10 +24,6 @@ fn becomes(host: &Host, service: &str, count: u32, limit: Duration) -> anyhow::R
     let what = format!("{count} ready tasks of {service}");
     eventually(&what, limit, || Ok(ready(host, service)? == count))?;
     Ok(())
-}
-
-fn of(host: &Host, service: &str) -> anyhow::Result<Vec<TaskView>> {
-    host.netctl(&format!("service ps {service} -o json"))?.json()
 }
 
 /// Creates [`SERVICE`] on both nodes; its tasks are healthy while a file of theirs is there.
@@ -232,30 +228,18 @@ fn lists(n1: &Host, n2: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a `lab-tool fetch` reports at its end, behind what it said before.
-fn report(fetch: &mut lab::Process) -> anyhow::Result<Transfer> {
-    let said = fetch.wait(Duration::from_secs(30))?.stdout;
-    let last = said.lines().last().with_context(|| "a transfer reports nothing")?;
-    serde_json::from_str(last).with_context(|| format!("no report: {said}"))
-}
-
 /// Connections through a published port while their task leaves: they go on until they end, or until the service's
 /// patience does.
 fn connections(lab: &Lab, n1: &Host, client: &Host) -> anyhow::Result<()> {
-    let (to, octets) = (n1.at(80), 2_000_000.to_string());
+    let to = n1.at(80);
     let mut under_way = Vec::new();
     for n in 0..6 {
-        let line = [
-            "lab-tool", "fetch", "--to", &to, "--octets", &octets, "--rate", "400000",
-        ];
-        let mut fetch = client.spawn(&format!("long-{n}"), &line)?;
-        fetch.line("receiving", Duration::from_secs(10))?;
-        under_way.push(fetch);
+        under_way.push(start_fetch(client, &format!("long-{n}"), &to, 2_000_000, 400_000)?);
     }
     let begin = Instant::now();
     n1.netctl("service scale web=0 --detach")?.ok()?;
     for fetch in &mut under_way {
-        let seen = report(fetch)?;
+        let seen = fetch.report::<Transfer>(Duration::from_secs(30))?;
         ensure!(
             seen.lost() == 0 && seen.error.is_none(),
             "a connection was cut: {seen:?}"
@@ -284,21 +268,10 @@ fn connections(lab: &Lab, n1: &Host, client: &Host) -> anyhow::Result<()> {
     let to = n1.at(81);
     let answers = || tests::all_answered(client, None, &format!("--to {to} -n 1")).map(|_| true);
     eventually("brief to answer", SOON, answers)?;
-    let line = [
-        "lab-tool",
-        "fetch",
-        "--to",
-        &to,
-        "--octets",
-        "100000000",
-        "--rate",
-        "400000",
-    ];
-    let mut endless = client.spawn("endless", &line)?;
-    endless.line("receiving", Duration::from_secs(10))?;
+    let mut endless = start_fetch(client, "endless", &to, 100_000_000, 400_000)?;
     let begin = Instant::now();
     n1.netctl("service scale brief=0 --detach")?.ok()?;
-    let seen = report(&mut endless)?;
+    let seen = endless.report::<Transfer>(Duration::from_secs(30))?;
     let took = begin.elapsed();
     println!("an endless connection is cut after {} ms", took.as_millis());
     ensure!(seen.lost() > 0, "{seen:?}");
@@ -316,9 +289,9 @@ fn restarts(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
         .ok()?;
     // The command waits until it runs; that it has ended is told a moment later.
     eventually("the job to be complete", Duration::from_secs(10), || {
-        Ok(of(n1, "job")?.iter().all(|t| t.state == TaskState::Complete))
+        Ok(tasks_of(n1, "job")?.iter().all(|t| t.state == TaskState::Complete))
     })?;
-    let job = of(n1, "job")?;
+    let job = tasks_of(n1, "job")?;
     ensure!(job.len() == 1 && job.iter().all(|t| t.restarts == 0), "{job:?}");
 
     let script = format!("test -e {}/good-$NETD_NODE && exec sleep 1000", lab.folder().display());
@@ -345,7 +318,7 @@ fn restarts(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
         "the restarts to be used up on both nodes",
         Duration::from_secs(30),
         || {
-            let told = of(n1, "picky")?;
+            let told = tasks_of(n1, "picky")?;
             let stuck = told
                 .iter()
                 .any(|t| t.desired && t.exhausted && t.message.contains("no other node may take"));
@@ -358,7 +331,7 @@ fn restarts(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
     fs::write(lab.folder().join("good-n2"), "")?;
     n1.run(&line)?.ok()?;
     eventually("the task to run where it can", Duration::from_secs(30), || {
-        let told = of(n1, "picky")?;
+        let told = tasks_of(n1, "picky")?;
         Ok(told
             .iter()
             .any(|t| t.desired && t.state == TaskState::Running && t.hostname == "n2" && !t.exhausted))

@@ -3,8 +3,8 @@
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab};
-use model::api::{NetworkView, ServiceView};
-use tests::{SERVICE, address_kept, all_answered, by_ipvs, create_web, in_cluster, tally};
+use model::api::NetworkView;
+use tests::{SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, in_cluster, tally, vip_of};
 
 /// Networks that nobody here is in.
 const STRANGERS: &str = "--allow-from 203.0.113.0/24 --allow-from 2001:db8::/32";
@@ -154,8 +154,7 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
             ensure!(seen.answered.len() == 2, "by both tasks: {seen}");
         }
     }
-    let aaa: ServiceView = n1.netctl("service inspect aaa -o json")?.json()?;
-    let vip = aaa.service.vips.values().next().context("aaa has no VIP")?.v4;
+    let vip = vip_of(n1, "aaa")?.v4;
     all_answered(
         n1,
         Some("t1"),
@@ -174,7 +173,7 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
 fn whom_tasks_see_who_may_come_and_how_long() {
     in_cluster("knobs", 3, |lab| {
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t1", "app", None)?;
         create_web(lab, "app", 2)?;
         n1.netctl("service publish web 80")?.ok()?;

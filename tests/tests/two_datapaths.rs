@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::traffic::{Tally, Transfer};
+use lab::traffic::Tally;
 use lab::{Attached, Host, Lab};
-use model::api::{NodeView, ServiceView};
 use model::row::Datapath;
 use tests::{
-    SERVICE, address_kept, all_answered, counter, create_web, homes, in_lab, known, ports_apart, rate, running, status,
+    SERVICE, address_kept, all_answered, counter, create_app_network, create_web, fetch_whole, homes, in_lab,
+    inspect_node, known, ports_apart, rate, running, start_tally, status, vip_of,
 };
 
 /// One node's data path each.
@@ -37,7 +37,7 @@ fn nodes_of_both_data_paths_carry_each_others_traffic() {
         lab.form_cluster().context("a kernel with both data paths?")?;
         let n1 = lab.host("n1")?;
         for (name, _, wanted) in MODES {
-            let seen: NodeView = n1.netctl(&format!("node inspect {name} -o json"))?.json()?;
+            let seen = inspect_node(n1, name)?;
             ensure!(
                 seen.datapath == Some(wanted),
                 "{name}: {:?}, {:?}",
@@ -45,7 +45,7 @@ fn nodes_of_both_data_paths_carry_each_others_traffic() {
                 seen.datapath_why
             );
         }
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         let mut tasks = Vec::new();
         for node in lab.nodes() {
             let name = format!("t-{}", node.name());
@@ -92,7 +92,7 @@ fn between_tasks(tasks: &Tasks<'_>) -> anyhow::Result<()> {
                     address_kept(node, Some(name.as_str()), &format!("--to {to} -n 10 {udp}"))
                         .with_context(|| format!("{name} to {other}"))?;
                 }
-                whole(node, Some(name.as_str()), &to)?;
+                fetch_whole(node, Some(name.as_str()), &to, 300_000)?;
             }
         }
     }
@@ -101,11 +101,7 @@ fn between_tasks(tasks: &Tasks<'_>) -> anyhow::Result<()> {
 
 /// From a task of each node, also by a port that is not published.
 fn virtual_address(lab: &Lab, tasks: &Tasks<'_>) -> anyhow::Result<()> {
-    let web: ServiceView = lab
-        .host("n1")?
-        .netctl(&format!("service inspect {SERVICE} -o json"))?
-        .json()?;
-    let vip = *web.service.vips.values().next().context("web has no VIP")?;
+    let vip = vip_of(lab.host("n1")?, SERVICE)?;
     let v6 = vip.v6.context("web has no IPv6 VIP")?;
     for (node, name, _) in tasks {
         for port in [8080, 80] {
@@ -116,7 +112,7 @@ fn virtual_address(lab: &Lab, tasks: &Tasks<'_>) -> anyhow::Result<()> {
                         .with_context(|| format!("from {name}"))?;
                     all_three(&seen)?;
                 }
-                whole(node, Some(name.as_str()), &to)?;
+                fetch_whole(node, Some(name.as_str()), &to, 300_000)?;
             }
         }
     }
@@ -147,7 +143,7 @@ fn published(lab: &Lab, tasks: &Tasks<'_>) -> anyhow::Result<()> {
             }
             // Some of them reach a task elsewhere.
             for _ in 0..4 {
-                whole(client, None, &to)?;
+                fetch_whole(client, None, &to, 300_000)?;
             }
         }
         all_three(&all_answered(through, None, "--to 127.0.0.1:8080 -n 40")?)?;
@@ -164,45 +160,16 @@ fn scaled_under_load(lab: &Lab) -> anyhow::Result<()> {
         known(lab, SERVICE, 6)?;
         let to = lab.host(through)?.at(8080);
         ports_apart(client, None, LOAD)?;
-        let argv = [
-            "lab-tool",
-            "tally",
-            "--announce",
-            "--to",
-            &to,
-            "--rate",
-            &often,
-            "--duration",
-            "15",
-        ];
-        let mut load = client.spawn(&format!("load-{through}"), &argv)?;
-        load.line("ready", Duration::from_secs(20))?;
+        let words = format!("--to {to} --rate {often} --duration 15");
+        let mut load = start_tally(client, &format!("load-{through}"), &words)?;
         n1.netctl("service scale web=3")?.ok()?;
-        let out = load.wait(Duration::from_secs(60))?;
-        let json = out.stdout.lines().find(|l| l.starts_with('{')).context("no report")?;
-        let seen: Tally = serde_json::from_str(json)?;
+        let seen: Tally = load.report(Duration::from_secs(60))?;
         ensure!(
             seen.errors() == 0 && seen.tried > 0,
             "through {through}, drained without a loss: {seen}"
         );
         running(n1, 3)?;
     }
-    Ok(())
-}
-
-/// Octets in both directions of a flow that is longer than a few packets.
-fn whole(host: &Host, netns: Option<&str>, to: &str) -> anyhow::Result<()> {
-    let argv = ["lab-tool", "fetch", "--to", to, "--octets", "300000"];
-    let fetched: Transfer = match netns {
-        Some(netns) => host.in_netns(netns, &argv)?,
-        None => host.run(&argv)?,
-    }
-    .json()?;
-    ensure!(
-        fetched.lost() == 0 && fetched.error.is_none(),
-        "{} from {to}: {fetched:?}",
-        host.name()
-    );
     Ok(())
 }
 

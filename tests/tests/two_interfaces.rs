@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::{HostKind, Options, eventually};
-use tests::{address_kept, all_answered, create_web, in_lab_with};
+use tests::{address_kept, all_answered, create_app_network, create_web, in_lab_with};
 
 #[test]
 fn a_second_card_leads_to_tasks_and_back() {
@@ -17,7 +17,7 @@ fn a_second_card_leads_to_tasks_and_back() {
         // Each host has two addresses, so the cluster is told which.
         lab.form_cluster()?;
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/16 --ipv6")?.ok()?;
+        create_app_network(n1)?;
         n1.attach("t1", "app", None)?;
         lab.switch().serve("beyond", &["lab-tool", "serve", "--port", "7000"])?;
         let (v4, v6) = n1.beyond();

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use lab::{Host, eventually};
 use model::api::EndpointView;
 use tests::managers::SETTLED;
-use tests::{address_kept, all_answered, by_ipvs, create_web, in_cluster, running, status};
+use tests::{address_kept, all_answered, by_ipvs, create_web, in_cluster, running, status, vip_of};
 
 #[test]
 fn workers_go_on_without_managers() {
@@ -111,8 +111,7 @@ fn names(host: &Host, netns: &str) -> anyhow::Result<()> {
 
 /// The VIP of web, with its port.
 fn vip(host: &Host) -> anyhow::Result<String> {
-    let service: model::api::ServiceView = host.netctl("service inspect web -o json")?.json()?;
-    let vip = service.service.vips.values().next().context("web has no VIP")?;
+    let vip = vip_of(host, "web")?;
     Ok(format!("{}:80", vip.v4))
 }
 

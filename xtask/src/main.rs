@@ -6,7 +6,6 @@ mod build;
 mod demo;
 mod ebpf;
 mod fuzz;
-mod load;
 mod packages;
 mod sim;
 mod stories;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
+use crate::exec::Output;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::wait::eventually;
@@ -20,17 +21,10 @@ impl Lab {
         for node in self.nodes() {
             node.start_netd()?;
         }
-        first
-            .netctl(&format!("cluster init --advertise-addr {}", first.address()))?
-            .ok()?;
+        first.init_cluster()?;
         let token = first.join_token()?;
         for node in others {
-            node.netctl(&format!(
-                "cluster join {token} {} --advertise-addr {}",
-                first.at(2377),
-                node.address()
-            ))?
-            .ok()?;
+            node.join(first, &token)?.ok()?;
         }
         for node in self.nodes() {
             node.start_runner()?;
@@ -43,6 +37,18 @@ impl Lab {
 }
 
 impl Host {
+    /// Makes a cluster of this node, at its address on the underlay.
+    pub fn init_cluster(&self) -> anyhow::Result<Output> {
+        self.netctl(&format!("cluster init --advertise-addr {}", self.address()))?
+            .ok()
+    }
+
+    /// Asks to join the cluster of `manager`. A refusal is in the output, not an error.
+    pub fn join(&self, manager: &Host, token: &str) -> anyhow::Result<Output> {
+        let (to, own) = (manager.at(2377), self.address());
+        self.netctl(&format!("cluster join {token} {to} --advertise-addr {own}"))
+    }
+
     /// The token that workers join with.
     ///
     /// # Errors

@@ -271,6 +271,14 @@ pub struct Process {
 }
 
 impl Process {
+    /// Waits for a `lab-tool` to end and parses the line of JSON that it printed.
+    pub fn report<T: DeserializeOwned>(&mut self, limit: Duration) -> anyhow::Result<T> {
+        let out = self.wait(limit)?;
+        let json = out.stdout.lines().find(|line| line.starts_with('{'));
+        serde_json::from_str(json.unwrap_or_default())
+            .with_context(|| format!("{} printed no report: {}", out.command, out.stdout))
+    }
+
     /// What it has written so far, both streams.
     pub fn output(&self) -> String {
         let mut text = Vec::new();

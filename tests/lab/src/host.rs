@@ -122,8 +122,16 @@ impl Host {
     ///
     /// As [`Host::run`].
     pub fn sh(&self, line: &str) -> anyhow::Result<Output> {
+        self.sh_in(None, line)
+    }
+
+    /// Like [`Host::sh`], inside `netns` if one is given.
+    pub fn sh_in(&self, netns: Option<&str>, line: &str) -> anyhow::Result<Output> {
         let argv: Vec<&str> = line.split_whitespace().collect();
-        self.run(&argv)
+        match netns {
+            Some(netns) => self.in_netns(netns, &argv),
+            None => self.run(&argv),
+        }
     }
 
     /// `netctl` with the words of `line`.

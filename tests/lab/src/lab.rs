@@ -35,6 +35,23 @@ pub struct Options {
     pub kind: Option<HostKind>,
 }
 
+impl Options {
+    /// The defaults, with these numbers of hosts and the programs of `bin_dir`.
+    pub fn new(nodes: u8, clients: u8, bin_dir: &Path) -> Options {
+        Options {
+            nodes,
+            clients,
+            bin_dir: Some(bin_dir.to_owned()),
+            ..Options::default()
+        }
+    }
+
+    #[must_use]
+    pub fn without_ipv6(self) -> Options {
+        Options { ipv6: false, ..self }
+    }
+}
+
 impl Default for Options {
     fn default() -> Options {
         Options {

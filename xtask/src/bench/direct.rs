@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use lab::{Lab, Options};
+use tests::all_answered;
 
 /// Network of the hand-made VXLAN; n1 is .1, the server .2.
 const SERVER: &str = "10.99.0.2";
@@ -14,15 +15,7 @@ const PORT: &str = "80";
 
 /// Makes the lab; answers it with the address that the client asks.
 pub(super) fn lab(name: &str, programs: &Path) -> anyhow::Result<(Lab, String)> {
-    let lab = Lab::new(
-        name,
-        Options {
-            nodes: 2,
-            clients: 1,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new(name, Options::new(2, 1, programs))?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
     let (a, b) = (n1.v4(), n2.v4());
     // nolearning with one entry each: what a control plane would have written.
@@ -55,10 +48,6 @@ pub(super) fn lab(name: &str, programs: &Path) -> anyhow::Result<(Lab, String)> 
     n2.serve_in_netns(&netns, "server", &["lab-tool", "serve", "--port", PORT])?;
     let client = lab.client()?;
     client.sh(&format!("ip route add 10.99.0.0/24 via {a}"))?.ok()?;
-    client
-        .run(&["lab-tool", "tally", "--to", &format!("{SERVER}:{PORT}"), "-n", "3"])?
-        .json::<lab::traffic::Tally>()
-        .and_then(|t| if t.ok() == 3 { Ok(()) } else { anyhow::bail!("{t}") })
-        .context("the hand-made VXLAN does not carry")?;
+    all_answered(client, None, &format!("--to {SERVER}:{PORT} -n 3")).context("the hand-made VXLAN does not carry")?;
     Ok((lab, format!("{SERVER}:{PORT}")))
 }

@@ -61,14 +61,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
 }
 
 fn cluster(programs: &Path) -> anyhow::Result<Lab> {
-    let lab = Lab::new(
-        "bench-growth",
-        Options {
-            nodes: 4,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new("bench-growth", Options::new(4, 1, programs))?;
     lab.form_cluster()?;
     let n1 = lab.host("n1")?;
     n1.netctl("node promote n2 n3")?.ok()?;

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use lab::traffic::{self, Tally};
+use lab::traffic::{self};
 use lab::{Lab, Options, eventually};
+use tests::all_answered;
 
 use super::figure::Figure;
 use super::{Effort, direct};
@@ -94,15 +95,7 @@ pub(super) fn measure(side: &Side, load: &str, seconds: f64) -> anyhow::Result<f
 
 /// Two nodes with netd; the backend is a namespace on n2, published through n1.
 pub(super) fn netd(name: &str, programs: &Path) -> anyhow::Result<Side> {
-    let lab = Lab::new(
-        name,
-        Options {
-            nodes: 2,
-            clients: 1,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new(name, Options::new(2, 1, programs))?;
     lab.form_cluster()?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
     n1.netctl("network create bench --subnet 10.88.0.0/16")?.ok()?;
@@ -112,11 +105,7 @@ pub(super) fn netd(name: &str, programs: &Path) -> anyhow::Result<Side> {
     n1.netctl("service publish web 80")?.ok()?;
     let target = n1.at(80);
     eventually("the published port to answer", Duration::from_secs(10), || {
-        let tally: Tally = lab
-            .client()?
-            .run(&["lab-tool", "tally", "--to", &target, "-n", "3", "--timeout-ms", "300"])?
-            .json()?;
-        anyhow::ensure!(tally.ok() == 3, "{tally}");
+        all_answered(lab.client()?, None, &format!("--to {target} -n 3 --timeout-ms 300"))?;
         Ok(true)
     })
     .context("netd's side")?;

@@ -9,11 +9,12 @@ use anyhow::{Context, ensure};
 use lab::traffic::Tally;
 use lab::{Host, Lab, Options, eventually};
 use model::EndpointId;
-use model::api::{ServiceView, TaskState, TaskView};
+use model::api::{ServiceView, TaskState};
+use tests::{desired_tasks, running, start_steady, tally};
 
 use super::Effort;
 use super::figure::Figure;
-use crate::{load, ui};
+use crate::ui;
 
 /// Metric, and what Docker Swarm 20.10 needed with three nodes in namespaces on such a machine, seconds.
 const METRICS: [(&str, f64); 5] = [
@@ -31,15 +32,7 @@ const UPDATE_S: u32 = 20;
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     eprintln!("swarm: recorded figures of Docker 20.10, not measured here");
     let lab = ui::during("three nodes", || {
-        let lab = Lab::new(
-            "bench-services",
-            Options {
-                nodes: 3,
-                clients: 1,
-                bin_dir: Some(programs.to_owned()),
-                ..Options::default()
-            },
-        )?;
+        let lab = Lab::new("bench-services", Options::new(3, 1, programs))?;
         lab.form_cluster()?;
         Ok(lab)
     })?;
@@ -83,7 +76,8 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
         "service create web --replicas 3 --publish 80 --detach -- {tool} serve --port 80"
     ))?
     .ok()?;
-    eventually("the first answer", LIMIT, || Ok(one(client, &n1.at(80))?.ok() == 1))?;
+    let one = format!("--to {} -n 1 --timeout-ms 200", n1.at(80));
+    eventually("the first answer", LIMIT, || Ok(tally(client, None, &one)?.ok() == 1))?;
     took("create_first_s", start);
     running(n1, 3)?;
 
@@ -97,7 +91,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     let start = kill_task(lab)?;
     took("task_replaced_s", start);
 
-    let mut load = load::steady(client, "services-load", &n1.at(80), UPDATE_S)?;
+    let mut load = start_steady(client, "services-load", &n1.at(80), UPDATE_S)?;
     let start = Instant::now();
     n1.netctl("service update web --env ROUND=2 --update-parallelism 1 --timeout 2m")?
         .ok()?;
@@ -107,16 +101,14 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
         start.elapsed() < Duration::from_secs(UPDATE_S.into()),
         "the update took longer than requests were made"
     );
-    let tally = load::finish(&mut load)?;
+    let tally: Tally = load.report(Duration::from_secs(60))?;
     ensure!(tally.tried > 0, "no request was made during the update");
     let lost = u32::try_from(tally.errors()).unwrap_or(u32::MAX);
 
     let start = Instant::now();
     let victim = lost_node(lab)?;
     took("node_replaced_s", start);
-    victim.heal()?;
-    victim.start_netd()?;
-    victim.start_runner()?;
+    victim.power_on()?;
     n1.sees_ready(3, Duration::from_secs(30))?;
 
     n1.netctl("service rm web")?.ok()?;
@@ -134,7 +126,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
 /// Kills one task's process; returns when it was killed, once another one takes new flows in its place.
 fn kill_task(lab: &Lab) -> anyhow::Result<Instant> {
     let n1 = lab.host("n1")?;
-    let before = wanted(n1)?;
+    let before = desired_tasks(n1)?;
     let task = before.first().context("no task")?;
     let host = lab.host(&task.hostname)?;
     // The nth process of a host is not the nth slot: whichever dies, one restart more is seen.
@@ -146,7 +138,7 @@ fn kill_task(lab: &Lab) -> anyhow::Result<Instant> {
     let start = Instant::now();
     host.kill_process(pid)?;
     eventually("the task to be replaced", LIMIT, || {
-        let now = wanted(n1)?;
+        let now = desired_tasks(n1)?;
         let again = now
             .iter()
             .find(|t| t.restarts > restarts.get(&t.id).copied().unwrap_or(0) && t.state == TaskState::Running);
@@ -162,7 +154,7 @@ fn lost_node(lab: &Lab) -> anyhow::Result<&Host> {
     let n1 = lab.host("n1")?;
     let victim = lab.host("n3")?;
     ensure!(
-        wanted(n1)?.iter().any(|t| t.hostname == "n3"),
+        desired_tasks(n1)?.iter().any(|t| t.hostname == "n3"),
         "no task is on n3: its loss would prove nothing"
     );
     victim.power_cut()?;
@@ -172,30 +164,4 @@ fn lost_node(lab: &Lab) -> anyhow::Result<&Host> {
         Ok(elsewhere.count() == 6)
     })?;
     Ok(victim)
-}
-
-fn wanted(host: &Host) -> anyhow::Result<Vec<TaskView>> {
-    let all: Vec<TaskView> = host.netctl("service ps web -o json")?.json()?;
-    Ok(all.into_iter().filter(|t| t.desired).collect())
-}
-
-/// Waits until exactly `count` tasks are wanted and run, and none is on its way out.
-fn running(host: &Host, count: usize) -> anyhow::Result<()> {
-    eventually(&format!("{count} running tasks"), LIMIT, || {
-        let wanted = wanted(host)?;
-        let run = wanted.iter().filter(|t| t.state == TaskState::Running).count();
-        ensure!(
-            wanted.len() == count && run == count,
-            "{run} of {} wanted tasks run",
-            wanted.len()
-        );
-        Ok(true)
-    })
-    .map(drop)
-}
-
-fn one(client: &Host, to: &str) -> anyhow::Result<Tally> {
-    client
-        .run(&["lab-tool", "tally", "--to", to, "-n", "1", "--timeout-ms", "200"])?
-        .json()
 }

@@ -1,7 +1,5 @@
 //! netd's socket, asked over a connection that stays open: a process for each request would be most of what is measured.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, ensure};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
@@ -18,8 +16,7 @@ pub(super) struct Socket {
 impl Socket {
     /// Connects to the netd of a host.
     pub(super) async fn connect(host: &Host) -> anyhow::Result<Socket> {
-        let socket: PathBuf = format!("/proc/{}/root/run/netd/netd.sock", host.init_pid()).into();
-        let stream = UnixStream::connect(&socket).await.context("connecting to netd")?;
+        let stream = UnixStream::connect(host.socket()).await.context("connecting to netd")?;
         let (send, connection) = handshake(TokioIo::new(stream)).await.context("HTTP with netd")?;
         tokio::spawn(connection);
         Ok(Socket { send })

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
 use lab::traffic::Tally;
 use lab::{Lab, eventually};
-use model::api::ServiceView;
+use tests::{tally, vip_of};
 
 use super::show::Show;
 
@@ -54,8 +53,7 @@ pub(super) fn publish(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
         );
     }
 
-    let web: ServiceView = n1.netctl("service inspect web -o json")?.json()?;
-    let vip = web.service.vips.values().next().context("web has no virtual address")?;
+    let vip = vip_of(n1, "web")?;
     for to in std::iter::once(format!("{}:80", vip.v4)).chain(vip.v6.map(|a| format!("[{a}]:80"))) {
         for udp in ["", "--udp"] {
             let tally = show.tally(n1, Some("t1"), &format!("--to {to} -n 100 {udp}"))?;
@@ -102,11 +100,7 @@ fn taken(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     owner.kill();
     // Nothing half-made: the same port is free on every node once its owner is gone.
     eventually("the port to be free", Duration::from_secs(5), || {
-        Ok(n2
-            .run(&["lab-tool", "tally", "--to", "127.0.0.1:8088", "-n", "1"])?
-            .json::<Tally>()?
-            .ok()
-            == 0)
+        Ok(tally(n2, None, "--to 127.0.0.1:8088 -n 1")?.ok() == 0)
     })?;
     Ok(())
 }

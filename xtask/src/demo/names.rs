@@ -3,23 +3,16 @@
 use std::collections::BTreeSet;
 
 use lab::{Host, Lab};
-use model::api::ServiceView;
+use tests::{inspect_service, rcode_in, start_resolver, task_addresses};
 
-use super::services::tasks;
 use super::show::Show;
 
 pub(super) fn ask(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
-    lab.switch()
-        .serve("names", &["lab-tool", "names", "--listen", "198.18.0.1:53"])?;
-    let web: ServiceView = n1.netctl("service inspect web -o json")?.json()?;
+    start_resolver(lab)?;
+    let web = inspect_service(n1, "web")?;
     let vips: BTreeSet<String> = web.service.vips.values().map(|v| v.v4.to_string()).collect();
-    let backends: BTreeSet<String> = tasks(n1)?
-        .into_iter()
-        .filter(|t| t.desired)
-        .flat_map(|t| t.addresses)
-        .filter(|a| !a.contains(':'))
-        .collect();
+    let backends = task_addresses(n1)?;
 
     for (what, words, expected) in [
         ("web by UDP", "web A", &vips),
@@ -53,13 +46,8 @@ pub(super) fn ask(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     );
 
     let unknown = dig(show, n1, "nosuchservice A")?;
-    let status = unknown
-        .split("status: ")
-        .nth(1)
-        .and_then(|r| r.split(',').next())
-        .unwrap_or("no answer")
-        .to_owned();
-    show.expect("an unknown name of ours", "NXDOMAIN", &status, status == "NXDOMAIN");
+    let status = rcode_in(&unknown);
+    show.expect("an unknown name of ours", "NXDOMAIN", status, status == "NXDOMAIN");
     let foreign = dig(show, n1, "+short www.example.org A")?;
     show.expect(
         "a foreign name, from the host's resolver",
@@ -71,8 +59,9 @@ pub(super) fn ask(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
 }
 
 fn dig(show: &Show, host: &Host, words: &str) -> anyhow::Result<String> {
-    let line = format!("nsenter --net=/run/netns/t1 -- dig @127.0.0.11 +time=2 +tries=1 {words}");
-    Ok(show.run(host, &line)?.stdout)
+    let out = tests::dig(host, "t1", &format!("+time=2 +tries=1 {words}"))?;
+    show.output(&out);
+    Ok(out.stdout)
 }
 
 fn list(all: &BTreeSet<String>) -> String {

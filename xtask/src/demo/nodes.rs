@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use lab::Lab;
-use model::api::Status;
 
 use super::show::Show;
 use crate::ui;
@@ -21,17 +20,11 @@ pub(super) fn form(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     );
 
     let n1 = lab.host("n1")?;
-    show.run(n1, &format!("netctl cluster init --advertise-addr {}", n1.v4()))?
-        .ok()?;
+    show.output(&n1.init_cluster()?);
     let token = n1.join_token()?;
     let start = Instant::now();
     for node in lab.nodes().iter().skip(1) {
-        let join = format!(
-            "netctl cluster join {token} {} --advertise-addr {}",
-            n1.at(2377),
-            node.v4()
-        );
-        show.run(node, &join)?.ok()?;
+        show.output(&node.join(n1, &token)?.ok()?);
     }
     for node in lab.nodes() {
         node.start_runner()?;
@@ -66,7 +59,7 @@ pub(super) fn form(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
 pub(super) fn status(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     let seen = show.run(n1, "netctl status")?;
-    let status: Status = n1.netctl("status -o json")?.json()?;
+    let status = tests::status(n1)?;
     let living = status
         .nodes
         .iter()

@@ -4,17 +4,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lab::{Attached, Host, Lab, OUTSIDE_V4, eventually};
-use model::{
-    api::{NetworkView, NodeView, Status},
-    row::Datapath,
-};
+use model::{api::NetworkView, row::Datapath};
+use tests::{answers_ping, counter, create_app_network, inspect_node, ping_from_foreign_source, send_vxlan};
 
 use super::show::Show;
 
 pub(super) fn talk(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-    show.run(n1, "netctl network create app --subnet 10.77.0.0/16 --ipv6")?
-        .ok()?;
+    show.output(&create_app_network(n1)?);
     n1.make_netns("t1")?;
     n2.make_netns("t2")?;
     show.run(n1, "netctl endpoint add t1 --netns /run/netns/t1 --network app")?
@@ -24,10 +21,7 @@ pub(super) fn talk(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let t2 = addresses(n2, "t2")?;
     n2.serve_in_netns("t2", "t2", &["lab-tool", "serve", "--port", "9000", "--task", "t2"])?;
     let v6 = t2.v6.clone().context("the endpoint has no IPv6 address")?;
-    // The row of t2 travels by gossip: the first ping waits for it.
-    eventually("t1 to know where t2 is", Duration::from_secs(10), || {
-        Ok(n1.in_netns("t1", &["ping", "-c", "1", "-W", "1", &t2.v4])?.success())
-    })?;
+    answers_ping(n1, "t1", &t2.v4)?;
 
     for address in [t2.v4.as_str(), v6.as_str()] {
         let ping = n1.in_netns("t1", &["ping", "-c", "10", "-i", "0.05", "-W", "1", address])?;
@@ -85,22 +79,15 @@ pub(super) fn talk(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
 /// What must not get through: VXLAN from a stranger, a task with somebody else's address.
 fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Result<()> {
     let n2 = lab.host("n2")?;
-    let node: NodeView = n2.netctl("node inspect n2 -o json")?.json()?;
+    let node = inspect_node(n2, "n2")?;
     if node.datapath == Some(Datapath::Ipvs) {
         strange(lab, show, n1, n2)?;
-        let ping = from_elsewhere(n1, t2)?;
+        let ping = ping_from_foreign_source(n1, "t1", &t2.v4, 5)?;
         show.expect("5 pings from a foreign source", "0 answered", ping, !ping);
         return Ok(());
     }
     let before = counter(n2, "drop_vxlan_from_stranger")?;
-    // VXLAN header (RFC 7348) with VNI 1, then an empty Ethernet frame: the outer source alone decides.
-    let frame = format!("0800000000000100{}0800", "020000000001020000000002");
-    let line = format!(
-        "lab-tool send --to {} --hex {frame}{} -n 20",
-        n2.at(4789),
-        "00".repeat(46)
-    );
-    show.run(lab.client()?, &line)?.ok()?;
+    show.output(&send_vxlan(lab.client()?, n2, 20)?);
     let grown = grows(n2, "drop_vxlan_from_stranger", before, 20)?;
     show.expect(
         "20 VXLAN packets from a stranger",
@@ -110,7 +97,7 @@ fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Resul
     );
 
     let before = counter(n1, "drop_task_source_not_its_own")?;
-    let answered = from_elsewhere(n1, t2)?;
+    let answered = ping_from_foreign_source(n1, "t1", &t2.v4, 5)?;
     let grown = grows(n1, "drop_task_source_not_its_own", before, 5)?;
     show.expect(
         "5 pings from a foreign source",
@@ -119,30 +106,6 @@ fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Resul
         !answered && grown >= 5,
     );
     Ok(())
-}
-
-/// Pings from inside t1, from an address that t1 was not given: whether one was answered.
-fn from_elsewhere(n1: &Host, t2: &Attached) -> anyhow::Result<bool> {
-    n1.run(&["ip", "-n", "t1", "addr", "add", "10.77.200.200/32", "dev", "eth0"])?
-        .ok()?;
-    let ping = n1.in_netns(
-        "t1",
-        &[
-            "ping",
-            "-c",
-            "5",
-            "-i",
-            "0.05",
-            "-W",
-            "1",
-            "-I",
-            "10.77.200.200",
-            &t2.v4,
-        ],
-    )?;
-    n1.run(&["ip", "-n", "t1", "addr", "del", "10.77.200.200/32", "dev", "eth0"])?
-        .ok()?;
-    Ok(ping.success())
 }
 
 /// By IPVS the packet filter drops a stranger's packets, and `status` does not count them: none comes out of the network's
@@ -182,11 +145,6 @@ pub(super) fn addresses(host: &Host, endpoint: &str) -> anyhow::Result<Attached>
         v6: view.v6.map(|a| a.to_string()),
         netns: view.netns,
     })
-}
-
-fn counter(host: &Host, name: &str) -> anyhow::Result<u64> {
-    let status: Status = host.netctl("status -o json")?.json()?;
-    Ok(status.counters.get(name).copied().unwrap_or(0))
 }
 
 /// How far a counter has grown once it has reached `by` or 2 s are over.

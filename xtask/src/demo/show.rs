@@ -33,25 +33,29 @@ impl Show {
 
     /// Runs a command of one line and shows it with its output.
     pub(super) fn run(&self, host: &Host, line: &str) -> anyhow::Result<Output> {
-        let argv: Vec<&str> = line.split_whitespace().collect();
-        self.argv(host, &argv)
+        let out = host.sh(line)?;
+        self.output(&out);
+        Ok(out)
     }
 
-    /// As [`Show::run`], for words that hold blanks.
-    pub(super) fn argv(&self, host: &Host, argv: &[&str]) -> anyhow::Result<Output> {
-        let out = host.run(argv)?;
-        show(&out);
-        Ok(out)
+    /// Prints a command that has run, with its output.
+    pub(super) fn output(&self, out: &Output) {
+        println!("  {}", bold(&out.command));
+        let all = out.all();
+        for line in all.lines().take(LINES) {
+            println!("    {line}");
+        }
+        if all.lines().count() > LINES {
+            println!("    ... {} more lines", all.lines().count() - LINES);
+        }
+        if !out.success() {
+            println!("    (exit {})", out.code);
+        }
     }
 
     /// Runs `lab-tool tally` and shows the command with a summary.
     pub(super) fn tally(&self, host: &Host, netns: Option<&str>, words: &str) -> anyhow::Result<Tally> {
-        let line = format!("lab-tool tally {words}");
-        let argv: Vec<&str> = line.split_whitespace().collect();
-        let out = match netns {
-            Some(netns) => host.in_netns(netns, &argv)?,
-            None => host.run(&argv)?,
-        };
+        let out = host.sh_in(netns, &format!("lab-tool tally {words}"))?;
         println!("  {}", out.command);
         let tally: Tally = out.json()?;
         println!("    {tally}");
@@ -104,18 +108,4 @@ impl Show {
 
 fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
-}
-
-fn show(out: &Output) {
-    println!("  {}", bold(&out.command));
-    let all = out.all();
-    for line in all.lines().take(LINES) {
-        println!("    {line}");
-    }
-    if all.lines().count() > LINES {
-        println!("    ... {} more lines", all.lines().count() - LINES);
-    }
-    if !out.success() {
-        println!("    (exit {})", out.code);
-    }
 }

@@ -202,6 +202,18 @@ impl Host {
         Ok(())
     }
 
+    /// Ends a [`Host::power_cut`]: restores the cable, then starts netd and netd-run.
+    pub fn power_on(&self) -> anyhow::Result<()> {
+        self.heal()?;
+        self.start_netd()?;
+        self.start_runner()
+    }
+
+    /// The path of netd's socket, as seen from outside the host.
+    pub fn socket(&self) -> PathBuf {
+        format!("/proc/{}/root/run/netd/netd.sock", self.init_pid()).into()
+    }
+
     /// What netd has logged since its last start.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -27,16 +27,7 @@ pub(super) struct Cluster {
 }
 
 fn lab(name: &str, programs: &Path, nodes: u8) -> anyhow::Result<Lab> {
-    let lab = Lab::new(
-        name,
-        Options {
-            nodes,
-            clients: 0,
-            ipv6: false,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new(name, Options::new(nodes, 0, programs).without_ipv6())?;
     lab.form_cluster()?;
     Ok(lab)
 }
@@ -127,14 +118,9 @@ impl Side for Cluster {
     }
 }
 
-/// The socket of a host's netd, from outside of the host.
-fn socket(node: &Host) -> PathBuf {
-    format!("/proc/{}/root/run/netd/netd.sock", node.init_pid()).into()
-}
-
 /// Reads a watch until it ends; each line goes to `take`.
 fn watch(node: &Host, resource: &str, mut take: impl FnMut(&[u8], Instant) + Send + 'static) -> anyhow::Result<()> {
-    let socket = socket(node);
+    let socket = node.socket();
     let mut stream = UnixStream::connect(&socket).with_context(|| format!("connecting to netd of {}", node.name()))?;
     write!(
         stream,

@@ -35,16 +35,7 @@ impl Drop for Cluster {
 impl Cluster {
     pub(super) fn new(programs: &Path, nodes: u8) -> anyhow::Result<Cluster> {
         packages::ensure(packages::SERF)?;
-        let lab = Lab::new(
-            "gossip-serf",
-            Options {
-                nodes,
-                clients: 0,
-                ipv6: false,
-                bin_dir: Some(programs.to_owned()),
-                ..Options::default()
-            },
-        )?;
+        let lab = Lab::new("gossip-serf", Options::new(nodes, 0, programs).without_ipv6())?;
         let (tell, told) = channel();
         let mut cluster = Cluster {
             monitors: Vec::new(),

@@ -55,15 +55,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
 
 /// One host, with nothing on it.
 fn lab(programs: &Path) -> anyhow::Result<Lab> {
-    Lab::new(
-        "bench-passes",
-        Options {
-            nodes: 1,
-            clients: 0,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )
+    Lab::new("bench-passes", Options::new(1, 0, programs))
 }
 
 type Said = std::collections::BTreeMap<String, String>;

@@ -47,19 +47,10 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
 }
 
 fn one(programs: &Path, services: u32, name: &str) -> anyhow::Result<Vec<Figure>> {
-    let lab = Lab::new(
-        "bench-restart",
-        Options {
-            nodes: 2,
-            clients: 0,
-            ipv6: false,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new("bench-restart", Options::new(2, 0, programs).without_ipv6())?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
     n1.start_netd()?;
-    n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+    n1.init_cluster()?;
     n1.netctl(&format!("network create bench --subnet {SUBNET}"))?.ok()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -96,12 +87,7 @@ fn one(programs: &Path, services: u32, name: &str) -> anyhow::Result<Vec<Figure>
     n2.start_netd()?;
     let begun = Instant::now();
     let token = n1.join_token()?;
-    n2.netctl(&format!(
-        "cluster join {token} {} --advertise-addr {}",
-        n1.at(2377),
-        n2.v4()
-    ))?
-    .ok()?;
+    n2.join(n1, &token)?.ok()?;
     ui::during("a node that joins", || runtime.block_on(applied(n2, revision)))?;
     let joined = begun.elapsed().as_secs_f64();
     eprintln!(

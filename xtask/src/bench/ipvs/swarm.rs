@@ -20,15 +20,7 @@ const TASK: (&str, &str) = ("10.0.0.4", "02:42:0a:00:00:04");
 const PORT: u16 = 80;
 
 pub(super) fn side(programs: &Path) -> anyhow::Result<Side> {
-    let lab = Lab::new(
-        "bench-swarm",
-        Options {
-            nodes: 2,
-            clients: 1,
-            bin_dir: Some(programs.to_owned()),
-            ..Options::default()
-        },
-    )?;
+    let lab = Lab::new("bench-swarm", Options::new(2, 1, programs))?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
     network(n1, "sbox", SBOX, 2, (n2, TASK))?;
     network(n2, "task", TASK, 3, (n1, SBOX))?;

@@ -24,16 +24,7 @@ pub(super) struct Members {
 impl Members {
     pub(super) fn new(programs: &Path, disk: &Path) -> anyhow::Result<Members> {
         packages::ensure(packages::ETCD)?;
-        let lab = Lab::new(
-            "raft-etcd",
-            Options {
-                nodes: 3,
-                clients: 0,
-                ipv6: false,
-                bin_dir: Some(programs.to_owned()),
-                ..Options::default()
-            },
-        )?;
+        let lab = Lab::new("raft-etcd", Options::new(3, 0, programs).without_ipv6())?;
         let peer = |h: &Host| format!("http://{}:2380", h.v4());
         let all: Vec<String> = lab
             .nodes()

@@ -40,11 +40,10 @@ impl Managers {
             node.start_netd()?;
         }
         let n1 = lab.host("n1")?;
-        n1.netctl(&format!("cluster init --advertise-addr {}", n1.v4()))?.ok()?;
+        n1.init_cluster()?;
         let token = n1.netctl("cluster token manager -q")?.ok()?.stdout.trim().to_owned();
         for node in lab.nodes().iter().skip(1) {
-            let join = format!("cluster join {token} {} --advertise-addr {}", n1.at(2377), node.v4());
-            node.netctl(&join)?.ok()?;
+            node.join(n1, &token)?.ok()?;
         }
         let ours = Managers { lab };
         ours.whole()?;
