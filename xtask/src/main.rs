@@ -6,6 +6,7 @@ mod build;
 mod demo;
 mod ebpf;
 mod fuzz;
+mod old_release;
 mod packages;
 mod sim;
 mod stories;

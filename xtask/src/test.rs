@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::bail;
 
 use crate::build;
+use crate::old_release;
 use crate::packages;
 use crate::stories;
 use crate::test_kernels::ipvs::What;
@@ -26,6 +27,9 @@ pub(crate) struct Args {
     /// Lane ipvs: guests at once; default: as many as there are CPUs.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
     guests: Option<u8>,
+    /// Build this git revision and run only the story `two_releases`, with its programs beside today's.
+    #[arg(long, value_name = "REV", conflicts_with_all = ["unit", "lane"])]
+    old_release: Option<String>,
     /// Run only tests with this in their name, or in that of their program or story.
     filter: Option<String>,
 }
@@ -46,6 +50,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         );
     }
     packages::ensure(packages::ALL)?;
+    if let Some(revision) = &args.old_release {
+        return old_release::test(revision, args.filter.as_deref());
+    }
     let start = Instant::now();
     let filter = args.filter.as_deref();
     let (tests, programs) = (test_programs::everything()?, build::target_dir()?.join("debug"));

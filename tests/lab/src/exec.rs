@@ -97,6 +97,11 @@ pub(crate) struct HostEntry {
 }
 
 impl HostEntry {
+    /// Programs in this folder replace those of `bin_dir` on this host. Usually it does not exist.
+    pub(crate) fn own_bin_dir(&self) -> PathBuf {
+        self.folder.join("bin")
+    }
+
     fn command(&self, argv: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -105,7 +110,11 @@ impl HostEntry {
             // A group of its own: one signal reaches all of it, and Ctrl-C at the terminal does not.
             .process_group(0);
         let path = std::env::var("PATH").unwrap_or_default();
-        command.env("PATH", format!("{}:{path}:/usr/sbin:/sbin", self.bin_dir.display()));
+        let own = self.own_bin_dir();
+        command.env(
+            "PATH",
+            format!("{}:{}:{path}:/usr/sbin:/sbin", own.display(), self.bin_dir.display()),
+        );
         for (key, _) in std::env::vars_os() {
             // Settings of the person's shell must not reach the daemon under test.
             if key.to_string_lossy().starts_with("NETD_") || key == "NOTIFY_SOCKET" {

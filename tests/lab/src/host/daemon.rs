@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -288,6 +288,19 @@ impl Host {
     pub fn use_data_path(&self, mode: &str) -> anyhow::Result<()> {
         let own = self.data_path.lock();
         *own.map_err(|_| anyhow::anyhow!("another step of this lab panicked"))? = Some(mode.to_owned());
+        Ok(())
+    }
+
+    /// From their next start on, takes netd, netctl and netd-run from an absolute `folder`. `None` restores the lab's.
+    pub fn use_programs(&self, folder: Option<&Path>) -> anyhow::Result<()> {
+        let own = self.entry.own_bin_dir();
+        fs::create_dir_all(&own).with_context(|| format!("making {}", own.display()))?;
+        for name in ["netd", "netctl", "netd-run"] {
+            let program = folder.unwrap_or(&self.entry.bin_dir).join(name);
+            anyhow::ensure!(program.is_file(), "{} is missing", program.display());
+            let _ = fs::remove_file(own.join(name));
+            std::os::unix::fs::symlink(program, own.join(name)).with_context(|| format!("linking {name}"))?;
+        }
         Ok(())
     }
 

@@ -1,0 +1,257 @@
+//! The programs of an older release run beside today's in one cluster, and are upgraded in place.
+//!
+//! `NETD_OLD_BIN_DIR` names the folder of the old programs. `cargo xtask test --old-release REV` builds and sets it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use lab::{Host, Lab, eventually};
+use model::api::{ServiceView, TaskState, TaskView};
+use tests::load::{Load, command, releases};
+use tests::managers::{SETTLED, all_reached, leader, voters};
+use tests::{
+    SERVICE, address_kept, create_app_network, desired_tasks, in_lab, known, list_nodes, running, status, tally,
+};
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn an_old_worker_works_with_new_managers() {
+    in_lab("old-worker", 3, |lab| {
+        form(lab, &["n3"], 2)?;
+        use_cluster(lab, "n1", "n2")
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_new_worker_works_with_old_managers() {
+    in_lab("new-worker", 3, |lab| {
+        form(lab, &["n1", "n2"], 2)?;
+        use_cluster(lab, "n1", "n2")
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn an_old_manager_leads_and_hands_over_to_a_new_one() {
+    in_lab("old-leader", 4, |lab| each_leads(lab, &["n1", "n3"]));
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_new_manager_leads_and_hands_over_to_an_old_one() {
+    in_lab("new-leader", 4, |lab| each_leads(lab, &["n2", "n3"]));
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn an_upgrade_in_place_keeps_tasks_and_connections() {
+    in_lab("upgrade", 4, |lab| {
+        form(lab, &["n1", "n2", "n3", "n4"], 3)?;
+        let n1 = lab.host("n1")?;
+        create_and_publish(lab, n1)?;
+        let processes = |host: &Host| -> anyhow::Result<Vec<_>> {
+            let tasks = desired_tasks(host)?.into_iter();
+            Ok(tasks
+                .map(|t| (t.id, t.node, t.state, t.pid, t.restarts, t.addresses))
+                .collect())
+        };
+        let before = processes(n1)?;
+        let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 15)?;
+        for node in lab.nodes() {
+            // The order of docs/install.md: the runner first.
+            node.use_programs(None)?;
+            ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
+            node.start_runner()?;
+            ensure!(node.stop_netd()? == 0, "netd failed on SIGTERM");
+            start_netd(node, false)?;
+            node.sees_ready(4, SETTLED)?;
+            all_reached(node, 3)?;
+            eventually(
+                &format!("the same tasks after the upgrade of {}", node.name()),
+                SETTLED,
+                || {
+                    let now = processes(node)?;
+                    ensure!(now == before, "{now:?} instead of {before:?}");
+                    Ok(true)
+                },
+            )?;
+        }
+        ensure!(load.runs(), "the load ended before the upgrade did");
+        load.unharmed("the upgrade")?;
+        read_everywhere(lab, leader(lab, n1)?)?;
+        change_and_remove(lab, n1)
+    });
+}
+
+fn old_programs() -> anyhow::Result<PathBuf> {
+    let folder = std::env::var("NETD_OLD_BIN_DIR");
+    let folder = folder.context("NETD_OLD_BIN_DIR is not set; try: cargo xtask test --old-release REV")?;
+    std::fs::canonicalize(&folder).with_context(|| format!("opening NETD_OLD_BIN_DIR={folder}"))
+}
+
+/// Starts netd and checks that the process is of the intended release.
+fn start_netd(node: &Host, old: bool) -> anyhow::Result<()> {
+    node.start_netd()?;
+    let program = std::fs::read_link(format!("/proc/{}/exe", node.netd_pid()?))?;
+    let is_old = program == old_programs()?.join("netd").canonicalize()?;
+    ensure!(is_old == old, "{} runs {}", node.name(), program.display());
+    Ok(())
+}
+
+/// Forms a cluster whose first nodes are managers. n1 leads, and the workers join through the follower n2.
+fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
+    for name in old {
+        lab.host(name)?.use_programs(Some(&old_programs()?))?;
+    }
+    for node in lab.nodes() {
+        start_netd(node, old.contains(&node.name()))?;
+        node.start_runner()?;
+    }
+    let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+    n1.init_cluster()?;
+    let token = n1.netctl("cluster token manager -q")?.ok()?.stdout;
+    for manager in &lab.nodes()[1..managers] {
+        manager.join(n1, token.trim())?.ok()?;
+    }
+    all_reached(n2, managers)?;
+    for worker in &lab.nodes()[managers..] {
+        worker.join(n2, &n2.join_token()?)?.ok()?;
+    }
+    for node in lab.nodes() {
+        node.sees_ready(lab.nodes().len(), SETTLED)?;
+    }
+    create_app_network(n2).map(drop)
+}
+
+/// Two managers and two workers, one of each from the old release.
+fn each_leads(lab: &Lab, old: &[&str]) -> anyhow::Result<()> {
+    form(lab, old, 2)?;
+    use_cluster(lab, "n1", "n2")?;
+    lab.host("n2")?.netctl("cluster transfer n2")?.ok()?;
+    use_cluster(lab, "n2", "n1")
+}
+
+/// Sends every change through the follower, and reads on every node.
+fn use_cluster(lab: &Lab, leading: &str, follower: &str) -> anyhow::Result<()> {
+    let follower = lab.host(follower)?;
+    create_and_publish(lab, follower)?;
+    read_everywhere(lab, lab.host(leading)?)?;
+    change_and_remove(lab, follower)?;
+    ensure!(leader(lab, follower)?.name() == leading, "{leading} lost the lead");
+    Ok(())
+}
+
+/// Runs a task on each node. The port of each node must lead to all of them.
+fn create_and_publish(lab: &Lab, manager: &Host) -> anyhow::Result<()> {
+    let (count, command) = (lab.nodes().len(), command(manager, "one"));
+    manager
+        .netctl(&format!(
+            "service create {SERVICE} --network app --replicas {count} -- {command}"
+        ))?
+        .ok()?;
+    running(manager, count)?;
+    known(lab, SERVICE, count.try_into()?)?;
+    manager.netctl(&format!("service publish {SERVICE} 80"))?.ok()?;
+    for node in lab.nodes() {
+        let answers = address_kept(lab.client()?, None, &format!("--to {} -n 100", node.at(80)))?;
+        ensure!(answers.answered.len() == count, "through {}: {answers}", node.name());
+    }
+    Ok(())
+}
+
+fn read_everywhere(lab: &Lab, leading: &Host) -> anyhow::Result<()> {
+    for node in lab.nodes() {
+        let what = format!("{} to show what the leader {} knows", node.name(), leading.name());
+        eventually(&what, SETTLED, || {
+            read_tasks(lab, node)?;
+            read_nodes(lab, node, leading)?;
+            Ok(true)
+        })?;
+    }
+    Ok(())
+}
+
+/// Only the leader has the states and the logs of other nodes' tasks.
+fn read_tasks(lab: &Lab, node: &Host) -> anyhow::Result<()> {
+    let services: Vec<ServiceView> = node.netctl("service ls -o json")?.json()?;
+    let ready: Vec<_> = services.iter().map(|s| (s.name.as_str(), s.ready as usize)).collect();
+    ensure!(ready == [(SERVICE, lab.nodes().len())], "service ls: {ready:?}");
+    let running_in = |words: &str| -> anyhow::Result<BTreeSet<String>> {
+        let tasks: Vec<TaskView> = node.netctl(&format!("{words} -o json"))?.json()?;
+        let tasks = tasks.iter().filter(|t| t.desired && t.state == TaskState::Running);
+        Ok(tasks.map(|t| format!("{}@{}", t.id, t.hostname)).collect())
+    };
+    let all = running_in(&format!("service ps {SERVICE}"))?;
+    ensure!(all.len() == lab.nodes().len(), "service ps: {all:?}");
+    ensure!(running_in("task ls")? == all, "task ls differs from {all:?}");
+    let logs = node.netctl(&format!("service logs {SERVICE}"))?.ok()?.stdout;
+    for task in &all {
+        let (id, home) = task.split_once('@').context("a task without a node")?;
+        for words in [format!("node ps {home}"), format!("task inspect {id}")] {
+            let found = running_in(&words)?;
+            ensure!(found.iter().eq([task]), "{words}: {found:?}");
+        }
+        let line = format!("{task} | ready");
+        ensure!(logs.contains(&line), "service logs lacks {line:?}: {logs}");
+        let own = node.netctl(&format!("task logs {id} --tail 1"))?.ok()?.stdout;
+        ensure!(
+            own.starts_with(&line) && own.lines().count() == 1,
+            "task logs {id}: {own}"
+        );
+    }
+    Ok(())
+}
+
+fn read_nodes(lab: &Lab, node: &Host, leading: &Host) -> anyhow::Result<()> {
+    let (id, nodes) = (status(leading)?.me, list_nodes(node)?);
+    let complete = nodes.len() == lab.nodes().len() && nodes.iter().all(|n| n.applied.is_some() && n.tasks == 1);
+    ensure!(
+        complete && nodes.iter().all(|n| n.leader == (Some(n.id) == id)),
+        "node ls: {nodes:?}"
+    );
+    let own = status(node)?;
+    ensure!(
+        own.leader == id && own.converged == Some(true) && own.problems.is_empty(),
+        "status: {own:?}"
+    );
+    let voting = voters(node)?;
+    ensure!(
+        voting.len() > 1 && voting == voters(leading)?,
+        "cluster members: {voting:?}"
+    );
+    Ok(())
+}
+
+fn change_and_remove(lab: &Lab, manager: &Host) -> anyhow::Result<()> {
+    let (client, voting) = (lab.client()?, voters(manager)?);
+    for worker in lab.nodes().iter().filter(|n| !voting.contains(n.name())) {
+        let refused = worker.netctl(&format!("service scale {SERVICE}=1"))?;
+        ensure!(refused.code == 1 && refused.stderr.contains("manager"), "{refused:?}");
+    }
+    let refused = manager.netctl("network rm app")?;
+    ensure!(refused.code == 1 && refused.stderr.contains(SERVICE), "{refused:?}");
+
+    let update = format!(
+        "service update {SERVICE} --update-parallelism 2 -- {}",
+        command(manager, "two")
+    );
+    manager.netctl(&update)?.ok()?;
+    manager.netctl(&format!("service scale {SERVICE}=5"))?.ok()?;
+    running(manager, 5)?;
+    known(lab, SERVICE, 5)?;
+    for node in lab.nodes() {
+        eventually("only updated tasks to answer", SETTLED, || {
+            Ok(releases(client, &node.at(80))? == ["two"])
+        })?;
+    }
+    manager.netctl(&format!("service rm {SERVICE}"))?.ok()?;
+    for node in lab.nodes() {
+        eventually(&format!("{} to drop the service", node.name()), SETTLED, || {
+            let answers = tally(client, None, &format!("--to {} -n 3 --timeout-ms 300", node.at(80)))?;
+            Ok(answers.ok() == 0 && node.processes("lab-tool serve")?.is_empty())
+        })?;
+    }
+    Ok(())
+}
