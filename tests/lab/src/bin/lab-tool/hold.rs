@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use lab::traffic::{HeldConnections, parse_answer};
 
+use crate::attempt::{kind, millis};
 use crate::crowd::{self, Came, For, Line};
 use crate::report;
-use crate::tally::{kind, millis};
 use crate::transfer::resolve;
 
 /// What is asked.

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "a tool that measures time")]
 
 mod answer;
+mod attempt;
 mod crowd;
 mod guests;
 mod hold;

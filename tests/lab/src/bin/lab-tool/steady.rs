@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context;
 
 use crate::answer::plain;
+use crate::attempt::{Answer, Try, Way, answer, answer_to, kind, millis};
 use crate::crowd::{self, Came, For, Line};
-use crate::tally::{Answer, Try, Way, answer, answer_to, kind, millis};
 
 /// How often it is asked whether [`Plan::until`] is there.
 const LOOK: Duration = Duration::from_millis(50);
