@@ -104,3 +104,17 @@ impl From<crate::ids::BadValue> for ApiError {
         ApiError::new(Code::Invalid, format!("{} {:?} {}", e.what, e.value, e.why), e.hint)
     }
 }
+
+/// An error with its causes: the operator reads one line.
+pub fn chain(e: &dyn std::error::Error) -> String {
+    let mut out = e.to_string();
+    let mut cause = e.source();
+    while let Some(c) = cause {
+        let text = c.to_string();
+        if !out.contains(&text) {
+            out = format!("{out}: {text}");
+        }
+        cause = c.source();
+    }
+    out
+}

@@ -30,7 +30,7 @@ use netd::{
     endpoints::{Endpoints, endpoint_mac, node_mac},
     gossip::Facts,
     place::NodeAddresses,
-    reconcile::{KernelHandles, PassOutcome, ReconcilerInputs},
+    reconcile::{DatapathInputs, KernelHandles, PassOutcome},
 };
 use tokio::sync::watch;
 
@@ -99,7 +99,7 @@ impl Load {
         let intent = Arc::new(self.intent()?);
         let mut facts = Arc::new(self.facts()?);
         let (_keep, addresses) = watch::channel(addresses(vtep));
-        let inputs = ReconcilerInputs {
+        let inputs = DatapathInputs {
             me: NodeId(1),
             endpoints: Arc::new(Mutex::new(Endpoints::open(&config.node.state_dir)?)),
             addresses,

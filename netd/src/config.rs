@@ -286,11 +286,11 @@ impl Config {
     }
 
     /// What is wrong with the token that this node would join with now. While netd runs, the file may come later.
-    pub fn bad_token(&self) -> Option<ConfigError> {
+    pub fn bad_token<T>(&self, read: impl FnOnce(&Path) -> Result<T, String>) -> Option<ConfigError> {
         let joined = self.node.state_dir.join("identity/credentials.json").exists();
         let file = self.cluster.token_file.as_ref();
         let file = file.filter(|_| !joined && !self.cluster.join.is_empty())?;
-        crate::daemon::read_token(file).err().map(|why| ConfigError::Value {
+        read(file).err().map(|why| ConfigError::Value {
             key: "cluster.token_file",
             why: format!("cannot be used: {why}"),
             hint: "on a manager: netctl cluster token worker -q; put what it prints into that file",

@@ -8,7 +8,7 @@ use clap::Parser;
 use netd::{
     api,
     config::{Config, ConfigError, LogFormat},
-    daemon::Daemon,
+    daemon::{Daemon, Plugins},
     notify,
 };
 use tokio::signal::unix::{SignalKind, signal};
@@ -46,7 +46,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if args.check {
         let all: Vec<String> = faults
             .iter()
-            .chain(&config.bad_token())
+            .chain(&config.bad_token(netd::identity::read_token))
             .map(ToString::to_string)
             .collect();
         anyhow::ensure!(all.is_empty(), "{}", all.join("\n"));
@@ -110,7 +110,12 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let listener = api::listen(&socket)
         .await
         .with_context(|| format!("socket {}", socket.display()))?;
-    let (daemon, mut fatal) = Daemon::start(config).await?;
+    let plugins = Plugins {
+        open_datapath: netd::reconcile::open,
+        router: api::router,
+        query: |daemon, path| Box::pin(api::query(daemon, path)),
+    };
+    let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
     let served = tokio::spawn(api::serve(listener, api::router(daemon.clone())));
     let ready = {
         let daemon = daemon.clone();

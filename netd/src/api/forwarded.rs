@@ -5,8 +5,11 @@ use model::{ApiError, Code, Name};
 use crate::daemon::Cluster;
 
 /// Answers `path` from this manager's memory: HTTP status and JSON body.
-pub async fn query(c: &Cluster, path: &str) -> (u16, String) {
-    match answer(c, path).await {
+pub async fn query(d: super::ApiState, path: String) -> (u16, String) {
+    let Some(c) = d.cluster_now() else {
+        return (503, String::new());
+    };
+    match answer(&c, &path).await {
         Ok(body) => (200, body),
         Err(e) => (e.code.http(), serde_json::to_string(&e).unwrap_or_default()),
     }

@@ -100,7 +100,7 @@ impl WatchPosition {
     fn line(&mut self, c: Option<&Cluster>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
             WatchPosition::Assignments(last) => {
-                let intent = c.map(Cluster::intent);
+                let intent = c.map(|c| c.intent());
                 // Nothing is known yet, or less than before a restart: that is not the same as nothing to run.
                 if intent.as_ref().is_some_and(|i| !assigned.allows(i)) {
                     return None;
@@ -138,7 +138,7 @@ impl WatchPosition {
                 line
             }
             WatchPosition::Endpoints(last) => {
-                let now = c.map(Cluster::facts).unwrap_or_default();
+                let now = c.map(|c| c.facts()).unwrap_or_default();
                 let seen = endpoints_since(last.as_deref(), &now);
                 let quiet = !seen.snapshot && seen.changed.is_empty() && seen.removed.is_empty();
                 *last = Some(now);

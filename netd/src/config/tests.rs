@@ -74,7 +74,7 @@ fn a_file_reads_the_same_however_it_was_saved() {
 fn what_netd_starts_with_may_be_wrong_all_the_same() {
     let faults = |text: &str| -> Vec<String> {
         let config = load(&format!("{text}\n[node]\nstate_dir = \"/nowhere\"\n"), &[]).unwrap();
-        let token = config.bad_token();
+        let token = config.bad_token(crate::identity::read_token);
         config.faults().iter().chain(&token).map(ToString::to_string).collect()
     };
     for good in [

@@ -15,7 +15,7 @@ use model::{
     api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointView},
 };
 
-use super::Cluster;
+use super::Agent;
 use crate::endpoints::{Endpoint, NoAddress, TaskOrigin, endpoint_mac};
 
 /// Longest wait for the kernel to hold a new endpoint.
@@ -54,7 +54,7 @@ async fn connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
     looked.await.ok().flatten().unwrap_or(0)
 }
 
-impl Cluster {
+impl Agent {
     /// Endpoints of this node.
     pub fn endpoint_views(&self) -> Vec<EndpointView> {
         let table = self.endpoints();
@@ -381,7 +381,7 @@ impl Cluster {
         Ok(self.endpoint_view(id, e))
     }
 
-    /// As [`Cluster::settled`], for each, and names are answered there: whoever starts in the namespace may ask at once.
+    /// As [`Agent::settled`], for each, and names are answered there: whoever starts in the namespace may ask at once.
     /// Tells of the first.
     async fn all_settled(&self, parts: &[RequestedEndpoint]) -> Result<EndpointView, ApiError> {
         let mut first = None;

@@ -1,7 +1,7 @@
 //! `[cluster] join`: a node joins by itself at its first boot.
 
+use crate::identity::read_token;
 use std::{
-    path::Path,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -101,14 +101,6 @@ fn token(d: &Daemon) -> Result<JoinToken, ApiError> {
         .as_ref()
         .ok_or_else(|| wrong("[cluster] token_file is not set".into()))?;
     read_token(path).map_err(wrong)
-}
-
-/// The token in a file; also what `netd --check` looks at.
-pub(crate) fn read_token(path: &Path) -> Result<JoinToken, String> {
-    let about = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
-    let bytes = std::fs::read(path).map_err(|e| about(&e))?;
-    let text = model::text::decode(&bytes).map_err(|e| about(&e))?;
-    text.parse().map_err(|e| about(&e))
 }
 
 /// Whether the token's pin is of another CA than this node's. A token that cannot be read says nothing.

@@ -12,12 +12,12 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{EndpointId, Intent, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::Cluster;
+use super::Agent;
 use crate::{
     dns::EndpointNs,
     gossip::{Facts, Gossip},
     manager::routes_answer,
-    place, reconcile,
+    place,
     rpc::{DispatcherClient, NodeAnswer, NodeQuery, NodeReport},
     tasks::{
         logs::{self, LogFrom},
@@ -37,7 +37,7 @@ const REPORTS_APART: Duration = Duration::from_millis(5);
 /// How soon a namespace where names cannot be answered is tried again: nothing tells when its port is free.
 const NAMES_AGAIN: Duration = Duration::from_secs(5);
 
-impl Cluster {
+impl Agent {
     pub(super) async fn wake_reconciler(self: Arc<Self>) {
         let (mut intent, mut facts, mut endpoints) = (self.intent.clone(), self.facts.clone(), self.endpoint_changes());
         loop {
@@ -58,9 +58,7 @@ impl Cluster {
             (self.reconciled.clone(), self.tasks.subscribe(), self.intent.clone());
         let (mut holding, mut addresses) = (self.holding.subscribe(), self.addresses.subscribe());
         let mut unnamed = self.names.problems();
-        let Some(runners) = self.daemon().map(|d| d.runners.clone()) else {
-            return;
-        };
+        let runners = &self.runners;
         let mut runner = runners.changes();
         loop {
             runner.mark_unchanged();
@@ -116,18 +114,19 @@ impl Cluster {
 
     /// What is wrong here for want of a runner.
     pub(super) fn runner_problem(&self) -> Option<String> {
-        let missed = self.daemon()?.runners.missed_in(Instant::now()) == Some(Duration::ZERO);
+        let missed = self.runners.missed_in(Instant::now()) == Some(Duration::ZERO);
         missed.then(|| runner::problem(&self.intent(), self.me)).flatten()
     }
 
     /// Answers what managers ask.
-    pub(super) async fn answer(
+    pub(super) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
         self: Arc<Self>,
-        mut asked: mpsc::Receiver<(NodeQuery, tokio::sync::oneshot::Sender<NodeAnswer>)>,
+        mut asked: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
+        manager_address: impl Fn() -> F,
     ) {
         while let Some((ask, tell)) = asked.recv().await {
             if ask == NodeQuery::ManagerAddress {
-                let answer = match self.may_listen().await {
+                let answer = match manager_address().await {
                     Ok(addr) => NodeAnswer::Address { addr },
                     Err(why) => NodeAnswer::Failed { why },
                 };
@@ -149,7 +148,7 @@ impl Cluster {
             let found = tokio::task::spawn_blocking(move || match ask {
                 NodeQuery::PortFree(port) => place::port_use(&port),
                 NodeQuery::PortsInUse => place::auto_ports_in_use(),
-                NodeQuery::HostRoutes => routes_answer(reconcile::host::routed_subnets()),
+                NodeQuery::HostRoutes => routes_answer(crate::host::routed_subnets()),
                 NodeQuery::ManagerAddress | NodeQuery::Logs { .. } => NodeAnswer::Failed {
                     why: "answered elsewhere".into(),
                 },

@@ -254,18 +254,4 @@ impl Cluster {
             }
         }
     }
-
-    /// What this node tells of itself depends on the cluster's settings.
-    pub(super) async fn follow_settings(self: Arc<Self>) {
-        let mut intent = self.intent_changes();
-        let mut port = intent.borrow_and_update().settings.data_path_port;
-        while intent
-            .wait_for(|i| i.settings.data_path_port != port)
-            .await
-            .map(|i| port = i.settings.data_path_port)
-            .is_ok()
-        {
-            self.publish_node();
-        }
-    }
 }

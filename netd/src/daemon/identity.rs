@@ -30,7 +30,7 @@ impl Daemon {
     /// Keeps what stands standing, and waits for the unlock key.
     pub(super) async fn stay_locked(self: &Arc<Self>, about: &LockedNode) -> anyhow::Result<()> {
         tracing::warn!(node = %about.node, cluster = %about.cluster, "this manager is locked; try: netctl cluster unlock");
-        let rooms = Locked::start(&self.config, about)
+        let rooms = Locked::start(&self.config, about, self.plugins.open_datapath)
             .await
             .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
         let mut reconciled = rooms.reconciled();

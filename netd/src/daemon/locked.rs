@@ -16,18 +16,18 @@ use tokio::{sync::watch, task::JoinSet};
 use super::{last, rows::look_who_listens};
 use crate::{
     config::Config,
+    datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
     dns::{DnsServer, EndpointNs, ForwardConfig},
     endpoints::Endpoints,
     gossip::{Facts, last_facts},
     identity::LockedNode,
     place::{NodeAddress, NodeAddresses},
-    reconcile::{self, KernelHandles, Reconciled, Reconciler},
     view,
 };
 
 /// Running rooms of a locked manager.
 pub(super) struct Locked {
-    reconciler: Reconciler,
+    reconciler: Arc<dyn Reconcile>,
     reconciled: watch::Receiver<Arc<Reconciled>>,
     names: Arc<DnsServer>,
     running: JoinSet<()>,
@@ -38,18 +38,13 @@ pub(super) struct Locked {
 }
 
 impl Locked {
-    pub(super) async fn start(config: &Config, about: &LockedNode) -> Result<Locked, ApiError> {
+    pub(super) async fn start(config: &Config, about: &LockedNode, open: OpenDatapath) -> Result<Locked, ApiError> {
         let state = config.node.state_dir.clone();
         let place = NodeAddress::load(config)?;
         let config = &place.effective(config);
         let (_, now) = super::follow::where_now(place, config).await?;
         let addresses = watch::Sender::new(now);
-        let kernel = {
-            let config = config.clone();
-            tokio::task::spawn_blocking(move || KernelHandles::open(&config, true))
-                .await
-                .map_err(|e| ApiError::internal("the kernel", e))??
-        };
+        let start_datapath = open_kernel(open, config, true).await?;
         let last = last::read(&state).unwrap_or_default();
         let facts = last_facts(&state, about, last.clone()).map_err(|e| ApiError::internal("the last view", e))?;
         let (intent, facts) = (watch::Sender::new(last), watch::Sender::new(facts));
@@ -64,7 +59,7 @@ impl Locked {
         );
         let endpoints = Arc::new(Mutex::new(endpoints));
         look_who_listens(&endpoints).await;
-        let inputs = reconcile::ReconcilerInputs {
+        let inputs = DatapathInputs {
             me: about.node,
             config: config.clone(),
             addresses: addresses.subscribe(),
@@ -74,7 +69,7 @@ impl Locked {
             only_add: true,
         };
         let table = view::names(&intent.borrow(), &facts.borrow());
-        let reconciler = Reconciler::start(inputs, kernel).map_err(|e| ApiError::internal("the reconciler", e))?;
+        let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let table = watch::Sender::new(Arc::new(table));
         let forward = ForwardConfig {
             resolv_conf: config.dns.resolv_conf.clone(),

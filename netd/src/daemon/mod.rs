@@ -3,6 +3,7 @@
 //! [`Daemon`] is what the socket talks to. While this node is in a cluster it holds a [`Cluster`], which owns every
 //! running room; leaving drops it whole.
 
+mod agent;
 mod attach;
 mod autojoin;
 mod cluster;
@@ -38,8 +39,10 @@ use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
-pub(crate) use autojoin::read_token;
+use crate::datapath::OpenDatapath;
+pub use agent::Agent;
 pub use cluster::Cluster;
+use futures_util::future::BoxFuture;
 use locked::Locked;
 pub use recover::backup;
 
@@ -57,12 +60,25 @@ use crate::{
 /// Longest wait for this node to have heard that it is no manager any more.
 const DEMOTED: Duration = Duration::from_secs(15);
 
+/// The parts above this one, which the program plugs in.
+#[derive(Clone, Copy)]
+pub struct Plugins {
+    pub open_datapath: OpenDatapath,
+    /// The socket's API. It also answers the requests that other managers pass on.
+    pub router: fn(Arc<Daemon>) -> axum::Router,
+    pub query: AnswerQuery,
+}
+
+/// Answers a read that came over a node's stream: status code and JSON.
+pub type AnswerQuery = fn(Arc<Daemon>, String) -> BoxFuture<'static, (u16, String)>;
+
 /// The daemon.
 pub struct Daemon {
     /// Settings.
     pub config: Config,
     /// Name shown to people.
     pub hostname: String,
+    plugins: Plugins,
     cluster: watch::Sender<Option<Arc<Cluster>>>,
     /// Set before the cluster is dropped at the daemon's end: from then on its absence says nothing.
     stopping: AtomicBool,
@@ -110,7 +126,7 @@ fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
 
 impl Daemon {
     /// Starts, and goes on in the cluster that this node is in. The receiver yields why the daemon must end.
-    pub async fn start(config: Config) -> anyhow::Result<(Arc<Daemon>, mpsc::Receiver<String>)> {
+    pub async fn start(config: Config, plugins: Plugins) -> anyhow::Result<(Arc<Daemon>, mpsc::Receiver<String>)> {
         use std::os::unix::fs::DirBuilderExt;
         let state = &config.node.state_dir;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state)?;
@@ -132,6 +148,7 @@ impl Daemon {
         let daemon = Arc::new(Daemon {
             config,
             hostname,
+            plugins,
             cluster: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
             between: AtomicBool::new(false),
@@ -280,7 +297,19 @@ impl Daemon {
             cluster::ClusterEntry {
                 known,
                 vault: self.vault.clone(),
-                daemon: Arc::downgrade(self),
+                open_datapath: self.plugins.open_datapath,
+                runners: self.runners.clone(),
+                router: Box::new({
+                    let daemon = Arc::downgrade(self);
+                    move || daemon.upgrade().map(|d| (d.plugins.router)(d))
+                }),
+                query: Box::new({
+                    let daemon = Arc::downgrade(self);
+                    move |path| match daemon.upgrade() {
+                        Some(d) => (d.plugins.query)(d, path),
+                        None => Box::pin(async { (503, String::new()) }),
+                    }
+                }),
                 fatal: self.fatal.clone(),
             },
         )
@@ -310,7 +339,8 @@ impl Daemon {
             .await?;
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = now.rpc;
-        let (credentials, first) = manager::found(&self.hostname, &key, rpc, settings)?;
+        let routed = crate::host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
+        let (credentials, first) = manager::found(&self.hostname, &key, rpc, settings, routed)?;
         let unlock = first.unlock.clone();
         self.wipe_log()?;
         let entered = async {
@@ -492,7 +522,7 @@ impl Daemon {
             .body(axum::body::Body::from(body))
             .map_err(|e| ApiError::internal("demoting this node", e))?;
         // As if it had come on the socket: it goes to whoever leads.
-        let answer = match crate::api::router(self.clone()).oneshot(request).await {
+        let answer = match (self.plugins.router)(self.clone()).oneshot(request).await {
             Ok(answer) => answer,
             Err(never) => match never {},
         };

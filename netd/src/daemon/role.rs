@@ -237,7 +237,7 @@ impl Cluster {
     }
 
     /// What this node says when it is asked where its managers' RPC would be.
-    pub(super) async fn may_listen(&self) -> Result<SocketAddr, String> {
+    pub(super) async fn may_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
         if self.manager_now().is_none() {
             // Taken and let go: whether it can be had is found out before anything is promised.
             listen(self.rpc_listen()).await.map_err(|e| e.message)?;

@@ -13,10 +13,10 @@ use kernel::{
 };
 use model::{EndpointId, EndpointRow, NodeRow, Proto, RowBody, RowKey};
 
-use super::Cluster;
+use super::Agent;
 use crate::{
     endpoints::{Endpoint, Endpoints, endpoint_mac, node_mac},
-    reconcile::host::has_ipv6,
+    host::has_ipv6,
 };
 
 /// Between two looks at who listens, while an endpoint is about to.
@@ -26,7 +26,7 @@ const CALM: Duration = Duration::from_millis(500);
 /// So long after a change of the endpoints one that does not listen as it should is about to.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
-impl Cluster {
+impl Agent {
     /// Tells the others about this node.
     pub(super) fn publish_node(&self) {
         let now = self.addresses();

@@ -120,8 +120,6 @@ pub struct Stats {
     pub strangers: u64,
 }
 
-/// Connections kept for the next comparison.
-
 type Connections = kept::ConnPool<TlsStream<TcpStream>>;
 
 /// What the tasks share.

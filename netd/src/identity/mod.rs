@@ -26,7 +26,7 @@ pub use external::{CertificateSigner, sign_outside};
 pub use node::{Credentials, Issued, NodeKey};
 pub use secrets::{Ca, CaChange, CaPhase, ClusterSecrets, GossipKeys, GossipPhase};
 pub use tls::{PeerId, Tls, admit_manager, admit_node, binding, connect_pinned, former, known, manages};
-pub use token::{JoinToken, SECRET, TokenLimiter};
+pub use token::{JoinToken, SECRET, TokenLimiter, read_token};
 pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
 
 use model::ids::NodeId;

@@ -1,6 +1,7 @@
 //! The token that a node joins with: `NETD1-<pin>-<secret>`. The pin is the SHA-256 of the CA's certificate, so that the
 //! joining node knows the manager before it tells the secret; which secret it is decides the role.
 
+use std::path::Path;
 use std::{
     collections::BTreeMap,
     fmt,
@@ -204,4 +205,12 @@ impl TokenLimiter {
         let (n, since) = self.all.unwrap_or((0, now));
         self.all = Some((n + 1, since));
     }
+}
+
+/// The token in a file; also what `netd --check` looks at.
+pub fn read_token(path: &Path) -> Result<JoinToken, String> {
+    let about = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
+    let bytes = std::fs::read(path).map_err(|e| about(&e))?;
+    let text = model::text::decode(&bytes).map_err(|e| about(&e))?;
+    text.parse().map_err(|e| about(&e))
 }

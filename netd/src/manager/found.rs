@@ -1,5 +1,7 @@
 //! A new cluster, decided but not yet written anywhere.
 
+use ipnet::IpNet;
+use std::collections::BTreeSet;
 use std::{net::SocketAddr, time::Duration};
 
 use cluster::state::{InitCluster, NewNode, Secret};
@@ -22,6 +24,7 @@ pub fn found(
     key: &NodeKey,
     rpc: SocketAddr,
     mut settings: ClusterSettings,
+    avoid: BTreeSet<IpNet>,
 ) -> Result<(Credentials, FirstCommand), ApiError> {
     let id: [u8; 16] = crate::identity::random()?;
     let cluster: String = id.iter().map(|b| format!("{b:02x}")).collect();
@@ -52,7 +55,6 @@ pub fn found(
         settings.default_addr_pool6 = Some(random_ula()?);
     }
     cluster::state::check_settings(&settings)?;
-    let avoid = crate::reconcile::host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
     let command = InitCluster {
         cluster,
         node: NewNode {

@@ -52,7 +52,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 const TOLD_APART: Duration = Duration::from_millis(5);
 
 pub use found::{FirstCommand, found};
-pub use node_view::NodeView;
+pub use node_view::{NodeView, QueryHandler, RouterSource};
 pub use request::{REQUEST, RequestId};
 
 /// A manager's part: it begins when the node becomes a manager and ends, whole, when it is one no more.

@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// The socket's API, which answers other managers too; `None` once netd stops.
-type Router = Box<dyn Fn() -> Option<axum::Router> + Send + Sync>;
+pub type RouterSource = Box<dyn Fn() -> Option<axum::Router> + Send + Sync>;
 
 /// Answers a read that a worker passes on: status code and JSON.
-type Query = Box<dyn Fn(String) -> BoxFuture<'static, (u16, String)> + Send + Sync>;
+pub type QueryHandler = Box<dyn Fn(String) -> BoxFuture<'static, (u16, String)> + Send + Sync>;
 
 /// The node that a manager runs on.
 pub struct NodeView {
@@ -26,8 +26,8 @@ pub struct NodeView {
     pub facts: watch::Receiver<Arc<Facts>>,
     pub addresses: watch::Receiver<NodeAddresses>,
     pub vault: Arc<Vault>,
-    pub router: Router,
-    pub query: Query,
+    pub router: RouterSource,
+    pub query: QueryHandler,
 }
 
 impl NodeView {

@@ -17,10 +17,7 @@ use std::{
 use model::{ApiError, BadValue};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    config::Config,
-    reconcile::{carries_ipv6, host},
-};
+use crate::{config::Config, datapath_choice::carries_ipv6, host};
 
 pub use choose::{LocalAddress, choose};
 pub use ports::{PortUse, auto_ports_in_use, port_use, refuse_taken};

@@ -14,7 +14,7 @@ use kernel::{
 use model::{ApiError, Code, PortSpec, Proto, PublishAddress};
 use overlay::names;
 
-use crate::{reconcile::host, rpc::NodeAnswer};
+use crate::{host, rpc::NodeAnswer};
 
 /// Ports that are about to be used.
 #[derive(Debug, Clone, PartialEq, Eq)]

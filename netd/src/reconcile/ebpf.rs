@@ -1,5 +1,7 @@
 //! The eBPF data path: objects, rows, programs, and the maps of balancing.
 
+use crate::datapath::RuleLocations;
+use crate::host;
 use std::{
     collections::BTreeMap,
     net::IpAddr,
@@ -15,9 +17,8 @@ use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, Sizes};
 use model::{Intent, intent::Service};
 
 use super::{
-    host,
     pass::{KernelError, PassInputs, PassOutcome, chain, failures},
-    places::{self, RuleLocations},
+    places,
 };
 use crate::view::{self, EndpointIndex, ViewInputs};
 

@@ -1,6 +1,7 @@
 //! The IPVS data path: objects, then in each network's namespace what balances and the rules that mark for it, then the
 //! rules of the host's namespace.
 
+use crate::datapath::RuleLocations;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -23,7 +24,7 @@ use overlay::{DesiredOverlay, ObservedSandbox, names};
 use super::{
     conntrack::Conntrack,
     pass::{KernelError, PassInputs, PassOutcome, chain, failures},
-    places::{self, RuleLocations},
+    places,
 };
 use crate::view::{self, EndpointIndex, ViewInputs};
 
@@ -449,18 +450,5 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             self.holds = None;
         }
         changed
-    }
-}
-
-/// Why this host cannot have the IPVS data path; none: it can, and what IPVS offers.
-pub(super) fn offers() -> Result<Abilities, String> {
-    let offers = ipvs::probe().map_err(|e| chain(&e))?;
-    let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
-    match lacks.first() {
-        None => Ok(offers),
-        Some(lack) => Err(format!(
-            "this kernel lacks {}; try: modprobe {} (it is built with {})",
-            lack.what, lack.module, lack.option
-        )),
     }
 }

@@ -5,11 +5,9 @@
 //! over an unchanged world writes nothing.
 
 mod absence;
-mod choose;
 mod conntrack;
 mod ebpf;
 mod former;
-pub mod host;
 mod ipvs;
 mod named;
 mod others;
@@ -29,14 +27,15 @@ use std::{
 };
 
 use kernel::rtnl::Events;
-use model::{EndpointId, Intent, NodeId, api::KernelWrites};
+use model::{ApiError, Intent, api::KernelWrites};
 use tokio::sync::watch;
 
-use crate::{config::Config, endpoints::Endpoints, gossip::Facts, place::NodeAddresses};
-
-pub use choose::{ChosenDatapath, carries_ipv6, possible};
+pub use crate::{
+    config::{Config, Mode},
+    datapath::{ChosenDatapath, DatapathInputs, Reconcile, Reconciled, StartDatapath},
+    datapath_choice,
+};
 pub use pass::{KernelError, KernelHandles, PassOutcome};
-pub use places::RuleLocations;
 
 /// Changes that arrive together are one pass: a burst of rows costs one plan, and nobody notices the wait.
 const GATHER: Duration = Duration::from_millis(3);
@@ -49,50 +48,6 @@ const MAPS: Duration = Duration::from_secs(60);
 const RULES: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-
-/// What a pass works from.
-pub struct ReconcilerInputs {
-    /// This node.
-    pub me: NodeId,
-    /// Settings.
-    pub config: Config,
-    /// Where this node is.
-    pub addresses: watch::Receiver<NodeAddresses>,
-    /// Intent.
-    pub intent: watch::Receiver<Arc<Intent>>,
-    /// Facts.
-    pub facts: watch::Receiver<Arc<Facts>>,
-    /// Endpoints of this node.
-    pub endpoints: Arc<Mutex<Endpoints>>,
-    /// The view may be older than what the kernel holds, and nobody tells of a newer one: what is missing is added, and
-    /// nothing is taken away or replaced.
-    pub only_add: bool,
-}
-
-/// What the last pass came to.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Reconciled {
-    /// Revision of the intent that the kernel holds, problems aside; 0: no pass yet.
-    pub applied: u64,
-    /// Revision of the intent that was tried last.
-    pub tried: u64,
-    /// Highest version of each owner's rows that the kernel holds.
-    pub held: BTreeMap<NodeId, u64>,
-    /// Writes.
-    pub writes: KernelWrites,
-    /// What could not be done.
-    pub problems: Vec<String>,
-    /// What could not be done for an endpoint.
-    pub endpoints: BTreeMap<EndpointId, String>,
-    /// Host side interfaces of the endpoints that are fully there.
-    pub attached: BTreeMap<EndpointId, u32>,
-    /// MTU inside the overlay, octets.
-    pub mtu: u16,
-    /// Addresses of this host.
-    pub addresses: BTreeSet<IpAddr>,
-    /// Where it all is.
-    pub places: RuleLocations,
-}
 
 /// The running reconciler.
 pub struct Reconciler {
@@ -136,7 +91,7 @@ impl ResyncHandle {
 
 impl Reconciler {
     /// Starts the thread.
-    pub fn start(inputs: ReconcilerInputs, kernel: KernelHandles) -> std::io::Result<Reconciler> {
+    pub fn start(inputs: DatapathInputs, kernel: KernelHandles) -> std::io::Result<Reconciler> {
         // One waiting wake is enough: it stands for all that happened since the pass began. A few more places let
         // requests (counters, stop) in beside it.
         let (wake, woken) = sync_channel(8);
@@ -181,33 +136,43 @@ impl Reconciler {
         })
     }
 
+    fn join(&self) {
+        if let Ok(mut t) = self.thread.lock()
+            && let Some(t) = t.take()
+        {
+            let _ = t.join();
+        }
+    }
+}
+
+impl Reconcile for Reconciler {
     /// Something changed.
-    pub fn look(&self) {
+    fn look(&self) {
         self.bell.ring();
     }
 
     /// Facts changed: what others may have done to this host's kernel is no reason to look.
-    pub fn heard(&self) {
+    fn heard(&self) {
         let _ = self.wake.try_send(Wake::Heard);
     }
 
     /// The intent changed.
-    pub fn decided(&self) {
+    fn decided(&self) {
         let _ = self.wake.try_send(Wake::Decided);
     }
 
     /// The data path in use, and why.
-    pub fn chosen(&self) -> &ChosenDatapath {
+    fn chosen(&self) -> &ChosenDatapath {
         &self.chosen
     }
 
     /// What the last pass came to.
-    pub fn status(&self) -> watch::Receiver<Arc<Reconciled>> {
+    fn status(&self) -> watch::Receiver<Arc<Reconciled>> {
         self.status.clone()
     }
 
     /// Counters of the data path that are not 0. Blocking.
-    pub fn counters(&self) -> BTreeMap<String, u64> {
+    fn counters(&self) -> BTreeMap<String, u64> {
         let (tell, told) = sync_channel(1);
         if self.wake.send(Wake::Count(tell)).is_ok() {
             let _ = told.recv_timeout(Duration::from_secs(2));
@@ -216,13 +181,13 @@ impl Reconciler {
     }
 
     /// Ends the thread after the pass that runs; the kernel keeps what it has. Blocking.
-    pub fn stop(&self) {
+    fn stop(&self) {
         let _ = self.wake.send(Wake::Stop);
         self.join();
     }
 
     /// Takes everything of ours out of the kernel, and ends. Blocking.
-    pub fn unload(&self) -> Result<(), String> {
+    fn unload(&self) -> Result<(), String> {
         let (tell, told) = sync_channel(1);
         let sent = self
             .wake
@@ -234,14 +199,6 @@ impl Reconciler {
         });
         self.join();
         done
-    }
-
-    fn join(&self) {
-        if let Ok(mut t) = self.thread.lock()
-            && let Some(t) = t.take()
-        {
-            let _ = t.join();
-        }
     }
 }
 
@@ -341,7 +298,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
 const NOTHING_KNOWN: &str = "this node knows no intent, neither from its disk nor from a manager: what the kernel holds is left as it is; hint: start a manager: netctl cluster members";
 
 struct Loop {
-    inputs: ReconcilerInputs,
+    inputs: DatapathInputs,
     kernel: KernelHandles,
     woken: Receiver<Wake>,
     out: watch::Sender<Arc<Reconciled>>,
@@ -604,6 +561,17 @@ impl Loop {
             false => PassEnd::InPart,
         }
     }
+}
+
+/// Opens what the kernel needs for the data path that this node is to use. The answer starts the reconciler.
+pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> {
+    let kernel = KernelHandles::open(config, only_add)?;
+    Ok(Box::new(move |inputs| Ok(Arc::new(Reconciler::start(inputs, kernel)?))))
+}
+
+/// Whether the mode that the configuration asks for can be had on this host.
+pub fn possible(mode: Mode) -> Result<(), KernelError> {
+    datapath_choice::possible(mode).map_err(KernelError::NoIpvs)
 }
 
 #[cfg(test)]

@@ -18,25 +18,26 @@ use kernel::{
     sysctl::SysctlError,
 };
 use mesh::ipvs::Family;
+pub(super) use model::error::chain;
 use model::{ApiError, Code, EndpointId, Intent, row::Datapath};
 use overlay::WantedObjects;
 
 use super::{
-    ReconcilerInputs,
+    DatapathInputs,
     absence::AddressGrace,
-    choose::{self, ChosenDatapath, DatapathLeftovers, DatapathSupport, LastDatapath},
     ebpf::Ebpf,
     former::SysctlRestore,
-    host,
     ipvs::Ipvs,
     others::ForeignChains,
-    places::RuleLocations,
     reserve::{PublishedNumbers, ReserveInTasks, ReservedPorts},
 };
 use crate::{
     config::Config,
+    datapath::{ChosenDatapath, RuleLocations},
+    datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath, LastDatapathError},
     endpoints::{Endpoint, Endpoints},
     gossip::Facts,
+    host,
     view::{self, HostFacts, ViewInputs},
 };
 
@@ -68,8 +69,8 @@ pub enum KernelError {
     #[error("datapath.mode is ipvs, and {0}, or datapath.mode = \"auto\"")]
     NoIpvs(String),
     /// Which data path was in use is not remembered.
-    #[error("{path} cannot be written; try: df -h", path = .0.display())]
-    Memory(PathBuf, #[source] std::io::Error),
+    #[error(transparent)]
+    Memory(#[from] LastDatapathError),
 }
 
 impl From<KernelError> for ApiError {
@@ -80,20 +81,6 @@ impl From<KernelError> for ApiError {
             "run it as root on Linux 5.15 or newer; the message names what is missing",
         )
     }
-}
-
-/// An error with its causes: the operator reads one line.
-pub(super) fn chain(e: &dyn std::error::Error) -> String {
-    let mut out = e.to_string();
-    let mut cause = e.source();
-    while let Some(c) = cause {
-        let text = c.to_string();
-        if !out.contains(&text) {
-            out = format!("{out}: {text}");
-        }
-        cause = c.source();
-    }
-    out
 }
 
 /// Steps that were not done, for people.
@@ -133,7 +120,7 @@ enum DatapathHandles {
 
 /// What a pass works from.
 pub(super) struct PassInputs<'a> {
-    pub(super) inputs: &'a ReconcilerInputs,
+    pub(super) inputs: &'a DatapathInputs,
     pub(super) intent: &'a Arc<Intent>,
     pub(super) facts: &'a Arc<Facts>,
     pub(super) endpoints: &'a BTreeMap<EndpointId, Endpoint>,
@@ -237,8 +224,8 @@ impl KernelHandles {
         if before.endpoints > 0 && before.last != chosen.datapath {
             tracing::warn!(
                 "the data path changes from {} to {} under {} endpoints: they keep their addresses, and connections through virtual addresses and published ports are cut; hint: drain the node before the next change: netctl node drain NODE",
-                choose::word(before.last),
-                choose::word(chosen.datapath),
+                datapath_choice::word(before.last),
+                datapath_choice::word(chosen.datapath),
                 before.endpoints
             );
         }
@@ -277,10 +264,10 @@ impl KernelHandles {
             Datapath::Ipvs => Ipvs::remains(&self.folders.netns)?,
         };
         if left.is_empty() {
-            tracing::info!("nothing of data path {} is left", choose::word(old));
-            return self.memory.left();
+            tracing::info!("nothing of data path {} is left", datapath_choice::word(old));
+            return Ok(self.memory.left()?);
         }
-        let old = choose::word(old);
+        let old = datapath_choice::word(old);
         done.problems
             .extend(left.iter().map(|e| format!("left of data path {old}: {e}")));
         Ok(())
@@ -363,7 +350,7 @@ impl KernelHandles {
     /// no rules, which may be about an address that is gone.
     pub fn pass(
         &mut self,
-        inputs: &ReconcilerInputs,
+        inputs: &DatapathInputs,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
         endpoints: &BTreeMap<EndpointId, Endpoint>,
@@ -382,7 +369,7 @@ impl KernelHandles {
 
     fn try_pass(
         &mut self,
-        inputs: &ReconcilerInputs,
+        inputs: &DatapathInputs,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
         endpoints: &BTreeMap<EndpointId, Endpoint>,

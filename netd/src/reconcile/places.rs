@@ -1,20 +1,11 @@
 //! Where a data path is in the kernel, told so that other tools can be pointed at it.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use kernel::firewall::FirewallKind;
 use mesh::ipvs::IpvsTable;
 use model::{Vni, api::DatapathLocation, spec::FlowTimeouts};
 use overlay::names;
-
-/// Where the data path of this node is.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RuleLocations {
-    /// In the host's namespace; none: nothing is there yet.
-    pub host: Option<DatapathLocation>,
-    /// By network.
-    pub networks: BTreeMap<Vni, DatapathLocation>,
-}
 
 /// Published ports of the IPVS data path.
 pub(super) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {

@@ -5,36 +5,33 @@ use std::{
     sync::OnceLock,
 };
 
-use kernel::ipvs::Abilities;
+use kernel::{
+    fabric,
+    ipvs::{self, Abilities},
+};
 use model::row::Datapath;
 
-use super::{ipvs, pass::KernelError};
-use crate::config::{Config, Mode};
-
-/// The data path in use. It stays for as long as netd runs: a node is wholly in one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChosenDatapath {
-    /// Which.
-    pub datapath: Datapath,
-    /// Why, for people.
-    pub why: String,
-}
+use crate::{
+    config::{Config, Mode},
+    datapath::ChosenDatapath,
+};
+use model::error::chain;
 
 /// What the kernel has for it.
-pub(super) enum DatapathSupport {
+pub(crate) enum DatapathSupport {
     Ebpf,
     Ipvs(Abilities),
 }
 
 /// What is here when a data path is chosen.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DatapathLeftovers {
+pub(crate) struct DatapathLeftovers {
     /// What was in use last.
-    pub(super) last: Datapath,
+    pub(crate) last: Datapath,
     /// Endpoints whose namespaces are here.
-    pub(super) endpoints: usize,
+    pub(crate) endpoints: usize,
     /// Nothing may be taken away: this manager is locked.
-    pub(super) only_add: bool,
+    pub(crate) only_add: bool,
 }
 
 impl ChosenDatapath {
@@ -42,8 +39,8 @@ impl ChosenDatapath {
     ///
     /// # Errors
     /// IPVS is asked for, and the kernel lacks what is named.
-    pub(super) fn new(mode: Mode, before: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        Self::of(mode, before, ipvs::offers)
+    pub(crate) fn new(mode: Mode, before: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
+        Self::of(mode, before, offers)
     }
 
     fn of(
@@ -102,9 +99,9 @@ impl ChosenDatapath {
 ///
 /// # Errors
 /// [`KernelError::NoIpvs`].
-pub fn possible(mode: Mode) -> Result<(), KernelError> {
+pub fn possible(mode: Mode) -> Result<(), String> {
     match mode {
-        Mode::Ipvs => ipvs::offers().map(drop).map_err(KernelError::NoIpvs),
+        Mode::Ipvs => offers().map(drop),
         Mode::Auto | Mode::Ebpf => Ok(()),
     }
 }
@@ -118,13 +115,13 @@ pub fn carries_ipv6(config: &Config) -> bool {
         Mode::Ebpf => false,
         Mode::Auto => {
             LastDatapath::open(&config.node.state_dir).last() == Datapath::Ipvs
-                || *OFFERED.get_or_init(|| ipvs::offers().is_ok())
+                || *OFFERED.get_or_init(|| offers().is_ok())
         }
     }
 }
 
 /// Which data path this node used last, so that a change of mode leaves nothing of the other one.
-pub(super) struct LastDatapath {
+pub(crate) struct LastDatapath {
     file: PathBuf,
     last: Datapath,
     /// The one before, until nothing of it is left.
@@ -133,7 +130,7 @@ pub(super) struct LastDatapath {
 
 impl LastDatapath {
     /// One that was never written stands for eBPF, which was the only one.
-    pub(super) fn open(state_dir: &Path) -> LastDatapath {
+    pub(crate) fn open(state_dir: &Path) -> LastDatapath {
         let file = state_dir.join("datapath");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
         let mut words = text.split_whitespace();
@@ -142,17 +139,17 @@ impl LastDatapath {
         LastDatapath { file, last, leaving }
     }
 
-    pub(super) fn last(&self) -> Datapath {
+    pub(crate) fn last(&self) -> Datapath {
         self.last
     }
 
     /// The data path of which something may be left.
-    pub(super) fn leaving(&self) -> Option<Datapath> {
+    pub(crate) fn leaving(&self) -> Option<Datapath> {
         self.leaving
     }
 
     /// To be told before anything is made in the kernel.
-    pub(super) fn begin(&mut self, now: Datapath) -> Result<(), KernelError> {
+    pub(crate) fn begin(&mut self, now: Datapath) -> Result<(), LastDatapathError> {
         if now == self.last {
             return Ok(());
         }
@@ -160,24 +157,24 @@ impl LastDatapath {
     }
 
     /// Nothing of the one before is left.
-    pub(super) fn left(&mut self) -> Result<(), KernelError> {
+    pub(crate) fn left(&mut self) -> Result<(), LastDatapathError> {
         self.write(self.last, None)
     }
 
-    fn write(&mut self, now: Datapath, leaving: Option<Datapath>) -> Result<(), KernelError> {
+    fn write(&mut self, now: Datapath, leaving: Option<Datapath>) -> Result<(), LastDatapathError> {
         let text = match leaving {
             None => format!("{}\n", word(now)),
             Some(old) => format!("{} after {}\n", word(now), word(old)),
         };
         crate::disk::write_atomic(&self.file, text.as_bytes(), 0o600)
-            .map_err(|e| KernelError::Memory(self.file.clone(), e))?;
+            .map_err(|e| LastDatapathError(self.file.clone(), e))?;
         (self.last, self.leaving) = (now, leaving);
         Ok(())
     }
 }
 
 /// As it is in the settings.
-pub(super) fn word(datapath: Datapath) -> &'static str {
+pub(crate) fn word(datapath: Datapath) -> &'static str {
     match datapath {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
@@ -187,6 +184,23 @@ pub(super) fn word(datapath: Datapath) -> &'static str {
 fn parse(text: &str) -> Option<Datapath> {
     [Datapath::Ebpf, Datapath::Ipvs].into_iter().find(|d| word(*d) == text)
 }
+
+/// Why this host cannot have the IPVS data path; none: it can, and what IPVS offers.
+fn offers() -> Result<Abilities, String> {
+    let offers = ipvs::probe().map_err(|e| chain(&e))?;
+    let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
+    match lacks.first() {
+        None => Ok(offers),
+        Some(lack) => Err(format!(
+            "this kernel lacks {}; try: modprobe {} (it is built with {})",
+            lack.what, lack.module, lack.option
+        )),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{path} cannot be written; try: df -h", path = .0.display())]
+pub struct LastDatapathError(PathBuf, #[source] std::io::Error);
 
 #[cfg(test)]
 mod tests {
