@@ -15,3 +15,5 @@ pub mod rollout;
 pub mod rows;
 pub mod seal;
 pub mod state;
+pub mod testing;
+pub mod view;

@@ -18,15 +18,14 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
 use model::intent::Availability;
-use netd::{
-    identity::{JoinToken, NodeKey, Tls},
-    known::IntentWatch,
-    rpc::{DispatcherClient, DispatcherClientConfig, JoinError, JoinOffer, Joined, NodeReport, join},
+use netd_agent::{
+    dispatcher_client::{DispatcherClient, DispatcherClientConfig},
+    join_client::{JoinError, JoinOffer, Joined, join},
 };
-use nix::sys::{
-    resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit},
-    time::TimeValLike,
-};
+use netd_identity::{JoinToken, NodeKey, Tls};
+use netd_rpc::{IntentWatch, message::NodeReport};
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
+use nix::sys::time::TimeValLike;
 use tokio::sync::{mpsc, watch};
 
 /// Where these nodes would be managers: nobody asks.

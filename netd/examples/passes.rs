@@ -17,6 +17,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use cluster::rows::Facts;
 use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Mac, Name, NodeId, NodeRow, PortSpec, Proto, Row, RowBody, RowKey,
     ServiceSpec, Vni,
@@ -25,13 +26,13 @@ use model::{
     row::Datapath,
     spec::Lb,
 };
-use netd::{
-    config::{Config, Mode},
+use netd_agent::{
+    datapath::DatapathInputs,
     endpoints::{Endpoints, endpoint_mac, node_mac},
-    gossip::Facts,
-    place::NodeAddresses,
-    reconcile::{DatapathInputs, KernelHandles, PassOutcome},
 };
+use netd_config::{Config, Mode};
+use netd_reconcile::{KernelHandles, PassOutcome};
+use netd_rpc::NodeAddresses;
 use tokio::sync::watch;
 
 /// Nodes that have the backends.

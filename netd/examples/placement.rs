@@ -22,7 +22,7 @@ use cluster::{
     state::{Command, InitCluster, NewNode, NodeUpdate},
 };
 use model::{ClusterSettings, Name, NetworkSpec, NodeId, ServiceSpec, intent::Role, spec::PlacementSpec};
-use netd::store::{ProposeError, RaftSender, Store};
+use netd_manager::store::{ProposeError, RaftSender, Store};
 use tokio::task::JoinSet;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;

@@ -1,17 +1,21 @@
 //! netd: the daemon of a node.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 
+mod notify;
+
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
 use clap::Parser;
-use netd::{
-    api,
-    config::{Config, ConfigError, LogFormat},
-    daemon::{Daemon, Plugins},
-    notify,
-};
+use netd_config::{Config, ConfigError, LogFormat};
+use netd_lifecycle::{Daemon, Plugins};
 use tokio::signal::unix::{SignalKind, signal};
+
+// Faults that the simulator plants have no place here.
+const _: () = assert!(
+    !cluster::fault_injection::PLANTED,
+    "build netd without the feature `mutants` of cluster"
+);
 
 /// The networking daemon of a node: overlay, names, published ports, placement.
 #[derive(Parser)]
@@ -46,7 +50,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if args.check {
         let all: Vec<String> = faults
             .iter()
-            .chain(&config.bad_token(netd::identity::read_token))
+            .chain(&config.bad_token(netd_identity::read_token))
             .map(ToString::to_string)
             .collect();
         anyhow::ensure!(all.is_empty(), "{}", all.join("\n"));
@@ -67,7 +71,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         anyhow::bail!("netd makes namespaces and loads kernel programs: it needs root; try: sudo systemctl start netd");
     }
-    netd::reconcile::possible(config.datapath.mode)?;
+    netd_reconcile::possible(config.datapath.mode)?;
     keep_secrets_in()?;
     open_many();
     kernel::heap::share_arenas();
@@ -107,16 +111,16 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let socket = config.socket();
-    let listener = api::listen(&socket)
+    let listener = netd_api::listen(&socket)
         .await
         .with_context(|| format!("socket {}", socket.display()))?;
     let plugins = Plugins {
-        open_datapath: netd::reconcile::open,
-        router: api::router,
-        query: |daemon, path| Box::pin(api::query(daemon, path)),
+        open_datapath: netd_reconcile::open,
+        router: netd_api::router,
+        query: |daemon, path| Box::pin(netd_api::query(daemon, path)),
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
-    let served = tokio::spawn(api::serve(listener, api::router(daemon.clone())));
+    let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone())));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {

@@ -6,12 +6,12 @@ use std::os::{
 };
 
 /// Tells that the first plan is applied.
-pub fn ready() {
+pub(crate) fn ready() {
     send("READY=1");
 }
 
 /// Tells that netd is stopping.
-pub fn stopping() {
+pub(crate) fn stopping() {
     send("STOPPING=1");
 }
 

@@ -11,6 +11,5 @@ mod mutate;
 mod regressions;
 mod targets;
 
-pub use netd::doors::FuzzTarget;
 pub use regressions::{found, keep};
-pub use targets::{all, raft_kinds};
+pub use targets::{FuzzTarget, all, raft_kinds};

@@ -1,15 +1,17 @@
 //! The doors of the cores, and those of the daemon.
 
 mod api;
+mod daemon;
 mod dns;
 mod gossip;
 mod raft;
 mod raft_log;
+mod rpc;
 mod state;
 
 pub use raft::raft_kinds;
 
-use crate::FuzzTarget;
+pub use daemon::FuzzTarget;
 
 /// Every door.
 pub fn all() -> Vec<FuzzTarget> {
@@ -75,7 +77,7 @@ pub fn all() -> Vec<FuzzTarget> {
             open: api::open_text,
         },
     ];
-    out.extend(netd::doors::all());
+    out.extend(daemon::all());
     out
 }
 

@@ -1,0 +1,203 @@
+//! A node's view: intent joined with facts. Pure functions; what they yield is what names, balancing and status agree on.
+
+mod changes;
+mod release;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use ipnet::IpNet;
+use model::{
+    EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
+    api::{BackendView, NodeHealth},
+    intent::{PortKey, PublishedPort, Service},
+    row::{Datapath, listens},
+};
+
+use crate::rows::Facts;
+
+pub use changes::{EndpointIndex, ServiceSelection, each_difference, service_of, services_told};
+pub use release::{Release, known_to_all, known_to_managers};
+
+/// An endpoint as facts tell it.
+#[derive(Debug, Clone, Copy)]
+pub struct EndpointFact<'a> {
+    /// Owner.
+    pub node: NodeId,
+    /// Id on its owner.
+    pub id: &'a EndpointId,
+    /// Row.
+    pub row: &'a EndpointRow,
+}
+
+/// Every endpoint of every node that is still a member, in the order of nodes and ids.
+pub fn endpoints<'a>(intent: &'a Intent, facts: &'a Facts) -> impl Iterator<Item = EndpointFact<'a>> {
+    facts
+        .rows
+        .iter()
+        .filter(|(node, _)| intent.nodes.contains_key(node))
+        .flat_map(|(node, rows)| {
+            rows.iter().filter_map(|(key, row)| match (key, &row.body) {
+                (RowKey::Endpoint(id), RowBody::Endpoint(row)) => Some(EndpointFact { node: *node, id, row }),
+                _ => None,
+            })
+        })
+}
+
+/// Of these those that are there, as [`endpoints`] yields them.
+pub fn endpoints_at<'a>(
+    intent: &'a Intent,
+    facts: &'a Facts,
+    at: &'a BTreeSet<(NodeId, EndpointId)>,
+) -> impl Iterator<Item = EndpointFact<'a>> {
+    at.iter().filter_map(|(node, id)| {
+        let rows = facts.rows.get(node).filter(|_| intent.nodes.contains_key(node))?;
+        match &rows.get(&RowKey::Endpoint(id.clone()))?.body {
+            RowBody::Endpoint(row) => Some(EndpointFact { node: *node, id, row }),
+            RowBody::Node(_) | RowBody::Tombstone => None,
+        }
+    })
+}
+
+/// A node's own row.
+pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
+    match &facts.rows.get(&node)?.get(&RowKey::Node)?.body {
+        RowBody::Node(row) => Some(row),
+        _ => None,
+    }
+}
+
+/// Whether a member cannot translate late: what is for its backends is translated before it is sent there.
+pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
+    let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
+    rows.any(|row| row.datapath == Datapath::Ipvs)
+}
+
+/// Whether a node's endpoints may get new flows: a silent daemon on a living host keeps its data path (CONTRACTS, Death).
+pub fn forwards(facts: &Facts, node: NodeId) -> bool {
+    !matches!(facts.health.get(&node), Some(NodeHealth::Down))
+}
+
+/// Why an endpoint gets no new flows; `None`: it does.
+pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Option<String> {
+    if !forwards(facts, e.node) {
+        return Some(format!("node {} is down", e.node));
+    }
+    match e.row.state {
+        EndpointState::Ready => None,
+        EndpointState::Draining => Some("draining".to_owned()),
+        EndpointState::Starting => {
+            let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
+            let listened = |really| service.into_iter().flat_map(move |s| listened(s, e.row, really));
+            // One that listens waits for something else: its process, its health check.
+            let silent = listened(false).filter(|_| listened(true).next().is_none());
+            let silent = nothing_listens(silent.map(|(_, at)| at));
+            Some(silent.unwrap_or_else(|| "starting".to_owned()))
+        }
+    }
+}
+
+/// The published ports of its service that an endpoint takes new flows by; `None`: it takes none at all.
+pub fn served(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
+    let service = row.service.as_ref().and_then(|s| intent.services.get(s));
+    let ports = service.into_iter().flat_map(|s| listened(s, row, true));
+    (row.state == EndpointState::Ready).then(|| ports.map(|(p, _)| p.spec.key()).collect())
+}
+
+/// The ports of a task that published ones lead to and that nothing listens on, in words.
+pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) -> Option<String> {
+    let row = facts.rows.get(&node)?.get(&RowKey::Endpoint(task.clone()))?;
+    let RowBody::Endpoint(row) = &row.body else {
+        return None;
+    };
+    let silent = listened(intent.services.get(row.service.as_ref()?)?, row, false);
+    nothing_listens(silent.map(|(_, at)| at))
+}
+
+fn nothing_listens(on: impl Iterator<Item = (Proto, u16)>) -> Option<String> {
+    let ports: Vec<String> = on
+        .collect::<BTreeSet<_>>()
+        .iter()
+        .map(|(proto, port)| format!("{port}/{proto}"))
+        .collect();
+    (!ports.is_empty()).then(|| format!("nothing listens on {}", ports.join(", ")))
+}
+
+/// The backends of each service as this node sees them; `only`: of one alone.
+pub fn backends(intent: &Intent, facts: &Facts, only: Option<&Name>) -> BTreeMap<Name, Vec<BackendView>> {
+    let mut out: BTreeMap<Name, Vec<BackendView>> = BTreeMap::new();
+    for e in endpoints(intent, facts) {
+        let Some(name) = e.row.service.as_ref().filter(|s| only.is_none_or(|only| only == *s)) else {
+            continue;
+        };
+        let service = intent.services.get(name).into_iter();
+        let why = out_because(intent, facts, e);
+        let backend = BackendView {
+            endpoint: e.id.clone(),
+            node: e.node,
+            hostname: intent
+                .nodes
+                .get(&e.node)
+                .map(|n| n.hostname.clone())
+                .unwrap_or_default(),
+            slot: e.row.slot,
+            vni: e.row.vni,
+            v4: e.row.v4,
+            v6: e.row.v6,
+            state: e.row.state,
+            in_use: why.is_none(),
+            why,
+            listening: e.row.listening.clone(),
+            silent: service
+                .flat_map(|s| listened(s, e.row, false).map(|(_, at)| at))
+                .collect(),
+        };
+        match out.get_mut(name) {
+            Some(all) => all.push(backend),
+            None => drop(out.insert(name.clone(), vec![backend])),
+        }
+    }
+    out
+}
+
+/// Highest row version per owner in these facts: what this node's kernel holds once they are applied.
+pub fn held(facts: &Facts) -> BTreeMap<NodeId, u64> {
+    facts
+        .rows
+        .iter()
+        .map(|(node, rows)| (*node, rows.values().map(|r| r.version).max().unwrap_or(0)))
+        .collect()
+}
+
+/// Published ports of a service that something listens on at an endpoint, or that nothing does, each with its port there.
+pub(crate) fn listened<'s>(
+    service: &'s Service,
+    row: &'s EndpointRow,
+    really: bool,
+) -> impl Iterator<Item = (&'s PublishedPort, (Proto, u16))> {
+    let at = |p: &PublishedPort| (p.spec.proto, target_there(service, row, p).unwrap_or(p.spec.target));
+    let all = service.ports.values().map(move |p| (p, at(p)));
+    all.filter(move |(_, at)| listens(&row.listening, *at) == really)
+}
+
+/// Where a published port leads at another node's endpoint. The log says what its slot is to run, and its node what is there:
+/// a task that is about to be replaced goes on where it listens until it is drained.
+pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) -> Option<u16> {
+    let target = service.target(row.slot, port);
+    let listens = |at: u16| listens(&row.listening, (port.spec.proto, at));
+    match (row.slot, target) {
+        (Some(_), Some(at)) if !listens(at) => service.targets_before(port).find(|at| listens(*at)).or(target),
+        _ => target,
+    }
+}
+
+/// A network that an address of a host lies in: to the members it is a task's address, and they do not reach the host by it.
+pub fn inside(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
+    intent.networks.iter().find_map(|(name, n)| {
+        let subnets = [Some(IpNet::V4(n.subnet)), n.subnet6.map(IpNet::V6)];
+        let mut of_it = subnets.into_iter().flatten();
+        Some((name, of_it.find(|s| s.contains(&address))?))
+    })
+}

@@ -1,0 +1,97 @@
+//! Releases of netd that run in one cluster.
+//!
+//! Every manager applies the same log, and one that meets a command it does not know stops. So a command, or a field of
+//! one, that came later is proposed only when all managers know it.
+
+use model::{ApiError, Code, Intent, intent::Role};
+
+use super::node_row;
+use crate::rows::Facts;
+
+/// Major and minor number of a release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release(pub u32, pub u32);
+
+impl Release {
+    fn read(version: &str) -> Option<Release> {
+        let mut numbers = version.split(['.', '-', '+']).map(str::parse);
+        Some(Release(numbers.next()?.ok()?, numbers.next()?.ok()?))
+    }
+}
+
+/// Refuses `what`, which came with `since`, while a manager runs an older release or has not said which one.
+pub fn known_to_managers(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
+    known_to(Some(Role::Manager), intent, facts, since, what)
+}
+
+/// The same of all nodes: what is in a service's specification is read by each of them.
+pub fn known_to_all(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
+    known_to(None, intent, facts, since, what)
+}
+
+fn known_to(role: Option<Role>, intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
+    let nodes = intent
+        .nodes
+        .iter()
+        .filter(|(_, n)| role.is_none_or(|role| role == n.role));
+    let version = |id| node_row(facts, id).map(|row| row.version.as_str());
+    let older = nodes
+        .map(|(id, n)| (n, version(*id)))
+        .find(|(_, version)| version.and_then(Release::read).is_none_or(|r| r < since));
+    let every = if role.is_some() { "manager" } else { "node" };
+    match older {
+        None => Ok(()),
+        Some((node, version)) => Err(ApiError::new(
+            Code::Unsupported,
+            format!(
+                "{what} needs netd {}.{} on every {every}; {} runs {}",
+                since.0,
+                since.1,
+                node.hostname,
+                version.unwrap_or("an unknown version")
+            ),
+            format!("upgrade netd on {}", node.hostname),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use model::{NodeId, RowBody, RowKey};
+
+    use super::*;
+    use crate::testing::members;
+
+    #[test]
+    fn one_older_or_silent_manager_is_enough_to_refuse() {
+        let known = |versions: &[&str]| {
+            let (mut intent, mut facts) = members(&["198.18.0.1", "198.18.0.2", "198.18.0.3"]);
+            for (id, version) in (1..).map(NodeId).zip(versions) {
+                if id < NodeId(3) {
+                    intent.nodes.get_mut(&id).unwrap().role = Role::Manager;
+                }
+                match Arc::make_mut(facts.rows.get_mut(&id).unwrap()).get_mut(&RowKey::Node) {
+                    Some(row) if !version.is_empty() => match &mut row.body {
+                        RowBody::Node(node) => node.version = (*version).into(),
+                        other => panic!("{other:?}"),
+                    },
+                    _ => drop(facts.rows.remove(&id)),
+                }
+            }
+            let all = known_to_all(&intent, &facts, Release(0, 2), "this").is_ok();
+            (known_to_managers(&intent, &facts, Release(0, 2), "this"), all)
+        };
+        // Workers may be older.
+        assert!(matches!(known(&["0.2.0", "1.0.0-rc1", "0.1.0"]), (Ok(()), false)));
+        assert!(known(&["0.2.0", "1.0.0-rc1", "0.2.0"]).1);
+        for refused in [
+            ["0.2.0", "0.1.9", "0.2.0"],
+            ["0.2.0", "", "0.2.0"],
+            ["0.2.0", "new", "0.2.0"],
+        ] {
+            assert_eq!(known(&refused).0.unwrap_err().hint, "upgrade netd on h2", "{refused:?}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The addresses that a node listens on, and those that it starts with.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use model::{ApiError, Code};
+use netd_config::Config;
+use netd_rpc::NodeAddresses;
+use tokio::net::TcpListener;
+
+use super::NodeAddress;
+
+/// All addresses of the host; of both families where the kernel has IPv6.
+pub(crate) fn everywhere(port: u16) -> SocketAddr {
+    match std::path::Path::new("/proc/net/if_inet6").exists() {
+        true => (Ipv6Addr::UNSPECIFIED, port).into(),
+        false => (Ipv4Addr::UNSPECIFIED, port).into(),
+    }
+}
+
+/// Where the managers' RPC listens: as configured, and on IPv6 too when that is what is advertised.
+pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
+    let listen = config.cluster.listen;
+    match listen.ip().is_unspecified() && now.advertise.is_ipv6() {
+        true => everywhere(listen.port()),
+        false => listen,
+    }
+}
+
+/// Where this node is at its start. An address that cannot be told now (the cable is out, DHCP is late) is the last one:
+/// what the kernel forwards goes on, and the host's next change is looked at.
+pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+    let now = match (place.look(config).await, place.last(config)) {
+        (Ok(now), _) => now,
+        (Err(e), Some(last)) => {
+            tracing::warn!(
+                "{}; going on with the last address, {}; hint: {}",
+                e.message,
+                last.advertise,
+                e.hint
+            );
+            last
+        }
+        (Err(e), None) => return Err(e),
+    };
+    place.settle(&now);
+    place.save(config)?;
+    Ok((place, now))
+}
+
+/// The managers' port.
+pub async fn listen(at: SocketAddr) -> Result<TcpListener, ApiError> {
+    TcpListener::bind(at).await.map_err(|e| {
+        ApiError::new(
+            Code::Conflict,
+            format!("the managers' port {at} cannot be listened on: {e}"),
+            "set another cluster.listen, or look who has it: ss -ltnp",
+        )
+    })
+}

@@ -1,0 +1,90 @@
+//! The newest assignments that a runner on this node has read.
+//!
+//! After a restart netd may know an older intent than before, until a manager answers. A runner that gets the older list
+//! would end the tasks that are missing in it, so netd waits for an intent that is at least as new.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+};
+
+use model::Intent;
+use serde::{Deserialize, Serialize};
+
+/// In the run folder, which a reboot empties: no task runs then, and any intent will do.
+const FILE: &str = "assigned.json";
+
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct LatestAssignments {
+    cluster: String,
+    revision: u64,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct AssignmentWatch {
+    file: PathBuf,
+    newest: Mutex<LatestAssignments>,
+}
+
+impl AssignmentWatch {
+    /// Reads what an earlier netd left in the run folder.
+    pub fn open(run_dir: &Path) -> AssignmentWatch {
+        let file = run_dir.join(FILE);
+        let newest = std::fs::read(&file).ok().and_then(|b| serde_json::from_slice(&b).ok());
+        AssignmentWatch {
+            file,
+            newest: Mutex::new(newest.unwrap_or_default()),
+        }
+    }
+
+    /// Whether the intent is new enough to be read by a runner. Another cluster counts from its own beginning.
+    pub fn allows(&self, intent: &Intent) -> bool {
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        intent.revision > 0 && (newest.cluster != intent.cluster || newest.revision <= intent.revision)
+    }
+
+    /// A runner is about to read this intent's assignments.
+    pub fn note(&self, intent: &Intent) {
+        let now = LatestAssignments {
+            cluster: intent.cluster.clone(),
+            revision: intent.revision,
+        };
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if *newest == now {
+            return;
+        }
+        let written = serde_json::to_vec(&now)
+            .map_err(std::io::Error::other)
+            .and_then(|bytes| netd_config::write_atomic(&self.file, &bytes, 0o600));
+        if let Err(e) = written {
+            tracing::warn!("{} cannot be written: {e}", self.file.display());
+        }
+        *newest = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restarted_netd_sends_no_older_list() {
+        let dir = std::env::temp_dir().join(format!("netd-assigned-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let at = |cluster: &str, revision| Intent {
+            cluster: cluster.into(),
+            revision,
+            ..Intent::default()
+        };
+        let first = AssignmentWatch::open(&dir);
+        assert!(!first.allows(&at("", 0)), "nothing is known yet");
+        assert!(first.allows(&at("a", 7)));
+        first.note(&at("a", 7));
+        let again = AssignmentWatch::open(&dir);
+        let allowed = |revision| again.allows(&at("a", revision));
+        assert_eq!([6, 7, 8].map(allowed), [false, true, true]);
+        assert!(again.allows(&at("b", 1)), "another cluster");
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}

@@ -1,0 +1,309 @@
+//! Foreign names: asked of the host's resolvers, with ids and ports that nobody can guess.
+
+use dns::{
+    rcode,
+    upstream::{UpstreamAnswer, UpstreamKey, UpstreamQuery, UpstreamReply},
+};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    sync::{OnceCell, Semaphore},
+    time::timeout,
+};
+
+use super::{
+    cache::Cache,
+    resolvers::{ResolvConf, Resolvers},
+    serve::{read, write},
+    stats::Counters,
+};
+
+/// How foreign names are resolved.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForwardConfig {
+    /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
+    pub resolv_conf: PathBuf,
+    /// How long a silent resolver holds up the next one, or the next try, if there is one. The last try is given all the time
+    /// that resolv.conf(5) allows. Default 2 s.
+    pub soon: Duration,
+    /// Foreign names under way at once, on this node; more are answered SERVFAIL. Default 1,024.
+    pub under_way: usize,
+    /// Answers kept. Default 8,192.
+    pub cache_entries: usize,
+    /// Octets that they may take. Default 8 MiB.
+    pub cache_octets: usize,
+}
+
+impl Default for ForwardConfig {
+    fn default() -> Self {
+        ForwardConfig {
+            resolv_conf: "/etc/resolv.conf".into(),
+            soon: Duration::from_secs(2),
+            under_way: 1024,
+            cache_entries: 8192,
+            cache_octets: 8 << 20,
+        }
+    }
+}
+
+/// Longest wait for what is only worth a warning.
+const TOP_LEVEL: Duration = Duration::from_secs(1);
+/// Longest message read by UDP, octets: more than we say we take.
+const MESSAGE_MAX: usize = 4096;
+
+/// One question under way, which everybody waits for who asks the same.
+type UpstreamQuestion = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
+
+/// The questions under way, and how many wait for each.
+type Pending = Mutex<BTreeMap<UpstreamKey, (UpstreamQuestion, usize)>>;
+
+pub(super) struct DnsForwarder {
+    resolvers: Resolvers,
+    soon: Duration,
+    /// Whose turn it is to be asked first (`options rotate`).
+    turn: AtomicUsize,
+    permits: Semaphore,
+    cache: Mutex<Cache>,
+    /// Equal questions are asked once: many at a time would make forging an answer easier (RFC 5452 5).
+    pending: Pending,
+    random: SystemRandom,
+}
+
+/// How a resolver is asked.
+#[derive(Debug, Clone, Copy)]
+struct QueryMode {
+    tcp: bool,
+    /// Without EDNS.
+    plain: bool,
+    limit: Duration,
+}
+
+fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
+    m.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A place in the queue for a question. The question is forgotten when it was answered, or when nobody waits for it any
+/// more: also when the waiting was cancelled.
+struct Waiting<'f> {
+    pending: &'f Pending,
+    key: &'f UpstreamKey,
+    question: UpstreamQuestion,
+}
+
+impl<'f> Waiting<'f> {
+    fn new(pending: &'f Pending, key: &'f UpstreamKey) -> Self {
+        let mut all = lock(pending);
+        let (question, waiting) = all.entry(key.clone()).or_default();
+        *waiting += 1;
+        Waiting {
+            pending,
+            key,
+            question: question.clone(),
+        }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut all = lock(self.pending);
+        // After an answer the key may already stand for a new question.
+        let Some((question, waiting)) = all.get_mut(self.key).filter(|(q, _)| Arc::ptr_eq(q, &self.question)) else {
+            return;
+        };
+        *waiting -= 1;
+        if *waiting == 0 || question.initialized() {
+            all.remove(self.key);
+        }
+    }
+}
+
+impl DnsForwarder {
+    pub(super) fn new(config: ForwardConfig) -> Self {
+        DnsForwarder {
+            resolvers: Resolvers::new(config.resolv_conf),
+            soon: config.soon,
+            turn: AtomicUsize::new(0),
+            permits: Semaphore::new(config.under_way.min(Semaphore::MAX_PERMITS)),
+            cache: Mutex::new(Cache::new(config.cache_entries, config.cache_octets)),
+            pending: Mutex::default(),
+            random: SystemRandom::new(),
+        }
+    }
+
+    /// What the host's resolv.conf(5) says now.
+    pub(super) fn host(&self) -> Arc<ResolvConf> {
+        self.resolvers.get(Instant::now())
+    }
+
+    /// Whether the host's resolvers know a top-level domain of this name. `false` also when they do not say so soon.
+    pub(super) async fn is_top_level(&self, name: &model::Name, stats: &Counters) -> bool {
+        let Some(query) = UpstreamQuery::top_level(name) else {
+            return false;
+        };
+        let answer = timeout(TOP_LEVEL, self.ask_once(&query, stats)).await;
+        answer.ok().flatten().is_some_and(|a| a.has_ns())
+    }
+
+    /// Writes the reply to a foreign query: from the cache, from a resolver, or SERVFAIL.
+    pub(super) async fn resolve(&self, query: &UpstreamQuery, stats: &Counters, out: &mut Vec<u8>) {
+        let now = Instant::now();
+        let cached = lock(&self.cache).get(query.key(), now);
+        if let Some((answer, age)) = cached {
+            Counters::add(&stats.cached);
+            return query.reply(&answer, age, out);
+        }
+        match self.ask_once(query, stats).await {
+            Some(answer) => query.reply(&answer, 0, out),
+            None => {
+                Counters::add(&stats.failed);
+                query.fail(rcode::SERVFAIL, out);
+            }
+        }
+    }
+
+    async fn ask_once(&self, query: &UpstreamQuery, stats: &Counters) -> Option<Arc<UpstreamAnswer>> {
+        let _permit = self.permits.try_acquire().ok()?;
+        let waiting = Waiting::new(&self.pending, query.key());
+        let answer = waiting.question.get_or_init(|| async {
+            let answer = Arc::new(self.ask(query, stats).await?);
+            lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
+            Some(answer)
+        });
+        answer.await.clone()
+    }
+
+    /// Asks the resolvers one after the other, and those that were silent again, as often as resolv.conf(5) says.
+    async fn ask(&self, query: &UpstreamQuery, stats: &Counters) -> Option<UpstreamAnswer> {
+        let conf = self.resolvers.get(Instant::now());
+        let mut servers = conf.servers.clone();
+        if conf.has("rotate") && !servers.is_empty() {
+            let turn = self.turn.fetch_add(1, Relaxed) % servers.len();
+            servers.rotate_left(turn);
+        }
+        for left in (0..conf.attempts()).rev() {
+            let again = left + 1 < conf.attempts();
+            let way = QueryMode {
+                tcp: conf.has("use-vc"),
+                // Silence may mean that something on the way drops EDNS.
+                plain: again && !query.asks_for_dnssec(),
+                // The client waits no longer than resolv.conf says either: a lost datagram is repeated well before that.
+                limit: match left {
+                    0 => conf.timeout(),
+                    _ => conf.timeout().min(self.soon),
+                },
+            };
+            let mut silent = Vec::new();
+            for server in servers {
+                match self.ask_server(query, server, way, stats).await {
+                    Ok(Some(answer)) => return Some(answer),
+                    Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
+                    Err(e) if e.kind() == io::ErrorKind::TimedOut => {
+                        tracing::debug!(%server, "the resolver is silent");
+                        silent.push(server);
+                    }
+                    Err(e) => tracing::debug!(%server, error = %e, "the resolver cannot be asked"),
+                }
+            }
+            servers = silent;
+        }
+        None
+    }
+
+    /// One try, by TCP too when there is more than a datagram holds.
+    async fn ask_server(
+        &self,
+        query: &UpstreamQuery,
+        server: SocketAddr,
+        way: QueryMode,
+        stats: &Counters,
+    ) -> io::Result<Option<UpstreamAnswer>> {
+        let by_tcp = || async { timeout(way.limit, self.ask_tcp(query, server, way.plain)).await? };
+        if way.tcp {
+            return by_tcp().await;
+        }
+        match timeout(way.limit, self.ask_udp(query, server, way.plain, stats)).await?? {
+            // A resolver that does not speak TCP: the client is told that there is more.
+            Some(part) if part.truncated() => Ok(Some(by_tcp().await.ok().flatten().unwrap_or(part))),
+            answer => Ok(answer),
+        }
+    }
+
+    fn id(&self) -> io::Result<u16> {
+        let mut id = [0; 2];
+        self.random
+            .fill(&mut id)
+            .map_err(|_| io::Error::other("no random numbers"))?;
+        Ok(u16::from_ne_bytes(id))
+    }
+
+    /// A socket of its own for each question: the kernel picks its port at random, and, connected, passes on what comes
+    /// from that very resolver alone.
+    async fn ask_udp(
+        &self,
+        query: &UpstreamQuery,
+        server: SocketAddr,
+        mut plain: bool,
+        stats: &Counters,
+    ) -> io::Result<Option<UpstreamAnswer>> {
+        let any: IpAddr = if server.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = UdpSocket::bind((any, 0)).await?;
+        socket.connect(server).await?;
+        let mut id = self.id()?;
+        socket.send(&question(query, id, plain)).await?;
+        let mut message = vec![0; MESSAGE_MAX];
+        loop {
+            let n = socket.recv(&mut message).await?;
+            match query.judge(id, message.get(..n).unwrap_or_default()) {
+                UpstreamReply::Answer(answer) => return Ok(Some(answer)),
+                UpstreamReply::AskPlain if !plain => {
+                    (id, plain) = (self.id()?, true);
+                    socket.send(&question(query, id, plain)).await?;
+                }
+                UpstreamReply::AskPlain | UpstreamReply::NextServer => return Ok(None),
+                UpstreamReply::Ignore => Counters::add(&stats.forged),
+            }
+        }
+    }
+
+    async fn ask_tcp(
+        &self,
+        query: &UpstreamQuery,
+        server: SocketAddr,
+        mut plain: bool,
+    ) -> io::Result<Option<UpstreamAnswer>> {
+        loop {
+            // Anew each time: a server may close what it could not read.
+            let mut stream = TcpStream::connect(server).await?;
+            let id = self.id()?;
+            write(&mut stream, &question(query, id, plain)).await?;
+            match query.judge(id, &read(&mut stream).await?) {
+                UpstreamReply::Answer(answer) => return Ok(Some(answer)),
+                UpstreamReply::AskPlain if !plain => plain = true,
+                UpstreamReply::AskPlain | UpstreamReply::NextServer | UpstreamReply::Ignore => return Ok(None),
+            }
+        }
+    }
+}
+
+fn question(query: &UpstreamQuery, id: u16, plain: bool) -> Vec<u8> {
+    match plain {
+        true => query.ask_plain(id),
+        false => query.ask(id),
+    }
+}

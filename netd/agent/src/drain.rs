@@ -1,0 +1,83 @@
+//! Drains an endpoint: no new flows, and time for the established ones.
+
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+
+use kernel::{
+    netns::{self, Netns},
+    sockdiag,
+};
+use model::{
+    ApiError, Code, EndpointId, Proto,
+    api::{EndpointDrain, EndpointDrained},
+};
+
+use crate::Agent;
+
+/// How long established flows may go on where no service says.
+const DRAIN: Duration = Duration::from_secs(10);
+
+/// Longest that they may, whoever says so.
+const LONGEST_DRAIN: Duration = Duration::from_secs(24 * 3600);
+
+/// Between two looks at the flows of an endpoint that drains.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// Connections from outside to ports of a namespace; one that cannot be looked into has none.
+async fn connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
+    let looked = tokio::task::spawn_blocking(move || {
+        let netns = Netns::open(&netns).ok()?;
+        netns::run_in(&netns, || sockdiag::connections(&ports)).ok()?.ok()
+    });
+    looked.await.ok().flatten().unwrap_or(0)
+}
+
+impl Agent {
+    /// Takes an endpoint and those that belong to it out of new flows on every living node, and waits until its established ones have ended, as long
+    /// as its service allows (CONTRACTS, Draining). TCP and SCTP: an UDP flow has no end that anybody could see.
+    pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
+        let Some(e) = self.by_itself(id)? else {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!("no endpoint {id} on this node"),
+                "netctl endpoint ls",
+            ));
+        };
+        let (group, netns, ports, limit) = {
+            let mut table = self.endpoints();
+            let mut group = table.group(id);
+            group.values_mut().for_each(|e| e.draining = true);
+            let intent = self.intent();
+            let spec = e.service.as_ref().and_then(|s| intent.services.get(s));
+            let spec = spec.map(|s| e.slot.map_or(&s.spec, |slot| s.template(slot).0));
+            let limit = req.timeout_ms.or(spec.map(|s| s.drain_timeout_ms));
+            let limit = limit.map_or(DRAIN, |ms| Duration::from_millis(ms).min(LONGEST_DRAIN));
+            // The VIP leads to every port that is listened on.
+            let asked = spec.map(|s| s.publish.iter().map(|p| (p.proto, p.target)).collect());
+            let asked: Vec<(Proto, u16)> = asked.unwrap_or_default();
+            let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&asked).copied().collect();
+            let netns = e.netns.clone();
+            table
+                .put(group.clone())
+                .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+            (group, netns, ports, limit)
+        };
+        let version = group.keys().map(|id| self.publish_row(id)).max().unwrap_or(0);
+        self.endpoints_changed();
+        let acknowledged = self
+            .held_everywhere(version, self.intent().settings.drain_ack_timeout())
+            .await;
+        let end = tokio::time::Instant::now() + limit;
+        let cut = loop {
+            // Who detached it meanwhile does not wait for anything.
+            if self.endpoints().get(id).is_none_or(|e| !e.draining) {
+                break 0;
+            }
+            let left = connections(netns.clone(), ports.clone()).await;
+            if left == 0 || tokio::time::Instant::now() >= end {
+                break left;
+            }
+            tokio::time::sleep_until(end.min(tokio::time::Instant::now() + LOOK)).await;
+        };
+        Ok(EndpointDrained { acknowledged, cut })
+    }
+}

@@ -1,0 +1,264 @@
+//! What of this host the view needs: addresses, the underlay's MTU, the ways out. And whether the kernel can do it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::OnceLock,
+};
+
+use ipnet::IpNet;
+use kernel::rtnl::{Address, Link, PolicyRule, Route, Rtnl, RtnlError};
+
+/// Documentation address (RFC 5737): asking for the way there sends nothing and yields the default route's source.
+pub(crate) const ANYWHERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+/// The same for IPv6 (RFC 3849).
+pub(crate) const ANYWHERE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+
+/// Names of devices that netd makes on the host's side.
+fn ours(name: &str) -> bool {
+    name == overlay::names::VXLAN || name.starts_with("nv")
+}
+
+/// Whether this kernel has IPv6. It stays so until the host is started again.
+pub fn has_ipv6() -> bool {
+    static HAS: OnceLock<bool> = OnceLock::new();
+    *HAS.get_or_init(|| kernel::fabric::abilities().ipv6)
+}
+
+/// Addresses that others may reach this host by, in the kernel's order: not of loopback, link scope or our own devices.
+pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    let links = rtnl.links()?;
+    let all = rtnl.addresses()?;
+    let good = addresses(&links, &all);
+    let name = |index| links.iter().find(|l| l.index == index).map(|l| l.name.clone());
+    Ok(all
+        .iter()
+        .filter(|a| !a.tentative && !a.net.addr().is_loopback() && good.contains(&a.net.addr()))
+        .filter_map(|a| {
+            Some(LocalAddress {
+                interface: name(a.index)?,
+                address: a.net.addr(),
+            })
+        })
+        .collect())
+}
+
+/// Address of this host that the kernel would choose to speak to `to`; nothing is sent.
+pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
+    let way = Rtnl::open().and_then(|mut r| r.way_to(to)).ok()?;
+    way.source.filter(|s| !s.is_loopback())
+}
+
+/// Every address that a packet for this host may bear, 127.0.0.1 among them. One that is still being checked for a
+/// duplicate (RFC 4862, 5.4) is none yet: the kernel tells when it is.
+fn addresses(links: &[Link], all: &[Address]) -> BTreeSet<IpAddr> {
+    devices(links, all).into_values().flatten().collect()
+}
+
+/// [`addresses`] by device.
+fn devices(links: &[Link], all: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
+    let good = |a: &IpAddr| match a {
+        IpAddr::V4(a) => !a.is_link_local() && (!a.is_loopback() || *a == Ipv4Addr::LOCALHOST),
+        IpAddr::V6(a) => !a.is_loopback() && !a.is_unicast_link_local() && !a.is_multicast(),
+    };
+    let mut out: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
+    for a in all.iter().filter(|a| !a.tentative) {
+        let device = by_index.get(&a.index).filter(|l| !ours(&l.name));
+        if let Some(l) = device.filter(|_| good(&a.net.addr())) {
+            out.entry(l.name.clone()).or_default().insert(a.net.addr());
+        }
+    }
+    out
+}
+
+/// The host as a pass sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    /// See [`addresses`].
+    pub addresses: BTreeSet<IpAddr>,
+    /// Those of each device.
+    pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// Device that holds the data-path address, and its MTU in octets.
+    pub underlay: Option<(String, u32)>,
+    /// Devices of default routes, and the underlay's.
+    pub uplinks: BTreeSet<String>,
+    /// Devices that packets for tasks may come by, see [`ways`].
+    pub ways: BTreeSet<String>,
+    /// Index of every device that can receive for a local address, but loopback and ours.
+    pub netdevs: BTreeSet<u32>,
+}
+
+/// Devices that packets for tasks may come by: all that have an address or a route, except loopback and ours. Replies to a
+/// task arrive by the device that leads to the peer, which needs no default route. One without an address of its own
+/// (unnumbered, as for BGP) has routes alone.
+fn ways(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
+    let inner: BTreeSet<&str> = links.iter().filter(|l| l.loopback).map(|l| l.name.as_str()).collect();
+    let mut out: BTreeSet<String> = devices(links, all).into_keys().collect();
+    let leads = |r: &&Route| match r.to {
+        IpNet::V4(to) => !to.network().is_link_local() && !to.network().is_multicast(),
+        IpNet::V6(to) => !to.network().is_unicast_link_local() && !to.network().is_multicast(),
+    };
+    let routed: BTreeSet<u32> = routes.iter().filter(leads).map(|r| r.index).collect();
+    let of_routes = links.iter().filter(|l| routed.contains(&l.index) && !ours(&l.name));
+    out.extend(of_routes.map(|l| l.name.clone()));
+    out.retain(|name| !inner.contains(name.as_str()));
+    out
+}
+
+/// Looks at the host.
+pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
+    let links = rtnl.links()?;
+    let all = rtnl.addresses()?;
+    let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
+    let holder = all
+        .iter()
+        .find(|a| a.net.addr() == vtep)
+        .and_then(|a| by_index.get(&a.index));
+    let routes = rtnl.routes()?;
+    let defaults = routes.iter().filter(|r| r.is_default());
+    let mut uplinks: BTreeSet<String> = defaults
+        .filter_map(|r| Some(by_index.get(&r.index)?.name.clone()))
+        .collect();
+    uplinks.extend(holder.filter(|l| !l.loopback).map(|l| l.name.clone()));
+    let with_address: BTreeSet<u32> = all.iter().map(|a| a.index).collect();
+    let netdevs = links
+        .iter()
+        // The programs expect an Ethernet header.
+        .filter(|l| !l.loopback && !ours(&l.name) && l.up && l.mac.is_some() && with_address.contains(&l.index))
+        .map(|l| l.index)
+        .collect();
+    Ok(Host {
+        addresses: addresses(&links, &all),
+        devices: devices(&links, &all),
+        underlay: holder.map(|l| (l.name.clone(), l.mtu)),
+        ways: ways(&links, &all, &routes),
+        uplinks,
+        netdevs,
+    })
+}
+
+/// Addresses of this host whose packets policy rules send to another table than `main`, with that table: asked of the kernel,
+/// for a destination that only default routes lead to.
+pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap<IpAddr, u32>, RtnlError> {
+    let by_source = |r: &PolicyRule| r.from.prefix_len() > 0 && r.protocol != kernel::rtnl::PROTOCOL;
+    if !rtnl.rules()?.iter().any(by_source) {
+        return Ok(BTreeMap::new());
+    }
+    let mut table = |a: &IpAddr| {
+        let to = if a.is_ipv4() { ANYWHERE.into() } else { ANYWHERE6.into() };
+        // Without a way from there no reply leaves at all.
+        rtnl.way_from(Some(*a), to).ok().map(|way| way.table)
+    };
+    let of = addresses.iter().filter(|a| !a.is_loopback());
+    let all = of.filter_map(|a| Some((*a, table(a)?)));
+    Ok(all.filter(|(_, table)| *table != kernel::rtnl::TABLE_MAIN).collect())
+}
+
+/// What no network may overlap: subnets that this host routes, but default routes, loopback and our own; and its addresses,
+/// which no route need lead to (Google Cloud gives out single ones).
+pub fn routed_subnets() -> Result<BTreeSet<IpNet>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    let links: BTreeMap<u32, Link> = rtnl.links()?.into_iter().map(|l| (l.index, l)).collect();
+    let foreign = |index: u32| links.get(&index).is_none_or(|l| !ours(&l.name) && !l.loopback);
+    let own = addresses(&rtnl.links()?, &rtnl.addresses()?);
+    let own = own.into_iter().filter(|a| !a.is_loopback()).map(IpNet::from);
+    let routes = rtnl.routes()?;
+    Ok(routes
+        .into_iter()
+        .filter(|r| r.protocol != kernel::rtnl::PROTOCOL && foreign(r.index) && r.to.prefix_len() > 0)
+        .map(|r| r.to.trunc())
+        .filter(|n| match n {
+            IpNet::V4(n) => !n.network().is_multicast() && !n.network().is_link_local() && !n.network().is_loopback(),
+            IpNet::V6(n) => !n.network().is_multicast() && !n.network().is_unicast_link_local(),
+        })
+        .chain(own)
+        .collect())
+}
+
+/// An address of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalAddress {
+    /// Device.
+    pub interface: String,
+    /// Address: not of loopback, not link-local, not of a device of ours.
+    pub address: IpAddr,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packets_come_by_every_device_that_has_an_address_or_a_route() {
+        let link = |index, name: &str| Link {
+            index,
+            name: name.to_owned(),
+            loopback: name == "lo",
+            ..Link::default()
+        };
+        let names = ["lo", "eth0", "eth1", "eth2", "vethdead", "nx0", "nvabc"];
+        let links: Vec<Link> = (1..).zip(names).map(|(i, name)| link(i, name)).collect();
+        let address = |(index, net): (u32, &str)| Address {
+            index,
+            net: net.parse().unwrap(),
+            no_prefix_route: false,
+            tentative: false,
+        };
+        let of = [
+            (1, "127.0.0.1/8"),
+            (2, "198.18.0.1/24"),
+            (3, "fd18:1::1/64"),
+            (5, "fe80::5/64"),
+        ];
+        let all = of.map(address);
+        let route = |(index, to): (u32, &str)| Route {
+            kind: kernel::rtnl::RouteKind::Unicast,
+            table: 254,
+            to: to.parse().unwrap(),
+            via: None,
+            index,
+            source: None,
+            onlink: false,
+            protocol: 0,
+            metric: 0,
+            mtu: None,
+        };
+        let to = [
+            (2, "0.0.0.0/0"),
+            (4, "192.0.2.0/24"),
+            (5, "fe80::/64"),
+            (5, "ff00::/8"),
+            (7, "10.64.0.5/32"),
+        ];
+        // Neither the port of somebody's bridge, which has what each device has, nor our own.
+        assert_eq!(
+            ways(&links, &all, &to.map(route)),
+            ["eth0", "eth1", "eth2"].map(str::to_owned).into()
+        );
+    }
+
+    /// Who follows addresses is told by what is here that differs: had a tentative one been here all the time, nobody would
+    /// be told that it may be used now.
+    #[test]
+    fn an_address_under_check_is_none_yet() {
+        let links = [Link {
+            index: 2,
+            name: "eth0".to_owned(),
+            ..Link::default()
+        }];
+        let mut all = ["198.18.0.1/24", "fd18::1/64", "fe80::1/64"].map(|net| Address {
+            index: 2,
+            net: net.parse().unwrap(),
+            no_prefix_route: false,
+            tentative: false,
+        });
+        let seen =
+            |all: &[Address]| -> Vec<String> { addresses(&links, all).iter().map(ToString::to_string).collect() };
+        assert_eq!(seen(&all), ["198.18.0.1", "fd18::1"]);
+        all[1].tentative = true;
+        assert_eq!(seen(&all), ["198.18.0.1"]);
+    }
+}

@@ -1,0 +1,518 @@
+//! The work that every node does for itself: endpoints, rows, gossip, names, certificates and reports.
+#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
+#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+
+pub mod address;
+pub mod assignments;
+mod attach;
+mod catch_up;
+pub mod cert_renewal;
+pub mod datapath;
+pub mod datapath_choice;
+pub mod dispatcher_client;
+pub mod dns_server;
+mod dns_sync;
+mod drain;
+pub mod endpoints;
+pub mod gossip;
+pub mod host;
+pub mod join_client;
+mod local_tasks;
+mod machine;
+mod manager_questions;
+pub mod name_table;
+pub mod own_rows;
+mod reports;
+pub mod runner_presence;
+mod task_logs;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use address::everywhere;
+use catch_up::{meet, newest_intent};
+use cluster::{
+    rows::Facts,
+    view::{self, Release, known_to_managers},
+};
+use datapath::{DatapathInputs, Reconcile, Reconciled, StartDatapath};
+use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
+use dns_server::{DnsServer, EndpointNs, ForwardConfig};
+use dns_sync::keep_table;
+use endpoints::{Endpoints, UnusedBlocks};
+use gossip::{Gossip, GossipConfig};
+use local_tasks::LocalTasks;
+use model::{
+    ApiError, Code, EndpointId, Intent, NodeId, NodeRow, Vni,
+    api::{TaskState, TaskStatus},
+    intent::Role,
+};
+use netd_config::Config;
+use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
+use netd_rpc::{
+    IntentWatch, LocalManager, NodeAddresses,
+    message::{NodeAnswer, NodeQuery},
+};
+use own_rows::look_who_listens;
+use runner_presence::Runners;
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::JoinSet,
+};
+
+/// Longest wait for the first intent after joining.
+const FIRST_INTENT: Duration = Duration::from_secs(15);
+
+/// Between two looks at which address blocks are not used.
+const RELEASE: Duration = Duration::from_secs(60);
+
+/// The values that an agent starts from.
+pub struct AgentParts {
+    pub hostname: String,
+    pub now: NodeAddresses,
+    /// Gossip addresses of other nodes, learned at the join.
+    pub seeds: Vec<SocketAddr>,
+    pub known: IntentWatch,
+    /// The intent comes from this node's own log, so the start waits for no other manager.
+    pub has_log: bool,
+    pub key: Arc<NodeKey>,
+    pub tls: Arc<Tls>,
+    pub vault: Arc<Vault>,
+    pub runners: Runners,
+    pub start_datapath: StartDatapath,
+}
+
+/// Questions from a manager, each with the channel for its answer.
+pub(crate) type Questions = mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>;
+
+/// The parts that run on every node of a cluster, whatever its role.
+pub struct Agent {
+    /// This node.
+    pub me: NodeId,
+    /// Settings.
+    pub config: Config,
+    pub known: IntentWatch,
+    pub tls: Arc<Tls>,
+    pub key: Arc<NodeKey>,
+    pub local: watch::Sender<Option<LocalManager>>,
+    pub runners: Runners,
+    pub hostname: String,
+    pub addresses: watch::Sender<NodeAddresses>,
+    pub gossip: Gossip,
+    pub reconciler: Arc<dyn Reconcile>,
+    /// Attach and detach come one after the other.
+    pub(crate) attaching: tokio::sync::Mutex<()>,
+    /// Names follow endpoints one change after the other.
+    pub(crate) naming: tokio::sync::Mutex<()>,
+    pub uplink: DispatcherClient,
+    pub(crate) intent: watch::Receiver<Arc<Intent>>,
+    pub facts: watch::Receiver<Arc<Facts>>,
+    pub reconciled: watch::Receiver<Arc<Reconciled>>,
+    pub(crate) endpoints: Arc<Mutex<Endpoints>>,
+    endpoints_version: watch::Sender<u64>,
+    pub tasks: watch::Sender<LocalTasks>,
+    pub names: DnsServer,
+    /// What this node holds of certificates and keys.
+    pub holding: watch::Sender<Holding>,
+    /// The role that its certificate says.
+    pub certified: watch::Sender<Role>,
+    /// Why its certificate cannot be kept fresh.
+    trouble: watch::Sender<Option<String>>,
+    /// A certificate that this node got by a token, to be taken.
+    pub renewed: watch::Sender<Option<Issued>>,
+    pub vault: Arc<Vault>,
+    running: Mutex<JoinSet<()>>,
+}
+
+impl Agent {
+    /// Starts gossip, the stream to a manager, the reconciler and the DNS server.
+    ///
+    /// The order matters. The agent asks other nodes before the reconciler first compares, or a restart would withdraw backends.
+    pub async fn start(
+        config: &Config,
+        credentials: &Credentials,
+        parts: AgentParts,
+    ) -> Result<(Arc<Agent>, Questions), ApiError> {
+        let AgentParts {
+            hostname,
+            now,
+            seeds,
+            known,
+            has_log,
+            key,
+            tls,
+            vault,
+            runners,
+            start_datapath,
+        } = parts;
+        let (me, state) = (credentials.node, config.node.state_dir.clone());
+        let addresses = watch::Sender::new(now.clone());
+        let mut running = JoinSet::new();
+        let intent = known.watch();
+        let local = watch::Sender::new(None);
+        let (uplink, asked) = DispatcherClient::start(DispatcherClientConfig {
+            me,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            tls: tls.clone(),
+            first: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+            local: local.subscribe(),
+            intent: known.clone(),
+        });
+
+        let gossip_addr = now.gossip;
+        let gossip = Gossip::start(
+            GossipConfig {
+                me,
+                cluster: credentials.cluster.clone(),
+                signer: key.signer(&credentials.cluster)?,
+                listen: everywhere(config.cluster.gossip_port),
+                advertise: gossip_addr,
+                keys: credentials.gossip.clone(),
+                tls: tls.clone(),
+                state_dir: state.clone(),
+            },
+            intent.clone(),
+        )
+        .await
+        .map_err(|e| {
+            ApiError::new(
+                Code::Conflict,
+                format!("gossip cannot start: {e}"),
+                "set another cluster.gossip_port, or look who has it: ss -lunp",
+            )
+        })?;
+        let seeds: Vec<SocketAddr> = credentials
+            .managers
+            .iter()
+            .filter_map(|m| m.parse::<SocketAddr>().ok())
+            .map(|m| SocketAddr::new(m.ip(), config.cluster.gossip_port))
+            .chain(seeds)
+            .filter(|a| *a != gossip_addr)
+            .collect();
+        let facts = gossip.facts();
+        let last = facts.borrow().clone();
+        meet(&gossip, &last, me, &seeds).await;
+
+        let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
+        endpoints.recall(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
+        let endpoints = Arc::new(Mutex::new(endpoints));
+        // Before anything is compared: what still listens here, and what the managers have decided meanwhile.
+        look_who_listens(&endpoints).await;
+        if !has_log {
+            newest_intent(&uplink, intent.clone()).await;
+        }
+        let inputs = DatapathInputs {
+            me,
+            config: config.clone(),
+            addresses: addresses.subscribe(),
+            intent: intent.clone(),
+            facts: facts.clone(),
+            endpoints: endpoints.clone(),
+            only_add: false,
+        };
+        let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
+        let table = name_table::NodeNames::new(intent.borrow().clone(), facts.borrow().clone());
+        let forward = ForwardConfig {
+            resolv_conf: config.dns.resolv_conf.clone(),
+            ..ForwardConfig::default()
+        };
+        let told = watch::Sender::new(table.table());
+        let names = DnsServer::new(told.subscribe(), forward);
+        running.spawn(keep_table(table, told, intent.clone(), facts.clone()));
+        let agent = Arc::new(Agent {
+            me,
+            config: config.clone(),
+            known,
+            tls: tls.clone(),
+            key,
+            local,
+            runners,
+            hostname,
+            addresses,
+            gossip,
+            reconciled: reconciler.status(),
+            reconciler,
+            attaching: tokio::sync::Mutex::new(()),
+            naming: tokio::sync::Mutex::new(()),
+            uplink,
+            intent,
+            facts,
+            endpoints,
+            endpoints_version: watch::Sender::new(0),
+            tasks: watch::Sender::new(LocalTasks::default()),
+            names,
+            holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
+            certified: watch::Sender::new(credentials.role),
+            trouble: watch::Sender::new(None),
+            renewed: watch::Sender::new(None),
+            vault,
+            running: Mutex::new(running),
+        });
+        Ok((agent, asked))
+    }
+
+    /// Publishes this node's row and spawns the tasks that keep rows, reports, names and credentials current.
+    pub fn run(self: &Arc<Self>, credentials: Credentials) {
+        self.publish_node();
+        self.spawn(self.clone().follow_settings());
+        self.spawn(self.clone().keep_rows());
+        self.spawn(self.clone().wake_reconciler());
+        self.spawn(self.clone().report());
+        self.spawn(self.clone().keep_names());
+        self.spawn(self.clone().release_blocks());
+        let custody = cert_renewal::CredentialKeeper {
+            held: credentials,
+            me: self.me,
+            uplink: self.uplink.clone(),
+            vault: self.vault.clone(),
+            key: self.key.clone(),
+            tls: self.tls.clone(),
+            intent: self.intent.clone(),
+            own: self.local.subscribe(),
+            holding: self.holding.clone(),
+            certified: self.certified.clone(),
+            trouble: self.trouble.clone(),
+            proved: self.renewed.subscribe(),
+        };
+        self.spawn({
+            let gossip = self.gossip.clone();
+            cert_renewal::keep_credentials(custody, move |keys| gossip.set_keys(keys).map_err(|e| e.to_string()))
+        });
+    }
+
+    pub fn spawn(&self, f: impl Future<Output = ()> + Send + 'static) {
+        if let Ok(mut r) = self.running.lock() {
+            r.spawn(f);
+        }
+    }
+
+    /// Why this node's certificate cannot be kept fresh, if it cannot.
+    pub fn trouble(&self) -> Option<String> {
+        self.trouble.borrow().clone()
+    }
+
+    /// Where this node is now.
+    pub fn addresses(&self) -> NodeAddresses {
+        self.addresses.borrow().clone()
+    }
+
+    /// The newest intent known here.
+    pub fn intent(&self) -> Arc<Intent> {
+        self.intent.borrow().clone()
+    }
+
+    /// Changes of it.
+    pub fn intent_changes(&self) -> watch::Receiver<Arc<Intent>> {
+        self.intent.clone()
+    }
+
+    /// The newest facts known here.
+    pub fn facts(&self) -> Arc<Facts> {
+        self.facts.borrow().clone()
+    }
+
+    /// Changes of them.
+    pub fn facts_changes(&self) -> watch::Receiver<Arc<Facts>> {
+        self.facts.clone()
+    }
+
+    /// Why this node's data path is the one that it is.
+    pub fn datapath_why(&self) -> String {
+        self.reconciler.chosen().why.clone()
+    }
+
+    /// What the last pass came to.
+    pub fn reconciled(&self) -> Arc<Reconciled> {
+        self.reconciled.borrow().clone()
+    }
+
+    /// Changes of it.
+    pub fn reconcile_changes(&self) -> watch::Receiver<Arc<Reconciled>> {
+        self.reconciled.clone()
+    }
+
+    /// Endpoints of this node. Never held over an await.
+    pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
+        // No code panics while it holds the lock; if one did, the table would still be whole.
+        self.endpoints.lock().unwrap_or_else(|e| e.into_inner())
+    }
+
+    pub(crate) fn endpoints_changed(&self) {
+        self.endpoints_version.send_modify(|n| *n += 1);
+    }
+
+    pub(crate) fn endpoint_changes(&self) -> watch::Receiver<u64> {
+        self.endpoints_version.subscribe()
+    }
+
+    /// A node's own row.
+    pub fn node_row<'a>(&self, facts: &'a Facts, node: NodeId) -> Option<&'a NodeRow> {
+        view::node_row(facts, node)
+    }
+
+    /// How the intent has come from managers.
+    pub fn taken(&self) -> model::api::IntentTransfers {
+        self.uplink.taken()
+    }
+
+    pub(crate) async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
+        self.uplink.need_block(vni).await
+    }
+
+    /// Gives address blocks back that nothing here uses, until the cluster is left.
+    async fn release_blocks(self: Arc<Self>) {
+        let mut unused = UnusedBlocks::default();
+        let mut every = tokio::time::interval(RELEASE);
+        loop {
+            every.tick().await;
+            let (intent, facts) = (self.intent(), self.facts());
+            let known = known_to_managers(&intent, &facts, Release(0, 2), "giving address blocks back");
+            // What is set aside while nobody takes it would only be missed here.
+            if known.is_err() || !*self.uplink.connected().borrow() {
+                continue;
+            }
+            let due = {
+                // Between the choice of an address and the endpoint that has it.
+                let _turn = self.attaching.lock().await;
+                self.endpoints()
+                    .release(&mut unused, &intent, self.me, std::time::Instant::now())
+            };
+            let due = due.unwrap_or_else(|e| {
+                tracing::warn!("address blocks that are not used stay here: {e}");
+                BTreeMap::new()
+            });
+            for (vni, blocks) in due {
+                if let Err(e) = self.uplink.release_blocks(vni, blocks).await {
+                    tracing::debug!(%vni, "giving address blocks back, again in a minute: {}", e.message);
+                }
+            }
+        }
+    }
+
+    /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
+    pub(crate) async fn held_everywhere(&self, version: u64, limit: Duration) -> bool {
+        let mut held = self.uplink.held();
+        matches!(
+            tokio::time::timeout(limit, held.wait_for(|v| *v >= version)).await,
+            Ok(Ok(_))
+        )
+    }
+
+    /// What a task's runner reported. The task's endpoints are fit for new flows, or not, from now on.
+    pub fn task_reported(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
+        let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
+        let mut taken = Ok(());
+        self.tasks.send_if_modified(|t| {
+            taken = t.take(&id, status.clone(), keep);
+            taken.is_ok()
+        });
+        taken?;
+        let changed = self
+            .endpoints()
+            .told(&self.intent(), &id, &status)
+            .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+        if changed {
+            self.endpoints_changed();
+        }
+        Ok(())
+    }
+
+    /// Whether a task runs, as far as its runner has told.
+    pub(crate) fn task_runs(&self, id: &EndpointId) -> Option<bool> {
+        self.tasks.borrow().get(id).map(|t| t.state == TaskState::Running)
+    }
+
+    /// Counters of the data path that are not 0.
+    pub async fn counters(&self) -> BTreeMap<String, u64> {
+        let reconciler = self.reconciler.clone();
+        tokio::task::spawn_blocking(move || reconciler.counters())
+            .await
+            .unwrap_or_default()
+    }
+
+    /// Waits for the first intent after joining.
+    pub async fn first_intent(&self) -> Result<(), ApiError> {
+        let mut intent = self.intent.clone();
+        match tokio::time::timeout(FIRST_INTENT, intent.wait_for(|i| i.nodes.contains_key(&self.me))).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(ApiError::new(
+                Code::Unavailable,
+                "joined, but no manager sent the cluster's intent",
+                "on a manager: netctl cluster members",
+            )),
+        }
+    }
+
+    /// Tells managers that this node leaves.
+    pub async fn tell_leaving(&self) -> Result<(), String> {
+        self.uplink.leave().await.map_err(|e| e.message)?;
+        self.gossip.leave().await;
+        Ok(())
+    }
+
+    /// What this node tells of itself depends on the cluster's settings.
+    pub(crate) async fn follow_settings(self: Arc<Self>) {
+        let mut intent = self.intent_changes();
+        let mut port = intent.borrow_and_update().settings.data_path_port;
+        while intent
+            .wait_for(|i| i.settings.data_path_port != port)
+            .await
+            .map(|i| port = i.settings.data_path_port)
+            .is_ok()
+        {
+            self.publish_node();
+        }
+    }
+
+    /// Ends every task started with [`Agent::spawn`].
+    pub async fn end_tasks(&self) {
+        let mut running = match self.running.lock() {
+            Ok(mut r) => std::mem::take(&mut *r),
+            Err(e) => std::mem::take(&mut *e.into_inner()),
+        };
+        running.shutdown().await;
+    }
+
+    /// Removes all of netd's objects from the kernel.
+    pub async fn unload(&self) -> Result<(), String> {
+        let _ = self.names.sync(BTreeMap::<EndpointNs, _>::new()).await;
+        let ours: BTreeSet<_> = self
+            .endpoints()
+            .all()
+            .values()
+            .filter(|e| e.ours)
+            .map(|e| e.netns.clone())
+            .collect();
+        let reconciler = self.reconciler.clone();
+        let cleared = tokio::task::spawn_blocking(move || {
+            let done = reconciler.unload();
+            for path in ours {
+                if let Err(e) = kernel::netns::remove(&path) {
+                    tracing::warn!("{e}");
+                }
+            }
+            done
+        });
+        cleared.await.map_err(|e| e.to_string())?
+    }
+}
+
+impl Agent {
+    pub(crate) async fn wake_reconciler(self: Arc<Self>) {
+        let (mut intent, mut facts, mut endpoints) = (self.intent.clone(), self.facts.clone(), self.endpoint_changes());
+        loop {
+            let r = tokio::select! {
+                r = intent.changed() => r.map(|()| self.reconciler.decided()),
+                r = facts.changed() => r.map(|()| self.reconciler.heard()),
+                r = endpoints.changed() => r.map(|()| self.reconciler.look()),
+            };
+            if r.is_err() {
+                return;
+            }
+        }
+    }
+}

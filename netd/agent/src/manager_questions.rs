@@ -1,0 +1,114 @@
+//! Answers managers' questions about this node: ports, routes, logs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+};
+
+use ipnet::IpNet;
+use model::EndpointId;
+use netd_rpc::{
+    message::{NodeAnswer, NodeQuery},
+    task_reports::LogFrom,
+};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{
+    Agent, address, host,
+    task_logs::{self, ReadLimits},
+};
+
+impl Agent {
+    /// Answers what managers ask.
+    pub async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
+        self: Arc<Self>,
+        mut asked: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
+        manager_address: impl Fn() -> F,
+    ) {
+        while let Some((ask, tell)) = asked.recv().await {
+            if ask == NodeQuery::ManagerAddress {
+                let answer = match manager_address().await {
+                    Ok(addr) => NodeAnswer::Address { addr },
+                    Err(why) => NodeAnswer::Failed { why },
+                };
+                let _ = tell.send(answer);
+                continue;
+            }
+            if let NodeQuery::Logs {
+                from,
+                since_ms,
+                max,
+                follow,
+            } = ask
+            {
+                let limits = ReadLimits { since_ms, max, follow };
+                // It may take a while: the next question does not wait for it.
+                tokio::spawn(read_logs(self.log_paths(from), limits, tell));
+                continue;
+            }
+            let found = tokio::task::spawn_blocking(move || match ask {
+                NodeQuery::PortFree(port) => address::port_use(&port),
+                NodeQuery::PortsInUse => address::auto_ports_in_use(),
+                NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
+                NodeQuery::ManagerAddress | NodeQuery::Logs { .. } => NodeAnswer::Failed {
+                    why: "answered elsewhere".into(),
+                },
+            });
+            let _ = tell.send(
+                found
+                    .await
+                    .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
+            );
+        }
+    }
+
+    /// Where the logs of tasks are, as their runner told.
+    fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
+        let tasks = self.tasks.borrow();
+        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from);
+        from.into_iter()
+            .map(|(id, from)| {
+                let path = path(&id);
+                (id, from, path)
+            })
+            .collect()
+    }
+}
+
+async fn read_logs(
+    wanted: Vec<(EndpointId, LogFrom, Option<PathBuf>)>,
+    limits: ReadLimits,
+    tell: oneshot::Sender<NodeAnswer>,
+) {
+    let each = ReadLimits {
+        max: limits.max / wanted.len().max(1),
+        ..limits
+    };
+    let read = tokio::task::spawn_blocking(move || {
+        let (mut parts, mut problems) = (BTreeMap::new(), BTreeMap::new());
+        for (id, from, path) in wanted {
+            let part = match path {
+                Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),
+                None => Err("its runner has told of no log".to_owned()),
+            };
+            match part {
+                Ok(part) => drop(parts.insert(id, part)),
+                Err(why) => drop(problems.insert(id, why)),
+            }
+        }
+        NodeAnswer::Logs { parts, problems }
+    });
+    let _ = tell.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
+}
+
+/// Subnets as an answer carries them.
+pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Display>) -> NodeAnswer {
+    match routes {
+        Ok(r) => NodeAnswer::Routes {
+            subnets: r.into_iter().collect(),
+        },
+        Err(e) => NodeAnswer::Failed { why: e.to_string() },
+    }
+}

@@ -1,0 +1,53 @@
+//! `/v1/endpoints`: what orchestrators use.
+
+use axum::extract::{Path, State};
+use model::{
+    Code, EndpointId,
+    api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointView},
+};
+
+use crate::{
+    ApiState,
+    answer::{Answer, Body, Fail, segment},
+};
+
+pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<EndpointView>>, Fail> {
+    Ok(Answer(d.cluster()?.endpoint_views()))
+}
+
+pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    let view = d.cluster()?.endpoint_views().into_iter().find(|v| v.id == id);
+    view.map(Answer).ok_or_else(|| {
+        Fail::new(
+            Code::NotFound,
+            format!("no endpoint {id} on this node"),
+            "netctl endpoint ls",
+        )
+    })
+}
+
+pub(crate) async fn attach(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointCreate>,
+) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.attach(id, req).await?))
+}
+
+/// Succeeds also when there is none: an orchestrator that repeats itself is answered alike.
+pub(crate) async fn detach(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<serde_json::Value>, Fail> {
+    let id: EndpointId = segment(path)?;
+    let existed = d.cluster()?.detach(&id).await?;
+    Ok(Answer(serde_json::json!({ "removed": existed })))
+}
+
+pub(crate) async fn drain(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointDrain>,
+) -> Result<Answer<EndpointDrained>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.drain(&id, &req).await?))
+}

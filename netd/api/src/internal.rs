@@ -1,0 +1,36 @@
+//! What managers ask the leader among themselves: to carry a command out, by one that lost the lead while it carried a
+//! request out, and how far the log has settled, by one that is to answer a read.
+
+use axum::{body::Bytes, extract::State};
+use cluster::state::{Applied, Command, MAX_COMMAND};
+use model::{ApiError, Code};
+
+use crate::{
+    ApiState,
+    answer::{Answer, Fail},
+};
+
+/// Octets of a body.
+pub(crate) const MAX: usize = MAX_COMMAND + 64;
+
+pub(crate) async fn command(State(d): State<ApiState>, body: Bytes) -> Result<Answer<(u64, Applied)>, Fail> {
+    let (request, command): (u128, Command) = postcard::from_bytes(&body).map_err(|e| {
+        Fail::new(
+            Code::Invalid,
+            format!("another manager's command cannot be read: {e}"),
+            "the same netd on all managers",
+        )
+    })?;
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    Ok(Answer(
+        m.store.propose_as(request, command).await.map_err(ApiError::from)?,
+    ))
+}
+
+/// Index of the last entry of all that was acknowledged so far.
+pub(crate) async fn settled(State(d): State<ApiState>) -> Result<Answer<u64>, Fail> {
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    Ok(Answer(m.store.settle().await.map_err(ApiError::from)?))
+}

@@ -1,0 +1,206 @@
+//! `/v1/networks`
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use axum::extract::{Path, State};
+use cluster::{state::Command, view};
+use ipnet::IpNet;
+use model::{
+    Code, Name, NetworkSpec, NodeId, RowBody, Vni,
+    api::{ChangeAnswer, NetworkView, NodeHealth},
+    intent::Network,
+};
+use netd_lifecycle::Cluster;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    ApiState,
+    answer::{Answer, Body, Fail, segment},
+};
+
+/// Longest wait for tasks of removed services to leave a network: shorter than clients wait for an answer.
+const LEAVING: Duration = Duration::from_secs(25);
+
+/// A network as clients see it.
+pub(crate) fn view(c: &Cluster, name: &Name, network: &Network) -> NetworkView {
+    let (intent, facts) = (c.intent(), c.facts());
+    let mut blocks: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for (k, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
+        let (v4, v6) = network.block(*k);
+        let list = blocks.entry(*owner).or_default();
+        list.push(v4.to_string());
+        list.extend(v6.map(|n| n.to_string()));
+    }
+    let endpoints = facts
+        .rows
+        .values()
+        .flat_map(|rows| rows.values())
+        .filter(|r| matches!(&r.body, RowBody::Endpoint(e) if e.vni == network.vni))
+        .count();
+    NetworkView {
+        name: name.clone(),
+        network: network.clone(),
+        services: intent
+            .services
+            .iter()
+            .filter(|(_, s)| s.networks().any(|n| n == name))
+            .map(|(n, _)| n.clone())
+            .collect(),
+        endpoints: endpoints as u32,
+        blocks,
+        here: c.reconciled().places.networks.get(&network.vni).cloned(),
+    }
+}
+
+pub(crate) fn views(c: &Cluster) -> Vec<NetworkView> {
+    c.intent().networks.iter().map(|(name, n)| view(c, name, n)).collect()
+}
+
+pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<NetworkView>>, Fail> {
+    Ok(Answer(views(&*d.cluster()?)))
+}
+
+pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<NetworkView>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let intent = c.intent();
+    match intent.networks.get(&name) {
+        Some(n) => Ok(Answer(view(&c, &name, n))),
+        None => Err(Fail::new(
+            Code::NotFound,
+            format!("no network {name}"),
+            "netctl network ls",
+        )),
+    }
+}
+
+pub(crate) async fn create(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(spec): Body<NetworkSpec>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    let members = addresses(&c);
+    let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
+    for asked in asked.into_iter().flatten() {
+        if let Some((address, node)) = members.iter().find(|(a, _)| asked.contains(*a)) {
+            return Err(Fail::new(
+                Code::Conflict,
+                format!(
+                    "subnet {asked} has the address {address} of node {node} in it: members would not reach that node"
+                ),
+                format!("netctl network create {name}\nit takes a free subnet"),
+            ));
+        }
+    }
+    // Every living node is asked which subnets it routes: overlapping one would cut that host off from it.
+    let (routes, top_level) = tokio::join!(m.host_routes(), c.is_top_level(&name));
+    let routes = routes?;
+    if let Some(asked) = spec.subnet
+        && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V4(asked), r))
+    {
+        return Err(Fail::new(
+            Code::Conflict,
+            format!("subnet {asked} overlaps {route}, which node {node} routes"),
+            format!("netctl network create {name}"),
+        ));
+    }
+    if let Some(asked) = spec.subnet6
+        && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V6(asked), r))
+    {
+        return Err(Fail::new(
+            Code::Conflict,
+            format!("subnet {asked} overlaps {route}, which node {node} routes"),
+            "another --subnet6",
+        ));
+    }
+    let avoid = routes.into_iter().map(|(_, r)| r);
+    // Also of nodes that are away and cannot be asked.
+    let avoid: BTreeSet<IpNet> = avoid.chain(members.into_keys().map(IpNet::from)).collect();
+    let (revision, _) = m
+        .propose(Command::CreateNetwork {
+            name: name.clone(),
+            spec,
+            avoid: avoid.into_iter().collect(),
+        })
+        .await?;
+    let made = c.intent().networks.get(&name).cloned();
+    let mut message = made.map_or_else(String::new, |n| {
+        let v6 = n.subnet6.map(|s| format!(" and {s}")).unwrap_or_default();
+        format!("network {name}: VNI {}, {}{v6}", n.vni, n.subnet)
+    });
+    if top_level {
+        message += &format!(
+            "\nwarning: .{name} is a top-level domain too. In tasks a service SERVICE of this network hides the public name \
+             SERVICE.{name}\ntry: netctl network rm {name}\ntry: netctl network create {name}-net"
+        );
+    }
+    Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    let intent = c.intent();
+    // The log refuses what a service uses, and says which.
+    let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
+    if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
+        unused(&c, &name, network.vni).await?;
+    }
+    let (revision, _) = m.propose(Command::RemoveNetwork { name: name.clone() }).await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("network {name} is removed"),
+    }))
+}
+
+/// Addresses that members are reached by, as far as the log and their rows tell, with the node's name.
+fn addresses(c: &Cluster) -> BTreeMap<IpAddr, String> {
+    let facts = c.facts();
+    let mut out = BTreeMap::new();
+    for (id, node) in &c.intent().nodes {
+        let rpc = node.rpc.as_ref().and_then(|a| a.parse::<SocketAddr>().ok());
+        let row = c.node_row(&facts, *id);
+        let of_row = row.into_iter().flat_map(|r| [r.datapath_addr, r.gossip.ip()]);
+        let all = rpc.map(|a| a.ip()).into_iter().chain(of_row);
+        out.extend(all.map(|a| (a, node.hostname.clone())));
+    }
+    out
+}
+
+/// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it.
+async fn unused(c: &Cluster, name: &Name, vni: Vni) -> Result<(), Fail> {
+    let mut facts = c.facts_changes();
+    let until = Instant::now() + LEAVING;
+    loop {
+        let (intent, now) = (c.intent(), facts.borrow_and_update().clone());
+        let on_network = view::endpoints(&intent, &now).filter(|e| e.row.vni == vni);
+        let (ending, left): (Vec<_>, Vec<_>) = on_network.partition(|e| match (&e.row.service, e.row.slot) {
+            (Some(service), Some(slot)) => !intent.holds(service, e.node, slot),
+            _ => false,
+        });
+        if !left.is_empty() {
+            let left: Vec<String> = left.iter().take(3).map(|e| format!("{} on {}", e.id, e.node)).collect();
+            return Err(Fail::new(
+                Code::Conflict,
+                format!("network {name} is in use by endpoints: {}", left.join(", ")),
+                format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
+            ));
+        }
+        let answers = |node: NodeId| node == c.me || now.health.get(&node) == Some(&NodeHealth::Ready);
+        if !ending.iter().any(|e| answers(e.node)) || timeout_at(until, facts.changed()).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+fn overlaps(a: &ipnet::IpNet, b: &ipnet::IpNet) -> bool {
+    a.contains(b) || b.contains(a)
+}

@@ -1,0 +1,367 @@
+//! `/v1/services`
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::extract::{Path, State};
+use cluster::{
+    rollout::Rollouts,
+    rows::Facts,
+    state::Command,
+    view::{self, Release},
+};
+use model::{
+    Code, EndpointId, Intent, Name, NodeId, PortSpec, Proto, ServiceSpec,
+    api::{
+        BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Replace, Scale, ServiceView, TaskView,
+    },
+    intent::{Service, SlotSet},
+    row::Datapath,
+    spec::{Lb, Mode, SourceIp, Timeouts},
+};
+use netd_lifecycle::Cluster;
+
+use crate::{
+    ApiState,
+    answer::{Answer, Body, Fail, segment},
+    tasks,
+};
+
+/// A worker asks this of a manager.
+pub(crate) const STUCK: &str = "stuck";
+/// And this ([`Manager::told`](crate::manager::Manager::told)).
+pub(crate) const TOLD: &str = "told";
+
+/// Why changes and moves of some services do not get on: what the leader's memory alone holds.
+async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n Name>) -> BTreeMap<Name, String> {
+    let moves = |(name, s): (&Name, &Service)| Rollouts::concerns(s, intent.leaving.contains_key(name));
+    let mut known = names.filter_map(|n| intent.services.get_key_value(n));
+    // Most often there is nothing to ask for.
+    match (known.any(moves), c.leading()) {
+        (false, _) => BTreeMap::new(),
+        (true, Some(m)) => m.stuck(),
+        (true, None) => c.ask_manager(STUCK).await.unwrap_or_default(),
+    }
+}
+
+/// Adds what only the leader has heard of tasks, where some are missing.
+async fn explain(c: &Cluster, intent: &Intent, views: &mut [ServiceView]) {
+    if views.iter().all(|v| v.ready >= v.wanted) {
+        return;
+    }
+    let mut told = match c.leading() {
+        Some(m) => m.told(intent),
+        None => c.ask_manager(TOLD).await.unwrap_or_default(),
+    };
+    for v in views {
+        if let Some(told) = told.remove(&v.name) {
+            (v.complete, v.failing) = (told.complete, told.reason());
+        }
+    }
+}
+
+fn seen(
+    intent: &Intent,
+    name: &Name,
+    backends: Vec<BackendView>,
+    stuck: &BTreeMap<Name, String>,
+) -> Option<ServiceView> {
+    let mut service = intent.services.get(name)?.clone();
+    let pending = service.rollout.iter_mut().flat_map(|r| &mut r.pending);
+    let kept = pending.map(|p| &mut *p.spec).chain(service.previous.as_deref_mut());
+    kept.chain([&mut service.spec]).for_each(ServiceSpec::unmark);
+    let placed = intent
+        .placements
+        .get(name)
+        .map_or(0, |p| p.values().map(SlotSet::len).sum());
+    let wanted = match service.spec.mode {
+        _ if service.spec.command.is_empty() => 0,
+        Mode::Replicated => service.spec.replicas,
+        // Those beside them while they are replaced are not asked for.
+        Mode::Global => {
+            let surge = service.rollout.as_ref().map_or(0, |r| r.surge.len());
+            placed.saturating_sub(surge)
+        }
+    };
+    let units: BTreeSet<_> = backends.iter().map(|b| b.unit(name)).collect();
+    let out: BTreeSet<_> = backends.iter().filter(|b| !b.in_use).map(|b| b.unit(name)).collect();
+    let ready = units.difference(&out).count() as u32;
+    Some(ServiceView {
+        name: name.clone(),
+        service,
+        wanted,
+        ready,
+        backends,
+        stuck: stuck.get(name).cloned(),
+        complete: 0,
+        failing: None,
+    })
+}
+
+pub(crate) async fn views(c: &Cluster) -> Vec<ServiceView> {
+    let (intent, facts) = (c.intent(), c.facts());
+    let stuck = stuck(c, &intent, intent.services.keys()).await;
+    let mut backends = view::backends(&intent, &facts, None);
+    let all = intent.services.keys();
+    let all = all.filter_map(|n| seen(&intent, n, backends.remove(n).unwrap_or_default(), &stuck));
+    let mut all: Vec<ServiceView> = all.collect();
+    explain(c, &intent, &mut all).await;
+    all
+}
+
+fn unknown(c: &Cluster, name: &Name) -> Fail {
+    let have: Vec<String> = c.intent().services.keys().map(|n| n.to_string()).take(8).collect();
+    let have = if have.is_empty() {
+        "there is none".to_owned()
+    } else {
+        format!("there are: {}", have.join(", "))
+    };
+    Fail::new(
+        Code::NotFound,
+        format!("no service {name}; {have}"),
+        "netctl service ls",
+    )
+}
+
+pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<ServiceView>>, Fail> {
+    Ok(Answer(views(&*d.cluster()?).await))
+}
+
+pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ServiceView>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let (intent, facts) = (c.intent(), c.facts());
+    let stuck = stuck(&c, &intent, [&name].into_iter()).await;
+    let mut backends = view::backends(&intent, &facts, Some(&name));
+    let backends = backends.remove(&name).unwrap_or_default();
+    let mut view = seen(&intent, &name, backends, &stuck).ok_or_else(|| unknown(&c, &name))?;
+    explain(&c, &intent, std::slice::from_mut(&mut view)).await;
+    Ok(Answer(view))
+}
+
+/// What is asked for anew and would not be done on some node is refused: the log does not know data paths.
+fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
+    if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
+    }
+    let Some((what, why, hint)) = beyond_ebpf(spec, had.unwrap_or(&ServiceSpec::default())) else {
+        return Ok(());
+    };
+    let (intent, facts) = (c.intent(), c.facts());
+    let ebpf = |id: &&NodeId| {
+        view::forwards(&facts, **id)
+            && c.node_row(&facts, **id)
+                .is_some_and(|row| row.datapath == Datapath::Ebpf)
+    };
+    let Some((id, node)) = intent.nodes.iter().find(|(id, _)| ebpf(id)) else {
+        return Ok(());
+    };
+    let progress = c.leading().map(|m| m.progress(0, &intent, &facts, c.me));
+    let reports = progress.into_iter().flat_map(|p| p.nodes);
+    let reason = reports
+        .filter(|n| n.id == *id && !n.datapath.is_empty())
+        .map(|n| n.datapath);
+    let reason: String = reason.map(|r| format!(" ({r})")).collect();
+    Err(Fail::new(
+        Code::Unsupported,
+        format!(
+            "{what} cannot be done on node {} ({id}), whose data path is eBPF{reason}: that {why}",
+            node.hostname
+        ),
+        hint,
+    ))
+}
+
+/// As [`can_serve`], of one more published port.
+pub(crate) fn can_publish(c: &Cluster, port: PortSpec) -> Result<(), Fail> {
+    let spec = ServiceSpec {
+        publish: vec![port],
+        ..ServiceSpec::default()
+    };
+    can_serve(c, &spec, None)
+}
+
+/// What of a service nodes with the eBPF data path do not do and was not asked of them before; why, and what they do.
+fn beyond_ebpf(spec: &ServiceSpec, had: &ServiceSpec) -> Option<(String, &'static str, &'static str)> {
+    if spec.lb != had.lb && spec.lb != Lb::Maglev {
+        let what = format!("--lb {}", spec.lb);
+        return Some((what, "balances by maglev alone", "--lb maglev"));
+    }
+    if spec.source_ip != had.source_ip && spec.source_ip != SourceIp::Preserve {
+        let what = format!("--source-ip {}", spec.source_ip);
+        return Some((what, "shows tasks the client's own address", "--source-ip preserve"));
+    }
+    if spec.allow_from != had.allow_from && !spec.allow_from.is_empty() {
+        let why = "would let everybody in, and so keeps the published ports of such a service closed";
+        return Some(("--allow-from".to_owned(), why, "--allow-from all"));
+    }
+    let sctp = |p: &&PortSpec| p.proto == Proto::Sctp && !had.publish.contains(p);
+    if let Some(port) = spec.publish.iter().find(sctp) {
+        return Some((
+            format!("publishing {port}"),
+            "carries tcp and udp alone",
+            "80/tcp or 53/udp",
+        ));
+    }
+    if spec.timeouts != had.timeouts && spec.timeouts != Timeouts::default() {
+        let why = "remembers flows for as long as its maps have room";
+        return Some((
+            "--idle-timeout".to_owned(),
+            why,
+            "--idle-timeout tcp=usual,tcp-fin=usual,udp=usual",
+        ));
+    }
+    None
+}
+
+pub(crate) async fn create(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(spec): Body<ServiceSpec>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    can_serve(&c, &spec, None)?;
+    for port in &spec.publish {
+        m.port_free(*port).await?;
+    }
+    let (revision, _) = m
+        .propose(Command::CreateService {
+            name: name.clone(),
+            spec,
+        })
+        .await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("service {name}"),
+    }))
+}
+
+pub(crate) async fn update(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(mut req): Body<Replace>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let m = c.manager()?;
+    let had = c.intent().services.get(&name).map(|s| s.spec.clone());
+    can_serve(&c, &req.spec, had.as_ref())?;
+    if let Some(had) = &had {
+        req.spec.mark(had, req.seen);
+    }
+    for port in &req.spec.publish {
+        if had.as_ref().is_some_and(|had| !had.publish.contains(port)) {
+            m.port_free(*port).await?;
+        }
+    }
+    let (revision, _) = m
+        .propose(Command::ReplaceService {
+            name: name.clone(),
+            spec: req.spec,
+            seen: req.seen,
+        })
+        .await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("service {name} is changed"),
+    }))
+}
+
+pub(crate) async fn rollback(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let (revision, _) = c.manager()?.propose(Command::Rollback { name: name.clone() }).await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("service {name} goes back"),
+    }))
+}
+
+pub(crate) async fn scale(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<Scale>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let (revision, _) = c
+        .manager()?
+        .propose(Command::Scale {
+            name: name.clone(),
+            replicas: req.replicas,
+        })
+        .await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("service {name}: {} replicas", req.replicas),
+    }))
+}
+
+pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    let (revision, _) = c
+        .manager()?
+        .propose(Command::RemoveService { name: name.clone() })
+        .await?;
+    Ok(Answer(ChangeAnswer {
+        revision,
+        message: format!("service {name} is removed"),
+    }))
+}
+
+/// Tasks whose endpoints are still there although the log has taken their place.
+fn ending_tasks(intent: &Intent, facts: &Facts, me: NodeId, name: &Name) -> BTreeSet<EndingTask> {
+    let of_service = view::endpoints(intent, facts).filter(|e| e.row.service.as_ref() == Some(name));
+    let ending = of_service.filter_map(|e| {
+        let slot = e.row.slot.filter(|slot| !intent.holds(name, e.node, *slot))?;
+        Some(EndingTask {
+            id: EndpointId::task(name, slot),
+            node: e.node,
+            hostname: intent
+                .nodes
+                .get(&e.node)
+                .map(|n| n.hostname.clone())
+                .unwrap_or_default(),
+            answers: e.node == me || facts.health.get(&e.node) == Some(&NodeHealth::Ready),
+        })
+    });
+    ending.collect()
+}
+
+pub(crate) async fn ending(
+    State(d): State<ApiState>,
+    path: Path<String>,
+) -> Result<Answer<BTreeSet<EndingTask>>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    Ok(Answer(ending_tasks(&c.intent(), &c.facts(), c.me, &name)))
+}
+
+/// What its tasks have said, a piece at a time.
+pub(crate) async fn logs(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(ask): Body<LogsRequest>,
+) -> Result<Answer<Logs>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    if !c.intent().services.contains_key(&name) {
+        return Err(unknown(&c, &name));
+    }
+    Ok(Answer(tasks::gather(&c, &name, None, ask).await?))
+}
+
+pub(crate) async fn tasks(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    if !c.intent().services.contains_key(&name) {
+        return Err(unknown(&c, &name));
+    }
+    match c.leading() {
+        Some(m) => Ok(Answer(m.tasks(&name, &c.facts()))),
+        // The managers alone remember what became of earlier tasks.
+        None => Ok(Answer(c.ask_manager(&format!("/v1/services/{name}/tasks")).await?)),
+    }
+}

@@ -1,0 +1,85 @@
+//! What each setting of the file takes, for the message about a value that it does not take.
+
+const HELP: &[(&str, &str)] = &[
+    ("node.name", "a name for people, such as \"n1\""),
+    (
+        "node.state_dir",
+        "a folder that survives a reboot, such as \"/var/lib/netd\"",
+    ),
+    ("node.run_dir", "a folder for the socket, such as \"/run/netd\""),
+    ("node.bpffs_dir", "a folder on a bpffs, such as \"/sys/fs/bpf/netd\""),
+    ("cluster.listen", "an address and a port, such as \"0.0.0.0:2377\""),
+    (
+        "cluster.advertise",
+        "an address or a device of this host, such as \"eth0\"",
+    ),
+    ("cluster.gossip_port", "a port, such as 7946"),
+    ("cluster.join", "a list of managers, such as [\"198.51.100.1:2377\"]"),
+    (
+        "cluster.token_file",
+        "a file with the token, such as \"/etc/netd/token\"",
+    ),
+    (
+        "cluster.announce",
+        "a registry, such as \"etcd://198.51.100.9/production\"",
+    ),
+    (
+        "cluster.log_dir",
+        "a folder for the managers' log, such as \"/var/lib/netd/raft\"",
+    ),
+    ("cluster.node_grace", "a time, such as \"10s\""),
+    ("cluster.daemon_grace", "a time, such as \"10m\""),
+    ("cluster.drain_ack_timeout", "a time, such as \"5s\""),
+    ("datapath.mode", "\"auto\", \"ebpf\" or \"ipvs\""),
+    (
+        "datapath.address",
+        "an address or a device of this host, such as \"eth0\"",
+    ),
+    ("datapath.port", "a port, such as 4789"),
+    ("dns.address", "a loopback address, such as \"127.0.0.11\""),
+    ("dns.resolv_conf", "a file with resolvers, such as \"/etc/resolv.conf\""),
+    ("log.level", "\"error\", \"warn\", \"info\", \"debug\" or \"trace\""),
+    ("log.format", "\"text\" or \"json\""),
+];
+
+/// An error of the reader on one line, with what its key takes.
+pub(crate) fn explain(e: &toml::de::Error) -> String {
+    let text = e.to_string();
+    // The reader names the key on a line of its own: "in `datapath.port`".
+    let key = text.lines().find_map(|l| l.strip_prefix("in `")?.strip_suffix('`'));
+    let takes = key.and_then(|key| HELP.iter().find(|(known, _)| *known == key));
+    match (key, takes) {
+        (_, Some((key, takes))) => format!("{key}: {}; it takes {takes}", e.message()),
+        (Some(key), None) => format!("{key}: {}", e.message()),
+        (None, None) => e.message().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    /// A table as a value can be no setting: the reader names each key that there is.
+    #[test]
+    fn every_key_says_what_it_takes() {
+        for (key, takes) in HELP {
+            let (section, name) = key.split_once('.').unwrap();
+            let table: toml::Table = format!("[{section}.{name}]\nx = 1").parse().unwrap();
+            let e = toml::Value::Table(table).try_into::<Config>().unwrap_err();
+            let told = explain(&e);
+            assert!(told.starts_with(&format!("{key}: ")) && told.ends_with(takes), "{told}");
+        }
+        // The reader lists the keys of a section when it meets an unknown one.
+        for section in ["node", "cluster", "datapath", "dns", "log"] {
+            let table: toml::Table = format!("[{section}]\nnothing = 1").parse().unwrap();
+            let e = toml::Value::Table(table).try_into::<Config>().unwrap_err();
+            let listed = e.message().split('`').skip(3).step_by(2).count();
+            let known = HELP
+                .iter()
+                .filter(|(key, _)| key.starts_with(&format!("{section}.")))
+                .count();
+            assert_eq!(listed, known, "{}", e.message());
+        }
+    }
+}

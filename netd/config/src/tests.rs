@@ -1,0 +1,160 @@
+use super::*;
+
+fn load(text: &str, env: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    let dir = std::env::temp_dir().join(format!("netd-config-{}-{:p}", std::process::id(), text));
+    std::fs::write(&dir, text).unwrap();
+    let r = Config::load(Some(&dir), env.iter().map(|(a, b)| (a.to_string(), b.to_string())));
+    std::fs::remove_file(&dir).unwrap();
+    r
+}
+
+#[test]
+fn environment_wins_over_the_file() {
+    let c = load(
+        "[datapath]\nport = 4790\n[cluster]\nnode_grace = \"3s\"",
+        &[("NETD_DATAPATH__PORT", "4791"), ("NETD_NODE__NAME", "a")],
+    )
+    .unwrap();
+    assert_eq!(c.datapath.port, 4791);
+    assert_eq!(c.cluster.node_grace, Duration::from_secs(3));
+    assert_eq!(c.node.name.as_deref(), Some("a"));
+}
+
+/// `main` prints an error with its causes.
+#[test]
+fn an_error_is_told_once() {
+    for (text, part) in [
+        ("[node", "TOML parse error"),
+        ("[datapath]\nport = \"x\"", "expected u16"),
+    ] {
+        let e = anyhow::Error::from(load(text, &[]).unwrap_err());
+        let told = format!("{e:#}");
+        assert_eq!(told.matches(part).count(), 1, "{told}");
+        assert!(!told.contains("README"), "{told}");
+    }
+}
+
+#[test]
+fn what_is_unknown_or_wrong_is_refused_by_name() {
+    for (text, env, part) in [
+        ("[datapath]\nprot = 1", None, "prot"),
+        ("[what]\na = 1", None, "what"),
+        ("[cluster]\nnode_grace = \"fast\"", None, "fast"),
+        ("[datapath]\nmode = \"lvs\"", None, "lvs"),
+        ("[dns]\naddress = \"10.0.0.1\"", None, "dns.address"),
+        ("", Some(("NETD_DATAPATH__PROT", "1")), "prot"),
+        ("[node", None, "configuration"),
+    ] {
+        let e = load(text, env.as_slice()).unwrap_err().to_string();
+        assert!(e.contains(part), "{text}: {e}");
+    }
+}
+
+#[test]
+fn a_file_reads_the_same_however_it_was_saved() {
+    let text = "# Müller\n[datapath]\nport = 4790   # ours\n\n[node]\nname = 'a'\n";
+    let want = load(text, &[]).unwrap();
+    let windows = text.replace('\n', "\r\n");
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let path = std::env::temp_dir().join(format!("netd-config-saved-{}", std::process::id()));
+    for saved in [
+        [b"\xef\xbb\xbf", windows.as_bytes()].concat(),
+        [b"\xff\xfe".to_vec(), utf16].concat(),
+    ] {
+        std::fs::write(&path, saved).unwrap();
+        assert_eq!(Config::load(Some(&path), std::iter::empty()).unwrap(), want);
+    }
+    std::fs::write(&path, b"[node]\nname = 'M\xfcller'").unwrap();
+    let e = anyhow::Error::new(Config::load(Some(&path), std::iter::empty()).unwrap_err());
+    std::fs::remove_file(&path).unwrap();
+    assert!(format!("{e:#}").contains("line 2 is not UTF-8"), "{e:#}");
+}
+
+#[test]
+fn what_netd_starts_with_may_be_wrong_all_the_same() {
+    let faults = |text: &str| -> Vec<String> {
+        let config = load(&format!("{text}\n[node]\nstate_dir = \"/nowhere\"\n"), &[]).unwrap();
+        let token = config.bad_token(netd_identity::read_token);
+        config.faults().iter().chain(&token).map(ToString::to_string).collect()
+    };
+    for good in [
+        "",
+        "[log]\nlevel = \"info,netd::gossip=debug\"",
+        "[log]\nlevel = \"netd=trace,warn\"",
+        "[log]\nlevel = \"WARN\"",
+    ] {
+        assert_eq!(faults(good), [""; 0], "{good}");
+    }
+    for (text, part) in [
+        ("[log]\nlevel = \"loud\"", "log.level is \"loud\""),
+        ("[log]\nlevel = \"info,netd=loud\"", "log.level"),
+        (
+            "[cluster]\njoin = [\"a\"]\ntoken_file = \"/nowhere/token\"",
+            "cluster.token_file cannot be used: the token file /nowhere/token: No such file",
+        ),
+    ] {
+        let found = faults(text);
+        assert!(found.len() == 1 && found[0].contains(part), "{text}: {found:?}");
+    }
+    let config = load("[node]\nname = \"my host\"", &[]).unwrap();
+    assert!(config.faults()[0].to_string().contains("\"my host\""));
+}
+
+#[test]
+fn nothing_of_ours_is_hidden_by_the_bpffs() {
+    let refused = |text: &str, hidden: &str| {
+        let e = load(text, &[]).expect_err(text).to_string();
+        assert!(e.contains("node.bpffs_dir") && e.contains(hidden), "{text}: {e}");
+        assert!(e.contains("use /sys/fs/bpf/netd"), "{text}: {e}");
+    };
+    // Beside the rest of it: what is easily written.
+    refused(
+        "[node]\nbpffs_dir = \"/var/lib/netd/bpf\"",
+        "node.state_dir = /var/lib/netd;",
+    );
+    refused("[node]\nbpffs_dir = \"/run/netd/bpf\"", "node.run_dir = /run/netd;");
+    // Beneath, however that is written.
+    refused(
+        "[node]\nstate_dir = \"/run/one/state\"\nbpffs_dir = \"/run//one/./bpf\"",
+        "node.state_dir",
+    );
+    refused("[node]\nbpffs_dir = \"/netd\"", "node.state_dir");
+    refused("[node]\nbpffs_dir = \"/\"", "node.state_dir");
+    // Other places of ours.
+    refused(
+        "[cluster]\nlog_dir = \"/fast/log\"\n[node]\nbpffs_dir = \"/fast/bpf\"",
+        "cluster.log_dir = /fast/log;",
+    );
+    refused(
+        "[cluster]\ntoken_file = \"/one/token\"\n[node]\nbpffs_dir = \"/one/bpf\"",
+        "cluster.token_file",
+    );
+    refused("[node]\nbpffs_dir = \"/etc/bpf\"", "dns.resolv_conf");
+
+    for good in [
+        "",
+        // A folder of its own is what it is mounted on.
+        "[node]\nbpffs_dir = \"/run/netd/bpf/netd\"",
+        // Whose name begins with the same letters is elsewhere.
+        "[node]\nstate_dir = \"/run/one-state\"\nbpffs_dir = \"/run/one/bpf\"",
+        // It mounts none.
+        "[datapath]\nmode = \"ipvs\"\n[node]\nbpffs_dir = \"/run/netd/bpf\"",
+    ] {
+        load(good, &[]).expect(good);
+    }
+}
+
+#[test]
+fn links_lead_to_what_is_hidden() {
+    let dir = std::env::temp_dir().join(format!("netd-config-links-{}", std::process::id()));
+    std::fs::create_dir_all(dir.join("there")).unwrap();
+    std::os::unix::fs::symlink(dir.join("there"), dir.join("link")).unwrap();
+    let text = format!(
+        "[node]\nstate_dir = \"{0}/there/new/state\"\nbpffs_dir = \"{0}/link/new/bpf\"",
+        dir.display()
+    );
+    let e = load(&text, &[]).map(|_| ()).map_err(|e| e.to_string());
+    std::fs::remove_dir_all(&dir).unwrap();
+    let e = e.expect_err("the same folder by another name");
+    assert!(e.contains("node.state_dir"), "{e}");
+}

@@ -1,0 +1,82 @@
+//! `nodes://` and `file://`: addresses that a person has written.
+
+use std::{path::PathBuf, time::Duration};
+
+use futures_util::future::BoxFuture;
+use model::text::unquoted;
+use netd_config::registry_url::{self, MAX_ADDRESSES, Url, ranges};
+use tokio::io::AsyncReadExt;
+
+use super::{DiscoverError, Registry, sound};
+
+/// Longest file, octets.
+const MAX_FILE: u64 = 1 << 20;
+
+/// Addresses in the URL, or in a file that is read at each look.
+pub(super) struct FileRegistry {
+    url: Url,
+    file: Option<PathBuf>,
+}
+
+impl FileRegistry {
+    pub(super) fn given(url: Url) -> FileRegistry {
+        FileRegistry { url, file: None }
+    }
+
+    pub(super) fn in_file(url: Url) -> FileRegistry {
+        FileRegistry {
+            file: Some(PathBuf::from(&url.path)),
+            url,
+        }
+    }
+}
+
+/// Addresses of a file: a range a line, or several with commas; `#` begins a comment.
+pub(super) fn lines(text: &str) -> Result<Vec<String>, DiscoverError> {
+    let mut out = Vec::new();
+    for line in text.lines() {
+        let line = line.split('#').next().unwrap_or_default();
+        for entry in line.split([',', ';']) {
+            out.extend(ranges(unquoted(entry))?);
+        }
+        if out.len() > MAX_ADDRESSES {
+            return Err(registry_url::bad(line, "is one of more than 4096 addresses", "a shorter file").into());
+        }
+    }
+    Ok(out)
+}
+
+impl Registry for FileRegistry {
+    fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
+        Box::pin(async move {
+            let Some(path) = &self.file else {
+                return Ok(sound(self.url.hosts.clone()));
+            };
+            let unreadable = |why: String| DiscoverError::Unreachable {
+                url: self.url.to_string(),
+                why,
+            };
+            let mut bytes = Vec::new();
+            let read = async {
+                let file = tokio::fs::File::open(path).await?;
+                file.take(MAX_FILE).read_to_end(&mut bytes).await
+            };
+            read.await.map_err(|e| unreadable(e.to_string()))?;
+            let text = model::text::decode(&bytes).map_err(|e| unreadable(e.to_string()))?;
+            Ok(sound(lines(&text)?))
+        })
+    }
+
+    fn announce<'a>(&'a mut self, _addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>> {
+        Box::pin(async move {
+            Err(DiscoverError::ReadOnly {
+                url: self.url.to_string(),
+                why: "it is written by a person",
+            })
+        })
+    }
+
+    fn withdraw(&mut self) -> BoxFuture<'_, Result<(), DiscoverError>> {
+        Box::pin(async { Ok(()) })
+    }
+}

@@ -1,0 +1,83 @@
+//! `cluster init`: this node founds a cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use model::{
+    ApiError, ClusterSettings,
+    api::{ClusterInit, ClusterInitAnswer},
+    intent::Role,
+    settings::Change,
+};
+use netd_agent::{address::AddressFlags, host};
+use netd_identity::NodeKey;
+
+use crate::Daemon;
+
+impl Daemon {
+    /// Makes a one-manager cluster of this node.
+    pub async fn init(self: &Arc<Self>, req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
+        let _turn = self.changing.lock().await;
+        self.refuse_second()?;
+        let flags = AddressFlags {
+            advertise: req.advertise_addr.as_deref(),
+            listen: req.listen_addr.as_deref(),
+            data_path: req.data_path_addr.as_deref(),
+            gossip_port: req.gossip_port,
+            announce: req.announce.as_deref(),
+            discover: None,
+            toward: None,
+        };
+        let (place, now) = self.place(flags).await?;
+        let settings = self.first_settings(&req)?;
+        let config = place.effective(&self.config);
+        self.refuse_taken(Some(config.cluster.listen), &config, settings.data_path_port)
+            .await?;
+        let key = NodeKey::load_or_create(&self.vault)?;
+        let rpc = now.rpc;
+        let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
+        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
+        let unlock = first.unlock.clone();
+        self.wipe_log()?;
+        let entered = async {
+            place.save(&self.config)?;
+            let c = self.enter(credentials.clone(), Some(first), None).await?;
+            self.begin_with(&credentials)?;
+            Ok::<_, ApiError>(c)
+        };
+        let c = match entered.await {
+            Ok(c) => c,
+            Err(e) => {
+                self.undo().await;
+                return Err(e);
+            }
+        };
+        if unlock.is_some() {
+            self.seal(&c, unlock.clone()).await?;
+        }
+        let m = c.manager()?;
+        Ok(ClusterInitAnswer {
+            cluster: c.intent().cluster.clone(),
+            node: c.me,
+            addr: m.rpc(),
+            worker_token: m.token(Role::Worker)?,
+            unlock_key: unlock.map(|k| k.reveal()),
+        })
+    }
+
+    /// What a new cluster begins with: this node's configuration, then what the request says.
+    fn first_settings(&self, req: &ClusterInit) -> Result<ClusterSettings, ApiError> {
+        let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
+        let cluster = &self.config.cluster;
+        let mut settings = ClusterSettings {
+            node_grace_ms: ms(cluster.node_grace),
+            daemon_grace_ms: ms(cluster.daemon_grace),
+            drain_ack_timeout_ms: ms(cluster.drain_ack_timeout),
+            data_path_port: self.config.datapath.port,
+            ..ClusterSettings::default()
+        };
+        for (key, value) in &req.settings {
+            settings.set(&Change::parse(key, value)?)?;
+        }
+        Ok(settings)
+    }
+}

@@ -1,0 +1,228 @@
+//! The last view of the intent, on disk for a start without managers.
+//!
+//! One file holds all of it, another one the changes since, a line each: what a change costs the disk does not grow with the
+//! cluster. A line that begins at another revision than the one before it ends at is passed over, so a crash between two
+//! writes loses nothing but the last change.
+
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use model::{Intent, intent::IntentDelta};
+use netd_manager::Manager;
+use tokio::sync::watch;
+
+/// All of it.
+pub(crate) const WHOLE: &str = "intent.json";
+/// What has changed since.
+pub(crate) const CHANGES: &str = "intent-changes.json";
+/// Changes of so many octets are kept whatever the whole has.
+const FEW: usize = 64 << 10;
+
+/// The last view; none: there is none, or it cannot be read.
+pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
+    let bytes = std::fs::read(state.join(WHOLE)).ok()?;
+    let mut intent: Intent = serde_json::from_slice(&bytes)
+        .inspect_err(|e| tracing::warn!("{WHOLE}: {e}; managers will send it anew"))
+        .ok()?;
+    let changes = std::fs::read(state.join(CHANGES)).unwrap_or_default();
+    for line in changes.split(|b| *b == b'\n') {
+        // The last one may be half-written.
+        let Ok(delta) = serde_json::from_slice::<IntentDelta>(line) else {
+            continue;
+        };
+        if delta.from > 0 && delta.cluster == intent.cluster {
+            intent.apply(delta);
+        }
+    }
+    Some(Arc::new(intent))
+}
+
+/// Writes it.
+pub(crate) struct IntentFile {
+    state: PathBuf,
+    /// What the disk holds; the default: not known.
+    held: Arc<Intent>,
+    /// Octets of the whole, and of the changes behind it.
+    whole: usize,
+    changes: usize,
+}
+
+impl IntentFile {
+    /// Begins with a whole one: what is there may end in half a line.
+    pub(crate) fn new(state: PathBuf) -> IntentFile {
+        IntentFile {
+            state,
+            held: Arc::default(),
+            whole: 0,
+            changes: 0,
+        }
+    }
+
+    /// Brings the disk up to date.
+    pub(crate) fn write(&mut self, now: &Arc<Intent>) -> io::Result<()> {
+        let held = std::mem::take(&mut self.held);
+        if held.revision > 0 && held.cluster == now.cluster {
+            let mut line = serde_json::to_vec(&held.delta_to(now))?;
+            line.push(b'\n');
+            if self.changes + line.len() <= FEW.max(self.whole / 2) {
+                let path = self.state.join(CHANGES);
+                let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+                file.write_all(&line)?;
+                file.sync_data()?;
+                self.changes += line.len();
+                self.held = now.clone();
+                return Ok(());
+            }
+        }
+        let bytes = serde_json::to_vec(&**now)?;
+        netd_config::write_atomic(&self.state.join(WHOLE), &bytes, 0o600)?;
+        match File::options().write(true).open(self.state.join(CHANGES)) {
+            Ok(file) => file.set_len(0)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(e),
+        }
+        (self.whole, self.changes) = (bytes.len(), 0);
+        self.held = now.clone();
+        Ok(())
+    }
+}
+
+/// Between two writes of the last view on a worker.
+const KEEP: Duration = Duration::from_millis(200);
+
+/// The same on a manager.
+const KEEP_MANAGER: Duration = Duration::from_secs(5);
+
+/// Keeps the last view on disk. `managed`: whether this node is a manager, and has it in the log too.
+pub(crate) async fn keep_intent(
+    state: std::path::PathBuf,
+    mut intent: watch::Receiver<Arc<Intent>>,
+    managed: impl Fn() -> bool,
+) {
+    let mut written = read(&state).map_or(0, |i| i.revision);
+    let disk = Arc::new(Mutex::new(IntentFile::new(state)));
+    loop {
+        let now = intent.borrow_and_update().clone();
+        if now.revision != written {
+            written = now.revision;
+            let disk = disk.clone();
+            let done = tokio::task::spawn_blocking(move || {
+                // After a panic the disk would be written whole.
+                disk.lock().unwrap_or_else(|e| e.into_inner()).write(&now)
+            });
+            if let Ok(Err(e)) = done.await {
+                tracing::warn!("the last view cannot be kept: {e}");
+                written = 0;
+            }
+        }
+        // A burst of changes is one write. A manager's disk has the log to sync, and its log has all of it; but what a
+        // locked manager has is this view alone.
+        let written_at = tokio::time::Instant::now();
+        loop {
+            tokio::time::sleep(KEEP).await;
+            let late = written_at.elapsed() >= KEEP_MANAGER;
+            if late || !managed() || intent.borrow().settings.autolock {
+                break;
+            }
+        }
+        if intent.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Keeps the last view on disk: a node that reboots without managers goes on from it.
+pub(crate) async fn keep_view(state: PathBuf, known: watch::Receiver<Arc<model::Intent>>, manager: ManagerRole) {
+    keep_intent(state, known, move || manager.borrow().is_some()).await;
+}
+
+/// Whether this node has a manager's part.
+pub(crate) type ManagerRole = watch::Receiver<Option<Arc<Manager>>>;
+
+#[cfg(test)]
+mod tests {
+    use model::intent::Service;
+
+    use super::*;
+
+    fn with(before: &Intent, revision: u64, service: &str) -> Arc<Intent> {
+        let mut now = before.clone();
+        (now.revision, now.cluster) = (revision, "c".into());
+        now.services.insert(service.parse().unwrap(), Service::default());
+        Arc::new(now)
+    }
+
+    fn folder(name: &str) -> PathBuf {
+        let state = std::env::temp_dir().join(format!("netd-last-{name}-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&state);
+        std::fs::create_dir_all(&state).unwrap();
+        state
+    }
+
+    #[test]
+    fn a_change_costs_what_has_changed() {
+        let state = folder("cost");
+        let mut last = IntentFile::new(state.clone());
+        let mut now = Arc::new(Intent::default());
+        for n in 1..=2000 {
+            now = with(&now, n, &format!("s{n}"));
+        }
+        last.write(&now).unwrap();
+        let octets = || {
+            let of = |name| std::fs::metadata(state.join(name)).map_or(0, |m| m.len());
+            (of(WHOLE), of(CHANGES))
+        };
+        let (whole, changes) = octets();
+        assert_eq!(changes, 0);
+        for n in 2001..=2010 {
+            now = with(&now, n, &format!("s{n}"));
+            last.write(&now).unwrap();
+            assert_eq!(read(&state).unwrap(), now);
+        }
+        let (same, changes) = octets();
+        assert_eq!(same, whole);
+        assert!(changes > 0 && changes < whole / 50, "{changes} of {whole}");
+        // Many changes are a whole one again.
+        for n in 2011..=4000 {
+            now = with(&now, n, &format!("s{n}"));
+            last.write(&now).unwrap();
+        }
+        let (more, changes) = octets();
+        assert!(more > whole && changes <= more / 2 + FEW as u64);
+        assert_eq!(read(&state).unwrap(), now);
+        std::fs::remove_dir_all(state).unwrap();
+    }
+
+    #[test]
+    fn what_was_cut_short_or_is_of_another_time_is_passed_over() {
+        let state = folder("cut");
+        let mut last = IntentFile::new(state.clone());
+        let one = with(&Intent::default(), 5, "web");
+        let two = with(&one, 7, "api");
+        let three = with(&two, 9, "db");
+        last.write(&one).unwrap();
+        last.write(&two).unwrap();
+        last.write(&three).unwrap();
+        let changes = std::fs::read(state.join(CHANGES)).unwrap();
+        // The power went while the last line was written.
+        std::fs::write(state.join(CHANGES), &changes[..changes.len() - 9]).unwrap();
+        assert_eq!(read(&state).unwrap(), two);
+        IntentFile::new(state.clone()).write(&three).unwrap();
+        assert_eq!(read(&state).unwrap(), three);
+        // It went before the changes behind a former whole were dropped.
+        std::fs::write(state.join(CHANGES), &changes).unwrap();
+        assert_eq!(read(&state).unwrap(), three);
+        // Another cluster's.
+        let mut other = (*one).clone();
+        other.cluster = "d".into();
+        std::fs::write(state.join(WHOLE), serde_json::to_vec(&other).unwrap()).unwrap();
+        assert_eq!(read(&state).unwrap().revision, 5);
+        std::fs::remove_dir_all(state).unwrap();
+    }
+}

@@ -1,0 +1,144 @@
+//! `cluster join`: this node enters an existing cluster.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use cluster::view;
+use futures_util::StreamExt;
+use model::{
+    ApiError, Code, Intent,
+    api::{ClusterJoin, ClusterJoinAnswer},
+};
+use netd_agent::{
+    address::AddressFlags,
+    join_client::{self, JoinOffer, Joined},
+};
+use netd_identity::{Credentials, JoinToken, NodeKey};
+use netd_rpc::NodeAddresses;
+
+use crate::{Daemon, discover, resolve};
+
+/// Refuses a place that the members could not reach: an address of a network is a task's to them.
+fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
+    let all = [now.advertise, now.data_path, now.source];
+    let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
+        return Ok(());
+    };
+    Err(ApiError::new(
+        Code::Conflict,
+        format!(
+            "this host's address {address} lies inside the cluster's network {name} ({subnet}), whose addresses are its tasks': members would not reach this host"
+        ),
+        "--advertise-addr with an address outside of the cluster's networks (on a member: netctl network ls)",
+    ))
+}
+
+impl Daemon {
+    /// Joins the cluster of a manager: the one at the address, or the first of those discovered that lets this node in.
+    pub async fn join(self: &Arc<Self>, req: ClusterJoin) -> Result<ClusterJoinAnswer, ApiError> {
+        let _turn = self.changing.lock().await;
+        self.refuse_second()?;
+        let token = req.token.parse()?;
+        let port = self.config.cluster.listen.port();
+        let named = match (&req.discover, req.addr.as_str()) {
+            (None, addr) if !addr.is_empty() => vec![addr.to_owned()],
+            (Some(url), "") => discover::find(url, &self.discovery()).await?,
+            _ => {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    "a manager's address or a URL to discover one is needed, not both",
+                    "netctl cluster join TOKEN 192.0.2.1:2377\nnetctl cluster join TOKEN --discover URL",
+                ));
+            }
+        };
+        let all = resolve::resolve(&named, port).await?;
+        if let [one] = all.as_slice() {
+            return self.join_at(&req, &token, *one).await;
+        }
+        let mut answering = resolve::answering(all);
+        let mut why = Vec::new();
+        while let Some((addr, reached)) = answering.next().await {
+            let tried = match reached {
+                Ok(()) => self.join_at(&req, &token, addr).await.map_err(|e| e.message),
+                Err(e) => Err(e),
+            };
+            match tried {
+                Ok(joined) => return Ok(joined),
+                Err(e) => why.push(format!("{addr}: {e}")),
+            }
+        }
+        Err(resolve::nobody(&why))
+    }
+
+    async fn join_at(
+        self: &Arc<Self>,
+        req: &ClusterJoin,
+        token: &JoinToken,
+        to: SocketAddr,
+    ) -> Result<ClusterJoinAnswer, ApiError> {
+        let flags = AddressFlags {
+            advertise: req.advertise_addr.as_deref(),
+            listen: req.listen_addr.as_deref(),
+            data_path: req.data_path_addr.as_deref(),
+            gossip_port: req.gossip_port,
+            announce: req.announce.as_deref(),
+            discover: req.discover.as_deref(),
+            toward: Some(to.ip()),
+        };
+        let (mut place, now) = self.place(flags).await?;
+        let config = place.effective(&self.config);
+        self.refuse_taken(None, &config, None).await?;
+        let key = NodeKey::load_or_create(&self.vault)?;
+        let offer = JoinOffer {
+            hostname: &self.hostname,
+            rpc: now.rpc,
+            availability: req.availability,
+        };
+        let Joined {
+            credentials,
+            intent,
+            gossip,
+            ..
+        } = join_client::join(token, to, &key, &offer).await?;
+        place.seeds = gossip;
+        let port = intent.settings.data_path_port;
+        let entered = async {
+            self.refuse_taken(None, &config, Some(port)).await?;
+            refuse_inside(&intent, &now)?;
+            place.save(&self.config)?;
+            let c = self.enter(credentials.clone(), None, Some(intent)).await?;
+            self.begin_with(&credentials)?;
+            Ok::<_, ApiError>(c)
+        };
+        let c = match entered.await {
+            Ok(c) => c,
+            Err(e) => {
+                self.unjoin(&credentials, &key).await;
+                self.undo().await;
+                return Err(e);
+            }
+        };
+        c.first_intent().await?;
+        Ok(ClusterJoinAnswer {
+            cluster: credentials.cluster,
+            node: credentials.node,
+            role: credentials.role,
+        })
+    }
+
+    /// The log has this node already: it is asked to forget it again.
+    async fn unjoin(&self, credentials: &Credentials, key: &NodeKey) {
+        if let Some(c) = self.cluster_now() {
+            if let Err(e) = c.tell_leaving().await {
+                tracing::warn!("undoing: {e}; hint: on a manager: netctl node rm {}", c.me);
+            }
+            return;
+        }
+        if let Err(e) = join_client::leave(credentials, key).await {
+            tracing::warn!(
+                "undoing: {}; hint: on a manager: netctl node rm {}",
+                e.message,
+                credentials.node
+            );
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `cluster leave`: this node leaves its cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use model::{ApiError, Code, api::RoleChange, intent::Role};
+use tower::ServiceExt;
+
+use crate::{Daemon, member::Cluster};
+
+/// Longest wait for this node to have heard that it is no manager any more.
+const DEMOTED: Duration = Duration::from_secs(15);
+
+impl Daemon {
+    /// Leaves: the managers forget this node, the kernel is cleared of what is ours, the state is wiped.
+    pub async fn leave(self: &Arc<Self>, force: bool) -> Result<(), ApiError> {
+        let _turn = self.changing.lock().await;
+        if force && self.vault.locked().is_some() {
+            return self.leave_locked().await;
+        }
+        let c = self.cluster()?;
+        let told = self.say_goodbye(&c, force).await;
+        if let Err(e) = told {
+            if !force {
+                return Err(e);
+            }
+            tracing::warn!("leaving without the managers' leave: {}", e.message);
+        }
+        self.cluster.send_replace(None);
+        c.unannounce().await;
+        let cleared = c.clear().await;
+        self.wipe()?;
+        cleared.map_err(|e| ApiError::internal("left the cluster, but the kernel still holds objects of ours", e))
+    }
+
+    /// Tells the managers. A manager is demoted first, so that the others can still agree without it.
+    async fn say_goodbye(self: &Arc<Self>, c: &Arc<Cluster>, force: bool) -> Result<(), ApiError> {
+        let intent = c.intent();
+        let others = intent.nodes.keys().filter(|n| **n != c.me).count();
+        let managers = intent
+            .nodes
+            .iter()
+            .filter(|(id, n)| **id != c.me && n.role == Role::Manager);
+        if c.role() == Role::Manager {
+            if managers.count() == 0 {
+                if others > 0 && !force {
+                    return Err(ApiError::new(
+                        Code::Conflict,
+                        format!("this node is the only manager, and {others} other nodes would be left without one"),
+                        "netctl node promote NODE\nnetctl cluster leave --force",
+                    ));
+                }
+                return Ok(());
+            }
+            self.demote_me(c, force).await?;
+        }
+        c.tell_leaving().await.map_err(|e| {
+            ApiError::new(
+                Code::Unavailable,
+                format!("no manager could be told: {e}"),
+                "netctl cluster leave --force",
+            )
+        })
+    }
+
+    async fn demote_me(self: &Arc<Self>, c: &Arc<Cluster>, force: bool) -> Result<(), ApiError> {
+        let change = RoleChange {
+            role: Role::Worker,
+            force,
+        };
+        let body = serde_json::to_vec(&change).map_err(|e| ApiError::internal("demoting this node", e))?;
+        let request = axum::http::Request::post(format!("/v1/nodes/{}/role", c.me.in_path()))
+            .body(axum::body::Body::from(body))
+            .map_err(|e| ApiError::internal("demoting this node", e))?;
+        // As if it had come on the socket: it goes to whoever leads.
+        let answer = match (self.plugins.router)(self.clone()).oneshot(request).await {
+            Ok(answer) => answer,
+            Err(never) => match never {},
+        };
+        if !answer.status().is_success() {
+            let body = axum::body::to_bytes(answer.into_body(), 64 << 10)
+                .await
+                .unwrap_or_default();
+            return Err(serde_json::from_slice(&body)
+                .unwrap_or_else(|_| ApiError::internal("demoting this node", "no reason is told")));
+        }
+        match c.has_role(Role::Worker, DEMOTED).await {
+            true => Ok(()),
+            false => Err(ApiError::new(
+                Code::NotConverged,
+                "the managers have taken this node out, and it has not heard of it",
+                "netctl cluster leave",
+            )),
+        }
+    }
+}

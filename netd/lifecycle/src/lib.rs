@@ -1,0 +1,380 @@
+//! Life of the daemon: alone, in a cluster, and the ways between.
+//!
+//! [`Daemon`] is what the socket talks to. While this node is in a cluster it holds a [`Cluster`], which owns every
+//! running room; leaving drops it whole.
+#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
+#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+
+mod address_watch;
+mod autojoin;
+pub mod discover;
+mod init;
+mod intent_file;
+mod join;
+mod leave;
+mod locked;
+mod log_dir;
+mod member;
+mod recover;
+mod resolve;
+mod role;
+mod unlock;
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use futures_util::future::BoxFuture;
+use locked::Locked;
+use model::{ApiError, Code, Intent};
+use netd_agent::{
+    address::{self, AddressFlags, NodeAddress, PortUse},
+    assignments::AssignmentWatch,
+    datapath::OpenDatapath,
+    runner_presence::Runners,
+};
+use netd_config::{Config, ConfigError};
+use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
+use netd_manager::FirstCommand;
+use netd_rpc::NodeAddresses;
+use nix::fcntl::{Flock, FlockArg};
+use tokio::sync::{mpsc, watch};
+
+pub use member::Cluster;
+pub use recover::backup;
+
+/// The parts above this one, which the program plugs in.
+#[derive(Clone, Copy)]
+pub struct Plugins {
+    pub open_datapath: OpenDatapath,
+    /// The socket's API. It also answers the requests that other managers pass on.
+    pub router: fn(Arc<Daemon>) -> axum::Router,
+    pub query: AnswerQuery,
+}
+
+/// Answers a read that came over a node's stream: status code and JSON.
+pub type AnswerQuery = fn(Arc<Daemon>, String) -> BoxFuture<'static, (u16, String)>;
+
+/// The daemon.
+pub struct Daemon {
+    /// Settings.
+    pub config: Config,
+    /// Name shown to people.
+    pub hostname: String,
+    plugins: Plugins,
+    cluster: watch::Sender<Option<Arc<Cluster>>>,
+    /// Set before the cluster is dropped at the daemon's end: from then on its absence says nothing.
+    stopping: AtomicBool,
+    /// Whether this node has left the rooms of its cluster to enter them again at once.
+    between: AtomicBool,
+    /// The newest assignments that a runner on this node has read.
+    pub assigned: AssignmentWatch,
+    /// Who reads them.
+    pub runners: Runners,
+    vault: Arc<Vault>,
+    locked: tokio::sync::Mutex<Option<Locked>>,
+    /// The first pass of a locked manager is over.
+    stands: watch::Sender<bool>,
+    tries: Mutex<TokenLimiter>,
+    /// Init, join and leave come one after the other.
+    changing: tokio::sync::Mutex<()>,
+    problems: Mutex<BTreeMap<&'static str, String>>,
+    fatal: mpsc::Sender<String>,
+    /// Held while netd runs: two daemons on one state would each believe their own.
+    _lock: Flock<std::fs::File>,
+}
+
+fn no_cluster() -> ApiError {
+    ApiError::new(
+        Code::NoCluster,
+        "this node is in no cluster",
+        "netctl cluster init\nnetctl cluster join TOKEN ADDR",
+    )
+}
+
+impl Daemon {
+    /// Starts, and goes on in the cluster that this node is in. The receiver yields why the daemon must end.
+    pub async fn start(config: Config, plugins: Plugins) -> anyhow::Result<(Arc<Daemon>, mpsc::Receiver<String>)> {
+        use std::os::unix::fs::DirBuilderExt;
+        let state = &config.node.state_dir;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state)?;
+        std::fs::create_dir_all(&config.node.run_dir)?;
+        let lock = std::fs::File::create(state.join("lock"))?;
+        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, e)| {
+            anyhow::anyhow!(
+                "{} is in use by another netd ({e}); hint: use another node.state_dir for a second one: systemctl status netd",
+                state.display()
+            )
+        })?;
+        let hostname = match &config.node.name {
+            Some(n) => n.clone(),
+            None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
+        };
+        let vault = Arc::new(Vault::open(state)?);
+        let (fatal, ends) = mpsc::channel(4);
+        let assigned = AssignmentWatch::open(&config.node.run_dir);
+        let daemon = Arc::new(Daemon {
+            config,
+            hostname,
+            plugins,
+            cluster: watch::Sender::new(None),
+            stopping: AtomicBool::new(false),
+            between: AtomicBool::new(false),
+            assigned,
+            runners: Runners::default(),
+            vault,
+            locked: tokio::sync::Mutex::new(None),
+            stands: watch::Sender::new(false),
+            tries: Mutex::default(),
+            changing: tokio::sync::Mutex::new(()),
+            problems: Mutex::default(),
+            fatal,
+            _lock: lock,
+        });
+        for fault in daemon.config.faults() {
+            if let ConfigError::Value { key, .. } = &fault {
+                daemon.problem(key, Some(fault.to_string()));
+            }
+        }
+        if let Some(about) = daemon.vault.locked() {
+            daemon.stay_locked(&about).await?;
+        } else if let Some(credentials) = Credentials::load(&daemon.vault)? {
+            tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "going on in the cluster");
+            let _turn = daemon.changing.lock().await;
+            daemon
+                .enter(credentials, None, None)
+                .await
+                .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
+        }
+        if !daemon.config.cluster.join.is_empty() {
+            tokio::spawn(autojoin::run(Arc::downgrade(&daemon)));
+        }
+        Ok((daemon, ends))
+    }
+
+    /// The cluster, or why there is none.
+    pub fn cluster(&self) -> Result<Arc<Cluster>, ApiError> {
+        self.cluster_now().ok_or_else(|| self.why_none())
+    }
+
+    /// Whether this is a manager that waits for its unlock key.
+    fn is_locked(&self) -> bool {
+        self.vault.locked().is_some()
+    }
+
+    /// Whether this node belongs to a cluster whose rooms it is not in now: it is locked, or about to enter them. Ask after
+    /// [`Daemon::cluster_now`], and look whether that has changed: it may have entered meanwhile.
+    pub fn is_apart(&self) -> bool {
+        self.is_locked() || self.between.load(Ordering::Acquire)
+    }
+
+    /// Whether the daemon is about to end. Ask after [`Daemon::cluster_now`]: a node that stops is still in its cluster.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    fn why_none(&self) -> ApiError {
+        if self.is_stopping() {
+            return ApiError::new(
+                Code::Unavailable,
+                "netd is stopping",
+                "the same again when netd has started",
+            );
+        }
+        match self.vault.locked() {
+            Some(_) => IdentityError::Locked.into(),
+            None => no_cluster(),
+        }
+    }
+
+    /// The cluster, if any.
+    pub fn cluster_now(&self) -> Option<Arc<Cluster>> {
+        self.cluster.borrow().clone()
+    }
+
+    /// Changes when this node enters or leaves a cluster.
+    pub fn cluster_changes(&self) -> watch::Receiver<Option<Arc<Cluster>>> {
+        self.cluster.subscribe()
+    }
+
+    /// Whether the first plan is applied; without a cluster the plan is empty.
+    pub fn is_ready(&self) -> bool {
+        match self.cluster_now() {
+            Some(c) => c.reconciled().writes.runs > 0,
+            None => self.vault.locked().is_none() || *self.stands.borrow(),
+        }
+    }
+
+    /// Waits for [`Daemon::is_ready`].
+    pub async fn wait_ready(&self) {
+        if let Some(c) = self.cluster_now() {
+            let mut status = c.reconcile_changes();
+            let _ = status.wait_for(|s| s.writes.runs > 0).await;
+        } else if self.vault.locked().is_some() {
+            let _ = self.stands.subscribe().wait_for(|s| *s).await;
+        }
+    }
+
+    /// What is wrong beside the reconciler's problems.
+    pub fn problems(&self) -> Vec<String> {
+        let problems = self.problems.lock().map(|p| p.values().cloned().collect::<Vec<_>>());
+        let cluster = self.cluster_now();
+        let more = cluster.map(|c| [c.announce_problem(), c.runner_problem()]);
+        let more = more.into_iter().flatten().flatten();
+        problems.unwrap_or_default().into_iter().chain(more).collect()
+    }
+
+    fn problem(&self, about: &'static str, what: Option<String>) {
+        if let Ok(mut p) = self.problems.lock() {
+            match what {
+                Some(what) => p.insert(about, what),
+                None => p.remove(about),
+            };
+        }
+    }
+
+    /// What registries of managers need of this host.
+    pub fn discovery(&self) -> discover::DiscoverContext {
+        discover::DiscoverContext {
+            resolv_conf: self.config.dns.resolv_conf.clone(),
+        }
+    }
+
+    /// Stops every room; the kernel keeps its state.
+    pub async fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        if let Some(c) = self.cluster.send_replace(None) {
+            c.stop().await;
+        }
+        if let Some(l) = self.locked.lock().await.take() {
+            l.stop().await;
+        }
+    }
+
+    async fn enter(
+        self: &Arc<Self>,
+        credentials: Credentials,
+        first: Option<FirstCommand>,
+        known: Option<Arc<Intent>>,
+    ) -> Result<Arc<Cluster>, ApiError> {
+        let c = Cluster::start(
+            &self.config,
+            &self.hostname,
+            credentials,
+            first,
+            member::ClusterEntry {
+                known,
+                vault: self.vault.clone(),
+                open_datapath: self.plugins.open_datapath,
+                runners: self.runners.clone(),
+                router: Box::new({
+                    let daemon = Arc::downgrade(self);
+                    move || daemon.upgrade().map(|d| (d.plugins.router)(d))
+                }),
+                query: Box::new({
+                    let daemon = Arc::downgrade(self);
+                    move |path| match daemon.upgrade() {
+                        Some(d) => (d.plugins.query)(d, path),
+                        None => Box::pin(async { (503, String::new()) }),
+                    }
+                }),
+                fatal: self.fatal.clone(),
+            },
+        )
+        .await?;
+        self.cluster.send_replace(Some(c.clone()));
+        self.between.store(false, Ordering::Release);
+        Ok(c)
+    }
+
+    /// Where this node is to be, as flags and configuration say.
+    async fn place(&self, flags: AddressFlags<'_>) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+        let mut place = NodeAddress::asked(flags, &self.config).await?;
+        let now = place.look(&place.effective(&self.config)).await?;
+        place.settle(&now);
+        Ok((place, now))
+    }
+
+    /// Says who holds the ports that this node is going to need.
+    async fn refuse_taken(
+        &self,
+        rpc: Option<SocketAddr>,
+        config: &Config,
+        vxlan: impl Into<Option<u16>>,
+    ) -> Result<(), ApiError> {
+        let ports = PortUse {
+            rpc,
+            gossip: config.cluster.gossip_port,
+            vxlan: vxlan.into(),
+            sandboxes: config.netns_dir(),
+        };
+        tokio::task::spawn_blocking(move || address::refuse_taken(&ports))
+            .await
+            .map_err(|e| ApiError::internal("who holds the ports", e))?
+    }
+
+    fn refuse_second(&self) -> Result<(), ApiError> {
+        match self.cluster_now() {
+            Some(c) => Err(ApiError::new(
+                Code::Conflict,
+                format!("this node is in cluster {} already, as {}", c.intent().cluster, c.me),
+                "netctl status\nnetctl cluster leave",
+            )),
+            None if self.vault.locked().is_some() => Err(self.why_none()),
+            None => Ok(()),
+        }
+    }
+
+    /// From now on this node is in the cluster. What was renewed meanwhile stays.
+    fn begin_with(&self, credentials: &Credentials) -> Result<(), ApiError> {
+        match Credentials::load(&self.vault)? {
+            Some(newer) if newer.cluster == credentials.cluster => Ok(()),
+            _ => Ok(credentials.save(&self.vault)?),
+        }
+    }
+
+    /// Nothing is half-made: after a failed init or join this node is in no cluster.
+    async fn undo(&self) {
+        if let Some(c) = self.cluster.send_replace(None)
+            && let Err(e) = c.clear().await
+        {
+            tracing::warn!("undoing: {e}");
+        }
+        if let Err(e) = self.wipe() {
+            tracing::warn!("undoing: {}", e.message);
+        }
+    }
+
+    /// A log without credentials is what an init left that did not come to its end.
+    fn wipe_log(&self) -> Result<(), ApiError> {
+        log_dir::forget_log(&self.config, &self.vault)
+    }
+
+    fn wipe(&self) -> Result<(), ApiError> {
+        // Nothing is left to enter.
+        self.between.store(false, Ordering::Release);
+        let state = &self.config.node.state_dir;
+        self.wipe_log()?;
+        self.vault.wipe()?;
+        match std::fs::remove_dir_all(state.join("gossip")) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                return Err(ApiError::internal("the state cannot be wiped", e));
+            }
+            _ => {}
+        }
+        for name in [intent_file::WHOLE, intent_file::CHANGES, "endpoints.json", "node.json"] {
+            match std::fs::remove_file(state.join(name)) {
+                Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(ApiError::internal("the state cannot be wiped", e));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

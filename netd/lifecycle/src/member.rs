@@ -1,0 +1,232 @@
+//! This node in a cluster: every running room, and the few questions that the socket asks of them together.
+
+use std::sync::{Arc, Mutex};
+
+use model::{ApiError, Code, Intent, api::Convergence};
+use netd_agent::{
+    Agent, AgentParts,
+    address::{NodeAddress, listen, rpc_listen, where_now},
+    cert_renewal,
+    datapath::{OpenDatapath, open_kernel},
+    runner_presence::Runners,
+};
+use netd_config::Config;
+use netd_identity::{Credentials, NodeKey, Tls, Vault};
+use netd_manager::{FirstCommand, Manager, NodeView, QueryHandler, RouterSource};
+use netd_rpc::IntentWatch;
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, watch};
+
+use crate::{
+    discover::{Announcer, DiscoverContext},
+    intent_file::{self, keep_view},
+    log_dir::open_log,
+};
+
+/// What a node enters a cluster with.
+pub(crate) struct ClusterEntry {
+    /// The intent that it got when it joined.
+    pub(crate) known: Option<Arc<Intent>>,
+    /// Where its secrets lie.
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) open_datapath: OpenDatapath,
+    pub(crate) runners: Runners,
+    pub(crate) router: RouterSource,
+    pub(crate) query: QueryHandler,
+    /// Told why the daemon must end.
+    pub(crate) fatal: mpsc::Sender<String>,
+}
+
+/// This node in a cluster: its agent, and its manager part while it has that role.
+pub struct Cluster {
+    agent: Arc<Agent>,
+    /// This node, as its own manager part sees it.
+    pub(crate) node: Arc<NodeView>,
+    pub(crate) manager: watch::Sender<Option<Arc<Manager>>>,
+    /// Why it does not do what its role asks for.
+    pub(crate) role_problem: watch::Sender<Option<String>>,
+    pub(crate) fatal: mpsc::Sender<String>,
+    pub(crate) place: Mutex<NodeAddress>,
+    /// The intent, with managers at the addresses that gossip tells.
+    pub(crate) reach: watch::Sender<Arc<Intent>>,
+    announcer: Mutex<Option<Announcer>>,
+}
+
+impl std::ops::Deref for Cluster {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.agent
+    }
+}
+
+impl Cluster {
+    /// Starts every room. `first`: this node founds the cluster.
+    pub(crate) async fn start(
+        config: &Config,
+        hostname: &str,
+        mut credentials: Credentials,
+        first: Option<FirstCommand>,
+        enter: ClusterEntry,
+    ) -> Result<Arc<Cluster>, ApiError> {
+        let state = config.node.state_dir.clone();
+        let me = credentials.node;
+        let place = NodeAddress::load(config)?;
+        let config = &place.effective(config);
+        let (place, now) = where_now(place, config).await?;
+        let seeds = place.seeds.clone();
+        let vault = enter.vault;
+        let key = Arc::new(NodeKey::load_or_create(&vault)?);
+        let tls = Arc::new(Tls::new(&credentials, &key)?);
+        let start_datapath = open_kernel(enter.open_datapath, config, false).await?;
+        let announcer = match &config.cluster.announce {
+            Some(url) => {
+                let context = DiscoverContext {
+                    resolv_conf: config.dns.resolv_conf.clone(),
+                };
+                Some(Announcer::start(url, &context)?)
+            }
+            None => None,
+        };
+
+        // Intent: from this manager's own log, from a stream to another one, and at first from the disk.
+        let log = open_log(config, &vault, first).await?;
+        let last = enter.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
+        if log.is_none() {
+            cert_renewal::revive(&mut credentials, &last, &key, &vault, &tls).await;
+        }
+        let known = IntentWatch::new(last);
+        let listener = match &log {
+            Some(log) => {
+                known.offer(&log.store.intent().borrow());
+                Some(listen(rpc_listen(config, &now)).await?)
+            }
+            None => None,
+        };
+        let parts = AgentParts {
+            hostname: hostname.to_owned(),
+            now,
+            seeds,
+            known,
+            has_log: log.is_some(),
+            key,
+            tls,
+            vault: vault.clone(),
+            runners: enter.runners,
+            start_datapath,
+        };
+        let (agent, asked) = Agent::start(config, &credentials, parts).await?;
+        let node = Arc::new(NodeView {
+            me,
+            intent: agent.intent_changes(),
+            facts: agent.facts_changes(),
+            addresses: agent.addresses.subscribe(),
+            vault,
+            router: enter.router,
+            query: enter.query,
+        });
+        let c = Arc::new(Cluster {
+            node,
+            manager: watch::Sender::new(None),
+            role_problem: watch::Sender::new(None),
+            fatal: enter.fatal,
+            place: Mutex::new(place),
+            reach: watch::Sender::new(agent.intent()),
+            announcer: Mutex::new(announcer),
+            agent,
+        });
+        if let (Some(log), Some(listener)) = (log, listener) {
+            c.install(log, listener);
+        }
+        c.agent.run(credentials);
+        c.spawn(c.clone().follow_addresses());
+        c.spawn(c.clone().follow_managers());
+        c.spawn(c.clone().look_for_managers());
+        c.spawn(c.clone().keep_announced());
+        c.spawn(c.clone().keep_told());
+        c.spawn(c.agent.clone().answer(asked, {
+            let c = c.clone();
+            move || c.clone().may_listen()
+        }));
+        c.spawn(c.clone().follow_role());
+        c.spawn(keep_view(
+            config.node.state_dir.clone(),
+            c.known.watch(),
+            c.manager.subscribe(),
+        ));
+        Ok(c)
+    }
+
+    /// How far every node has come with a revision.
+    pub async fn progress(&self, revision: u64) -> Result<Convergence, ApiError> {
+        match self.leading() {
+            Some(m) => Ok(m.progress(revision, &self.intent(), &self.facts(), self.me)),
+            None => self.ask_manager(&format!("/v1/convergence?revision={revision}")).await,
+        }
+    }
+
+    /// Reads a path that only managers' memory can answer.
+    pub async fn ask_manager<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        let away = || ApiError::new(Code::Unavailable, "no manager is reached", "netctl cluster members");
+        if !*self.uplink.connected().borrow() {
+            return Err(away());
+        }
+        let (status, body) = self.uplink.query(path).await?;
+        if status == 200 {
+            serde_json::from_str(&body).map_err(|e| ApiError::internal("a manager's answer", e))
+        } else {
+            Err(serde_json::from_str(&body).unwrap_or_else(|_| away()))
+        }
+    }
+
+    /// Why this manager is not announced where it should be.
+    pub fn announce_problem(&self) -> Option<String> {
+        self.announcer.lock().ok()?.as_ref()?.problem()
+    }
+
+    /// A manager is announced, a worker is not: nobody can join at it.
+    pub(crate) fn announce(&self) {
+        let addr = self.manager_now().map(|_| self.addresses().rpc.to_string());
+        if let Ok(a) = self.announcer.lock()
+            && let Some(a) = a.as_ref()
+        {
+            a.say(addr);
+        }
+    }
+
+    /// Takes this node out of the registry.
+    pub(crate) async fn unannounce(&self) {
+        let announcer = self.announcer.lock().ok().and_then(|mut a| a.take());
+        if let Some(a) = announcer {
+            a.end().await;
+        }
+    }
+
+    /// Ends every room; the kernel keeps its state.
+    pub async fn stop(self: &Arc<Self>) {
+        if let Some(m) = self.manager_now() {
+            m.step_down().await;
+        }
+        self.end_rooms().await;
+        let c = self.clone();
+        let _ = tokio::task::spawn_blocking(move || c.reconciler.stop()).await;
+    }
+
+    /// Ends every room and takes what is ours out of the kernel.
+    pub(crate) async fn clear(self: &Arc<Self>) -> Result<(), String> {
+        self.end_rooms().await;
+        self.unload().await
+    }
+
+    async fn end_rooms(&self) {
+        self.end_tasks().await;
+        if let Some(m) = self.manager.send_replace(None) {
+            self.local.send_replace(None);
+            m.stop().await;
+        }
+        // The port is free for what comes next, whoever still looks at this cluster.
+        if let Err(e) = self.gossip.stop().await {
+            tracing::warn!("the last view of gossip is not kept: {e}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The way back of a node whose certificate counts no more: it has ended, the CA has changed, or the role has.
+//!
+//! The node connects without a certificate, but only to a manager that its own roots (or a certificate by which one of
+//! them vouches) prove. There it shows the old certificate and signs, with its key, octets that only this connection has.
+//! The manager looks the key up in the log: a node that was removed finds nothing there.
+
+use std::{
+    net::IpAddr,
+    sync::Mutex,
+    time::{Duration, Instant, SystemTime},
+};
+
+use model::{
+    error::{ApiError, Code},
+    intent::Role,
+};
+use netd_identity::{Csr, IdentityError, TokenLimiter, former};
+use netd_rpc::message::{JoinAnswer, ReturnRequest};
+use ring::signature::{ED25519, UnparsedPublicKey};
+
+use super::Dispatcher;
+
+/// A certificate is taken in trade for so long after its end.
+const BOUND: Duration = Duration::from_secs(365 * 24 * 3600);
+
+impl Dispatcher {
+    /// Whether a certificate may be traded in, and the new one.
+    pub(super) async fn take_back(
+        &self,
+        r: ReturnRequest,
+        bound: &[u8],
+        from: IpAddr,
+        gate: &Mutex<TokenLimiter>,
+    ) -> Result<JoinAnswer, ApiError> {
+        let gate = || gate.lock().unwrap_or_else(|e| e.into_inner());
+        if !gate().open(Instant::now(), from) {
+            return Err(ApiError::new(
+                Code::Unavailable,
+                "too many wrong tokens or certificates came from there",
+                "again in a minute",
+            ));
+        }
+        let admitted = self.look_at(&r, bound);
+        let (csr, node, role) = match admitted {
+            Ok(x) => x,
+            Err(e) => {
+                gate().failed(Instant::now(), from);
+                let mut refusal = ApiError::from(e);
+                refusal.code = Code::Forbidden;
+                return Err(refusal);
+            }
+        };
+        let issued = self.port.certify(csr, node, role).await?;
+        let intent = self.port.intent().borrow().clone();
+        let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
+        tracing::info!(%node, %from, ?role, "a node has come back with a certificate that did not count any more");
+        Ok(JoinAnswer {
+            cluster: intent.cluster.clone(),
+            node,
+            issued,
+            managers: managers.filter_map(|n| n.rpc.clone()).collect(),
+            gossip: Vec::new(),
+            seen: from,
+        })
+    }
+
+    fn look_at(&self, r: &ReturnRequest, bound: &[u8]) -> Result<(Csr, model::ids::NodeId, Role), IdentityError> {
+        let csr = Csr::parse(&r.csr)?;
+        UnparsedPublicKey::new(&ED25519, csr.key())
+            .verify(bound, &r.proof)
+            .map_err(|_| IdentityError::NotOurs("it does not prove that it has its key"))?;
+        let secrets = self.port.secrets().map_err(|_| IdentityError::Locked)?;
+        let old = former(&r.certificate, secrets.ca.known())?;
+        if old.key != csr.key() {
+            return Err(IdentityError::NotOurs("its certificate is for another key"));
+        }
+        let intent = self.port.intent().borrow().clone();
+        if old.cluster != intent.cluster {
+            return Err(IdentityError::NotOurs("its certificate names another cluster"));
+        }
+        let node = intent.nodes.get(&old.node).ok_or(IdentityError::NotMember(old.node))?;
+        if node.key != csr.key() {
+            return Err(IdentityError::NotOurs("its key is not the one it joined with"));
+        }
+        let ago = SystemTime::now().duration_since(old.until).unwrap_or_default();
+        if ago > BOUND {
+            return Err(IdentityError::TooOld(ago.as_secs() / 86_400));
+        }
+        Ok((csr, old.node, node.role))
+    }
+}

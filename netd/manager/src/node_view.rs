@@ -1,0 +1,52 @@
+//! What a manager sees and uses of the node that it runs on.
+
+use std::sync::Arc;
+
+use cluster::{rows::Facts, view};
+use futures_util::future::BoxFuture;
+use model::{ApiError, Intent, NodeId, NodeRow};
+use netd_identity::{LockedNode, UnlockKey, Vault};
+use netd_rpc::NodeAddresses;
+use tokio::sync::watch;
+
+/// The socket's API, which answers other managers too; `None` once netd stops.
+pub type RouterSource = Box<dyn Fn() -> Option<axum::Router> + Send + Sync>;
+
+/// Answers a read that a worker passes on: status code and JSON.
+pub type QueryHandler = Box<dyn Fn(String) -> BoxFuture<'static, (u16, String)> + Send + Sync>;
+
+/// The node that a manager runs on.
+pub struct NodeView {
+    pub me: NodeId,
+    pub intent: watch::Receiver<Arc<Intent>>,
+    pub facts: watch::Receiver<Arc<Facts>>,
+    pub addresses: watch::Receiver<NodeAddresses>,
+    pub vault: Arc<Vault>,
+    pub router: RouterSource,
+    pub query: QueryHandler,
+}
+
+impl NodeView {
+    pub fn intent(&self) -> Arc<Intent> {
+        self.intent.borrow().clone()
+    }
+
+    pub fn facts(&self) -> Arc<Facts> {
+        self.facts.borrow().clone()
+    }
+
+    pub fn node_row<'a>(&self, facts: &'a Facts, node: NodeId) -> Option<&'a NodeRow> {
+        view::node_row(facts, node)
+    }
+
+    /// Seals this manager's keys on disk with an unlock key, or opens them for good without one.
+    pub async fn seal(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
+        let about = LockedNode {
+            cluster: self.intent().cluster.clone(),
+            node: self.me,
+        };
+        let vault = self.vault.clone();
+        let done = tokio::task::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
+        Ok(done.map_err(|e| ApiError::internal("sealing", e))??)
+    }
+}

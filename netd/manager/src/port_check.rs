@@ -1,0 +1,92 @@
+//! Whether ports can be published: what the hosts of living nodes say, before the log is asked.
+
+use std::collections::BTreeSet;
+
+use cluster::state::Command;
+use model::{ApiError, Code, NodeId, PortSpec, PublishAddress};
+use netd_rpc::message::{NodeAnswer, NodeQuery};
+
+use crate::{Manager, node_view::NodeView};
+
+impl Manager {
+    /// Refuses a port that a process of any living node uses, and an address that none has. Of an automatic port the log
+    /// is told which ones hosts use, so that it gives none of these.
+    pub async fn port_free(&self, port: PortSpec) -> Result<(), ApiError> {
+        if port.is_auto() {
+            self.see_ports().await?;
+            if port.on == PublishAddress::All {
+                return Ok(());
+            }
+        // One that is ours already is the log's to refuse.
+        } else if self.store.with(|state| state.is_published(&port)) {
+            return Ok(());
+        }
+        let (mut asked, mut here) = (0, 0);
+        for (node, answer) in self.ask_all(NodeQuery::PortFree(port)).await {
+            asked += 1;
+            match answer {
+                Ok(NodeAnswer::Free) => here += 1,
+                Ok(NodeAnswer::NotHere) => {}
+                Ok(NodeAnswer::Taken { owner }) => return Err(taken(&self.node, node, port, &owner)),
+                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                    return Err(ApiError::new(
+                        Code::Unavailable,
+                        format!("{node} cannot say whether port {} is free: {why}", port.key()),
+                        "netctl node ls",
+                    ));
+                }
+                Ok(_) => return Err(ApiError::internal("port", format!("{node} gave an odd answer"))),
+            }
+        }
+        let what = match port.on {
+            PublishAddress::All => return Ok(()),
+            PublishAddress::Address(a) => format!("the address {a}"),
+            PublishAddress::Device(d) => format!("a device {d} with an address"),
+        };
+        if asked > 0 && here == 0 {
+            return Err(ApiError::new(
+                Code::NotFound,
+                format!("none of {asked} living nodes has {what}: {port} would answer nowhere"),
+                "publish on all addresses, or look on the nodes: ip address show",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Tells the log which ports it must not give. Always one command: a request that is done again has as many.
+    async fn see_ports(&self) -> Result<(), ApiError> {
+        let mut seen = BTreeSet::new();
+        for (node, answer) in self.ask_all(NodeQuery::PortsInUse).await {
+            match answer {
+                Ok(NodeAnswer::Ports { ports }) => seen.extend(ports),
+                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                    return Err(ApiError::new(
+                        Code::Unavailable,
+                        format!("{node} cannot say which ports are in use there: {why}"),
+                        "netctl node ls",
+                    ));
+                }
+                Ok(_) => return Err(ApiError::internal("ports", format!("{node} gave an odd answer"))),
+            }
+        }
+        self.propose(Command::SeePorts(seen.into_iter().collect())).await?;
+        Ok(())
+    }
+}
+
+fn taken(c: &NodeView, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
+    let hostname = c.intent().nodes.get(&node).map(|n| n.hostname.clone());
+    let other = PortSpec {
+        published: port.published.checked_add(8000).unwrap_or(8080),
+        ..port
+    };
+    ApiError::new(
+        Code::Conflict,
+        format!(
+            "port {} is already listened on by {owner} on node {node} ({})",
+            port.key(),
+            hostname.unwrap_or_default()
+        ),
+        format!("{other} instead of {port}"),
+    )
+}

@@ -1,0 +1,115 @@
+//! What nodes report of a service's tasks that their endpoints do not tell: why they do not run, and which have ended well.
+
+use std::collections::BTreeMap;
+
+use model::{
+    EndpointId, Intent, Name,
+    api::{TaskState, TaskStatus},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_tasks::ReportedTasks;
+
+/// Of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TaskTrouble {
+    /// Tasks that have ended well and are not started again.
+    pub complete: u32,
+    /// The first task with a reason not to be ready.
+    pub failing: Option<String>,
+    /// Further ones.
+    pub more: u32,
+}
+
+impl TaskTrouble {
+    /// The reason for people.
+    pub fn reason(&self) -> Option<String> {
+        let first = self.failing.as_ref()?;
+        Some(match self.more {
+            0 => first.clone(),
+            n => format!("{first} (and {n} more)"),
+        })
+    }
+}
+
+/// Whether a report has a place in [`told`].
+pub(crate) fn says_something(status: &TaskStatus) -> bool {
+    status.state == TaskState::Complete || fails(status)
+}
+
+fn fails(s: &TaskStatus) -> bool {
+    // A healthy task may have a failed probe behind it; one that drains says so.
+    let held_up = || s.state <= TaskState::Running && s.health != Some(true) && s.message != "draining";
+    s.state.is_failure() || (!s.message.is_empty() && held_up())
+}
+
+/// Sums reports up by service. Only tasks that are wanted where they are count.
+pub(crate) fn told(intent: &Intent, reported: &ReportedTasks) -> BTreeMap<Name, TaskTrouble> {
+    let mut out: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
+    for (node, tasks) in reported {
+        let hostname = intent.nodes.get(node).map_or("", |n| n.hostname.as_str());
+        let tasks = tasks.iter().filter(|(_, s)| says_something(s));
+        for ((name, slot), status) in tasks.filter_map(|(id, s)| Some((id.slot()?, s))) {
+            if !intent.slots(&name, *node).is_some_and(|slots| slots.contains(slot)) {
+                continue;
+            }
+            let id = EndpointId::task(&name, slot);
+            let told = out.entry(name).or_default();
+            match (status.state, &told.failing) {
+                (TaskState::Complete, _) => told.complete += 1,
+                (_, Some(_)) => told.more += 1,
+                (_, None) if status.message.is_empty() => told.failing = Some(format!("{id} on {hostname} has failed")),
+                (_, None) => told.failing = Some(format!("{id} on {hostname}: {}", status.message)),
+            }
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{
+        NodeId,
+        intent::{Service, SlotSet},
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_reason_of_the_first_and_how_many_more() {
+        let name: Name = "web".parse().unwrap();
+        let mut intent = Intent::default();
+        intent.services.insert(name.clone(), Service::default());
+        let placed = BTreeMap::from([(NodeId(1), SlotSet::from_iter(1..=4))]);
+        intent.placements.insert(name.clone(), placed.into());
+        let status = |state, message: &str, health| TaskStatus {
+            message: message.into(),
+            health,
+            ..TaskStatus::of(state)
+        };
+        let sum = |all: &[TaskStatus]| {
+            let tasks = (1..).zip(all).map(|(n, s)| (EndpointId::task(&name, n), s.clone()));
+            let told = told(&intent, &ReportedTasks::from([(NodeId(1), tasks.collect())]));
+            told.get(&name).map(|t| (t.complete, t.reason().unwrap_or_default()))
+        };
+        use TaskState::{Complete, Failed, Running, Shutdown};
+        let missing = status(Failed, "srv: no such file, next try in 2 s", None);
+        let well = status(Running, "check failed 1 of 3 times: refused", Some(true));
+        let drains = status(Running, "draining", None);
+        assert_eq!(sum(&[well.clone(), drains, status(Shutdown, "gone", None)]), None);
+        let first = "web.2 on : srv: no such file, next try in 2 s".to_owned();
+        assert_eq!(sum(&[well.clone(), missing.clone()]), Some((0, first.clone())));
+        let sick = status(Running, "not healthy yet: refused", None);
+        assert_eq!(
+            sum(&[well, missing.clone(), missing.clone(), sick.clone()]),
+            Some((0, format!("{first} (and 2 more)")))
+        );
+        assert_eq!(
+            sum(&[sick, status(Complete, "exit status 0", None)]),
+            Some((1, "web.1 on : not healthy yet: refused".into()))
+        );
+        // The fifth is not wanted there.
+        let done = status(Complete, "", None);
+        assert_eq!(sum(&vec![done; 5]), Some((4, String::new())));
+    }
+}

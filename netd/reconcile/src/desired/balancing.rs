@@ -1,0 +1,494 @@
+//! What the mesh should do on this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::{
+    rows::Facts,
+    view::{
+        EndpointFact, ServiceSelection, endpoints, endpoints_at, forwards, node_row, out_because, some_translate_early,
+        target_there,
+    },
+};
+use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
+use model::{
+    EndpointId, EndpointState, Intent, Name, NodeId, Proto, PublishAddress, PublishMode,
+    intent::{PublishedPort, Service, Vip},
+    row::listens,
+    spec::Lb,
+};
+use netd_agent::endpoints::{Endpoint, endpoint_mac};
+
+use super::{HostFacts, underlay};
+
+/// What the mesh should do here. `own`: this node's endpoints; they are in the maps from the moment that the kernel holds
+/// them, before anybody can have read in their rows that they are ready: the first packet of another node finds them.
+pub fn mesh_wanted(
+    intent: &Intent,
+    facts: &Facts,
+    here: &HostFacts,
+    own: &BTreeMap<EndpointId, Endpoint>,
+) -> mesh::DesiredMesh {
+    mesh_wanted_of(intent, facts, here, own, None)
+}
+
+/// The same with some services alone; none: all.
+pub(super) fn mesh_wanted_of(
+    intent: &Intent,
+    facts: &Facts,
+    here: &HostFacts,
+    own: &BTreeMap<EndpointId, Endpoint>,
+    only: Option<&ServiceSelection>,
+) -> mesh::DesiredMesh {
+    let known = |name: Option<&Name>| {
+        let name = name.filter(|n| only.is_none_or(|only| only.services.contains(*n)))?;
+        intent.services.get(name)
+    };
+    let all: Box<dyn Iterator<Item = &Service>> = match only {
+        None => Box::new(intent.services.values()),
+        Some(only) => Box::new(only.services.iter().filter_map(|n| intent.services.get(n))),
+    };
+    let told: Box<dyn Iterator<Item = EndpointFact<'_>>> = match only {
+        None => Box::new(endpoints(intent, facts)),
+        Some(only) => Box::new(endpoints_at(intent, facts, &only.rows)),
+    };
+    let mut services: BTreeMap<u32, mesh::MeshService> = BTreeMap::new();
+    for service in all {
+        let vips = || {
+            let known = |(net, vip): (_, &Vip)| Some((intent.networks.get(net)?, *vip));
+            service.vips.iter().filter_map(known)
+        };
+        let ports = service.ports.values().map(|p| port(p, here)).collect();
+        services.insert(
+            service.index,
+            mesh::MeshService {
+                vips: vips().map(|(net, vip)| (net.vni, vip)).collect(),
+                vip_marks: vips()
+                    .filter_map(|(net, vip)| Some((net.vni, net.offset(vip.v4)?)))
+                    .collect(),
+                lb: service.spec.lb,
+                source_ip: service.spec.source_ip,
+                allow_from: service.spec.allow_from.clone(),
+                timeouts: service.spec.timeouts,
+                ports,
+                ..mesh::MeshService::default()
+            },
+        );
+    }
+    let mut quiet: BTreeMap<u32, BTreeSet<BackendId>> = BTreeMap::new();
+    for e in told {
+        let Some(service) = known(e.row.service.as_ref()) else {
+            continue;
+        };
+        let Some(wanted) = services.get_mut(&service.index) else {
+            continue;
+        };
+        let state = match (out_because(intent, facts, e), e.row.state) {
+            // Of our own endpoints we know better than the row from before a restart.
+            (None, _) if e.node == here.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
+                BackendState::Draining
+            }
+            (None, _) => BackendState::Active,
+            (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
+            _ => continue,
+        };
+        let Some(place) = place(facts, here, e) else { continue };
+        let backend = Backend {
+            vni: e.row.vni,
+            v4: e.row.v4,
+            v6: e.row.v6,
+            mac: e.row.mac,
+            place,
+            slot: e.row.slot,
+            state,
+            weight: weight(intent, e.node),
+        };
+        let id = BackendId {
+            node: e.node,
+            endpoint: e.id.clone(),
+        };
+        if e.node != here.me {
+            let listens = |port| listens(&e.row.listening, port);
+            lead(wanted, &id, service, here, |p| target_there(service, e.row, p), listens);
+            if e.row.listening.is_empty() {
+                quiet.entry(service.index).or_default().insert(id.clone());
+            }
+        }
+        wanted.backends.insert(id, backend);
+    }
+    for (id, e) in own {
+        let Some(service) = known(e.service.as_ref()) else {
+            continue;
+        };
+        let (Some(wanted), Some((_, network)), Some(ifindex)) = (
+            services.get_mut(&service.index),
+            intent.network_by_vni(e.vni),
+            here.ifindex.get(id),
+        ) else {
+            continue;
+        };
+        let key = BackendId {
+            node: here.me,
+            endpoint: id.clone(),
+        };
+        // Of our own endpoints we know better than the row.
+        let listens = |port| e.listening.contains(&port);
+        lead(wanted, &key, service, here, |p| e.target(service, p), listens);
+        if e.listening.is_empty() {
+            quiet.entry(service.index).or_default().insert(key.clone());
+        }
+        wanted.backends.entry(key).or_insert_with(|| Backend {
+            vni: e.vni,
+            v4: Some(network.v4(e.offset)),
+            v6: network.v6(e.offset),
+            mac: endpoint_mac(network, e.offset),
+            place: BackendLocation::Local { ifindex: *ifindex },
+            slot: e.slot,
+            state: BackendState::Draining,
+            weight: weight(intent, here.me),
+        });
+    }
+    for (index, quiet) in &quiet {
+        services.get_mut(index).into_iter().for_each(|s| step_back(s, quiet));
+    }
+    let node = mesh::MeshNode {
+        id: here.me,
+        vtep: here.vtep,
+        datapath: here.datapath,
+    };
+    mesh::DesiredMesh {
+        node,
+        local: here.addresses.clone(),
+        early: some_translate_early(intent, facts),
+        services,
+    }
+}
+
+/// The share of new flows that a node's label asks for.
+fn weight(intent: &Intent, node: NodeId) -> u16 {
+    let label = intent.nodes.get(&node).and_then(|n| n.labels.get(Lb::WEIGHT));
+    label.and_then(|text| text.parse().ok()).unwrap_or(1)
+}
+
+/// Backends that listen nowhere get no new flows while others of their service do listen: where no port is published nothing
+/// else tells that they are still starting.
+fn step_back(service: &mut mesh::MeshService, quiet: &BTreeSet<BackendId>) {
+    let listens = |(id, b): (&BackendId, &Backend)| b.state == BackendState::Active && !quiet.contains(id);
+    if service.backends.iter().any(listens) {
+        let quiet = service.backends.iter_mut().filter(|(id, _)| quiet.contains(id));
+        quiet.for_each(|(_, b)| b.state = BackendState::Draining);
+    }
+}
+
+/// Says where published ports lead at a backend, and which of them wait for a listener. A task that was made before a port was
+/// published may happen to listen there.
+fn lead(
+    wanted: &mut mesh::MeshService,
+    id: &BackendId,
+    service: &Service,
+    here: &HostFacts,
+    target: impl Fn(&PublishedPort) -> Option<u16>,
+    listens: impl Fn((Proto, u16)) -> bool,
+) {
+    let (mut others, mut silent) = (BTreeMap::new(), BTreeSet::new());
+    for p in service.ports.values() {
+        let at = target(p).unwrap_or(p.spec.target);
+        if at != p.spec.target {
+            others.insert(port(p, here), at);
+        }
+        if !listens((p.spec.proto, at)) {
+            silent.insert(port(p, here));
+        }
+    }
+    if !others.is_empty() {
+        wanted.others.insert(id.clone(), others);
+    }
+    if !silent.is_empty() {
+        wanted.silent.insert(id.clone(), silent);
+    }
+}
+
+/// A published port, with the addresses of this host that are meant.
+fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
+    let spec = &published.spec;
+    MeshPort {
+        published: spec.published,
+        target: spec.target,
+        proto: spec.proto,
+        host: spec.mode == PublishMode::Host,
+        on: match spec.on {
+            PublishAddress::All => None,
+            PublishAddress::Address(a) => Some(BTreeSet::from([a])),
+            PublishAddress::Device(d) => Some(here.devices.get(d.as_str()).cloned().unwrap_or_default()),
+        },
+        mark: published.mark,
+    }
+}
+
+/// Where an endpoint is, seen from here; `None`: not reachable (yet: its interface or its node's row is still on its way).
+fn place(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
+    if e.node == here.me {
+        return here.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
+    }
+    let row = node_row(facts, e.node)?;
+    let vtep = underlay::way(here, row).ok()?;
+    Some(BackendLocation::Remote {
+        vtep,
+        datapath: row.datapath,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+
+    use model::EndpointRow;
+
+    use model::{Vni, intent::Network};
+
+    use super::*;
+
+    #[test]
+    fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
+        let vni = Vni::try_from(4097).unwrap();
+        let mut intent = Intent::default();
+        let network = Network {
+            vni,
+            subnet: "10.77.0.0/16".parse().unwrap(),
+            subnet6: None,
+            internal: false,
+            mtu: None,
+        };
+        intent.networks.insert("app".parse().unwrap(), network);
+        let service = Service {
+            index: 7,
+            generation: 1,
+            ..Service::default()
+        };
+        intent.services.insert("web".parse().unwrap(), service);
+        let id: EndpointId = "web.1".parse().unwrap();
+        let endpoint = Endpoint {
+            vni,
+            network: "app".parse().unwrap(),
+            netns: "/t".into(),
+            ours: true,
+            interface: "eth0".into(),
+            offset: 4096,
+            service: Some("web".parse().unwrap()),
+            slot: Some(1),
+            of: None,
+            draining: false,
+            healthy: None,
+            running: None,
+            made: None,
+            listening: Default::default(),
+            served: false,
+            attached: false,
+            problem: None,
+        };
+        let own = BTreeMap::from([(id.clone(), endpoint)]);
+        let mut here = HostFacts {
+            me: NodeId(1),
+            datapath: model::row::Datapath::Ebpf,
+            vtep: [198, 18, 0, 1].into(),
+            vxlan_port: 4789,
+            underlay_mtu: 1500,
+            uplinks: Default::default(),
+            ways: Default::default(),
+            answers: Default::default(),
+            direct: true,
+            addresses: Default::default(),
+            devices: Default::default(),
+            ifindex: BTreeMap::new(),
+        };
+        let wanted = mesh_wanted(&intent, &Facts::default(), &here, &own);
+        assert!(wanted.services[&7].backends.is_empty(), "no interface yet");
+        here.ifindex.insert(id, 5);
+        let wanted = mesh_wanted(&intent, &Facts::default(), &here, &own);
+        let states: Vec<BackendState> = wanted.services[&7].backends.values().map(|b| b.state).collect();
+        assert_eq!(states, [BackendState::Draining], "known, but takes no new flows");
+    }
+
+    #[test]
+    fn where_ports_lead_at_a_task_that_a_change_has_not_reached() {
+        use model::intent::{Pending, Rollout, RolloutState, SlotSet};
+        let here = HostFacts {
+            me: NodeId(1),
+            datapath: model::row::Datapath::Ebpf,
+            vtep: [198, 18, 0, 1].into(),
+            vxlan_port: 4789,
+            underlay_mtu: 1500,
+            uplinks: Default::default(),
+            ways: Default::default(),
+            answers: Default::default(),
+            direct: true,
+            addresses: Default::default(),
+            devices: Default::default(),
+            ifindex: BTreeMap::new(),
+        };
+        let mut service = Service {
+            generation: 2,
+            ..Service::default()
+        };
+        service.spec.publish = vec!["80:9090".parse().unwrap(), "443".parse().unwrap()];
+        for spec in &service.spec.publish {
+            let port = PublishedPort {
+                spec: *spec,
+                auto: false,
+                mark: 1,
+            };
+            service.ports.insert(spec.key(), port);
+        }
+        let mut before = service.spec.clone();
+        before.publish = vec!["80:8080".parse().unwrap()];
+        service.rollout = Some(Rollout {
+            state: RolloutState::Updating,
+            pending: vec![Pending {
+                spec: Box::new(before),
+                generation: 1,
+                slots: SlotSet(vec![(1, 1)]),
+            }],
+            surge: SlotSet::default(),
+            message: String::new(),
+        });
+        let told = |slot, on: &[u16]| {
+            let (mut wanted, id) = (mesh::MeshService::default(), backend(1));
+            let target = |p: &PublishedPort| service.target(slot, p);
+            lead(&mut wanted, &id, &service, &here, target, |(_, port)| {
+                on.contains(&port)
+            });
+            let numbers = |p: &MeshPort| p.published;
+            let others = wanted.others.remove(&id).unwrap_or_default();
+            let silent = wanted.silent.remove(&id).unwrap_or_default();
+            let others: Vec<(u16, u16)> = others.iter().map(|(p, at)| (numbers(p), *at)).collect();
+            (others, silent.iter().map(numbers).collect::<Vec<_>>())
+        };
+        assert_eq!(told(Some(1), &[8080]), (vec![(80, 8080)], vec![443]));
+        assert_eq!(
+            told(Some(1), &[8080, 443]),
+            (vec![(80, 8080)], vec![]),
+            "it happens to listen there"
+        );
+        for slot in [Some(2), None] {
+            assert_eq!(told(slot, &[9090, 443]), (vec![], vec![]));
+            assert_eq!(told(slot, &[443]), (vec![], vec![80]));
+        }
+    }
+
+    fn backend(n: u64) -> BackendId {
+        BackendId {
+            node: NodeId(n),
+            endpoint: format!("web.{n}").parse().unwrap(),
+        }
+    }
+
+    #[test]
+    fn a_port_without_a_listener_is_told_and_holds_up_nothing_else() {
+        use cluster::view::served;
+        use cluster::view::silence;
+
+        let shop: Name = "shop".parse().unwrap();
+        let mut service = Service::default();
+        for (mark, text) in [(1, "8090:80"), (2, "8443:443")] {
+            let port = PublishedPort {
+                spec: text.parse().unwrap(),
+                auto: false,
+                mark,
+            };
+            service.ports.insert(port.spec.key(), port);
+        }
+        let mut intent = Intent::default();
+        intent.services.insert(shop.clone(), service);
+        let row = |state, on: &[u16]| EndpointRow {
+            vni: Vni::try_from(4097).unwrap(),
+            v4: None,
+            v6: None,
+            mac: model::Mac([0; 6]),
+            service: Some(shop.clone()),
+            slot: Some(1),
+            state,
+            listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
+        };
+        let ports = |state, on: &[u16]| served(&intent, &row(state, on)).map(Vec::from_iter);
+        assert_eq!(ports(EndpointState::Ready, &[80]), Some(vec!["8090/tcp".to_owned()]));
+        assert_eq!(ports(EndpointState::Ready, &[80, 443]).map(|p| p.len()), Some(2));
+        assert_eq!(ports(EndpointState::Starting, &[80, 443]), None);
+        let told = |on: &[u16]| {
+            let key = model::RowKey::Endpoint("shop.1".parse().unwrap());
+            let row = model::Row {
+                owner: NodeId(1),
+                key: key.clone(),
+                version: 1,
+                body: model::RowBody::Endpoint(row(EndpointState::Ready, on)),
+            };
+            let mut facts = Facts::default();
+            facts.rows.insert(NodeId(1), BTreeMap::from([(key, row)]).into());
+            silence(&intent, &facts, NodeId(1), &"shop.1".parse().unwrap())
+        };
+        assert_eq!(told(&[80]).as_deref(), Some("nothing listens on 443/tcp"));
+        assert_eq!(told(&[80, 443]), None);
+    }
+
+    #[test]
+    fn who_listens_nowhere_steps_back_for_those_who_do() {
+        let state = |n: u64, state| {
+            let b = Backend {
+                vni: Vni::try_from(4097).unwrap(),
+                v4: None,
+                v6: None,
+                mac: model::Mac([0; 6]),
+                place: BackendLocation::Local { ifindex: 1 },
+                slot: None,
+                state,
+                weight: 1,
+            };
+            (backend(n), b)
+        };
+        use BackendState::{Active, Draining};
+        let after = |states: [BackendState; 3], quiet: &[u64]| {
+            let mut service = mesh::MeshService {
+                backends: (1..).zip(states).map(|(n, s)| state(n, s)).collect(),
+                ..mesh::MeshService::default()
+            };
+            step_back(&mut service, &quiet.iter().map(|n| backend(*n)).collect());
+            service.backends.values().map(|b| b.state).collect::<Vec<_>>()
+        };
+        assert_eq!(after([Active; 3], &[2]), [Active, Draining, Active]);
+        assert_eq!(after([Active; 3], &[1, 2, 3]), [Active; 3], "that is how they are");
+        assert_eq!(after([Active, Active, Draining], &[1, 2]), [Active, Active, Draining]);
+    }
+
+    #[test]
+    fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
+        let mut service = Service {
+            generation: 2,
+            ..Service::default()
+        };
+        let port = PublishedPort {
+            spec: "80:9090".parse().unwrap(),
+            auto: false,
+            mark: 1,
+        };
+        service.spec.publish = vec![port.spec];
+        service.ports.insert(port.spec.key(), port);
+        let mut before = service.spec.clone();
+        before.publish = vec!["80:8080".parse().unwrap()];
+        service.previous = Some(Box::new(before));
+        let at = |slot, on: &[u16]| {
+            let row = EndpointRow {
+                vni: Vni::try_from(4097).unwrap(),
+                v4: None,
+                v6: None,
+                mac: model::Mac([0; 6]),
+                service: None,
+                slot,
+                state: EndpointState::Ready,
+                listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
+            };
+            target_there(&service, &row, &port)
+        };
+        assert_eq!(at(Some(1), &[8080]), Some(8080), "its slot is the new one's, it is not");
+        assert_eq!(at(Some(1), &[9090]), Some(9090));
+        assert_eq!(at(Some(1), &[8080, 9090]), Some(9090));
+        assert_eq!(at(Some(1), &[]), Some(9090), "nothing is there yet");
+        assert_eq!(at(None, &[8080]), Some(9090), "whoever attached it is told where");
+    }
+}

@@ -1,0 +1,490 @@
+//! The eBPF data path: objects, rows, programs, and the maps of balancing.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use cluster::view::EndpointIndex;
+use ebpf_abi::{Backend, MemberVal, NodeCfg, RouteKey, RouteVal};
+use kernel::{
+    bpf::{self, Attached, BpfError, DataPath, Hook},
+    fabric::{self, OverlayKind},
+};
+use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, Sizes};
+use model::{Intent, error::chain, intent::Service};
+use netd_agent::{
+    datapath::RuleLocations,
+    host::{self, Host},
+};
+
+use crate::{
+    desired::{self, ViewInputs},
+    outcome::{KernelError, PassInputs, PassOutcome, failures},
+    rule_locations,
+};
+
+/// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
+const LO: u32 = 1;
+
+/// Handles of what only this data path has.
+pub(crate) struct Ebpf {
+    bpffs: PathBuf,
+    /// Where the other data path has its sandboxes.
+    folder: PathBuf,
+    /// None: it was taken out of the kernel.
+    path: Option<DataPath>,
+    stale: bool,
+    /// What the last pass came to, if it left no problem.
+    last: Option<CleanPass>,
+    /// The next pass looks at all objects, whatever the last one came to.
+    look: bool,
+}
+
+/// A pass that left no problem: the kernel holds what its view asked for.
+struct CleanPass {
+    basis: ViewInputs,
+    mtu: u16,
+    /// What was told of the objects.
+    notes: Vec<String>,
+    index: EndpointIndex,
+    held: AppliedMaps,
+}
+
+impl Ebpf {
+    /// Opens the data path below a folder of a bpffs, adopting what is there. In the calling thread's namespace.
+    pub(crate) fn open(bpffs: &Path, folder: &Path) -> Result<Ebpf, KernelError> {
+        let (path, report) = DataPath::open(bpffs)?;
+        tracing::info!(
+            adopted = report.adopted_maps,
+            replaced = report.replaced_programs,
+            "data path opened"
+        );
+        Ok(Ebpf {
+            bpffs: bpffs.to_owned(),
+            folder: folder.to_owned(),
+            path: Some(path),
+            stale: false,
+            last: None,
+            look: true,
+        })
+    }
+
+    /// The next pass reads the maps anew instead of trusting what was written.
+    pub(crate) fn forget_mirrors(&mut self) {
+        self.stale = true;
+    }
+
+    /// The next pass looks at all objects.
+    pub(crate) fn look_again(&mut self) {
+        self.look = true;
+    }
+
+    /// Counters that are not 0.
+    pub(crate) fn counters(&self) -> Result<BTreeMap<String, u64>, KernelError> {
+        let Some(dp) = &self.path else {
+            return Ok(BTreeMap::new());
+        };
+        Ok(dp
+            .counters()?
+            .into_iter()
+            .filter(|(_, n)| *n > 0)
+            .map(|(name, n)| (name.to_owned(), n))
+            .collect())
+    }
+
+    /// Where it is.
+    pub(crate) fn places(&self, intent: &Intent) -> RuleLocations {
+        let Some(_) = &self.path else {
+            return RuleLocations::default();
+        };
+        let place = rule_locations::ebpf(&self.bpffs);
+        RuleLocations {
+            networks: intent.networks.values().map(|n| (n.vni, place.clone())).collect(),
+            host: Some(place),
+        }
+    }
+
+    /// Takes what it left in the kernel out of it; what could not be taken.
+    pub(crate) fn remains(bpffs: &Path) -> Result<Vec<String>, KernelError> {
+        // Programs go first: what they lead to is still there.
+        bpf::remove(bpffs)?;
+        Ok(failures(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
+    }
+
+    /// Takes everything of it out of the kernel.
+    pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
+        self.last = None;
+        let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
+        for failure in failures(&round) {
+            tracing::warn!("{failure}");
+        }
+        if let Some(dp) = self.path.take() {
+            dp.unload()?;
+        }
+        Ok(())
+    }
+
+    /// Links, addresses, routes, neighbours, settings, filter; then who is here, before who may be reached, before what is
+    /// balanced. Objects are looked at when they should be others, or when it is time ([`Self::look_again`]); of services
+    /// those alone that have changed since a pass that left no problem.
+    pub(crate) fn pass(&mut self, world: &mut PassInputs<'_>, done: &mut PassOutcome) -> Result<(), KernelError> {
+        if self.path.is_none() {
+            self.path = Some(DataPath::open(&self.bpffs)?.0);
+        }
+        let Some(dp) = self.path.as_mut() else {
+            return Ok(());
+        };
+        let vtep = world.here.vtep;
+        if vtep.is_ipv6() {
+            // What the kernel holds stays: it carried what it could until now.
+            done.problems.push(format!(
+                "the data-path address {vtep} is IPv6, and this node's data path, eBPF, sends to IPv4 alone; hint: set datapath.address to an IPv4 address or device, or datapath.mode = \"ipvs\""
+            ));
+            return Ok(());
+        }
+        let only_add = world.inputs.only_add;
+        let again = std::mem::take(&mut self.stale);
+        let look = std::mem::take(&mut self.look);
+        // Whatever goes wrong from here on, the next pass looks at all.
+        let mut last = self.last.take().filter(|_| !only_add && !again);
+        if again {
+            refresh(dp)?;
+        }
+        let same = last.as_ref().filter(|last| {
+            world.here.direct = last.basis.here.direct;
+            !look && world.basis().has_ground_of(&last.basis)
+        });
+        let notes = match same {
+            Some(last) => {
+                done.mtu = last.mtu;
+                done.attached.clone_from(&last.basis.here.ifindex);
+                done.writes += vips(dp, &last.basis.intent, world.intent)?;
+                last.notes.clone()
+            }
+            None => objects(dp, &self.folder, world, only_add, done)?,
+        };
+        done.notes.extend_from_slice(&notes);
+        world.here.ifindex.clone_from(&done.attached);
+        let now = world.basis();
+        let patched = match &mut last {
+            Some(last) => last.patch(dp, &now, done)?,
+            None => false,
+        };
+        let kept = match last.filter(|_| patched) {
+            Some(last) => Some((last.index, last.held)),
+            None => {
+                let wanted = desired::mesh_wanted(world.intent, world.facts, &world.here, world.endpoints);
+                let observed = balance(dp, &wanted, only_add, done)?;
+                let clean = !only_add && done.problems.is_empty();
+                clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
+            }
+        };
+        if let Some((index, held)) = kept.filter(|_| done.problems.is_empty() && done.endpoints.is_empty()) {
+            self.last = Some(CleanPass {
+                basis: now,
+                mtu: done.mtu,
+                notes,
+                index,
+                held,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// What networks ask for and a kernel without IPv6 cannot do. Nobody waits for it: only a restart of the host changes it.
+fn without_ipv6(intent: &Intent) -> Option<String> {
+    let asked = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
+    let names: Vec<&str> = asked.map(|(name, _)| name.as_str()).collect();
+    let some = names.first()?;
+    let all = match names.len() {
+        1 => (*some).to_owned(),
+        n => format!("{some} and {} more", n - 1),
+    };
+    Some(format!(
+        "this host's kernel runs without IPv6, so its tasks have IPv4 alone on the network {all}; hint: take ipv6.disable=1 off the kernel's command line (cat /proc/cmdline), and restart the host"
+    ))
+}
+
+impl CleanPass {
+    /// Changes the services that are others now. `false`: all are to be looked at.
+    fn patch(&mut self, dp: &mut DataPath, now: &ViewInputs, done: &mut PassOutcome) -> Result<bool, KernelError> {
+        let Some(services) = now.services_changed(&self.basis) else {
+            return Ok(false);
+        };
+        let services = self.index.follow(&self.basis.facts, &now.facts, services);
+        if services.services.is_empty() {
+            return Ok(true);
+        }
+        let (before, after) = (self.basis.mesh_wanted_of(&services), now.mesh_wanted_of(&services));
+        let Some(steps) = self.held.plan(&before, &after) else {
+            return Ok(false);
+        };
+        for step in &steps {
+            done.writes += write(dp, step)?;
+            self.held.apply(step);
+        }
+        Ok(true)
+    }
+}
+
+/// Objects, who is here, and who may be reached. Gives what an operator should look at.
+fn objects(
+    dp: &mut DataPath,
+    folder: &Path,
+    world: &mut PassInputs<'_>,
+    only_add: bool,
+    done: &mut PassOutcome,
+) -> Result<Vec<String>, KernelError> {
+    let mut notes = Vec::new();
+    // In doubt the host's stack sees every packet, and so do its policies.
+    let transforms = kernel::xfrm::has_policies().unwrap_or_else(|e| {
+        done.problems.push(chain(&e));
+        true
+    });
+    world.here.direct = !transforms;
+    let desired = desired::overlay_desired(world.intent, world.facts, &world.here, world.endpoints);
+    done.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
+    if !host::has_ipv6() {
+        notes.extend(without_ipv6(world.intent));
+    }
+    let shape = OverlayKind::Programs { folder };
+    let round = world.objects(shape.want(&desired), done)?;
+    let observed = &round.survey.observed;
+    let rows = overlay::rows(&desired, observed);
+    if let Some(config) = rows.config {
+        done.writes += u64::from(dp.set_config(NodeCfg {
+            object: dp.config().object,
+            ..config
+        })?);
+    }
+    done.writes += rows_into(dp, &rows, only_add)?;
+    if rows.config.is_some() {
+        done.writes += attach(dp, &rows, &world.seen, observed, only_add, &mut done.problems)?;
+        notes.extend(dp.behind().iter().map(|index| {
+            let mut links = observed.host.links.iter();
+            let name = links.find(|(_, l)| l.index == *index).map_or("?", |(name, _)| name);
+            format!(
+                "the first tc filter of device {name} is another program's, and what it accepts does not reach netd: published ports may be dead there; hint: give that filter a priority above 1: tc filter show dev {name} ingress"
+            )
+        }));
+    }
+    for id in desired.endpoints.keys() {
+        let there = observed
+            .host_index(&overlay::names::veth(id))
+            .filter(|i| rows.ep_config.contains_key(i));
+        if let Some(index) = there
+            && !done.endpoints.contains_key(id)
+        {
+            done.attached.insert(id.clone(), index);
+        }
+    }
+    Ok(notes)
+}
+
+/// The routes of VIPs that one intent has and the other has not; the number of writes.
+fn vips(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
+    let routes = |intent: &Intent, service: Option<&Service>| -> BTreeMap<RouteKey, RouteVal> {
+        let all = service.into_iter().flat_map(|s| &s.vips);
+        let known = all.filter_map(|(net, vip)| Some((intent.networks.get(net)?.vni, vip)));
+        known
+            .flat_map(|(vni, vip)| {
+                let both = [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)];
+                both.into_iter().flatten().map(move |ip| overlay::vip_route(vni, ip))
+            })
+            .collect()
+    };
+    let (mut gone, mut new) = (BTreeMap::new(), BTreeMap::new());
+    for (_, was, is) in before.services.diff(&now.services) {
+        gone.extend(routes(before, was));
+        new.extend(routes(now, is));
+    }
+    let mut writes = 0;
+    for (key, value) in &new {
+        writes += u64::from(dp.routes.upsert(*key, *value)?);
+    }
+    for key in gone.keys().filter(|key| !new.contains_key(key)) {
+        writes += u64::from(dp.routes.remove(key)?);
+    }
+    Ok(writes)
+}
+
+/// The rows of endpoints, nodes and routes; the number of writes.
+fn rows_into(dp: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
+    let wrote = |n: kernel::bpf::SyncCount| (n.added + n.changed + n.removed) as u64;
+    if only_add {
+        return Ok(wrote(dp.pools.add(&rows.pools)?)
+            + wrote(dp.members.add(&rows.members)?)
+            + wrote(dp.ep_config.add(&rows.ep_config)?)
+            + wrote(dp.ep_extra.add(&rows.ep_extra)?)
+            + wrote(dp.ep_by_addr.add(&rows.ep_by_addr)?)
+            + wrote(dp.ep_by_mac.add(&rows.ep_by_mac)?)
+            + wrote(dp.routes.add(&rows.routes)?));
+    }
+    let mut writes = wrote(dp.pools.sync(&rows.pools)?);
+    let moved = moved(dp.members.get_all(), &rows.members);
+    if !moved.is_empty() {
+        writes += dp.move_nodes(&moved)? as u64;
+    }
+    writes += wrote(dp.members.sync(&rows.members)?)
+        + wrote(dp.ep_config.sync(&rows.ep_config)?)
+        + wrote(dp.ep_extra.sync(&rows.ep_extra)?)
+        + wrote(dp.ep_by_addr.sync(&rows.ep_by_addr)?)
+        + wrote(dp.ep_by_mac.sync(&rows.ep_by_mac)?)
+        + wrote(dp.routes.sync(&rows.routes)?);
+    Ok(writes)
+}
+
+/// Nodes whose data-path address changes: old to new.
+fn moved(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>) -> BTreeMap<u32, u32> {
+    let at: BTreeMap<u32, u32> = now.iter().map(|(vtep, m)| (m.node, *vtep)).collect();
+    let of = before.iter().filter_map(|(old, m)| Some((*old, *at.get(&m.node)?)));
+    of.filter(|(old, new)| old != new).collect()
+}
+
+fn refresh(dp: &mut DataPath) -> Result<(), BpfError> {
+    dp.pools.refresh()?;
+    dp.members.refresh()?;
+    dp.ep_config.refresh()?;
+    dp.ep_extra.refresh()?;
+    dp.ep_by_addr.refresh()?;
+    dp.ep_by_mac.refresh()?;
+    dp.routes.refresh()?;
+    dp.services.refresh()?;
+    dp.backends.refresh()?;
+    dp.targets.refresh()?;
+    Ok(())
+}
+
+/// Programs on every device that needs one, and (unless `only_add`) on no other.
+fn attach(
+    dp: &mut DataPath,
+    rows: &overlay::OverlayRows,
+    seen: &Host,
+    observed: &overlay::ObservedObjects,
+    only_add: bool,
+    problems: &mut Vec<String>,
+) -> Result<u64, BpfError> {
+    let mut writes = dp.sweep()?.len() as u64;
+    let mut wanted: Vec<(Hook, u32)> = rows.ep_config.keys().map(|i| (Hook::Endpoint, *i)).collect();
+    wanted.extend(observed.host_index(overlay::names::VXLAN).map(|i| (Hook::Overlay, i)));
+    wanted.extend(seen.netdevs.iter().map(|i| (Hook::Netdev, *i)));
+    wanted.push((Hook::Host, LO));
+    for (hook, index) in dp.attached() {
+        if !only_add && !wanted.contains(&(hook, index)) {
+            writes += u64::from(dp.detach(hook, index)?);
+        }
+    }
+    for (hook, index) in wanted {
+        match dp.attach(hook, index) {
+            Ok(Attached::Kept) => {}
+            Ok(_) => writes += 1,
+            Err(e) => problems.push(chain(&e)),
+        }
+    }
+    Ok(writes)
+}
+
+/// All services, backends and their table; what the maps hold then.
+fn balance(
+    dp: &mut DataPath,
+    wanted: &mesh::DesiredMesh,
+    only_add: bool,
+    done: &mut PassOutcome,
+) -> Result<ObservedMaps, KernelError> {
+    let mut observed = mesh_observed(dp)?;
+    let plan = mesh::ebpf::plan(wanted, &observed);
+    let plan = if only_add { plan.additions(&observed) } else { plan };
+    done.problems.extend(plan.problems.iter().map(|p| p.to_string()));
+    for step in &plan.steps {
+        done.writes += write(dp, step)?;
+        observed.apply(step);
+    }
+    Ok(observed)
+}
+
+/// Carries a step out; the number of writes.
+fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
+    tracing::debug!("mesh: {}", brief(step));
+    Ok(match step {
+        MapStep::Backend { cell, value } if *value == Backend::default() => u64::from(dp.backends.remove(cell)?),
+        MapStep::Backend { cell, value } => u64::from(dp.backends.upsert(*cell, *value)?),
+        MapStep::Target { key, value } => u64::from(dp.targets.upsert(*key, *value)?),
+        MapStep::Lut { off, cells } => dp.lut().write_row(*off, cells)? as u64,
+        MapStep::Service { key, value } => u64::from(dp.services.upsert(*key, *value)?),
+        MapStep::RemoveService { key } => u64::from(dp.services.remove(key)?),
+        MapStep::RemoveTarget { key } => u64::from(dp.targets.remove(key)?),
+        MapStep::Purge { gone } => {
+            let mut n = 0;
+            for g in gone {
+                let c = dp.purge_backend(g.cell, &g.backend)?;
+                n += c.affinity + c.reverse + c.forward;
+            }
+            n as u64
+        }
+    })
+}
+
+fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
+    let services = dp.services.get_all().clone();
+    let targets = dp.targets.get_all().clone();
+    let cells = dp
+        .backends
+        .get_all()
+        .keys()
+        .next_back()
+        .map_or(0, |last| *last as usize + 1);
+    let mut backends = vec![Backend::default(); cells];
+    for (cell, b) in dp.backends.get_all() {
+        if let Some(place) = backends.get_mut(*cell as usize) {
+            *place = *b;
+        }
+    }
+    let reach = services
+        .values()
+        .map(|s| s.lut_off.saturating_add(s.lut_len))
+        .max()
+        .unwrap_or(0);
+    let lut = dp.lut();
+    let sizes = Sizes {
+        lut: lut.cells(),
+        ..Sizes::default()
+    };
+    let lut = lut.read_row(0, reach.min(sizes.lut))?;
+    Ok(ObservedMaps {
+        services,
+        backends,
+        lut,
+        targets,
+        sizes,
+    })
+}
+
+/// A step for the log: rows are long.
+fn brief(step: &MapStep) -> String {
+    match step {
+        MapStep::Lut { off, cells } => format!("lut: {} cells from {off}", cells.len()),
+        other => format!("{other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_has_moved() {
+        let members = |all: &[(u32, u32)]| -> BTreeMap<u32, MemberVal> {
+            let of = |(vtep, node): &(u32, u32)| (*vtep, MemberVal { node: *node, flags: 0 });
+            all.iter().map(of).collect()
+        };
+        let before = members(&[(10, 1), (20, 2), (30, 3), (40, 4)]);
+        // 1 and 2 change places, 3 goes elsewhere, 4 is gone, 5 is new.
+        let now = members(&[(20, 1), (10, 2), (31, 3), (50, 5)]);
+        assert_eq!(moved(&before, &now), BTreeMap::from([(10, 20), (20, 10), (30, 31)]));
+        assert_eq!(moved(&before, &before), BTreeMap::new());
+        assert_eq!(moved(&members(&[]), &now), BTreeMap::new());
+    }
+}

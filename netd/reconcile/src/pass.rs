@@ -1,0 +1,319 @@
+//! One pass: look, plan, write, and say what came of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
+
+use cluster::{rows::Facts, view};
+use kernel::{firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
+use mesh::ipvs::Family;
+use model::{EndpointId, Intent, error::chain, row::Datapath};
+use netd_agent::{
+    datapath::{ChosenDatapath, DatapathInputs},
+    datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath},
+    endpoints::{Endpoint, Endpoints},
+    host,
+};
+use netd_config::Config;
+
+use crate::{
+    address_grace::AddressGrace,
+    desired::{self, HostFacts},
+    ebpf::Ebpf,
+    foreign_chains::ForeignChains,
+    ipvs::Ipvs,
+    outcome::{KernelError, PassInputs, PassOutcome},
+    reserved_ports::{PublishedNumbers, ReserveInTasks, ReservedPorts},
+    sysctl_restore::SysctlRestore,
+};
+
+/// Handles of everything that is written to.
+pub struct KernelHandles {
+    rtnl: Rtnl,
+    reserve: ReservedPorts,
+    reserve_in_tasks: ReserveInTasks,
+    published: PublishedNumbers,
+    former: SysctlRestore,
+    memory: LastDatapath,
+    folders: Folders,
+    chosen: ChosenDatapath,
+    way: DatapathHandles,
+    others: ForeignChains,
+    absence: AddressGrace,
+}
+
+/// Where the data paths have what is theirs.
+struct Folders {
+    /// Folder of the sandboxes.
+    netns: PathBuf,
+    /// Folder of the pins.
+    bpffs: PathBuf,
+}
+
+/// The data path in use.
+enum DatapathHandles {
+    Ebpf(Box<Ebpf>),
+    Ipvs(Box<Ipvs>),
+}
+
+impl KernelHandles {
+    /// Opens the data path that the settings and the kernel lead to, adopting what is there. In the calling thread's
+    /// namespace. `only_add`: as in [`Inputs`].
+    pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {
+        let state = &config.node.state_dir;
+        let mut memory = LastDatapath::open(state);
+        // A table that cannot be read is told of by who needs it, in a moment.
+        let endpoints = Endpoints::open(state).map(|e| e.all().values().filter(|e| e.netns.exists()).count());
+        let before = DatapathLeftovers {
+            last: memory.last(),
+            endpoints: endpoints.unwrap_or_default(),
+            only_add,
+        };
+        let (chosen, offers) = ChosenDatapath::new(config.datapath.mode, before).map_err(KernelError::NoIpvs)?;
+        tracing::info!("data path: {}", chosen.why);
+        if before.endpoints > 0 && before.last != chosen.datapath {
+            tracing::warn!(
+                "the data path changes from {} to {} under {} endpoints: they keep their addresses, and connections through virtual addresses and published ports are cut; hint: drain the node before the next change: netctl node drain NODE",
+                datapath_choice::word(before.last),
+                datapath_choice::word(chosen.datapath),
+                before.endpoints
+            );
+        }
+        memory.begin(chosen.datapath)?;
+        let folders = Folders {
+            netns: config.netns_dir(),
+            bpffs: config.node.bpffs_dir.clone(),
+        };
+        let way = match offers {
+            DatapathSupport::Ipvs(offers) => DatapathHandles::Ipvs(Box::new(Ipvs::open(&folders.netns, offers)?)),
+            DatapathSupport::Ebpf => DatapathHandles::Ebpf(Box::new(Ebpf::open(&folders.bpffs, &folders.netns)?)),
+        };
+        Ok(KernelHandles {
+            rtnl: Rtnl::open()?,
+            reserve: ReservedPorts::open(state),
+            reserve_in_tasks: ReserveInTasks::open(state),
+            published: PublishedNumbers::default(),
+            former: SysctlRestore::open(state),
+            memory,
+            folders,
+            chosen,
+            way,
+            others: ForeignChains::default(),
+            absence: AddressGrace::default(),
+        })
+    }
+
+    /// Of the data path that was in use before nothing stays: a node is wholly in one. Right before the first pass of the
+    /// other one, so that endpoints that are here are without one for a moment only.
+    fn leave(&mut self, done: &mut PassOutcome) -> Result<(), KernelError> {
+        let Some(old) = self.memory.leaving() else {
+            return Ok(());
+        };
+        let left = match old {
+            Datapath::Ebpf => Ebpf::remains(&self.folders.bpffs)?,
+            Datapath::Ipvs => Ipvs::remains(&self.folders.netns)?,
+        };
+        if left.is_empty() {
+            tracing::info!("nothing of data path {} is left", datapath_choice::word(old));
+            return Ok(self.memory.left()?);
+        }
+        let old = datapath_choice::word(old);
+        done.problems
+            .extend(left.iter().map(|e| format!("left of data path {old}: {e}")));
+        Ok(())
+    }
+
+    /// The data path in use, and why.
+    pub fn chosen(&self) -> &ChosenDatapath {
+        &self.chosen
+    }
+
+    /// The next pass reads anew what it trusts itself to have written.
+    pub fn forget_mirrors(&mut self) {
+        match &mut self.way {
+            DatapathHandles::Ebpf(e) => e.forget_mirrors(),
+            DatapathHandles::Ipvs(i) => i.forget_mirrors(),
+        }
+    }
+
+    /// The next pass looks at all objects, also at those that should be as they were in the last one.
+    pub fn look_again(&mut self) {
+        match &mut self.way {
+            DatapathHandles::Ebpf(e) => e.look_again(),
+            DatapathHandles::Ipvs(i) => i.look_again(),
+        }
+    }
+
+    /// Whether passes ask for changes of our own rules themselves ([`Kernel::is_disturbed`]).
+    pub fn trusts(&self) -> bool {
+        matches!(self.way, DatapathHandles::Ipvs(_))
+    }
+
+    /// Whether [`Kernel::is_disturbed`] is to be asked every now and then.
+    pub fn watches(&self) -> bool {
+        self.trusts() || self.others.polls()
+    }
+
+    /// Whether somebody touched what is ours without an event that tells of it.
+    pub fn is_disturbed(&mut self) -> bool {
+        let others = self.others.polls() && self.others.look();
+        let ours = match &mut self.way {
+            DatapathHandles::Ebpf(_) => false,
+            DatapathHandles::Ipvs(i) => i.is_disturbed(),
+        };
+        ours || others
+    }
+
+    /// To be raised when another program has changed its packet filter.
+    pub fn others_changed(&self) -> Arc<AtomicBool> {
+        self.others.flag()
+    }
+
+    /// Follows such a change; whether a pass is due to tell what came of it.
+    pub fn follow_others(&mut self) -> bool {
+        self.others.look()
+    }
+
+    /// Counters of the data path that are not 0.
+    pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
+        match &mut self.way {
+            DatapathHandles::Ebpf(e) => e.counters(),
+            DatapathHandles::Ipvs(i) => i.counters(),
+        }
+    }
+
+    /// Takes everything of ours out of the kernel.
+    pub fn unload(&mut self) -> Result<(), KernelError> {
+        self.reserve.sync(&BTreeSet::new())?;
+        self.reserve_in_tasks
+            .sync(&BTreeSet::new(), &BTreeMap::new(), &mut Vec::new());
+        match &mut self.way {
+            DatapathHandles::Ebpf(e) => e.unload()?,
+            DatapathHandles::Ipvs(i) => i.unload()?,
+        }
+        self.others.leave()?;
+        self.former.give_back(&BTreeMap::new())?;
+        Ok(())
+    }
+
+    /// One pass. `tell` hears this host's addresses before anything is written: who follows where this node is waits for
+    /// no rules, which may be about an address that is gone.
+    pub fn pass(
+        &mut self,
+        inputs: &DatapathInputs,
+        intent: &Arc<Intent>,
+        facts: &Arc<Facts>,
+        endpoints: &BTreeMap<EndpointId, Endpoint>,
+        tell: &dyn Fn(&BTreeSet<IpAddr>),
+    ) -> PassOutcome {
+        let mut done = PassOutcome::default();
+        if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, tell, &mut done) {
+            done.problems.push(chain(&e));
+        }
+        done.places = match &self.way {
+            DatapathHandles::Ebpf(e) => e.places(intent),
+            DatapathHandles::Ipvs(i) => i.places(),
+        };
+        done
+    }
+
+    fn try_pass(
+        &mut self,
+        inputs: &DatapathInputs,
+        intent: &Arc<Intent>,
+        facts: &Arc<Facts>,
+        endpoints: &BTreeMap<EndpointId, Endpoint>,
+        tell: &dyn Fn(&BTreeSet<IpAddr>),
+        done: &mut PassOutcome,
+    ) -> Result<(), KernelError> {
+        let vtep = inputs.addresses.borrow().source;
+        let seen = host::look(&mut self.rtnl, vtep)?;
+        tell(&seen.addresses);
+        done.addresses = Some(seen.addresses.clone());
+        done.again = self.absence.wait(seen.underlay.is_some(), Instant::now());
+        if done.again.is_some() {
+            return Ok(());
+        }
+        let underlay_mtu = match &seen.underlay {
+            Some((_, mtu)) => *mtu,
+            None => {
+                done.problems.push(format!(
+                    "no device of this host holds the data-path address {vtep}; hint: set datapath.address or cluster.advertise in netd's configuration to one of this host's: ip address show"
+                ));
+                1500
+            }
+        };
+        let here = HostFacts {
+            me: inputs.me,
+            datapath: self.chosen.datapath,
+            vtep,
+            vxlan_port: intent.settings.data_path_port,
+            underlay_mtu,
+            uplinks: seen.uplinks.clone(),
+            ways: seen.ways.clone(),
+            answers: match self.chosen.datapath {
+                Datapath::Ipvs => host::answers(&mut self.rtnl, &seen.addresses)?,
+                Datapath::Ebpf => BTreeMap::new(),
+            },
+            direct: false,
+            addresses: seen.addresses.clone(),
+            devices: seen.devices.clone(),
+            ifindex: BTreeMap::new(),
+        };
+        done.notes.extend(desired::unreached(intent, facts, &here));
+        if let Some((name, subnet)) = view::inside(intent, vtep) {
+            done.notes.push(format!(
+                "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are its tasks': members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
+            ));
+        }
+        let published = self.published.follow(&intent.services);
+        let reserved = match inputs.only_add {
+            true => self.reserve.sync(&(published | &self.reserve.held())),
+            false => self.reserve.sync(published),
+        };
+        match reserved {
+            Ok(n) => done.writes += n,
+            Err(e) => done.problems.push(chain(&e)),
+        }
+        if !inputs.only_add {
+            self.leave(done)?;
+        }
+        let mut world = PassInputs {
+            inputs,
+            intent,
+            facts,
+            endpoints,
+            seen,
+            former: &mut self.former,
+            here,
+        };
+        let passed = match &mut self.way {
+            DatapathHandles::Ebpf(e) => e.pass(&mut world, done),
+            DatapathHandles::Ipvs(i) => i.pass(&mut world, done),
+        };
+        // Before anybody hears that a task is attached, and its command starts.
+        let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
+        for (id, e) in endpoints {
+            let devices = tasks.entry(&e.netns).or_default();
+            devices.extend(done.attached.get(id));
+        }
+        let problems = &mut done.problems;
+        done.writes += self.reserve_in_tasks.sync(self.published.ports(), &tasks, problems);
+        let in_chain = match &self.way {
+            DatapathHandles::Ebpf(_) => false,
+            DatapathHandles::Ipvs(i) => i.is_in_their_chains(),
+        };
+        let ways = RequiredTraffic {
+            // Rules of ours stand first in the very chain there.
+            devices: (!in_chain).then(|| overlay::names::VETH_PREFIX.to_owned()),
+            tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
+        };
+        done.writes += self.others.keep(ways)?;
+        done.notes.extend_from_slice(self.others.obstacles());
+        passed
+    }
+}

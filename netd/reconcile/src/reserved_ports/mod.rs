@@ -1,0 +1,187 @@
+//! Published ports inside the ephemeral range are kept from being handed to connections that begin here
+//! (`net.ipv4.ip_local_reserved_ports`): their replies would be taken for the published port's. That is the host's setting,
+//! and each task's: what a task sends outside leaves with the host's address and the task's own port.
+
+mod tasks;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+};
+
+use kernel::sysctl::{self, SysctlError};
+use model::{Map, Name, intent::Service};
+
+pub(crate) use tasks::ReserveInTasks;
+
+const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
+const RANGE: &str = "net/ipv4/ip_local_port_range";
+
+/// Numbers of published ports. They are brought up to date at the cost of what changes.
+#[derive(Debug, Default)]
+pub(crate) struct PublishedNumbers {
+    seen: Map<Name, Service>,
+    /// How many services publish each.
+    by: BTreeMap<u16, usize>,
+    ports: BTreeSet<u16>,
+}
+
+impl PublishedNumbers {
+    /// The ports that these services publish.
+    pub(crate) fn follow(&mut self, services: &Map<Name, Service>) -> &BTreeSet<u16> {
+        let before = std::mem::replace(&mut self.seen, services.clone());
+        let ports = |service: Option<&Service>| -> Vec<u16> {
+            let ports = service.into_iter().flat_map(|s| s.ports.values());
+            ports.map(|p| p.spec.published).collect()
+        };
+        for (_, was, is) in before.diff(services) {
+            for port in ports(is) {
+                *self.by.entry(port).or_default() += 1;
+                self.ports.insert(port);
+            }
+            for port in ports(was) {
+                if let Some(by) = self.by.get_mut(&port) {
+                    *by -= 1;
+                    if *by == 0 {
+                        self.by.remove(&port);
+                        self.ports.remove(&port);
+                    }
+                }
+            }
+        }
+        &self.ports
+    }
+
+    /// The same as of the last time.
+    pub(crate) fn ports(&self) -> &BTreeSet<u16> {
+        &self.ports
+    }
+}
+
+/// What netd added to the list, kept beside the state so that the operator's own entries are told from ours after a
+/// restart.
+#[derive(Debug)]
+pub(crate) struct ReservedPorts {
+    file: PathBuf,
+    ours: BTreeSet<u16>,
+}
+
+impl ReservedPorts {
+    pub(crate) fn open(state_dir: &Path) -> ReservedPorts {
+        let file = state_dir.join("reserved-ports");
+        let ours = std::fs::read_to_string(&file).map(|t| parse(&t)).unwrap_or_default();
+        ReservedPorts { file, ours }
+    }
+
+    /// What netd has in the list.
+    pub(crate) fn held(&self) -> BTreeSet<u16> {
+        self.ours.clone()
+    }
+
+    /// Makes the list hold these ports beside what others put there; the number of writes.
+    pub(crate) fn sync(&mut self, published: &BTreeSet<u16>) -> Result<u64, SysctlError> {
+        let Some(range) = range()? else {
+            return Ok(0);
+        };
+        let want: BTreeSet<u16> = published.iter().copied().filter(|p| range.contains(p)).collect();
+        if want.is_empty() && self.ours.is_empty() {
+            return Ok(0);
+        }
+        let now = parse(&sysctl::read(RESERVED)?.unwrap_or_default());
+        let (list, ours) = merge(&now, &self.ours, &want);
+        if ours != self.ours {
+            // First what is ours, then the list: after a crash in between nothing of the operator's is taken away.
+            if let Err(e) = netd_config::write_atomic(&self.file, print(&ours).as_bytes(), 0o600) {
+                tracing::warn!("{}: {e}", self.file.display());
+            }
+            self.ours = ours;
+        }
+        if list == now {
+            Ok(0)
+        } else {
+            Ok(u64::from(sysctl::set(RESERVED, &print(&list))?))
+        }
+    }
+}
+
+/// Ports that connections of the calling thread's namespace begin from.
+fn range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
+    let text = sysctl::read(RANGE)?.unwrap_or_default();
+    let mut ends = text.split_whitespace().filter_map(|n| n.parse::<u16>().ok());
+    Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
+}
+
+/// The list to write, and which of it is ours: an entry that others have is never ours.
+fn merge(now: &BTreeSet<u16>, ours: &BTreeSet<u16>, want: &BTreeSet<u16>) -> (BTreeSet<u16>, BTreeSet<u16>) {
+    let foreign: BTreeSet<u16> = now.difference(ours).copied().collect();
+    let ours = want.difference(&foreign).copied().collect();
+    (foreign.union(&ours).copied().collect(), ours)
+}
+
+/// `80,443,8000-8010`, as the kernel prints it.
+fn parse(text: &str) -> BTreeSet<u16> {
+    let mut out = BTreeSet::new();
+    for part in text.trim().split(',') {
+        let (a, b) = part.split_once('-').unwrap_or((part, part));
+        if let (Ok(a), Ok(b)) = (a.trim().parse::<u16>(), b.trim().parse::<u16>()) {
+            out.extend(a..=b);
+        }
+    }
+    out
+}
+
+fn print(ports: &BTreeSet<u16>) -> String {
+    let mut ranges: Vec<(u16, u16)> = Vec::new();
+    for p in ports {
+        match ranges.last_mut() {
+            Some((_, end)) if end.checked_add(1) == Some(*p) => *end = *p,
+            _ => ranges.push((*p, *p)),
+        }
+    }
+    let text = |(a, b): &(u16, u16)| if a == b { a.to_string() } else { format!("{a}-{b}") };
+    let text: Vec<String> = ranges.iter().map(text).collect();
+    text.join(",") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn published_ports_follow_services() {
+        let services = |all: &[(&str, &[&str])]| -> Map<Name, Service> {
+            let service = |ports: &[&str]| {
+                let mut service = Service::default();
+                for port in ports {
+                    let spec: model::PortSpec = port.parse().unwrap();
+                    let (auto, mark) = (false, 1);
+                    service
+                        .ports
+                        .insert(spec.key(), model::intent::PublishedPort { spec, auto, mark });
+                }
+                service
+            };
+            let all = all.iter().map(|(name, ports)| (name.parse().unwrap(), service(ports)));
+            all.collect()
+        };
+        let mut published = PublishedNumbers::default();
+        let mut follow =
+            |all: &[(&str, &[&str])]| -> Vec<u16> { published.follow(&services(all)).iter().copied().collect() };
+        assert_eq!(follow(&[("a", &["53/udp", "53/tcp"]), ("b", &["80"])]), [53, 80]);
+        assert_eq!(follow(&[("a", &["53/udp", "81"])]), [53, 81]);
+        assert_eq!(follow(&[("b", &["53/tcp"]), ("a", &["81"])]), [53, 81]);
+        assert_eq!(follow(&[]), [0; 0]);
+    }
+
+    #[test]
+    fn the_operators_entries_stay() {
+        let set = |t: &str| parse(t);
+        let (list, ours) = merge(&set("40000-40002,50000"), &set("50000"), &set("40001,45000"));
+        assert_eq!(print(&list), "40000-40002,45000\n");
+        assert_eq!(print(&ours), "45000\n");
+        let (list, ours) = merge(&list, &ours, &set(""));
+        assert_eq!(print(&list), "40000-40002\n");
+        assert!(ours.is_empty());
+    }
+}

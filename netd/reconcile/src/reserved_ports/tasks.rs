@@ -1,0 +1,197 @@
+//! The list of each task's namespace.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+};
+
+use kernel::{
+    netns::{self, Netns},
+    sysctl::{self, SysctlError},
+};
+use model::error::chain;
+
+use super::{RESERVED, merge, parse, print, range};
+use crate::outcome::KernelError;
+
+/// What netd added to the lists of tasks, kept beside the state: a task outlives netd, and may have entries of its own.
+#[derive(Debug)]
+pub(crate) struct ReserveInTasks {
+    file: PathBuf,
+    /// By namespace; those without an entry of ours are left out.
+    ours: BTreeMap<PathBuf, BTreeSet<u16>>,
+    /// Namespaces that were brought up to date since netd started.
+    seen: BTreeMap<PathBuf, TaskNamespace>,
+}
+
+#[derive(Debug)]
+struct TaskNamespace {
+    /// Host's ends of the task's devices. A namespace that is made anew under the same path has others.
+    devices: BTreeSet<u32>,
+    range: Option<RangeInclusive<u16>>,
+    wanted: BTreeSet<u16>,
+}
+
+impl ReserveInTasks {
+    pub(crate) fn open(state_dir: &Path) -> ReserveInTasks {
+        let file = state_dir.join("reserved-ports-of-tasks");
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        let line = |line: &str| line.split_once(' ').map(|(ports, path)| (path.into(), parse(ports)));
+        ReserveInTasks {
+            file,
+            ours: text.lines().filter_map(line).collect(),
+            seen: BTreeMap::new(),
+        }
+    }
+
+    /// Makes the lists hold these ports beside what others put there: the number of writes. `tasks`: every namespace of an
+    /// endpoint, with the host's ends of its devices that are there. Enters only those where something differs.
+    pub(crate) fn sync(
+        &mut self,
+        published: &BTreeSet<u16>,
+        tasks: &BTreeMap<&Path, BTreeSet<u32>>,
+        problems: &mut Vec<String>,
+    ) -> u64 {
+        let before = self.ours.clone();
+        let mut writes = self.give_back(tasks, problems);
+        self.seen.retain(|path, _| tasks.contains_key(path.as_path()));
+        let of = |range: &Option<RangeInclusive<u16>>| -> BTreeSet<u16> {
+            let within = |r: &RangeInclusive<u16>| published.range(r.clone()).copied().collect();
+            range.as_ref().map(within).unwrap_or_default()
+        };
+        let mut due = Vec::new();
+        for (path, devices) in tasks.iter().filter(|(_, devices)| !devices.is_empty()) {
+            let is_done = |seen: &TaskNamespace| seen.devices == *devices && seen.wanted == of(&seen.range);
+            if self.seen.get(*path).is_some_and(is_done) {
+                continue;
+            }
+            let (range, now) = match inside(path, || Ok((range()?, sysctl::read(RESERVED)?))) {
+                Ok(Some(read)) => read,
+                Ok(None) => continue,
+                Err(e) => {
+                    problems.push(format!("{}: {}", path.display(), chain(&e)));
+                    continue;
+                }
+            };
+            let (wanted, now) = (of(&range), parse(&now.unwrap_or_default()));
+            let (list, ours) = merge(&now, self.ours.get(*path).unwrap_or(&BTreeSet::new()), &wanted);
+            match ours.is_empty() {
+                true => self.ours.remove(*path),
+                false => self.ours.insert(path.to_path_buf(), ours),
+            };
+            let seen = TaskNamespace {
+                devices: devices.clone(),
+                range,
+                wanted,
+            };
+            due.push((*path, (list != now).then_some(list), seen));
+        }
+        // First what is ours, then the lists: after a crash in between no entry of others is taken away.
+        if self.ours != before {
+            self.write();
+        }
+        for (path, list, seen) in due {
+            let written = match list {
+                Some(list) => inside(path, || sysctl::set(RESERVED, &print(&list))),
+                None => Ok(None),
+            };
+            match written {
+                Ok(wrote) => {
+                    writes += u64::from(wrote == Some(true));
+                    self.seen.insert(path.to_owned(), seen);
+                }
+                Err(e) => problems.push(format!("{}: {}", path.display(), chain(&e))),
+            }
+        }
+        writes
+    }
+
+    /// Takes our entries out of namespaces that are no task's any more, and still there.
+    fn give_back(&mut self, tasks: &BTreeMap<&Path, BTreeSet<u32>>, problems: &mut Vec<String>) -> u64 {
+        let mut writes = 0;
+        self.ours.retain(|path, ours| {
+            if tasks.contains_key(path.as_path()) {
+                return true;
+            }
+            let given = inside(path, || {
+                let now = parse(&sysctl::read(RESERVED)?.unwrap_or_default());
+                let (list, _) = merge(&now, ours, &BTreeSet::new());
+                sysctl::set(RESERVED, &print(&list))
+            });
+            match &given {
+                Ok(wrote) => writes += u64::from(*wrote == Some(true)),
+                Err(e) => problems.push(format!("{}: {}", path.display(), chain(e))),
+            }
+            given.is_err()
+        });
+        writes
+    }
+
+    fn write(&self) {
+        let line =
+            |(path, ports): (&PathBuf, &BTreeSet<u16>)| format!("{} {}\n", print(ports).trim_end(), path.display());
+        let text: String = self.ours.iter().map(line).collect();
+        if let Err(e) = netd_config::write_atomic(&self.file, text.as_bytes(), 0o600) {
+            tracing::warn!("{}: {e}", self.file.display());
+        }
+    }
+}
+
+/// Runs something in a task's namespace; `None`: that is gone.
+fn inside<T: Send>(path: &Path, f: impl FnOnce() -> Result<T, SysctlError> + Send) -> Result<Option<T>, KernelError> {
+    match Netns::open(path) {
+        Ok(ns) => Ok(Some(netns::run_in(&ns, f)??)),
+        Err(e) if e.is_absent() => Ok(None),
+        Err(e) => Err(e.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The list of a task's namespace.
+    fn list(path: &Path) -> String {
+        inside(path, || sysctl::read(RESERVED))
+            .unwrap()
+            .unwrap()
+            .unwrap_or_default()
+    }
+
+    #[test]
+    fn tasks_begin_no_connection_from_a_published_port() {
+        let dir = std::env::temp_dir().join(format!("netd-reserved-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let path = dir.join("web.1");
+        netns::create(&path).unwrap();
+        inside(&path, || sysctl::set(RESERVED, "50000")).unwrap();
+        let sync = |reserve: &mut ReserveInTasks, ports: &[u16], device: u32| {
+            let mut problems = Vec::new();
+            let tasks = BTreeMap::from([(path.as_path(), BTreeSet::from([device]))]);
+            let writes = reserve.sync(&ports.iter().copied().collect(), &tasks, &mut problems);
+            assert_eq!(problems, Vec::<String>::new());
+            (writes, list(&path))
+        };
+        let mut reserve = ReserveInTasks::open(&dir);
+        assert_eq!(
+            sync(&mut reserve, &[80, 40_000, 50_000], 7),
+            (1, "40000,50000".to_owned())
+        );
+        assert_eq!(sync(&mut reserve, &[80, 81, 40_000, 50_000], 7).0, 0);
+        // Another netd knows what the one before it has added, and leaves the task's own entry.
+        let mut reserve = ReserveInTasks::open(&dir);
+        assert_eq!(sync(&mut reserve, &[80, 40_000], 7), (0, "40000,50000".to_owned()));
+        assert_eq!(sync(&mut reserve, &[80], 7), (1, "50000".to_owned()));
+        // A task that is started again has a new namespace at the same path.
+        assert_eq!(sync(&mut reserve, &[40_000], 7).1, "40000,50000");
+        netns::remove(&path).unwrap();
+        netns::create(&path).unwrap();
+        assert_eq!(sync(&mut reserve, &[40_000], 9), (1, "40000".to_owned()));
+        // One that is detached and lives on gets its list back.
+        assert_eq!(reserve.sync(&[40_000].into(), &BTreeMap::new(), &mut Vec::new()), 1);
+        assert_eq!(list(&path), "");
+        netns::remove(&path).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}
