@@ -2,7 +2,6 @@
 //! [10.128.0.2, and a task's 10.128.1.3], IPv4 and IPv6.
 
 use std::{
-    io::ErrorKind,
     net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::fd::AsFd,
     time::{Duration, Instant},
@@ -59,7 +58,7 @@ pub(super) fn set_up(ns: &Netns, link: &str, nets: &[&str], gateways: &[&str]) {
     rtnl.execute_all(&requests).unwrap();
 }
 
-/// Connects two namespaces.
+/// Connects two namespaces, and waits until both ends can forward.
 pub(super) fn wire((a, device): (&Netns, &str), (b, peer): (&Netns, &str)) {
     let end = |name, netns| VethEnd {
         name,
@@ -69,6 +68,33 @@ pub(super) fn wire((a, device): (&Netns, &str), (b, peer): (&Netns, &str)) {
     };
     let veth = create_veth(&end(device, None), &end(peer, Some(b.as_fd())));
     Rtnl::open_in(a).unwrap().execute_all(&[veth]).unwrap();
+    let ends = [(a, device), (b, peer)];
+    for (ns, name) in ends {
+        // Duplicate address detection would add up to two seconds to the wait below.
+        let key = format!("net/ipv6/conf/{name}/accept_dad");
+        netns::run_in(ns, || sysctl::set(&key, "0")).unwrap().unwrap();
+        set_up(ns, name, &[], &[]);
+    }
+    for (ns, name) in ends {
+        wait_for_link_local(ns, name);
+    }
+}
+
+/// Waits until a device has a usable link-local address, which it gets only after the kernel has started its queue.
+///
+/// A router sends neighbour solicitations for forwarded packets from that address. Without one, `ndisc_send_ns()` sends
+/// nothing but the attempt counts, and after three attempts the client gets "no route to host".
+fn wait_for_link_local(ns: &Netns, device: &str) {
+    let mut rtnl = Rtnl::open_in(ns).unwrap();
+    let index = rtnl.link(device).unwrap().unwrap().index;
+    let usable = |a: &Address| {
+        a.index == index && !a.tentative && matches!(a.net.addr(), IpAddr::V6(a) if a.is_unicast_link_local())
+    };
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !rtnl.addresses().unwrap().iter().any(usable) {
+        assert!(Instant::now() < deadline, "{device} got no link-local address");
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 pub(super) fn world(name: &str) -> World {
@@ -123,22 +149,8 @@ pub(super) fn listen(ns: &Netns, at: SocketAddr) -> TcpListener {
     netns::run_in(ns, || TcpListener::bind(at).unwrap()).unwrap()
 }
 
-/// Connects within a time. A device that has just come up may lose the first packets, and a neighbour that does not answer
-/// three questions is told as an unreachable host: it is asked again.
 pub(super) fn connect_within(ns: &Netns, to: SocketAddr, limit: Duration) -> std::io::Result<TcpStream> {
-    let end = Instant::now() + limit;
-    netns::run_in(ns, || {
-        loop {
-            let left = end.saturating_duration_since(Instant::now());
-            match TcpStream::connect_timeout(&to, left.max(Duration::from_millis(1))) {
-                Err(e) if e.kind() == ErrorKind::HostUnreachable && Instant::now() < end => {
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-                result => return result,
-            }
-        }
-    })
-    .unwrap()
+    netns::run_in(ns, || TcpStream::connect_timeout(&to, limit)).unwrap()
 }
 
 pub(super) fn connect(ns: &Netns, to: SocketAddr) -> std::io::Result<TcpStream> {
