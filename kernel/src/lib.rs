@@ -10,7 +10,6 @@ pub mod fabric;
 pub mod firewall;
 pub mod heap;
 pub mod ipvs;
-pub mod netfilter;
 mod netlink;
 pub mod netns;
 pub mod rtnl;

@@ -367,7 +367,7 @@ pub struct ObservedObjects {
     pub strays: BTreeSet<Stray>,
     /// Tasks' namespaces by path; `None`: it is gone; absent: it could not be read, and what leads to it stays.
     pub tasks: BTreeMap<PathBuf, Option<ObservedNamespace>>,
-    /// The packet filter; `None`: not there, or not as netd makes it.
+    /// `None` if the table is absent or differs from the wanted one.
     pub filter: Option<Filter>,
     /// Something is there that bears the filter's name.
     pub filter_present: bool,

@@ -11,7 +11,7 @@ use overlay::{LinkUpdate, Ns, OverlayPlan, OverlayStep, Route, RouteKey, RouteKi
 
 use super::{Report, StepError, carrier, sandbox};
 use crate::{
-    netfilter,
+    firewall::ebpf_table,
     netlink::{Refusal, Request},
     netns::{self, Netns},
     rtnl::{
@@ -198,8 +198,8 @@ impl NamespaceWorker {
         }
         let result = match step {
             OverlayStep::SetSysctl { key, value, .. } => sysctl::set(key, value).map(|_| None).map_err(StepError::from),
-            OverlayStep::SetFilter(filter) => netfilter::set(filter).map(|_| None).map_err(StepError::from),
-            OverlayStep::RemoveFilter => netfilter::remove().map(|_| None).map_err(StepError::from),
+            OverlayStep::SetFilter(filter) => ebpf_table::set(filter).map(|_| None).map_err(StepError::from),
+            OverlayStep::RemoveFilter => ebpf_table::remove().map(|_| None).map_err(StepError::from),
             OverlayStep::CreateVeth {
                 far: Ns::Sandbox(path) | Ns::Task(path),
                 ..

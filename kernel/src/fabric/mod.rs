@@ -21,7 +21,7 @@ use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlaySt
 
 pub use self::{apply::apply, observe::observe};
 use crate::{
-    netfilter::FilterError,
+    firewall::FirewallError,
     netlink::{NetlinkError, Refusal},
     netns::NetnsError,
     rtnl::{
@@ -42,7 +42,7 @@ pub enum ObserveError {
     Sysctl(#[from] SysctlError),
     /// Packet filter.
     #[error("cannot read the packet filter of the host")]
-    Filter(#[from] FilterError),
+    Filter(#[from] FirewallError),
     /// The host's namespace itself.
     #[error("cannot look at the namespace of the host")]
     Netns(#[from] NetnsError),
@@ -74,7 +74,7 @@ pub enum StepError {
     Sysctl(#[from] SysctlError),
     /// The packet filter.
     #[error("the packet filter cannot be written")]
-    Filter(#[from] FilterError),
+    Filter(#[from] FirewallError),
     /// The device that it is about is not there.
     #[error("there is no device {0}; hint: wait, it is made again when it is wanted")]
     NoLink(String),

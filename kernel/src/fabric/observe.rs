@@ -12,7 +12,10 @@ use overlay::{
 
 use super::{ObserveError, StepError, Survey, sandbox};
 use crate::{
-    netfilter::{self, FilterError, ObservedTable},
+    firewall::{
+        FirewallError,
+        ebpf_table::{self, TableState},
+    },
     netns::{self, Netns},
     rtnl::{self, Link, PROTOCOL, Rtnl, RtnlError},
     sysctl::{self, SysctlError},
@@ -42,14 +45,15 @@ pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Resu
         strays: sandboxes.strays,
         ..ObservedObjects::default()
     };
-    match netfilter::observe() {
-        _ if wanted.filter_elsewhere => {}
-        Ok(ObservedTable::Ours(filter)) => (observed.filter, observed.filter_present) = (Some(filter), true),
-        Ok(ObservedTable::Other) => observed.filter_present = true,
-        Ok(ObservedTable::Absent) => {}
-        // A kernel without nf_tables holds no table; the step that makes one says what is missing.
-        Err(FilterError::Missing { .. }) => {}
-        Err(e) => return Err(e.into()),
+    if !wanted.filter_elsewhere {
+        match ebpf_table::compare(wanted.filter.as_ref()) {
+            Ok(TableState::Equal) => (observed.filter, observed.filter_present) = (wanted.filter.clone(), true),
+            Ok(TableState::Different) => observed.filter_present = true,
+            Ok(TableState::Absent) => {}
+            // A kernel without nf_tables holds no table; the step that makes one says what is missing.
+            Err(FirewallError::Missing { .. }) => {}
+            Err(e) => return Err(e.into()),
+        }
     }
     let mut unreadable = sandboxes.unreadable;
     for (path, wanted) in wanted

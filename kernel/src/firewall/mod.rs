@@ -1,15 +1,16 @@
-//! The packet filter of the IPVS data path: rules of one namespace, in nf_tables or in iptables.
+//! Packet filters: nf_tables for both data paths, and iptables-legacy for IPVS on kernels without nf_tables.
 //!
-//! Which of the two is asked of the kernel ([`Firewall::open`]), not of the programs that are installed. Both hold the same
-//! [`Rules`]; what is there is looked at first and nothing is written when it is as it should be. nf_tables: table
-//! `inet netd`, by netlink, each change one transaction. iptables: chains `NETD-*`, one run of
-//! `iptables-legacy-restore --noflush` for the tables of a family that differ; a table is replaced at once, several are not. Filters
-//! that refuse come first then, translations last.
+//! The eBPF data path has a few fixed rules (`ebpf_table`). For IPVS, a [`Firewall`] holds the [`Rules`] of one namespace.
+//! [`Firewall::open`] chooses the backend by probing the kernel. Every backend reads first and writes only differences.
 //!
-//! What others have stays as it is, except that rules of ours stand in their chains where those would refuse all that passes
-//! here ([`passage`]). One of our names that is somebody else's is refused. What others do to ours is seen by [`Firewall::changed`] and mended by the next
-//! [`Firewall::apply`].
+//! nf_tables changes table `inet netd` in one transaction. iptables changes the chains `NETD-*` with one run of
+//! `iptables-legacy-restore --noflush` per family. That is atomic only per table, so filters come first and NAT last.
+//!
+//! Other programs' rules stay, but netd adds accepting rules to chains that would drop its traffic ([`foreign_chains`]).
+//! A [`Firewall`] refuses a foreign table or chain that has one of netd's names. [`Firewall::changed`] detects foreign
+//! changes to netd's rules, and the next [`Firewall::apply`] repairs them.
 
+pub(crate) mod ebpf_table;
 mod error;
 pub mod foreign_chains;
 mod iptables;
@@ -20,13 +21,13 @@ mod watch;
 
 use std::os::fd::BorrowedFd;
 
-use mesh::lower::ipvs::rules::Rules;
+use mesh::lower::ipvs::rules::{Rules, nft::table};
 
-use self::watch::FirewallWatch;
 pub use self::{
     error::FirewallError,
     watch::{ChangedRules, NftEvents},
 };
+use self::{nft::read::Unmarked, watch::FirewallWatch};
 use crate::netns::{self, Netns};
 
 /// Which of the kernel's packet filters.
@@ -63,7 +64,7 @@ enum FirewallBackend {
 impl Firewall {
     /// For a namespace, with what its kernel has. Nothing is written.
     pub fn open(netns: &Netns) -> Result<Self, FirewallError> {
-        let lacks = netns::run_in(netns, nft::lacks)??;
+        let lacks = netns::run_in(netns, nft::probe::lacks)??;
         let kind = if lacks.is_none() {
             FirewallKind::Nftables
         } else {
@@ -79,7 +80,8 @@ impl Firewall {
             netns: netns.try_clone()?,
             backend: match kind {
                 FirewallKind::Nftables => {
-                    let (watch, nft) = netns::run_in(netns, || (FirewallWatch::events(), nft::Nft::open()))?;
+                    let (watch, nft) =
+                        netns::run_in(netns, || (FirewallWatch::events(), nft::Nft::open(Unmarked::Refuse)))?;
                     FirewallBackend::Nft(nft?, watch?)
                 }
                 FirewallKind::Iptables => FirewallBackend::Iptables(iptables::Iptables::default()),
@@ -112,7 +114,7 @@ impl Firewall {
     /// Makes the namespace hold `rules` and no others of ours. `Ok(false)`: it did, nothing was written.
     pub fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => nft.apply(rules),
+            FirewallBackend::Nft(nft, _) => nft.apply(table(rules)),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.apply(rules))?,
         }
     }
@@ -130,7 +132,7 @@ impl Firewall {
     pub fn remove_other(&mut self) -> Result<bool, FirewallError> {
         let other = match self.backend {
             FirewallBackend::Nft(..) => netns::run_in(&self.netns, iptables::Iptables::remove_if_used)?,
-            FirewallBackend::Iptables(_) => netns::run_in(&self.netns, || nft::Nft::open()?.remove())?,
+            FirewallBackend::Iptables(_) => netns::run_in(&self.netns, || nft::Nft::open(Unmarked::Refuse)?.remove())?,
         };
         match other {
             Err(FirewallError::Missing { .. }) => Ok(false),
@@ -141,7 +143,7 @@ impl Firewall {
     /// Whether anything of ours is there, right or not.
     pub fn is_there(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => nft.is_there(),
+            FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.is_there())?,
         }
     }

@@ -10,7 +10,10 @@ use mesh::lower::ipvs::{Family, rules::TableName};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, socket};
 
-use super::{FirewallError, nft};
+use super::{
+    FirewallError,
+    nft::message::{MessageContext, about},
+};
 use crate::netlink::{NetlinkError, Socket};
 
 /// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h.
@@ -48,10 +51,10 @@ impl NftEvents {
     pub fn wait(&mut self) -> Result<ChangedRules, FirewallError> {
         let mut changed = ChangedRules::default();
         let taken = self.0.receive(MsgFlags::empty(), |header, body| {
-            match nft::about(header.kind, body) {
-                nft::MessageContext::Ours => changed.ours = true,
-                nft::MessageContext::Others => changed.others = true,
-                nft::MessageContext::Nothing => {}
+            match about(header.kind, body) {
+                MessageContext::Ours => changed.ours = true,
+                MessageContext::Others => changed.others = true,
+                MessageContext::Nothing => {}
             }
             Ok(())
         });
@@ -144,7 +147,7 @@ fn events(socket: &mut Socket) -> Result<bool, FirewallError> {
     let mut changed = false;
     loop {
         let taken = socket.receive(MsgFlags::MSG_DONTWAIT, |header, body| {
-            changed |= nft::about(header.kind, body) == nft::MessageContext::Ours;
+            changed |= about(header.kind, body) == MessageContext::Ours;
             Ok(())
         });
         match taken {

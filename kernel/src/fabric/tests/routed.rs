@@ -377,7 +377,7 @@ fn what_changes_is_changed_in_place_and_what_somebody_breaks_is_mended() {
 
 #[test]
 fn one_shape_follows_the_other_and_leaves_nothing_behind() {
-    let filter = netns::run_in_new(|| crate::netfilter::set(&overlay::Filter::default())).unwrap();
+    let filter = netns::run_in_new(|| crate::firewall::ebpf_table::set(&overlay::Filter::default())).unwrap();
     if let Err(e) = filter {
         eprintln!("the other shape is not tried here: {e}");
         return;
@@ -399,7 +399,7 @@ fn one_shape_follows_the_other_and_leaves_nothing_behind() {
         assert!(ping(&a, "198.18.0.1").is_some());
     }
     c.settle(1, &DesiredOverlay::default());
-    netns::run_in(&c.hosts[&1], || crate::netfilter::remove().unwrap()).unwrap();
+    netns::run_in(&c.hosts[&1], || crate::firewall::ebpf_table::remove().unwrap()).unwrap();
     c.is_clean(1);
 }
 

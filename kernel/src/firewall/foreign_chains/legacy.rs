@@ -23,6 +23,7 @@ use super::{
 };
 use crate::firewall::{
     iptables::{LOCK_SECONDS, lock_path},
+    nft::expression::udp_ports,
     watch::{Info, info, level, raw_socket},
 };
 
@@ -380,7 +381,7 @@ fn accepting(family: Family, way: &AllowedTraffic) -> Vec<u8> {
             if family == Family::V6 {
                 put(&mut entry, l.flags, &[WITH_PROTOCOL]);
             }
-            entry.extend(part("udp", &nft::udp_ports(*port)));
+            entry.extend(part("udp", &udp_ports(*port)));
         }
     }
     let mut comment = [0u8; COMMENT];

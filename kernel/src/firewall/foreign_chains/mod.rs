@@ -13,7 +13,7 @@ use std::{error::Error, fmt};
 
 use mesh::lower::ipvs::Family;
 
-use super::{FirewallError, nft::BaseChain};
+use super::{FirewallError, nft::read::BaseChain};
 
 /// What the comments of our rules in others' chains begin with.
 pub const MARK: &str = "netd: ";

@@ -1,7 +1,9 @@
 //! Other programs' chains in nf_tables, of families `ip`, `ip6` and `inet`.
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE};
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use mesh::lower::ipvs::rules::{
+    Transport,
+    nft::{Comparison, Expression, Header, MetaKey},
+};
 use nix::errno::Errno;
 
 use super::{
@@ -12,20 +14,19 @@ use super::{
 use crate::{
     firewall::{
         FirewallError,
-        nft::{BaseChain, base_chains, comment, comment_of, envelope, kind, request_of},
+        nft::{
+            batch::{open, transact},
+            encode::{AcceptRule, delete_rule, insert_rule},
+            message::{TABLE, attrs, comment_of},
+            read::{BaseChain, base_chains},
+        },
     },
-    netfilter::TABLE,
-    netlink::{Answer, Attrs, NetlinkError, Request, Socket, Writer},
+    netlink::{Answer, Attrs, NetlinkError, Socket},
 };
-
-/// How often a chain is begun again with after others' changes.
-const RETRIES: usize = 10;
-/// Octets of `struct nfgenmsg` before the attributes.
-const NFGENMSG: usize = 4;
 
 /// Brings every chain to what `ways` ask for; adds what could not be had, and answers the number of writes.
 pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Result<u64, FirewallError> {
-    let mut socket = match Socket::open(NETLINK_NETFILTER) {
+    let mut socket = match open() {
         Ok(socket) => socket,
         // A kernel without nf_tables has no chains there.
         Err(_) => return Ok(0),
@@ -43,51 +44,28 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
         match of_chain(&mut socket, &chain, &wanted) {
             Ok(wrote) => writes += u64::from(wrote),
             // It went away meanwhile: an event tells of what comes in its place.
-            Err(e) if e.is(Errno::ENOENT) && !is_there(&mut socket, &chain) => {}
+            Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
             Err(e) => obstacles.push(Obstacle::of_nft(&chain, &wanted, e)),
         }
     }
     Ok(writes)
 }
 
-fn is_there(socket: &mut Socket, chain: &BaseChain) -> bool {
-    let get = request_of(chain.protocol, kind::GET_CHAIN, 0, |w| {
-        w.string(1, &chain.table).string(3, &chain.name);
-    });
-    socket.get(&get).is_ok()
-}
-
 fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {
-    for _ in 0..RETRIES {
-        let generation = generation(socket)?;
+    transact(socket, |socket, _| {
         let judged = look(socket, chain)?;
         let wanted = if judged.refuses { wanted } else { &[] };
         if judged.has(wanted) {
-            return Ok(false);
+            return Ok(Vec::new());
         }
-        let gone = judged.ours.iter().map(|handle| {
-            request_of(chain.protocol, kind::DEL_RULE, NLM_F_ACK, |w| {
-                w.string(1, &chain.table)
-                    .string(2, &chain.name)
-                    .bytes(3, &handle.to_be_bytes());
-            })
-        });
+        let gone = judged.ours.iter().map(|handle| delete_rule(chain, *handle));
         // Each comes right behind the same rule, or first of all.
-        let new = wanted.iter().rev().map(|way| rule(chain, way, judged.after));
-        match socket.transaction(&envelope(generation, gone.chain(new))) {
-            Ok(()) => return Ok(true),
-            Err((_, e)) if e.is(Errno::ERESTART) => {}
-            Err((_, e)) => return Err(e),
-        }
-    }
-    Err(NetlinkError::Unstable)
-}
-
-/// The number that each change of nf_tables raises.
-fn generation(socket: &mut Socket) -> Result<u32, NetlinkError> {
-    let answer = socket.get(&request_of(0, kind::GET_GENERATION, 0, |_| {}))?;
-    let attributes = Attrs(answer.body.get(NFGENMSG..).unwrap_or_default());
-    attributes.be32(1).ok_or(NetlinkError::Short)
+        let new = wanted
+            .iter()
+            .rev()
+            .map(|way| insert_rule(chain, &rule(chain, way), judged.after));
+        Ok(gone.chain(new).collect())
+    })
 }
 
 fn look(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
@@ -98,19 +76,11 @@ fn look(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkE
 
 /// The rules of a chain. Comments are ours alone: those of others are left out.
 fn rules(socket: &mut Socket, of: &BaseChain, name: &str) -> Result<Vec<ForeignRule>, NetlinkError> {
-    let list = request_of(of.protocol, kind::GET_RULE, 0, |w| {
-        w.string(1, &of.table).string(2, name);
-    });
-    let answers = socket.dump(&list)?;
-    Ok(answers.iter().filter_map(|a| parse(a, &of.table, name)).collect())
+    Ok(of.rules_of(socket, name)?.iter().filter_map(parse).collect())
 }
 
-fn parse(answer: &Answer, table: &str, chain: &str) -> Option<ForeignRule> {
-    let rule = Attrs(answer.body.get(NFGENMSG..)?);
-    // Older kernels do not filter.
-    if rule.string(1)? != table || rule.string(2)? != chain {
-        return None;
-    }
+fn parse(answer: &Answer) -> Option<ForeignRule> {
+    let rule = attrs(answer);
     let mut out = ForeignRule {
         handle: u64::from_be_bytes(*rule.get(3)?.first_chunk()?),
         always: true,
@@ -174,104 +144,31 @@ fn verdict(immediate: Attrs<'_>) -> Option<RuleEffect> {
     })
 }
 
-/// `NFT_REG_1`.
-const REGISTER: u32 = 1;
-/// `NFT_META_*`.
-const META_IN: u32 = 6;
-const META_OUT: u32 = 7;
-const META_TRANSPORT: u32 = 16;
-/// `IPPROTO_UDP`.
-const UDP: u8 = 17;
-
-fn expression(w: &mut Writer, name: &str, data: impl FnOnce(&mut Writer)) {
-    w.nest(1, |w| {
-        w.string(1, name).nest(2, data);
-    });
-}
-
-fn meta(w: &mut Writer, key: u32) {
-    expression(w, "meta", |w| {
-        w.be32(1, REGISTER).be32(2, key);
-    });
-}
-
-fn equal(w: &mut Writer, to: &[u8]) {
-    expression(w, "cmp", |w| {
-        w.be32(1, REGISTER).be32(2, 0).nest(3, |w| {
-            w.bytes(1, to);
-        });
-    });
-}
-
 /// An accepting rule in the form that iptables-nft writes and reads: one that it cannot read would make it refuse the table.
-fn rule(chain: &BaseChain, way: &AllowedTraffic, after: Option<u64>) -> Request {
-    // Behind a rule, or first of all.
-    let flags = NLM_F_CREATE | NLM_F_ACK | after.map_or(0, |_| NLM_F_APPEND);
-    request_of(chain.protocol, kind::NEW_RULE, flags, |w| {
-        w.string(1, &chain.table).string(2, &chain.name);
-        w.nest(4, |w| {
-            match way {
-                AllowedTraffic::From(prefix) => {
-                    meta(w, META_IN);
-                    equal(w, prefix.as_bytes());
-                }
-                AllowedTraffic::To(prefix) => {
-                    meta(w, META_OUT);
-                    equal(w, prefix.as_bytes());
-                }
-                AllowedTraffic::Tunnel(port) => {
-                    meta(w, META_TRANSPORT);
-                    equal(w, &[UDP]);
-                    match chain.is_of_iptables() {
-                        true => udp_match(w, *port),
-                        false => {
-                            // The transport header, its destination port.
-                            expression(w, "payload", |w| {
-                                w.be32(1, REGISTER).be32(2, 2).be32(3, 2).be32(4, 2);
-                            });
-                            equal(w, &port.to_be_bytes());
-                        }
-                    }
-                }
-            }
-            expression(w, "counter", |_| {});
-            // NF_ACCEPT.
-            expression(w, "immediate", |w| {
-                w.be32(1, 0).nest(2, |w| {
-                    w.nest(2, |w| {
-                        w.be32(1, 1);
-                    });
-                });
-            });
-        });
-        if matches!(way, AllowedTraffic::Tunnel(_)) && chain.is_of_iptables() {
-            // NFTA_RULE_COMPAT_PROTO, _FLAGS: the match asks which protocol the rule is about.
-            w.nest(5, |w| {
-                w.be32(1, UDP.into()).be32(2, 0);
-            });
+fn rule(chain: &BaseChain, way: &AllowedTraffic) -> AcceptRule {
+    let equal = |bytes: &[u8]| Expression::Compare(0, Comparison::Is, bytes.to_vec());
+    let (key, value) = match way {
+        AllowedTraffic::From(prefix) => (MetaKey::In, equal(prefix.as_bytes())),
+        AllowedTraffic::To(prefix) => (MetaKey::Out, equal(prefix.as_bytes())),
+        AllowedTraffic::Tunnel(_) => (MetaKey::Transport, equal(&[Transport::Udp.number()])),
+    };
+    let mut rule = AcceptRule {
+        matches: vec![Expression::Meta(key, 0), value],
+        xt_udp_port: None,
+        comment: way.mark(),
+    };
+    if let AllowedTraffic::Tunnel(port) = way {
+        if chain.is_of_iptables() {
+            rule.xt_udp_port = Some(*port);
+        } else {
+            let destination_port = Expression::Payload {
+                header: Header::Transport,
+                offset: 2,
+                length: 2,
+                to: 0,
+            };
+            rule.matches.extend([destination_port, equal(&port.to_be_bytes())]);
         }
-        if let Some(handle) = after {
-            w.bytes(6, &handle.to_be_bytes());
-        }
-        w.bytes(7, &comment(&way.mark()));
-    })
-}
-
-/// `-m udp --dport`: iptables before 1.8.8 overlooks a native comparison of ports, and would save a rule that lets in all of
-/// UDP.
-fn udp_match(w: &mut Writer, port: u16) {
-    // NFTA_MATCH_NAME, _REV, _INFO.
-    expression(w, "match", |w| {
-        w.string(1, "udp").be32(2, 0).bytes(3, &udp_ports(port));
-    });
-}
-
-/// `struct xt_udp`: source ports, destination ports, inversion; padded.
-pub(super) fn udp_ports(port: u16) -> [u8; 16] {
-    let mut info = [0u8; 16];
-    let ports = [0, u16::MAX, port, port].map(u16::to_ne_bytes);
-    info.iter_mut()
-        .zip(ports.as_flattened())
-        .for_each(|(to, from)| *to = *from);
-    info
+    }
+    rule
 }

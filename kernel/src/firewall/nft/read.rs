@@ -4,30 +4,19 @@ use std::collections::BTreeMap;
 
 use mesh::lower::ipvs::{
     Family,
-    rules::nft::{Elements, ObservedNftTable, TableShape},
+    rules::nft::{ChainShape, Elements, ObservedNftTable, TableShape},
 };
 use nix::errno::Errno;
 
-use super::{
-    INET, TABLE,
-    encode::{TABLE_COMMENT, comment_of, kind, request, request_of},
-    missing,
-};
+use super::message::{INET, TABLE, TABLE_COMMENT, attrs, comment_of, kind, request, request_of};
 use crate::{
     firewall::FirewallError,
-    netfilter,
     netlink::{Answer, Attrs, NetlinkError, Socket, Writer},
 };
 
-/// Octets of `struct nfgenmsg` before the attributes.
-const NFGENMSG: usize = 4;
 /// `NFT_SET_INTERVAL`, `NFT_SET_CONCAT`.
 const INTERVAL: u32 = 4;
 const CONCAT: u32 = 128;
-
-fn attrs(a: &Answer) -> Attrs<'_> {
-    Attrs(a.body.get(NFGENMSG..).unwrap_or_default())
-}
 
 fn failed(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
     move |source| FirewallError::Netlink {
@@ -37,51 +26,66 @@ fn failed(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
     }
 }
 
-/// The generation of nf_tables: a number that each change of anything in the namespace raises by one.
-pub(super) fn generation(socket: &mut Socket) -> Result<u32, FirewallError> {
-    let answer = socket
-        .get(&request(kind::GET_GENERATION, 0, |_| {}))
-        .map_err(|e| missing("the generation", "CONFIG_NF_TABLES", "nf_tables", e))?;
-    attrs(&answer)
-        .be32(1)
-        .ok_or_else(|| failed("the generation")(NetlinkError::Short))
-}
-
 fn name_table(w: &mut Writer) {
     w.string(1, TABLE);
 }
 
-/// The table; `None`: there is none. One that somebody else made under our name is an error.
-pub(super) fn table(socket: &mut Socket) -> Result<Option<ObservedNftTable>, FirewallError> {
+/// How to treat a table `inet netd` that lacks netd's comment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::firewall) enum Unmarked {
+    Adopt,
+    /// Fail with [`FirewallError::ForeignTable`], unless an older netd made the table.
+    Refuse,
+}
+
+/// Lists the chains, rules or sets of a table. `chain` narrows a list of rules.
+fn list(
+    socket: &mut Socket,
+    family: u8,
+    kind: u16,
+    table: &str,
+    chain: Option<&str>,
+) -> Result<Vec<Answer>, NetlinkError> {
+    let mut answers = socket.dump(&request_of(family, kind, 0, |w| {
+        w.string(1, table);
+        if let Some(chain) = chain {
+            w.string(2, chain);
+        }
+    }))?;
+    // Older kernels do not filter dumps by table.
+    answers.retain(|a| {
+        attrs(a).string(1).as_deref() == Some(table) && (chain.is_none() || attrs(a).string(2).as_deref() == chain)
+    });
+    Ok(answers)
+}
+
+/// Reads table `inet netd`, if it exists.
+pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<ObservedNftTable>, FirewallError> {
     let ours = match socket.get(&request(kind::GET_TABLE, 0, name_table)) {
         Ok(t) => attrs(&t).get(6).and_then(comment_of) == Some(TABLE_COMMENT),
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
         Err(e) => return Err(failed("the table")(e)),
     };
-    let list = |socket: &mut Socket, kind, what| -> Result<Vec<Answer>, FirewallError> {
-        let answers = match socket.dump(&request(kind, 0, name_table)) {
-            // It went away meanwhile; the transaction will notice.
-            Err(e) if e.is(Errno::ENOENT) => Vec::new(),
-            other => other.map_err(failed(what))?,
-        };
-        // Older kernels do not filter dumps by table.
-        let of_table = |a: &Answer| attrs(a).string(1).as_deref() == Some(TABLE);
-        Ok(answers.into_iter().filter(of_table).collect())
+    let list = |socket: &mut Socket, kind, what| match list(socket, INET, kind, TABLE, None) {
+        // It went away meanwhile; the transaction will notice.
+        Err(e) if e.is(Errno::ENOENT) => Ok(Vec::new()),
+        other => other.map_err(failed(what)),
     };
     let mut shape = TableShape::default();
     for c in list(socket, kind::GET_CHAIN, "chains")? {
         let c = attrs(&c);
         let hook = c.get(4).map(Attrs);
         let of_hook = |kind| hook.and_then(|h| h.be32(kind));
-        let of_chain = (
-            c.string(7).unwrap_or_default(),
-            of_hook(1).unwrap_or(u32::MAX),
-            of_hook(2).unwrap_or(0).cast_signed(),
-            Vec::new(),
-        );
+        let of_chain = ChainShape {
+            kind: c.string(7).unwrap_or_default(),
+            hook: of_hook(1).unwrap_or(u32::MAX),
+            priority: of_hook(2).unwrap_or(0).cast_signed(),
+            policy_drops: c.be32(5) == Some(0),
+            rules: Vec::new(),
+        };
         shape.chains.extend(c.string(3).map(|name| (name, of_chain)));
     }
-    if !ours && !is_of_the_other_path(&shape) {
+    if !ours && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
         let chains: Vec<String> = shape.chains.keys().map(|c| format!("chain {c}")).collect();
         return Err(FirewallError::ForeignTable {
             chains: chains.join(", "),
@@ -92,7 +96,7 @@ pub(super) fn table(socket: &mut Socket) -> Result<Option<ObservedNftTable>, Fir
         let comment = r.get(7).and_then(comment_of).unwrap_or_default().to_owned();
         // In the kernel's order, which counts.
         if let Some(chain) = r.string(2).and_then(|c| shape.chains.get_mut(&c)) {
-            chain.3.push(comment);
+            chain.rules.push(comment);
         }
     }
     for s in list(socket, kind::GET_SET, "sets")? {
@@ -114,9 +118,10 @@ pub(super) fn table(socket: &mut Socket) -> Result<Option<ObservedNftTable>, Fir
     Ok(Some(ObservedNftTable { shape, elements }))
 }
 
-/// Whether a table without our comment has no chains, or those of the eBPF path: then it is replaced.
-fn is_of_the_other_path(shape: &TableShape) -> bool {
-    shape.chains.keys().all(|c| netfilter::has_chain(c))
+/// Older releases made the table of the eBPF data path with these chains and without a comment.
+fn is_of_an_older_release(shape: &TableShape) -> bool {
+    let chains = ["tunnel", "spoof", "guard", "outside"];
+    shape.chains.keys().all(|c| chains.contains(&c.as_str()))
 }
 
 fn of_set(answers: &[Answer], flags: u32) -> Elements {
@@ -139,11 +144,10 @@ fn of_set(answers: &[Answer], flags: u32) -> Elements {
     edges.sort_unstable();
     let mut open: Option<Vec<u8>> = None;
     for (key, is_start) in edges {
-        if is_start {
-            open = Some(key);
-        } else if let Some(first) = open.take() {
-            out.insert((first, before(key)), Vec::new());
+        if let Some(first) = open {
+            out.insert((first, before(key.clone())), Vec::new());
         }
+        open = is_start.then_some(key);
     }
     if let Some(first) = open {
         let last = vec![0xff; first.len()];
@@ -180,6 +184,18 @@ const IP: u8 = 2;
 const IP6: u8 = 10;
 
 impl BaseChain {
+    pub(in crate::firewall) fn exists(&self, socket: &mut Socket) -> bool {
+        let get = request_of(self.protocol, kind::GET_CHAIN, 0, |w| {
+            w.string(1, &self.table).string(3, &self.name);
+        });
+        socket.get(&get).is_ok()
+    }
+
+    /// Lists the rules of `chain`, which is this chain or another in its table.
+    pub(in crate::firewall) fn rules_of(&self, socket: &mut Socket, chain: &str) -> Result<Vec<Answer>, NetlinkError> {
+        list(socket, self.protocol, kind::GET_RULE, &self.table, Some(chain))
+    }
+
     /// Of which packets it is; none: of both families.
     pub(in crate::firewall) fn family(&self) -> Option<Family> {
         match self.protocol {

@@ -3,31 +3,50 @@
 use mesh::lower::ipvs::rules::{Rules, nft::ObservedNftTable};
 
 use super::{
-    Nft, encode,
-    encode::{kind, request},
-    open, read,
+    Nft,
+    batch::{self, Part, open, transact},
+    encode,
+    message::{TABLE, kind, request},
+    probe,
+    read::{self, Unmarked},
 };
 use crate::{
     firewall::FirewallError,
-    netfilter::TABLE,
+    netlink::{Request, Socket},
     netns::{self, Netns},
 };
 
 /// `NLM_F_CREATE`, `NLM_F_ACK`.
 const CREATE: u16 = 0x400 | 4;
 
-fn send(ns: &Netns, requests: Vec<crate::netlink::Request>) {
-    netns::run_in(ns, || {
-        let mut socket = open().unwrap();
-        let mut batch = encode::batch(read::generation(&mut socket).unwrap(), vec![]);
-        batch.splice(1..1, requests);
-        socket.transaction(&batch).map_err(|(_, e)| e).unwrap();
-    })
-    .unwrap();
+fn commit(socket: &mut Socket, requests: &[Request]) {
+    let parts = || requests.iter().map(|r| Part::new(r.clone(), "a test's message"));
+    transact::<FirewallError>(socket, |_, _| Ok(parts().collect())).unwrap();
+}
+
+fn send(ns: &Netns, requests: Vec<Request>) {
+    netns::run_in(ns, || commit(&mut open().unwrap(), &requests)).unwrap();
+}
+
+/// Sends a rule with an expression that no kernel has, as if it needed `option`.
+pub(in crate::firewall) fn unknown_expression(chain: &str, option: &'static str) -> FirewallError {
+    let rule = request(kind::NEW_RULE, CREATE, |w| {
+        w.string(1, TABLE).string(2, chain).nest(4, |w| {
+            w.nest(1, |w| {
+                w.string(1, "nosuch");
+            });
+        });
+    });
+    let result = transact(&mut open().unwrap(), |_, _| {
+        let mut part = Part::new(rule.clone(), "a rule");
+        part.option = option;
+        Ok(vec![encode::new_table(TABLE), part, encode::delete_table(TABLE)])
+    });
+    result.unwrap_err()
 }
 
 pub(in crate::firewall) fn generation_of(ns: &Netns) -> u32 {
-    netns::run_in(ns, || read::generation(&mut open().unwrap()).unwrap()).unwrap()
+    netns::run_in(ns, || batch::generation(&mut open().unwrap()).unwrap()).unwrap()
 }
 
 /// Somebody's table, with a chain.
@@ -44,7 +63,7 @@ pub(in crate::firewall) fn foreign(ns: &Netns, table: &str, chain: Option<&str>)
 }
 
 /// A table named `firewalld` that nobody else may write to while the answer lives, with a chain that drops what is forwarded.
-pub(in crate::firewall) fn owned(ns: &Netns) -> crate::netlink::Socket {
+pub(in crate::firewall) fn owned(ns: &Netns) -> Socket {
     netns::run_in(ns, || {
         let mut socket = open().unwrap();
         let table = request(kind::NEW_TABLE, CREATE, |w| {
@@ -57,9 +76,7 @@ pub(in crate::firewall) fn owned(ns: &Netns) -> crate::netlink::Socket {
             });
             w.be32(5, 0).string(7, "filter");
         });
-        let generation = read::generation(&mut socket).unwrap();
-        let all = encode::envelope(generation, [table, chain]);
-        socket.transaction(&all).map_err(|(_, e)| e).unwrap();
+        commit(&mut socket, &[table, chain]);
         socket
     })
     .unwrap()
@@ -105,20 +122,21 @@ pub(in crate::firewall) fn damage(ns: &Netns, what: Damage) {
 impl Nft {
     /// Everything anew, with a message at the end that is refused.
     pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::table(rules));
-        parts.extend(encode::probe().pop());
-        let generation = read::generation(&mut self.socket)?;
-        self.commit(generation, parts)
+        transact(&mut self.socket, |_, _| {
+            let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::table(rules));
+            parts.push(probe::abort());
+            Ok(parts)
+        })
     }
 }
 
 /// The table of the calling thread's namespace, if nothing changed while it was read.
 pub(in crate::firewall) fn stable_look() -> Option<ObservedNftTable> {
     let mut socket = open().unwrap();
-    let before = read::generation(&mut socket).unwrap();
-    super::settle(&mut socket, before);
-    let seen = read::table(&mut socket).ok().flatten();
-    (read::generation(&mut socket).unwrap() == before)
+    let before = batch::generation(&mut socket).unwrap();
+    batch::settle(&mut socket, before);
+    let seen = read::table(&mut socket, Unmarked::Refuse).ok().flatten();
+    (batch::generation(&mut socket).unwrap() == before)
         .then_some(seen)
         .flatten()
 }

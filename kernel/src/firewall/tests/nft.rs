@@ -1,9 +1,13 @@
 //! What only a kernel with nf_tables can show.
 
+mod ebpf_table;
+
+use mesh::lower::ipvs::rules::nft::table;
+
 use super::{
     super::{
         foreign_chains::{self, RequiredTraffic},
-        nft::{Nft, testing as nft},
+        nft::{Nft, read::Unmarked, testing as nft},
     },
     held::world,
     *,
@@ -40,21 +44,24 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
     let (_folder, ns) = world("fw-cut");
     let (one, two) = (sandbox(300).rules(), everything());
     netns::run_in(&ns, || {
-        let mut nft = Nft::open().unwrap();
-        nft.apply(&one).unwrap();
+        let mut nft = Nft::open(Unmarked::Refuse).unwrap();
+        nft.apply(table(&one)).unwrap();
         // All of the other rules, refused at the last message.
         assert!(nft.cut_short(&two).is_err());
-        assert!(!Nft::open().unwrap().apply(&one).unwrap(), "the old ones, all of them");
+        assert!(
+            !Nft::open(Unmarked::Refuse).unwrap().apply(table(&one)).unwrap(),
+            "the old ones, all of them"
+        );
     })
     .unwrap();
     // Whoever looks while they change sees one or the other.
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             netns::run_in(&ns, || {
-                let mut nft = Nft::open().unwrap();
+                let mut nft = Nft::open(Unmarked::Refuse).unwrap();
                 for _ in 0..25 {
-                    assert!(nft.apply(&two).unwrap());
-                    assert!(nft.apply(&one).unwrap());
+                    assert!(nft.apply(table(&two)).unwrap());
+                    assert!(nft.apply(table(&one)).unwrap());
                 }
             })
             .unwrap();
@@ -63,7 +70,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
             let mut looks = 0;
             while !writer.is_finished() || looks == 0 {
                 if let Some(seen) = nft::stable_look() {
-                    let of = |r: &Rules| mesh::lower::ipvs::rules::nft::table(r).seen();
+                    let of = |r: &Rules| table(r).seen();
                     assert!(seen == of(&one) || seen == of(&two));
                     looks += 1;
                 }

@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use super::{
     super::{
         super::Family,
-        fingerprint,
         rule::{
             Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rule as Said, Rules, TableName,
             Transport, families_of,
@@ -46,33 +45,40 @@ pub fn table(rules: &Rules) -> NftTable {
 }
 
 fn chain(table: TableName, hook: Hook, rules: Vec<NftRule>) -> (String, NftChain) {
-    let (number, hook_name) = match hook {
-        Hook::Prerouting => (0, "prerouting"),
-        Hook::Forward => (2, "forward"),
-        Hook::Output => (3, "output"),
-        Hook::Postrouting => (4, "postrouting"),
-    };
-    let kind = match (table, hook) {
-        (TableName::Nat, _) => "nat",
-        // A mark that changes there changes the way.
-        (TableName::Mangle, Hook::Output) => "route",
-        _ => "filter",
-    };
-    let priority = match (table, hook) {
-        (TableName::Raw, _) => -300,
-        (TableName::Mangle, _) => -150,
-        (TableName::Nat, Hook::Postrouting) => 100,
-        (TableName::Nat, _) => -100,
-        (TableName::Filter, _) => 0,
-    };
-    let chain = NftChain {
-        kind,
-        hook: number,
-        hook_name,
-        priority,
-        rules,
-    };
-    (format!("{table}-{hook_name}"), chain)
+    let chain = NftChain::new(table, hook, rules);
+    (format!("{table}-{}", chain.hook_name), chain)
+}
+
+impl NftChain {
+    /// A chain with the type and priority that iptables gives `table` at `hook`.
+    pub fn new(table: TableName, hook: Hook, rules: Vec<NftRule>) -> Self {
+        let (number, hook_name) = match hook {
+            Hook::Prerouting => (0, "prerouting"),
+            Hook::Forward => (2, "forward"),
+            Hook::Output => (3, "output"),
+            Hook::Postrouting => (4, "postrouting"),
+        };
+        let kind = match (table, hook) {
+            (TableName::Nat, _) => "nat",
+            // A mark that changes there changes the way.
+            (TableName::Mangle, Hook::Output) => "route",
+            _ => "filter",
+        };
+        let priority = match (table, hook) {
+            (TableName::Raw, _) => -300,
+            (TableName::Mangle, _) => -150,
+            (TableName::Nat, Hook::Postrouting) => 100,
+            (TableName::Nat, _) => -100,
+            (TableName::Filter, _) => 0,
+        };
+        NftChain {
+            kind,
+            hook: number,
+            hook_name,
+            priority,
+            rules,
+        }
+    }
 }
 
 /// One rule, or one for each family where it has to do with addresses.
@@ -203,12 +209,7 @@ fn one(said: &Said, rules: &Rules, family: Option<Family>) -> NftRule {
         d.matched(m, rules);
     }
     d.action(&said.action, rules);
-    let comment = fingerprint([format!("{:?}", d.expressions).as_str()]);
-    NftRule {
-        expressions: d.expressions,
-        text: d.text.join(" "),
-        comment,
-    }
+    NftRule::new(d.text.join(" "), d.expressions)
 }
 
 use Expression::*;

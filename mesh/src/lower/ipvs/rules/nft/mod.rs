@@ -10,7 +10,7 @@ mod text;
 
 use std::collections::BTreeMap;
 
-use super::super::Family;
+use super::{super::Family, fingerprint};
 
 pub use self::{
     change::{Change, SetChange, change},
@@ -117,6 +117,17 @@ pub struct NftRule {
     pub text: String,
     /// The comment that it bears: a hash of its expressions.
     pub comment: String,
+}
+
+impl NftRule {
+    /// The comment hashes the `Debug` form of `expressions`, so renaming a variant makes every node rebuild its table once.
+    pub fn new(text: impl Into<String>, expressions: Vec<Expression>) -> Self {
+        NftRule {
+            comment: fingerprint([format!("{expressions:?}").as_str()]),
+            text: text.into(),
+            expressions,
+        }
+    }
 }
 
 /// A step of a rule. Reads put into registers; what is not there ends the rule.
@@ -241,8 +252,18 @@ pub struct NftTable {
 pub struct TableShape {
     /// Octets of keys and values, and flags, of each set.
     pub sets: BTreeMap<String, (u32, u32, u32)>,
-    /// Kind, hook, priority and the comments of the rules, of each chain.
-    pub chains: BTreeMap<String, (String, u32, i32, Vec<String>)>,
+    pub chains: BTreeMap<String, ChainShape>,
+}
+
+/// The properties of a chain that netd compares with the kernel's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChainShape {
+    pub kind: String,
+    pub hook: u32,
+    pub priority: i32,
+    pub policy_drops: bool,
+    /// The comment of each rule, in order.
+    pub rules: Vec<String>,
 }
 
 /// A table of ours as it is in the kernel.
@@ -289,7 +310,14 @@ impl NftTable {
         let set = |(name, s): (&String, &NftSet)| (name.clone(), (s.key_octets(), s.value_octets(), s.flags()));
         let chain = |(name, c): (&String, &NftChain)| {
             let rules = c.rules.iter().map(|r| r.comment.clone()).collect();
-            (name.clone(), (c.kind.to_owned(), c.hook, c.priority, rules))
+            let shape = ChainShape {
+                kind: c.kind.to_owned(),
+                hook: c.hook,
+                priority: c.priority,
+                policy_drops: false,
+                rules,
+            };
+            (name.clone(), shape)
         };
         TableShape {
             sets: self.sets.iter().map(set).collect(),

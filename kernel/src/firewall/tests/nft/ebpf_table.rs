@@ -1,21 +1,31 @@
-//! Against the real kernel, in namespaces of our own.
+//! The table of the eBPF data path.
 
 use std::{
     io::ErrorKind,
     net::{IpAddr, UdpSocket},
-    os::fd::AsFd,
+    process::Command,
     time::Duration,
 };
 
 use ipnet::IpNet;
+use overlay::Filter;
 
-use super::*;
 use crate::{
-    netns::{self, Netns},
-    rtnl::{
-        Address, Rtnl,
-        request::{LinkChange, LinkRef, VethEnd, add_address, change_link, create_veth},
+    firewall::{
+        Firewall, FirewallError,
+        ebpf_table::{TableState, compare, remove, set},
+        nft::{
+            batch::{open, transact},
+            encode::delete_table,
+            testing,
+        },
+        tests::{
+            everything,
+            world::{set_up, wire},
+        },
     },
+    netlink::Request,
+    netns::{self, Netns},
     sysctl,
     testing::{Folder, hear},
 };
@@ -30,7 +40,80 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
 }
 
 fn generation() -> u32 {
-    read::table(&mut open().unwrap()).unwrap().0
+    testing::generation_of(&Netns::current().unwrap())
+}
+
+fn holds(filter: &Filter) -> bool {
+    compare(Some(filter)).unwrap() == TableState::Equal
+}
+
+fn nft(command: &str) -> String {
+    let output = Command::new("/usr/sbin/nft").arg(command).output().unwrap();
+    assert!(output.status.success(), "{command}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Makes the table as release 698042e did, and returns the filter that it holds.
+fn old_table() -> Filter {
+    let message = |line: &str| {
+        let word = |at: usize| u16::from_str_radix(&line[at..at + 4], 16).unwrap();
+        let byte = |at: usize| u8::from_str_radix(&line[at..at + 2], 16).unwrap();
+        Request {
+            kind: word(0),
+            flags: word(5),
+            body: (10..line.len()).step_by(2).map(byte).collect(),
+        }
+    };
+    let lines = include_str!("ebpf_table_698042e.txt").lines().skip(1);
+    open()
+        .unwrap()
+        .transaction(&Vec::from_iter(lines.map(message)))
+        .unwrap();
+    filter(
+        &["10.77.0.0/16", "10.99.0.0/16", "fd00:77::/64"],
+        &["10.77.0.0/16", "fd00:77::/64"],
+    )
+}
+
+/// The sets and chains as nft prints them, sorted and without comments.
+fn listing() -> Vec<String> {
+    let text = nft("list table inet netd");
+    let lines = text
+        .lines()
+        .skip(1)
+        .map(|l| l.split("comment ").next().unwrap().trim_end());
+    let text: String = lines.filter(|l| l.starts_with('\t')).collect();
+    let mut blocks: Vec<String> = text.split_terminator("\t}").map(str::to_owned).collect();
+    blocks.sort();
+    blocks
+}
+
+#[test]
+fn one_transaction_replaces_the_table_of_an_older_release_with_the_same_rules() {
+    netns::run_in_new(|| {
+        let wanted = old_table();
+        let (before, at) = (listing(), generation());
+        assert_eq!(before.len(), 8, "four sets and four chains: {before:?}");
+        assert!(set(&wanted).unwrap());
+        assert_eq!(listing(), before);
+        assert!(holds(&wanted) && !set(&wanted).unwrap());
+        assert_eq!(generation(), at + 1);
+    })
+    .unwrap();
+}
+
+#[test]
+fn each_data_path_replaces_the_table_of_the_other() {
+    netns::run_in_new(|| {
+        let wanted = old_table();
+        let mut ipvs = Firewall::open(&Netns::current().unwrap()).unwrap();
+        for _ in 0..2 {
+            assert!(ipvs.apply(&everything()).unwrap());
+            assert_eq!(compare(Some(&wanted)).unwrap(), TableState::Different);
+            assert!(set(&wanted).unwrap() && holds(&wanted));
+        }
+    })
+    .unwrap();
 }
 
 #[test]
@@ -38,7 +121,7 @@ fn it_is_written_once_read_back_and_repaired() {
     let folder = Folder::new("nft");
     let ns = netns::create(&folder.path().join("a")).unwrap();
     netns::run_in(&ns, || {
-        assert_eq!(observe().unwrap(), ObservedTable::Absent);
+        assert_eq!(compare(None).unwrap(), TableState::Absent);
         assert!(!remove().unwrap());
         let one = filter(
             &[
@@ -51,38 +134,26 @@ fn it_is_written_once_read_back_and_repaired() {
             &["10.77.0.0/16", "fd00:77::/64"],
         );
         assert!(set(&one).unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Ours(one.clone()));
+        assert!(holds(&one));
         let at = generation();
         assert!(!set(&one).unwrap());
         assert_eq!(generation(), at, "nothing was written");
 
         let two = filter(&["10.77.0.0/17", "10.99.0.0/16", "fd00:78::/64", "ffff::/16"], &[]);
         assert!(set(&two).unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Ours(two.clone()));
+        assert!(holds(&two));
 
-        // A foreign flush: elements, rules, a chain more, the table.
-        let mut socket = open().unwrap();
         for damage in [
-            message::request(message::kind::DEL_ELEMENT, 4, |w| {
-                w.string(1, TABLE).string(2, "pools4");
-            }),
-            // NFT_MSG_DELRULE of a chain.
-            message::request(8, 4, |w| {
-                w.string(1, TABLE).string(2, "spoof");
-            }),
-            message::request(message::kind::NEW_CHAIN, 4 | 1024, |w| {
-                w.string(1, TABLE).string(3, "foreign");
-            }),
-            message::request(message::kind::DEL_TABLE, 4, |w| {
-                w.string(1, TABLE);
-            }),
+            "flush set inet netd pools4",
+            "flush chain inet netd spoof",
+            "add chain inet netd foreign",
+            "add chain inet netd guard { policy drop; }",
+            "delete table inet netd",
         ] {
-            let mut batch = message::batch(generation(), vec![]);
-            batch.insert(1, damage);
-            socket.transaction(&batch).unwrap();
-            assert_ne!(observe().unwrap(), ObservedTable::Ours(two.clone()));
+            nft(damage);
+            assert!(!holds(&two), "{damage}");
             assert!(set(&two).unwrap());
-            assert_eq!(observe().unwrap(), ObservedTable::Ours(two.clone()));
+            assert!(holds(&two));
         }
         // Another port of the tunnel is another set of rules, and is read back.
         let moved = Filter {
@@ -90,7 +161,7 @@ fn it_is_written_once_read_back_and_repaired() {
             ..two.clone()
         };
         assert!(set(&moved).unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Ours(moved));
+        assert!(holds(&moved));
         // Many ranges, over several messages.
         let many = Filter {
             pools: overlay::ranges(
@@ -99,10 +170,10 @@ fn it_is_written_once_read_back_and_repaired() {
             ..two
         };
         assert!(set(&many).unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Ours(many.clone()));
+        assert!(holds(&many));
         assert_eq!(many.pools.len(), 3000);
         assert!(remove().unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Absent);
+        assert_eq!(compare(None).unwrap(), TableState::Absent);
     })
     .unwrap();
 }
@@ -112,24 +183,16 @@ fn a_stale_generation_is_refused_and_what_is_missing_has_a_name() {
     let folder = Folder::new("nft-stale");
     let ns = netns::create(&folder.path().join("a")).unwrap();
     netns::run_in(&ns, || {
-        let mut socket = open().unwrap();
-        let old = generation();
-        set(&filter(&["10.0.0.0/8"], &[])).unwrap();
-        assert!(!commit(&mut socket, old, message::rebuild(&Filter::default())).unwrap());
-        assert_eq!(observe().unwrap(), ObservedTable::Ours(filter(&["10.0.0.0/8"], &[])));
-        // An expression that no kernel has stands for one that this kernel lacks.
-        let refused = message::request(message::kind::NEW_RULE, 4 | 1024 | 2048, |w| {
-            w.string(1, TABLE).string(2, "guard").nest(4, |w| {
-                w.nest(1, |w| {
-                    w.string(1, "nosuch");
-                });
-            });
+        let mut attempts = 0;
+        let wrote = transact::<FirewallError>(&mut open().unwrap(), |_, _| {
+            attempts += 1;
+            // Only the first attempt finds something to set, which makes its generation stale.
+            let raced = set(&filter(&["10.0.0.0/8"], &[]))?;
+            Ok(Vec::from_iter(raced.then(|| delete_table("netd"))))
         });
-        let mut batch = message::batch(generation(), vec![]);
-        batch.insert(1, refused);
-        let (at, source) = socket.transaction(&batch).unwrap_err();
-        assert_eq!(at, Some(1));
-        let text = missing("a rule", "CONFIG_NFT_MASQ", "nft_masq", source).to_string();
+        assert_eq!((wrote.unwrap(), attempts), (false, 2));
+        assert!(holds(&filter(&["10.0.0.0/8"], &[])));
+        let text = testing::unknown_expression("guard", "CONFIG_NFT_MASQ").to_string();
         assert!(text.contains("CONFIG_NFT_MASQ") && text.contains("hint:"), "{text}");
         assert!(!set(&filter(&["10.0.0.0/8"], &[])).unwrap(), "nothing half-made");
     })
@@ -143,53 +206,8 @@ const OUTSIDER: &str = "198.18.0.9";
 /// task (10.77.0.5) - nv1 [node: 198.18.0.1] up0 - eth0 [outsider: 198.18.0.9], IPv4 and IPv6, all routed.
 fn world(folder: &Folder) -> (Netns, Netns, Netns) {
     let [task, node, outsider] = ["task", "node", "outsider"].map(|n| netns::create(&folder.path().join(n)).unwrap());
-    let end = |name, netns| VethEnd {
-        name,
-        mac: None,
-        mtu: None,
-        netns,
-    };
-    let veths = [
-        create_veth(&end("nv1", None), &end("eth0", Some(task.as_fd()))),
-        create_veth(&end("up0", None), &end("eth0", Some(outsider.as_fd()))),
-    ];
-    Rtnl::open_in(&node).unwrap().execute_all(&veths).unwrap();
-    let set_up = |ns: &Netns, link: &str, nets: &[&str], gateways: &[&str]| {
-        let mut rtnl = Rtnl::open_in(ns).unwrap();
-        let index = rtnl.link(link).unwrap().unwrap().index;
-        let mut requests = vec![change_link(
-            &LinkRef::Index(index),
-            &LinkChange {
-                up: Some(true),
-                ..LinkChange::default()
-            },
-        )];
-        requests.extend(nets.iter().map(|n| {
-            add_address(&Address {
-                index,
-                net: n.parse().unwrap(),
-                no_prefix_route: false,
-                tentative: false,
-            })
-        }));
-        requests.extend(gateways.iter().map(|g| {
-            let via: IpAddr = g.parse().unwrap();
-            let to = if via.is_ipv4() { "0.0.0.0/0" } else { "::/0" }.parse().unwrap();
-            crate::rtnl::request::add_route(&crate::rtnl::Route {
-                kind: Default::default(),
-                table: crate::rtnl::TABLE_MAIN,
-                to,
-                via: Some(via),
-                index,
-                source: None,
-                onlink: true,
-                protocol: 4,
-                metric: 0,
-                mtu: None,
-            })
-        }));
-        rtnl.execute_all(&requests).unwrap();
-    };
+    wire((&node, "nv1"), (&task, "eth0"));
+    wire((&node, "up0"), (&outsider, "eth0"));
     set_up(&node, "nv1", &["10.77.0.1/24", "fd00:77::1/64"], &[]);
     set_up(&node, "up0", &["198.18.0.1/24", "fd18::1/64"], &[]);
     set_up(
@@ -300,21 +318,11 @@ fn tasks_reach_the_outside_by_their_nodes_address_and_are_not_reached_unasked() 
 fn other_tables_are_not_touched() {
     let folder = Folder::new("nft-other");
     let ns = netns::create(&folder.path().join("a")).unwrap();
+    testing::foreign(&ns, "foreign", None);
     netns::run_in(&ns, || {
-        let mut socket = open().unwrap();
-        let named = |w: &mut crate::netlink::Writer| {
-            w.string(1, "foreign");
-        };
-        let mut batch = message::batch(generation(), vec![]);
-        batch.insert(1, message::request(message::kind::NEW_TABLE, 4 | 1024, named));
-        socket.transaction(&batch).unwrap();
         set(&filter(&["10.0.0.0/8"], &[])).unwrap();
         remove().unwrap();
-        assert!(
-            socket
-                .get(&message::request(message::kind::GET_TABLE, 0, named))
-                .is_ok()
-        );
     })
     .unwrap();
+    assert!(testing::has_table(&ns, "foreign"));
 }

@@ -1,0 +1,187 @@
+//! Table `inet netd` of the eBPF data path, in the calling thread's namespace.
+//!
+//! ```text
+//! table inet netd {
+//!   set pools4, pools6     { addresses of all networks }
+//!   set outside4, outside6 { those of networks that are not internal }
+//!   chain tunnel  { type filter hook output      priority raw;    # our own VXLAN is not tracked
+//!     ip saddr VTEP udp dport PORT notrack accept }
+//!   chain spoof   { type filter hook prerouting  priority raw;    # a source in our pools comes from a task or not at all
+//!     ip daddr VTEP udp dport PORT notrack accept
+//!     iifname "lo" accept; iifname "nv*" accept; ip saddr @pools4 drop; ip6 saddr @pools6 drop }
+//!   chain guard   { type filter hook forward     priority filter; # tasks are reached through the overlay alone
+//!     oifname "nv*" ct state & (established | related) == 0 drop }
+//!   chain outside { type nat    hook postrouting priority srcnat; # tasks reach the outside by their node's address
+//!     oifname "nv*" accept; ip saddr @outside4 masquerade; ip6 saddr @outside6 masquerade }
+//! }
+//! ```
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+};
+
+use mesh::lower::ipvs::rules::{
+    Hook, TableName, Transport,
+    nft::{
+        Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
+        change,
+    },
+};
+use overlay::{Filter, Range, names::VETH_PREFIX};
+
+use super::{
+    FirewallError,
+    nft::{Nft, read::Unmarked},
+};
+
+/// How the kernel's table compares with the wanted one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TableState {
+    Absent,
+    Different,
+    Equal,
+}
+
+pub(crate) fn compare(wanted: Option<&Filter>) -> Result<TableState, FirewallError> {
+    Ok(match (Nft::open(Unmarked::Adopt)?.observe()?, wanted) {
+        (None, _) => TableState::Absent,
+        (Some(held), Some(filter)) if change(Some(&held), &table(filter)) == Change::None => TableState::Equal,
+        _ => TableState::Different,
+    })
+}
+
+/// Makes the table hold `filter`. Returns `false` if it already did.
+pub(crate) fn set(filter: &Filter) -> Result<bool, FirewallError> {
+    Nft::open(Unmarked::Adopt)?.apply(table(filter))
+}
+
+/// Returns `false` if there was no table.
+pub(crate) fn remove() -> Result<bool, FirewallError> {
+    Nft::open(Unmarked::Adopt)?.remove()
+}
+
+const ACCEPT: Expression = Expression::Verdict(Verdict::Accept);
+const DROP: Expression = Expression::Verdict(Verdict::Drop);
+/// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
+const REPLY_STATES: u32 = 2 | 4;
+/// Offsets of the addresses in the IP headers.
+const SOURCE_V4: u32 = 12;
+const DESTINATION_V4: u32 = 16;
+const SOURCE_V6: u32 = 8;
+
+fn table(filter: &Filter) -> NftTable {
+    let from_task = meta_is(MetaKey::In, VETH_PREFIX.as_bytes());
+    let to_task = meta_is(MetaKey::Out, VETH_PREFIX.as_bytes());
+    let mut loopback = b"lo".to_vec();
+    loopback.resize(libc::IFNAMSIZ, 0);
+    let no_reply = [
+        Expression::Flow(FlowKey::State, 0),
+        Expression::And(0, REPLY_STATES.to_ne_bytes().to_vec()),
+        equal(&[0; 4]),
+    ];
+
+    let tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, SOURCE_V4)));
+    let mut spoof = Vec::from_iter(filter.tunnel.map(|t| untracked(t, DESTINATION_V4)));
+    spoof.extend([
+        rule("iifname lo accept", &[&meta_is(MetaKey::In, &loopback), &[ACCEPT]]),
+        rule("iifname nv* accept", &[&from_task, &[ACCEPT]]),
+        rule("ip saddr @pools4 drop", &[&source_in(Field::V4, "pools4"), &[DROP]]),
+        rule("ip6 saddr @pools6 drop", &[&source_in(Field::V6, "pools6"), &[DROP]]),
+    ]);
+    let guard = vec![rule(
+        "oifname nv* ct state ! established,related drop",
+        &[&to_task, &no_reply, &[DROP]],
+    )];
+    let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
+    let outside = vec![
+        rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
+        masquerade("ip saddr @outside4 masquerade", Field::V4, "outside4"),
+        masquerade("ip6 saddr @outside6 masquerade", Field::V6, "outside6"),
+    ];
+    let sets = [
+        ("pools4", address_set(Field::V4, &filter.pools)),
+        ("pools6", address_set(Field::V6, &filter.pools)),
+        ("outside4", address_set(Field::V4, &filter.outside)),
+        ("outside6", address_set(Field::V6, &filter.outside)),
+    ];
+    let chains = [
+        ("tunnel", NftChain::new(TableName::Raw, Hook::Output, tunnel)),
+        ("spoof", NftChain::new(TableName::Raw, Hook::Prerouting, spoof)),
+        ("guard", NftChain::new(TableName::Filter, Hook::Forward, guard)),
+        ("outside", NftChain::new(TableName::Nat, Hook::Postrouting, outside)),
+    ];
+    NftTable {
+        sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
+        chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
+    }
+}
+
+/// An interval set of the `ranges` that belong to the family of `key`.
+fn address_set(key: Field, ranges: &BTreeSet<Range>) -> NftSet {
+    let keys = ranges.iter().filter_map(|range| match (key, range) {
+        (Field::V4, (IpAddr::V4(first), IpAddr::V4(last))) => Some((first.octets().into(), last.octets().into())),
+        (Field::V6, (IpAddr::V6(first), IpAddr::V6(last))) => Some((first.octets().into(), last.octets().into())),
+        _ => None,
+    });
+    NftSet {
+        key: vec![key],
+        value: Vec::new(),
+        ranges: true,
+        elements: keys.map(|keys| (keys, Vec::new())).collect(),
+    }
+}
+
+/// Exempts this node's VXLAN packets from conntrack. `offset` locates the node's address in the outer header.
+fn untracked((address, port): (Ipv4Addr, u16), offset: u32) -> NftRule {
+    let side = if offset == SOURCE_V4 { "saddr" } else { "daddr" };
+    rule(
+        &format!("ip {side} {address} udp dport {port} notrack accept"),
+        &[
+            &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
+            &[load(Header::Network, offset, 4), equal(&address.octets())],
+            &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
+            &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
+            &[Expression::NoTrack, ACCEPT],
+        ],
+    )
+}
+
+fn source_in(key: Field, set: &str) -> [Expression; 4] {
+    let (family, offset) = match key {
+        Field::V6 => (libc::AF_INET6, SOURCE_V6),
+        _ => (libc::AF_INET, SOURCE_V4),
+    };
+    [
+        Expression::Meta(MetaKey::Family, 0),
+        equal(&[family as u8]),
+        load(Header::Network, offset, key.length()),
+        Expression::Lookup {
+            set: set.to_owned(),
+            key: 0,
+            value: None,
+        },
+    ]
+}
+
+fn rule(text: &str, clauses: &[&[Expression]]) -> NftRule {
+    NftRule::new(text, clauses.concat())
+}
+
+/// Compares only the first `bytes.len()` bytes, so a device name without padding is a prefix.
+fn meta_is(key: MetaKey, bytes: &[u8]) -> [Expression; 2] {
+    [Expression::Meta(key, 0), equal(bytes)]
+}
+
+fn load(header: Header, offset: u32, length: u32) -> Expression {
+    Expression::Payload {
+        header,
+        offset,
+        length,
+        to: 0,
+    }
+}
+
+fn equal(bytes: &[u8]) -> Expression {
+    Expression::Compare(0, Comparison::Is, bytes.to_vec())
+}

@@ -1,0 +1,153 @@
+//! Transactions: the kernel applies all messages of a batch, or none.
+
+use netlink_packet_core::NLM_F_ACK;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::errno::Errno;
+
+use super::message::{SUBSYSTEM, attrs, kind, request};
+use crate::{
+    firewall::FirewallError,
+    netlink::{NetlinkError, Request, Socket, Writer},
+};
+
+/// How often a transaction is begun again after others' changes.
+const RETRIES: usize = 10;
+/// `NFNL_MSG_BATCH_BEGIN`, `_END` of linux/netfilter/nfnetlink.h.
+const BATCH_BEGIN: u16 = 16;
+const BATCH_END: u16 = 17;
+
+/// A message of a transaction, and what to say when it is refused.
+pub(in crate::firewall) struct Part {
+    request: Request,
+    pub(super) what: String,
+    pub(super) option: &'static str,
+    pub(super) module: &'static str,
+}
+
+impl Part {
+    pub(super) fn new(mut request: Request, what: impl Into<String>) -> Self {
+        request.flags |= NLM_F_ACK;
+        Part {
+            request,
+            what: what.into(),
+            option: "CONFIG_NF_TABLES",
+            module: "nf_tables",
+        }
+    }
+}
+
+pub(in crate::firewall) enum BatchError {
+    Generation(NetlinkError),
+    /// Names the first message that the kernel refused, if it is known.
+    Failed(Option<Box<Part>>, NetlinkError),
+    /// Another program changed nf_tables during every attempt.
+    Busy,
+}
+
+pub(in crate::firewall) fn open() -> Result<Socket, FirewallError> {
+    Socket::open(NETLINK_NETFILTER).map_err(|source| FirewallError::Missing {
+        what: "anything".into(),
+        option: "CONFIG_NETFILTER_NETLINK",
+        module: "nfnetlink",
+        source,
+    })
+}
+
+/// The generation of nf_tables: a number that each change of anything in the namespace raises by one.
+pub(super) fn generation(socket: &mut Socket) -> Result<u32, NetlinkError> {
+    let answer = socket.get(&request(kind::GET_GENERATION, 0, |_| {}))?;
+    attrs(&answer).be32(1).ok_or(NetlinkError::Short)
+}
+
+/// Commits the messages that `plan` returns, and reports whether there were any.
+///
+/// `plan` gets the current generation and reads what it needs. It runs again if nf_tables changes before the commit.
+pub(in crate::firewall) fn transact<E: From<BatchError>>(
+    socket: &mut Socket,
+    mut plan: impl FnMut(&mut Socket, u32) -> Result<Vec<Part>, E>,
+) -> Result<bool, E> {
+    for _ in 0..RETRIES {
+        let generation = generation(socket).map_err(BatchError::Generation)?;
+        let parts = plan(socket, generation)?;
+        if parts.is_empty() {
+            return Ok(false);
+        }
+        match socket.transaction(&envelope(generation, parts.iter().map(|p| p.request.clone()))) {
+            Ok(()) => return Ok(true),
+            Err((_, e)) if e.is(Errno::ERESTART) => {}
+            Err((at, source)) => {
+                // The batch begins with a header that is not a part.
+                let part = at.and_then(|i| parts.into_iter().nth(i.checked_sub(1)?));
+                return Err(BatchError::Failed(part.map(Box::new), source).into());
+            }
+        }
+    }
+    Err(BatchError::Busy.into())
+}
+
+/// Waits until a change of somebody's that is being carried out is done: its generation is told from its beginning, but
+/// ranges appear at its end. A transaction of nothing waits for its turn and leaves no trace; that it may be refused (the
+/// generation is gone) is told by the one that follows.
+pub(super) fn settle(socket: &mut Socket, generation: u32) {
+    let _ = socket.transaction(&envelope(generation, []));
+}
+
+/// Wraps `requests` in a batch that fails unless nf_tables is still at `generation` (`NFNL_BATCH_GENID`).
+fn envelope(generation: u32, requests: impl IntoIterator<Item = Request>) -> Vec<Request> {
+    let edge = |kind, attrs: &[u8]| {
+        // The resource is the subsystem, in network order.
+        let body = [&[0, 0], &SUBSYSTEM.to_be_bytes(), attrs].concat();
+        Request { kind, flags: 0, body }
+    };
+    let mut genid = Writer::default();
+    genid.be32(1, generation);
+    let mut out = vec![edge(BATCH_BEGIN, &genid.0)];
+    out.extend(requests);
+    out.push(edge(BATCH_END, &[]));
+    out
+}
+
+impl From<BatchError> for NetlinkError {
+    fn from(error: BatchError) -> Self {
+        match error {
+            BatchError::Generation(source) | BatchError::Failed(_, source) => source,
+            BatchError::Busy => NetlinkError::Unstable,
+        }
+    }
+}
+
+impl From<BatchError> for FirewallError {
+    fn from(error: BatchError) -> Self {
+        match error {
+            BatchError::Generation(source) => missing("the generation", "CONFIG_NF_TABLES", "nf_tables", source),
+            BatchError::Failed(Some(part), source) => missing(&part.what, part.option, part.module, source),
+            BatchError::Failed(None, source) => missing("a change", "CONFIG_NF_TABLES", "nf_tables", source),
+            BatchError::Busy => FirewallError::Busy(RETRIES),
+        }
+    }
+}
+
+/// Tells what the kernel lacks from other refusals: an unknown family, chain type or expression.
+fn missing(what: &str, option: &'static str, module: &'static str, source: NetlinkError) -> FirewallError {
+    let lacks = [
+        Errno::EOPNOTSUPP,
+        Errno::EAFNOSUPPORT,
+        Errno::EPROTONOSUPPORT,
+        Errno::ENOENT,
+        Errno::EINVAL,
+    ];
+    if source.refusal().is_some_and(|r| lacks.contains(&r.errno)) {
+        FirewallError::Missing {
+            what: what.to_owned(),
+            option,
+            module,
+            source,
+        }
+    } else {
+        FirewallError::Netlink {
+            doing: "change",
+            what: what.to_owned(),
+            source,
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Finds out whether the kernel's nf_tables has every feature that the IPVS data path uses.
+
+use mesh::lower::ipvs::{
+    Family,
+    rules::nft::{Comparison, Elements, Expression, Field, Header, MetaKey, NftChain, NftRule, NftSet},
+};
+
+use super::{
+    batch::{BatchError, Part, open, transact},
+    encode::{delete_table, new_chain, new_rule, new_set, new_table},
+};
+use crate::firewall::FirewallError;
+
+const ABORT: &str = "the end of the probe";
+
+/// What the kernel lacks for a table of ours; `None`: nothing. All that we use is asked for in a transaction whose last
+/// message is refused for certain, so that nothing comes of it.
+pub(in crate::firewall) fn lacks() -> Result<Option<FirewallError>, FirewallError> {
+    let mut socket = match open() {
+        Ok(socket) => socket,
+        Err(e) => return Ok(Some(e)),
+    };
+    match transact(&mut socket, |_, _| Ok(probe())) {
+        Err(BatchError::Failed(Some(part), _)) if part.what == ABORT => Ok(None),
+        Err(e @ BatchError::Busy) => Err(e.into()),
+        Err(e) => Ok(Some(e.into())),
+        // It cannot succeed: the last message removes a table that nobody has.
+        Ok(_) => Ok(None),
+    }
+}
+
+/// A message that the kernel refuses, which rolls back its transaction.
+pub(super) fn abort() -> Part {
+    let mut part = delete_table("netd-probe-that-nobody-made");
+    ABORT.clone_into(&mut part.what);
+    part
+}
+
+/// A table that uses what ours do, and the removal of one that is not there.
+fn probe() -> Vec<Part> {
+    const PROBE: &str = "netd-probe";
+    let chain = |kind: &'static str, hook, priority| NftChain {
+        kind,
+        hook,
+        hook_name: "",
+        priority,
+        rules: Vec::new(),
+    };
+    let set = NftSet {
+        key: vec![Field::V4, Field::Transport, Field::Port],
+        value: vec![],
+        ranges: true,
+        elements: Elements::new(),
+    };
+    let map = NftSet {
+        key: vec![Field::Transport, Field::Port],
+        value: vec![Field::V4, Field::Port],
+        ranges: false,
+        elements: Elements::new(),
+    };
+    let lookup = Expression::Lookup {
+        set: "map".into(),
+        key: 0,
+        value: Some(0),
+    };
+    vec![
+        new_table(PROBE),
+        new_set(PROBE, "set", 1, &set),
+        new_set(PROBE, "map", 2, &map),
+        new_chain(PROBE, "first", &chain("filter", 0, -300)),
+        new_chain(PROBE, "way", &chain("route", 3, -150)),
+        new_chain(PROBE, "in", &chain("nat", 0, -100)),
+        new_chain(PROBE, "out", &chain("nat", 4, 100)),
+        new_rule(
+            PROBE,
+            "first",
+            &NftRule::new("fib saddr . iif oif missing", vec![Expression::WayBack(0)]),
+        ),
+        new_rule(PROBE, "first", &NftRule::new("notrack", vec![Expression::NoTrack])),
+        new_rule(
+            PROBE,
+            "in",
+            &NftRule::new(
+                "dnat ip to map",
+                vec![
+                    Expression::Meta(MetaKey::Family, 0),
+                    Expression::Compare(0, Comparison::Is, vec![2]),
+                    Expression::Meta(MetaKey::Transport, 0),
+                    Expression::Payload {
+                        header: Header::Transport,
+                        offset: 2,
+                        length: 2,
+                        to: 1,
+                    },
+                    lookup,
+                    Expression::Destination(Family::V4, 0, 1),
+                ],
+            ),
+        ),
+        new_rule(PROBE, "out", &NftRule::new("masquerade", vec![Expression::Masquerade])),
+        abort(),
+    ]
+}
