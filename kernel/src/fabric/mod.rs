@@ -9,6 +9,7 @@
 mod apply;
 mod carrier;
 mod observe;
+mod read_namespace;
 mod sandbox;
 
 use std::{

@@ -8,7 +8,7 @@ use std::{
 
 use overlay::{LinkKind, Ns, ObservedNamespace, ObservedSandbox, PeerIn, Stray, WantedNamespace, WantedObjects, names};
 
-use super::{ObserveError, StepError, observe};
+use super::{ObserveError, StepError, read_namespace};
 use crate::{
     netns::{self, Netns, NetnsError},
     rtnl::{Rtnl, RtnlError},
@@ -131,10 +131,10 @@ fn one(
         if !is_marked(&mut rtnl, alias)? {
             return Ok(ObservedSandbox::Foreign);
         }
-        let mut seen = observe::space(&mut rtnl)?;
-        observe::forwarding(&mut rtnl, &mut seen)?;
+        let mut seen = read_namespace::space(&mut rtnl)?;
+        read_namespace::forwarding(&mut rtnl, &mut seen)?;
         if let Some(space) = space {
-            seen.sysctls = observe::sysctls(space, |_| false)?;
+            seen.sysctls = read_namespace::sysctls(space, |_| false)?;
         }
         peers(&mut rtnl, &mut seen, space, wanted, host)?;
         Ok(ObservedSandbox::Ours(seen))

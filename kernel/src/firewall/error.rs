@@ -4,7 +4,6 @@ use std::{io, path::PathBuf};
 
 use mesh::lower::ipvs::{Family, rules::TableName};
 
-use super::iptables::LOCK_SECONDS;
 use crate::{netlink::NetlinkError, netns::NetnsError};
 
 /// The rules could not be read or written.
@@ -85,13 +84,14 @@ pub enum FirewallError {
     },
     /// Somebody holds iptables' lock.
     #[error(
-        "iptables was locked by {holder} for {LOCK_SECONDS} s; netd comes again; hint: end it if it hangs: fuser -v {}", lock.display()
+        "iptables was locked by {holder} for {seconds} s; netd comes again; hint: end it if it hangs: fuser -v {}", lock.display()
     )]
     Locked {
         /// Who, if it can be told.
         holder: String,
         /// The lock.
         lock: PathBuf,
+        seconds: u32,
     },
     /// iptables refused.
     #[error("{tool} refused a change of table {table}: {said}; hint: load the module of that match or target")]

@@ -133,7 +133,11 @@ impl Programs {
         if output.status.code() == Some(RESOURCE_PROBLEM) && said.contains("lock") {
             let lock = self.lock();
             let holder = lock::holder(&lock).unwrap_or_else(|| "another program".into());
-            return Err(FirewallError::Locked { holder, lock });
+            return Err(FirewallError::Locked {
+                holder,
+                lock,
+                seconds: LOCK_SECONDS,
+            });
         }
         let at = number(&said).and_then(|n| n.checked_sub(1));
         let table = table(runs, at).to_string();
