@@ -15,7 +15,6 @@
 //! a test says so. Objects without netd's mark (an alias `netd:...`, route protocol 110, an own nftables table) are never
 //! in a plan: one that stands in the way is a [`Conflict`].
 
-mod classify;
 mod desired;
 mod ebpf;
 mod ebpf_rows;
@@ -24,8 +23,8 @@ pub mod names;
 mod objects;
 mod plan;
 mod step;
+mod tc_filter;
 
-pub use classify::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match};
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
 pub use ebpf::{Abilities, want};
 pub use ebpf_rows::{OverlayRows, rows, vip_route};
@@ -36,6 +35,7 @@ pub use objects::{
 };
 pub use plan::{Conflict, OverlayPlan, plan};
 pub use step::{LinkUpdate, OverlayStep, device_of};
+pub use tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match};
 
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use std::{
 use ipnet::IpNet;
 use model::{EndpointId, Mac, Vni};
 
-use crate::classify::{Classifier, FilterHook, MaskedMark};
+use crate::tc_filter::{Classifier, FilterHook, MaskedMark};
 
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use model::Mac;
 
 use crate::{
-    classify::Classifier,
     objects::{Filter, FilterPosition, Ns, Route, RouteKey, RouteKind, Rule, Stray, Tunnel},
+    tc_filter::Classifier,
 };
 
 /// Changes to a device; what is `None` or `false` stays as it is.

@@ -17,9 +17,8 @@ use aya::programs::{
 };
 
 use super::{
-    BpfError, bpffs,
-    filter::{self, FilterOrder, FilterPosition},
-    sys,
+    BpfError, bpffs, sys,
+    tc_filter::{self, FilterOrder, FilterPosition},
 };
 
 /// Where a program runs.
@@ -144,7 +143,7 @@ pub(super) fn state(
         }
         AttachKind::Filter => {
             let order = match name(ifindex) {
-                Ok(_) => filter::order(ifindex).map_err(fail("look for"))?,
+                Ok(_) => tc_filter::order(ifindex).map_err(fail("look for"))?,
                 Err(_) => return Ok(HookState::Dead),
             };
             if order.ours.is_empty() {
@@ -204,7 +203,7 @@ pub(super) fn create(
     let device = name(ifindex).map_err(|e| attach_error("attach", hook, ifindex, e))?;
     match tc::qdisc_add_clsact(&device) {
         Ok(()) | Err(tc::TcError::AlreadyAttached) => {}
-        Err(e) if filter::has_clsact(ifindex).unwrap_or(false) => {
+        Err(e) if tc_filter::has_clsact(ifindex).unwrap_or(false) => {
             tracing::debug!(ifindex, error = %e, "the device has a clsact qdisc already");
         }
         Err(e) => {
@@ -215,7 +214,7 @@ pub(super) fn create(
             });
         }
     }
-    let order = filter::order(ifindex).map_err(|e| attach_error("look for", hook, ifindex, e))?;
+    let order = tc_filter::order(ifindex).map_err(|e| attach_error("look for", hook, ifindex, e))?;
     let first = add_filter(hook, ifindex, &device, program, order.first());
     if order.ahead.is_some() && first.is_err() {
         // Somebody's filter of another kind has the first priority of all.
@@ -252,14 +251,14 @@ fn add_filter(
 pub(super) fn advance(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -> Result<bool, BpfError> {
     let fail = |e| attach_error("move", hook, ifindex, e);
     let device = name(ifindex).map_err(fail)?;
-    let before = filter::order(ifindex).map_err(fail)?;
+    let before = tc_filter::order(ifindex).map_err(fail)?;
     if add_filter(hook, ifindex, &device, program, before.first()).is_err() {
         return Ok(false);
     }
     for place in before.ours {
         detach_filter(&device, place).map_err(fail)?;
     }
-    Ok(filter::order(ifindex).map_err(fail)?.ahead.is_none())
+    Ok(tc_filter::order(ifindex).map_err(fail)?.ahead.is_none())
 }
 
 fn detach_filter(device: &str, place: FilterPosition) -> io::Result<()> {
@@ -290,7 +289,7 @@ pub(super) fn replace(
         AttachKind::Filter => {
             let device = name(ifindex).map_err(|e| attach_error("replace", hook, ifindex, e))?;
             let fail = |e| attach_error("replace", hook, ifindex, e);
-            let order = filter::order(ifindex).map_err(fail)?;
+            let order = tc_filter::order(ifindex).map_err(fail)?;
             let place = order.ours.first().copied().unwrap_or(FilterOrder::home());
             let old = attached(&device, place).map_err(fail)?;
             let link = program
@@ -325,7 +324,7 @@ pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> 
         },
         AttachKind::Filter => {
             if let Ok(device) = name(ifindex) {
-                for place in filter::order(ifindex).unwrap_or_default().ours {
+                for place in tc_filter::order(ifindex).unwrap_or_default().ours {
                     detach_filter(&device, place).map_err(fail)?;
                 }
             }

@@ -8,12 +8,12 @@
 
 mod bpffs;
 mod error;
-mod filter;
 mod hooks;
-mod lut;
+mod maglev_table;
+mod mirrored_map;
 mod object;
 mod sys;
-mod table;
+mod tc_filter;
 #[cfg(test)]
 mod test_run;
 #[cfg(test)]
@@ -36,9 +36,9 @@ use self::hooks::{Devices, HookState};
 pub use self::{
     error::BpfError,
     hooks::{Attached, Hook},
-    lut::Lut,
+    maglev_table::Lut,
+    mirrored_map::{MirroredMap, SyncCount},
     sys::Plain,
-    table::{MirroredMap, SyncCount},
 };
 
 /// What [`DataPath::open`] found and did.

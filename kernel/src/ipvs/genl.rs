@@ -3,7 +3,7 @@
 use netlink_sys::protocols::NETLINK_GENERIC;
 use nix::errno::Errno;
 
-use super::{IpvsError, load};
+use super::{IpvsError, autoload};
 use crate::netlink::{Answer, Attrs, NetlinkError, Refusal, Request, Socket, Writer};
 
 /// `GENL_ID_CTRL` of linux/genetlink.h.
@@ -44,7 +44,7 @@ impl Genl {
     pub(super) fn open() -> Result<Self, IpvsError> {
         let mut socket = Socket::open(NETLINK_GENERIC).map_err(IpvsError::Missing)?;
         let mut answer = socket.get(&get_family(NAME));
-        if answer.as_ref().is_err_and(|e| e.is(Errno::ENOENT)) && load::load().is_ok() {
+        if answer.as_ref().is_err_and(|e| e.is(Errno::ENOENT)) && autoload::load().is_ok() {
             answer = socket.get(&get_family(NAME));
         }
         let answer = answer.map_err(|source| {

@@ -7,8 +7,8 @@
 //! makes services elsewhere (a Swarm on the same host), one of ours may be passed over or told twice. So a step that says
 //! "new" may find its object there, and then changes it. There are no events: foreign changes are found by looking again.
 
+mod autoload;
 mod genl;
-mod load;
 mod message;
 mod probe;
 mod read;

@@ -24,8 +24,8 @@ use model::{Mac, Vni};
 
 use super::marks;
 use crate::{
-    classify::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
+    tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
 };
 
 const OWN4: u16 = FIRST_PRIORITY + 1;

@@ -2,7 +2,7 @@
 
 use model::NodeId;
 
-use crate::classify::MaskedMark;
+use crate::tc_filter::MaskedMark;
 
 /// The octet that tells.
 const KIND: u32 = 0xff00_0000;

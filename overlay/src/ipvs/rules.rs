@@ -2,10 +2,10 @@
 
 use super::marks;
 use crate::{
-    classify::MaskedMark,
     desired::OverlayNetwork,
     ebpf::{MAIN, default_of},
     objects::{Route, RouteKey, RouteKind, Rule, WantedNamespace},
+    tc_filter::MaskedMark,
 };
 
 /// Table of packets that IPVS takes in.

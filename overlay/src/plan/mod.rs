@@ -1,7 +1,7 @@
 //! From what is wanted and what is seen to the steps between them, in order.
 
 mod links;
-mod space;
+mod namespace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

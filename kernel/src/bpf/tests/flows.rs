@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     lab::{CLIENT4, CLIENT6, HAIRPIN4, HAIRPIN6, Lab, TARGET, vip4, vip6},
-    talk::{serve, tcp, udp},
+    traffic::{serve, tcp, udp},
     world::both_tunnels,
 };
 

@@ -12,7 +12,7 @@ use ebpf_abi::{BACKEND_DRAINING, BACKEND_GONE, EP_BACKEND, EP_INTERNAL};
 
 use super::{
     lab::{Lab, TARGET, vip4, vip6},
-    talk::{closed, exchange, serve, tcp, udp},
+    traffic::{closed, exchange, serve, tcp, udp},
     world::both_tunnels,
 };
 use crate::testing::hear;
@@ -378,7 +378,7 @@ fn flows_survive_the_replacement_of_the_programs() {
                 let (name, dir) = (lab.nodes[n].name, w.folder(lab.nodes[n].name));
                 let mut config = *lab.nodes[n].path.config();
                 config.object = [0, 1];
-                super::life::overwrite_config(&dir, &config);
+                super::lifecycle::overwrite_config(&dir, &config);
                 let (path, report) = w.within(name, || crate::bpf::DataPath::open(&dir).unwrap());
                 assert!(report.replaced_programs);
                 lab.nodes[n].path = path;

@@ -1,15 +1,15 @@
 //! Tests on the running kernel: they need root, and make mount and network namespaces of their own, which vanish with
 //! the thread that a test runs in, however it ends.
 
-mod bench;
-mod early;
+mod detached;
 mod flows;
 mod guards;
+mod ipvs_peer;
 mod lab;
-mod life;
+mod lifecycle;
 mod packets;
 mod probe;
 mod programs;
-mod talk;
+mod traffic;
 mod tunnel;
 mod world;

@@ -8,7 +8,7 @@ use proptest::{
 };
 
 use super::{
-    bench::{NEXT, NODE_MAC, REDIRECT, REMOTE_MAC, SHOT, TASK_MAC, bench},
+    detached::{NEXT, NODE_MAC, REDIRECT, REMOTE_MAC, SHOT, TASK_MAC, bench},
     packets::{ACK, Read, Spec, TCP, UDP, checksum, pseudo},
     world::isolated,
 };

@@ -12,7 +12,7 @@ use proptest::{
 };
 
 use super::{
-    bench::{Bench, NEXT, NODE_MAC, REDIRECT, REMOTE_MAC, SHOT, TASK_MAC, VNI, bench},
+    detached::{Bench, NEXT, NODE_MAC, REDIRECT, REMOTE_MAC, SHOT, TASK_MAC, VNI, bench},
     packets::{ACK, Read, Spec, TCP, UDP, checksum},
     probe,
     world::{World, ifindex, ip, isolated},

@@ -10,8 +10,8 @@ use super::*;
 use crate::rtnl::request::create_vxlan_at;
 
 mod cluster;
-mod led;
 mod traffic;
+mod tunnel_filters;
 
 #[test]
 fn tasks_of_two_hosts_ping_and_speak_in_both_families_and_see_each_other() {

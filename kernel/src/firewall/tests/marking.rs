@@ -2,17 +2,17 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::{passing::tracked, world::*, *};
+use super::{traffic::tracked, world::*, *};
 use crate::sysctl;
 
-struct Place {
+struct Topology {
     folder: Folder,
     network: Netns,
     task: Netns,
     far: Netns,
 }
 
-fn place(name: &str) -> Place {
+fn topology(name: &str) -> Topology {
     let folder = Folder::new(name);
     let [network, task, far] = ["network", "task", "far"].map(|n| netns::create(&folder.path().join(n)).unwrap());
     netns::run_in(&network, || {
@@ -42,7 +42,7 @@ fn place(name: &str) -> Place {
         &["10.128.1.3/16", "fd00:80::1:3/64"],
         &["10.128.255.1", "fd00:80::ff"],
     );
-    Place {
+    Topology {
         folder,
         network,
         task,
@@ -52,7 +52,7 @@ fn place(name: &str) -> Place {
 
 /// Rules of iptables' that count, behind ours: at the hooks that follow, because who comes last is first at one hook.
 struct Counter<'a> {
-    place: &'a Place,
+    topology: &'a Topology,
     save: &'static str,
     name: String,
 }
@@ -65,7 +65,7 @@ fn tool(address: &str) -> (&'static str, &'static str) {
     }
 }
 
-impl Place {
+impl Topology {
     /// Counts UDP packets with a mark and a destination port, of an address' family.
     fn count(&self, mark: u32, family_of: &str, port: u16) -> Counter<'_> {
         self.count_those(&format!("-m mark --mark {mark}"), family_of, port)
@@ -81,7 +81,7 @@ impl Place {
             iptables(&self.network, &self.folder, &command);
         }
         Counter {
-            place: self,
+            topology: self,
             save,
             name,
         }
@@ -91,8 +91,8 @@ impl Place {
 impl Counter<'_> {
     fn packets(&self) -> u64 {
         let saved = iptables(
-            &self.place.network,
-            &self.place.folder,
+            &self.topology.network,
+            &self.topology.folder,
             &format!("{} -c -t mangle", self.save),
         );
         let lines: Vec<&str> = saved.lines().filter(|l| l.contains(&self.name)).collect();
@@ -108,7 +108,7 @@ impl Counter<'_> {
 #[test]
 fn a_packet_is_marked_by_its_vip_and_port() {
     for kind in kinds() {
-        let p = place(&format!("fw-mark-{kind}"));
+        let p = topology(&format!("fw-mark-{kind}"));
         let mut to = sandbox(0);
         to.marks.clear();
         // The node's end stands for VIPs: what is sent there arrives by nv1 in any case.
@@ -151,7 +151,7 @@ fn a_packet_is_marked_by_its_vip_and_port() {
 #[test]
 fn nothing_is_tracked() {
     for kind in kinds() {
-        let p = place(&format!("fw-untracked-{kind}"));
+        let p = topology(&format!("fw-untracked-{kind}"));
         let mut fw = firewall(&p.network, kind, &p.folder);
         fw.apply(&sandbox(3).rules()).unwrap();
         let pairs = [
@@ -184,7 +184,7 @@ fn nothing_is_tracked() {
 #[test]
 fn a_task_does_not_take_anothers_address() {
     for kind in kinds() {
-        let p = place(&format!("fw-spoof-{kind}"));
+        let p = topology(&format!("fw-spoof-{kind}"));
         let mut fw = firewall(&p.network, kind, &p.folder);
         fw.apply(&sandbox(0).rules()).unwrap();
         // IPv6 alone: rp_filter of the device does it for IPv4.

@@ -1,6 +1,6 @@
 use mesh::lower::ipvs::Family;
 
-use super::{held::world, *};
+use super::{apply::world, *};
 use crate::firewall::iptables::matches;
 
 #[test]

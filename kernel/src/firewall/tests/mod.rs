@@ -1,11 +1,11 @@
 //! Against the real kernel, in namespaces of our own, both filters.
 
-mod held;
+mod apply;
+mod foreign_rules;
 mod marking;
 mod matches;
 mod nft;
-mod others;
-mod passing;
+mod traffic;
 mod uplinks;
 mod world;
 

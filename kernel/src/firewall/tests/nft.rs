@@ -9,7 +9,7 @@ use super::{
         foreign_chains::{self, RequiredTraffic},
         nft::{Nft, read::Unmarked, testing as nft},
     },
-    held::world,
+    apply::world,
     *,
 };
 

@@ -1,9 +1,9 @@
 //! `balance` and `real` need IPVS in the kernel and are run by `cargo xtask test --lane ipvs` (with `--include-ignored`); the
 //! others run anywhere.
 
+mod apply;
 mod balance;
 mod codec;
-mod real;
 
 use std::{
     collections::BTreeMap,

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use ebpf_abi::{Backend, SvcVal};
 
 use super::{
-    cells::Cells,
+    backend_cells::Cells,
     desired::{CellKey, DesiredMaps},
+    free_ranges::Space,
+    maglev_rows,
     maps::{MapStep, ObservedMaps},
     plan::steps,
-    rows,
-    space::Space,
 };
 use crate::desired::DesiredMesh;
 
@@ -93,7 +93,7 @@ impl AppliedMaps {
         for row in &named {
             space.free(row.lut_off, row.lut_len);
         }
-        let rows = rows::assign(&desired, there, &cells, space, &named, &mut problems);
+        let rows = maglev_rows::assign(&desired, there, &cells, space, &named, &mut problems);
         let services = had.keys.keys().filter(|key| there.services.contains_key(key));
         let targets = had.targets.keys().filter(|key| there.targets.contains_key(key));
         let steps = steps(&desired, there, &cells, &rows, (services, targets), &mut problems);

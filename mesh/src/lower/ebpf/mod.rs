@@ -5,12 +5,12 @@
 //! service writes its own cells alone.
 
 mod applied;
-mod cells;
+mod backend_cells;
 mod desired;
+mod free_ranges;
+mod maglev_rows;
 mod maps;
 mod plan;
-mod rows;
-mod space;
 #[cfg(test)]
 mod tests;
 

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use ebpf_abi::{BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey};
 
 use super::{
-    cells::{self, Cells},
+    backend_cells::{self, Cells},
     desired::{DesiredMaps, describe},
+    free_ranges::Space,
+    maglev_rows,
     maps::{MapStep, ObservedMaps, PurgedBackend},
-    rows,
-    space::Space,
 };
 use crate::desired::{DesiredMesh, MeshProblem};
 
@@ -68,7 +68,7 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let mut problems = std::mem::take(&mut desired.problems);
     let cells = Cells::assign(&desired, observed, &mut problems);
     let (space, named) = (Space::new(observed.sizes.lut), observed.services.values());
-    let rows = rows::assign(&desired, observed, &cells, space, named, &mut problems);
+    let rows = maglev_rows::assign(&desired, observed, &cells, space, named, &mut problems);
     let had = (observed.services.keys(), observed.targets.keys());
     let steps = steps(&desired, observed, &cells, &rows, had, &mut problems);
     MapPlan {
@@ -82,7 +82,7 @@ pub(super) fn steps<'o>(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
     cells: &Cells,
-    rows: &[Option<rows::LutRow>],
+    rows: &[Option<maglev_rows::LutRow>],
     had: (impl Iterator<Item = &'o SvcKey>, impl Iterator<Item = &'o TargetKey>),
     problems: &mut BTreeSet<MeshProblem>,
 ) -> Vec<MapStep> {
@@ -114,12 +114,12 @@ pub(super) fn steps<'o>(
         }
     }
 
-    let changed = |row: &&rows::LutRow| {
+    let changed = |row: &&maglev_rows::LutRow| {
         (row.off..)
             .zip(&row.cells)
             .any(|(at, cell)| observed.lut_cell(at) != *cell)
     };
-    let write = |row: &rows::LutRow| MapStep::Lut {
+    let write = |row: &maglev_rows::LutRow| MapStep::Lut {
         off: row.off,
         cells: row.cells.clone(),
     };
@@ -131,7 +131,7 @@ pub(super) fn steps<'o>(
         let value = SvcVal {
             id: row.service,
             lut_off: place.map_or(0, |p| p.off),
-            lut_len: place.map_or(0, rows::LutRow::len),
+            lut_len: place.map_or(0, maglev_rows::LutRow::len),
             tport: row.tport,
             flags: row.flags,
         };
@@ -160,7 +160,9 @@ pub(super) fn steps<'o>(
 }
 
 fn retire(gone: &[PurgedBackend], steps: &mut Vec<MapStep>) {
-    let marked = gone.iter().map(|g| (g.cell, cells::retired(g.backend), g.backend));
+    let marked = gone
+        .iter()
+        .map(|g| (g.cell, backend_cells::retired(g.backend), g.backend));
     steps.extend(
         marked
             .filter(|(_, to, from)| to != from)

@@ -9,9 +9,9 @@ use model::{Mac, NodeId, PortSpec, PublishAddress, PublishMode, Vni, intent::Vip
 use super::*;
 use crate::desired::{Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshService};
 
-mod early;
-mod held;
 mod histories;
+mod incremental;
+mod ipvs_peers;
 mod limits;
 mod ports;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::{Planner, Stage};
 use crate::{
-    classify::Classifier,
     objects::{Ns, ObservedNamespace, WantedNamespace},
     step::OverlayStep,
+    tc_filter::Classifier,
 };
 
 impl Planner<'_> {

@@ -12,7 +12,7 @@ use ebpf_abi::{BACKEND_EARLY, CFG_EARLY, NodeCfg, ROUTE_NODE, RouteKey, RouteVal
 
 use super::{
     lab::{CLIENT4, CLIENT6, Lab, TARGET, VNI, addr, vip4, vip6},
-    talk::{serve, tcp, udp},
+    traffic::{serve, tcp, udp},
     world::{World, both_tunnels, ip},
 };
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ebpf_abi::SvcVal;
 
 use super::{
-    cells::Cells,
+    backend_cells::Cells,
     desired::{BackendSet, DesiredMaps},
+    free_ranges::Space,
     maps::ObservedMaps,
-    space::Space,
 };
 use crate::{
     desired::MeshProblem,
