@@ -3,26 +3,14 @@
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, Mac, NodeCfg, REV_HAIRPIN, REV_HOST, REV_OUTSIDE, RevVal};
 
 use crate::{
-    count::drop,
-    encap, fib, nat,
+    counters::drop,
+    encap, fib,
+    maps::Target,
+    nat,
     parse::{Packet, of_family, same},
-    reverse::{self, Client},
+    reverse_nat::{self, Client},
     skb::{SHOT, Skb},
 };
-
-/// The backend's side.
-pub(crate) struct Target {
-    /// Address of the packet's family.
-    pub(crate) addr: Addr,
-    /// Port as on the wire; 0: as the client asked.
-    pub(crate) port: u16,
-    /// Host side veth; none: it is on another node.
-    pub(crate) ifindex: u32,
-    /// Network.
-    pub(crate) vni: u32,
-    /// MAC.
-    pub(crate) mac: Mac,
-}
 
 /// Translates to the backend, and remembers the way back. `seen`: the client's address as the backend shall see it. Err: the
 /// packet ends here.
@@ -50,7 +38,7 @@ pub(crate) fn translate(
         dport: p.flow.sport,
         net_proto: t.vni << 8 | p.proto(),
     };
-    if !reverse::remember(p, &mut back, &c) {
+    if !reverse_nat::remember(p, &mut back, &c) {
         return Err(SHOT);
     }
     let to = Flow {

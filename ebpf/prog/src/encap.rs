@@ -7,8 +7,8 @@ use aya_ebpf::{
 use ebpf_abi::{C_TOO_BIG, CFG_DIRECT, D_TUNNEL, Mac, NodeCfg};
 
 use crate::{
-    count::{count, drop},
-    icmp::answer,
+    counters::{count, drop},
+    icmp_answer,
     parse::Packet,
     skb::{ETH, Skb},
     tunnel,
@@ -67,5 +67,5 @@ pub(crate) fn too_big(skb: Skb, cfg: &NodeCfg, p: &Packet) -> bool {
 #[inline(always)]
 pub(crate) fn tell(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     count(C_TOO_BIG);
-    answer::too_big(skb, p, u32::from(cfg.mtu))
+    icmp_answer::too_big(skb, p, u32::from(cfg.mtu))
 }

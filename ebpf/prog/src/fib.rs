@@ -10,13 +10,11 @@ use aya_ebpf::{
 use ebpf_abi::{Addr, D_NO_ROUTE, Mac};
 
 use crate::{
-    count::drop,
+    counters::drop,
     maps::config,
+    parse::V6,
     skb::{SHOT, Skb},
 };
-
-/// Bit of `kind` in [`route`].
-pub(crate) const V6: u32 = 0x100;
 
 /// Sends the packet, whose ends are `src` and `dst`, where the host would: out of a device, or into the host itself.
 /// `kind`: IP protocol, and bit 8 for IPv6; `ports`: source in the low half, destination in the high one.

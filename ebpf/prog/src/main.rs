@@ -5,7 +5,7 @@
 //! | `from_netdev` | ingress of every device that can receive for an address of the host | [`hooks::netdev`] |
 //! | `from_host` | ingress of the host's `lo` | [`hooks::host`] |
 //! | `from_overlay` | ingress of the external VXLAN device | [`hooks::overlay`] |
-//! | `from_ep` | ingress of the host side veth of each endpoint | [`hooks::ep`] |
+//! | `from_ep` | ingress of the host side veth of each endpoint | [`hooks::endpoint`] |
 //!
 //! Rules: what runs per packet is `#[inline(always)]`; what runs rarely (ICMP, new flows, neighbours) is
 //! `#[inline(never)]`, takes at most five arguments and keeps the 512 octets of stack free for the walk. Every packet
@@ -15,19 +15,22 @@
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+mod balance;
 mod clock;
-mod count;
+mod counters;
 mod deliver;
 mod encap;
 mod fib;
 mod hooks;
-mod icmp;
+mod icmp_answer;
+mod icmp_error;
+mod icmp_quote;
 mod maps;
 mod nat;
 mod neighbour;
 mod parse;
-mod pick;
-mod reverse;
+mod reverse_nat;
+mod routes;
 mod skb;
 mod tunnel;
 
@@ -56,7 +59,7 @@ pub fn from_overlay(ctx: TcContext) -> i32 {
 /// Ingress of an endpoint's host side veth.
 #[classifier]
 pub fn from_ep(ctx: TcContext) -> i32 {
-    hooks::ep::run(Skb::new(ctx.skb.skb))
+    hooks::endpoint::run(Skb::new(ctx.skb.skb))
 }
 
 #[panic_handler]

@@ -6,12 +6,10 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use ebpf_abi::{
-    Addr, AffVal, Backend, BurstVal, COUNTER_CELLS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FragKey,
-    FragVal, FwdKey, FwdVal, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey,
-    TargetVal, size,
+    Addr, AffVal, Backend, BurstVal, COUNTER_CELLS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow,
+    FragKey, FragVal, FwdKey, FwdVal, Mac, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal,
+    TargetKey, TargetVal, size,
 };
-
-use crate::deliver::Target;
 
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const MMAP: usize = BPF_F_MMAPABLE as usize;
@@ -110,4 +108,18 @@ pub(crate) fn route_key(vni: u32, a: &Addr) -> Key<[u32; 5]> {
 pub(crate) fn pool_key(a: &Addr) -> Key<Addr> {
     const { assert!(size_of::<Key<Addr>>() == size_of::<PoolKey>()) };
     Key::new(128, *a)
+}
+
+/// The backend's side.
+pub(crate) struct Target {
+    /// Address of the packet's family.
+    pub(crate) addr: Addr,
+    /// Port as on the wire; 0: as the client asked.
+    pub(crate) port: u16,
+    /// Host side veth; none: it is on another node.
+    pub(crate) ifindex: u32,
+    /// Network.
+    pub(crate) vni: u32,
+    /// MAC.
+    pub(crate) mac: Mac,
 }

@@ -4,7 +4,7 @@ use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_skb_change_tail};
 use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, NodeCfg};
 
 use crate::{
-    count::count,
+    counters::count,
     maps::scratch,
     nat::fold16,
     parse::{ICMPV6, Packet, same},

@@ -3,10 +3,13 @@
 use ebpf_abi::{Addr, C_FRAGMENTS, Flow, FragKey, FragVal};
 
 use crate::{
-    count::count,
+    counters::count,
     maps::FRAGMENTS,
     skb::{ETH, Skb},
 };
+
+/// Marks IPv6 in a word whose low byte is the IP protocol.
+pub(crate) const V6: u32 = 0x100;
 
 pub(crate) const TCP: u32 = 6;
 pub(crate) const UDP: u32 = 17;
@@ -53,13 +56,13 @@ impl Packet {
     /// Protocol and family, as `fib::route` takes them.
     #[inline(always)]
     pub(crate) fn kind(&self) -> u32 {
-        self.proto() | if self.v6 { crate::fib::V6 } else { 0 }
+        self.proto() | if self.v6 { V6 } else { 0 }
     }
 }
 
 /// What [`parse`] saw.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum Parsed {
     /// TCP or UDP with ports.
     Ports,
     /// ICMP or ICMPv6, the header at `l4`.
@@ -86,7 +89,7 @@ pub(crate) fn of_family(v6: bool, addr4: u32, addr6: &Addr) -> Addr {
 
 /// Reads the headers; `vni` goes into the flow.
 #[inline(always)]
-pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
+pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
     let linear = skb.linear();
     if linear < HEADS && (linear as u32) < skb.len() {
         let want = if skb.len() < HEADS as u32 {
@@ -95,11 +98,11 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
             HEADS as u32
         };
         if !skb.pull(want) {
-            return Seen::Bad;
+            return Parsed::Bad;
         }
     }
     let Some(ethertype) = skb.at::<u16>(12) else {
-        return Seen::Bad;
+        return Parsed::Bad;
     };
     // SAFETY: within the packet, by `at`; so are all reads below.
     p.ethertype = unsafe { *ethertype };
@@ -107,13 +110,13 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
     let fragment;
     if p.ethertype == IPV4 {
         let Some(ip) = skb.at::<[u32; 5]>(ETH) else {
-            return Seen::Bad;
+            return Parsed::Bad;
         };
         // SAFETY: see above.
         let (w0, w1, w2, saddr, daddr) = unsafe { ((*ip)[0], (*ip)[1], (*ip)[2], (*ip)[3], (*ip)[4]) };
         let hl = (u32::from_be(w0) >> 24 & 15) * 4;
         if hl < 20 {
-            return Seen::Bad;
+            return Parsed::Bad;
         }
         p.v6 = false;
         p.l4 = ETH as u32 + hl;
@@ -126,7 +129,7 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
         fragment = if w1 & 0x3fff != 0 { Some(w1 >> 16) } else { None };
     } else if p.ethertype == IPV6 {
         let Some(ip) = skb.at::<[u32; 10]>(ETH) else {
-            return Seen::Bad;
+            return Parsed::Bad;
         };
         // SAFETY: see above.
         let ip = unsafe { &*ip };
@@ -154,7 +157,7 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
             };
             if !extensions(skb, &mut w) {
                 p.flow.net_proto = vni << 8 | w.next;
-                return Seen::Plain;
+                return Parsed::Plain;
             }
             p.l4 = w.l4;
             p.later = w.later != 0;
@@ -162,19 +165,19 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
             fragment = if w.fragmented != 0 { Some(w.id) } else { None };
         }
     } else {
-        return Seen::NotIp;
+        return Parsed::NotIp;
     }
     p.flow.net_proto = vni << 8 | proto;
     if proto != TCP && proto != UDP {
         let icmp = proto == if p.v6 { ICMPV6 } else { ICMP };
-        return if icmp && !p.later { Seen::Icmp } else { Seen::Plain };
+        return if icmp && !p.later { Parsed::Icmp } else { Parsed::Plain };
     }
     if let Some(id) = fragment {
         if p.later {
             return if later_ports(&mut p.flow, id) {
-                Seen::Ports
+                Parsed::Ports
             } else {
-                Seen::Plain
+                Parsed::Plain
             };
         }
     }
@@ -182,13 +185,13 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Seen {
         // Options or extension headers pushed the transport header out of the linear part.
         let want = if skb.len() < p.l4 + 20 { skb.len() } else { p.l4 + 20 };
         if !skb.pull(want) || !transport(skb, p, proto) {
-            return Seen::Bad;
+            return Parsed::Bad;
         }
     }
     if let Some(id) = fragment {
         first_fragment(&p.flow, id);
     }
-    Seen::Ports
+    Parsed::Ports
 }
 
 /// Ports and, for TCP, the SYN flag.

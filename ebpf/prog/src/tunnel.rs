@@ -21,7 +21,7 @@ use ebpf_abi::{D_TUNNEL, Mac, NodeCfg};
 
 use crate::{
     clock::now,
-    count::drop,
+    counters::drop,
     maps::{BURSTS, MEMBERS},
     parse::{IPV4, IPV6, Packet, UDP},
     skb::{ETH, Skb},
@@ -145,8 +145,12 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     // SAFETY: plain helper call. The same hash that the kernel would take the port from (RFC 7348 5).
     let hash = unsafe { bpf_get_hash_recalc(skb.raw()) };
     let sport = (0x8000 | (hash ^ hash >> 16) & 0x7fff) as u16;
-    let Some(inner) = skb.at::<[u32; 2]>(ETH) else { return UNSENT };
-    let Some(ethertype) = skb.at::<u16>(12) else { return UNSENT };
+    let Some(inner) = skb.at::<[u32; 2]>(ETH) else {
+        return UNSENT;
+    };
+    let Some(ethertype) = skb.at::<u16>(12) else {
+        return UNSENT;
+    };
     // SAFETY: within the packet, both.
     let (first, ethertype) = unsafe { (u32::from_be((*inner)[0]), *ethertype) };
     let ecn = match ethertype {
@@ -200,7 +204,11 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     let outer = unsafe { &mut room.outer };
     let check = !fold(sum(&outer.ip)) & 0xffff;
     // Summed as it lies, so it is stored as it lies: the second half of the third word.
-    outer.ip[2] |= if cfg!(target_endian = "little") { check << 16 } else { check };
+    outer.ip[2] |= if cfg!(target_endian = "little") {
+        check << 16
+    } else {
+        check
+    };
     let flags = BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
@@ -214,7 +222,14 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
             return UNSENT;
         }
         let at = (&raw const *outer).cast();
-        if bpf_skb_store_bytes(skb.raw(), ETH as u32, at, OVERHEAD as u32, u64::from(BPF_F_RECOMPUTE_CSUM)) != 0 {
+        if bpf_skb_store_bytes(
+            skb.raw(),
+            ETH as u32,
+            at,
+            OVERHEAD as u32,
+            u64::from(BPF_F_RECOMPUTE_CSUM),
+        ) != 0
+        {
             return drop(D_TUNNEL);
         }
     }

@@ -3,14 +3,14 @@
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, REV_HOST};
 
 use crate::{
-    count::drop,
+    balance::{Picked, is_early, pick, service},
+    counters::drop,
     hooks::forward,
-    icmp::answer,
+    icmp_answer,
     maps::config,
     nat,
-    parse::{Packet, Seen, parse},
-    pick::{Picked, is_early, pick, service},
-    reverse::Client,
+    parse::{Packet, Parsed, parse},
+    reverse_nat::Client,
     skb::{NEXT, SHOT, Skb},
 };
 
@@ -18,13 +18,13 @@ use crate::{
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
     let mut p = Packet::default();
-    if parse(skb, 0, &mut p) != Seen::Ports {
+    if parse(skb, 0, &mut p) != Parsed::Ports {
         return NEXT;
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
     let b = match pick::<false>(&p, svc) {
         Picked::Backend(b) => b,
-        Picked::Nobody => return answer::refuse(skb, &p),
+        Picked::Nobody => return icmp_answer::refuse(skb, &p),
         Picked::Spoofed => return SHOT,
     };
     let c = Client {

@@ -1,6 +1,6 @@
 //! The walks, one per hook.
 
-pub(crate) mod ep;
+pub(crate) mod endpoint;
 pub(crate) mod host;
 pub(crate) mod netdev;
 pub(crate) mod overlay;
@@ -8,12 +8,12 @@ pub(crate) mod overlay;
 use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, NodeCfg, SvcVal};
 
 use crate::{
-    count::{count, drop},
-    deliver::{self, Target},
-    encap,
+    balance::{is_early, node_of, port_at},
+    counters::{count, drop},
+    deliver, encap,
+    maps::Target,
     parse::{Packet, of_family},
-    pick::{is_early, node_of, port_at},
-    reverse::Client,
+    reverse_nat::Client,
     skb::Skb,
 };
 

@@ -3,12 +3,12 @@
 use ebpf_abi::{CFG_DIRECT, NodeCfg, REV_OUTSIDE};
 
 use crate::{
+    balance::{Picked, pick, service},
     hooks::{forward, overlay},
-    icmp::{answer, error},
+    icmp_answer, icmp_error,
     maps::config,
-    parse::{Packet, Seen, UDP, parse},
-    pick::{Picked, pick, service},
-    reverse::Client,
+    parse::{Packet, Parsed, UDP, parse},
+    reverse_nat::Client,
     skb::{NEXT, SHOT, Skb},
     tunnel,
 };
@@ -34,8 +34,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
     let mut p = Packet::default();
     match parse(skb, 0, &mut p) {
-        Seen::Ports => {}
-        Seen::Icmp => return error::to_service(skb, cfg, &p, 0),
+        Parsed::Ports => {}
+        Parsed::Icmp => return icmp_error::to_service(skb, cfg, &p, 0),
         _ => return NEXT,
     }
     if p.proto() == UDP && u32::from(p.flow.dport) == cfg.vxlan_port {
@@ -52,7 +52,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             };
             forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
         }
-        Picked::Nobody => answer::refuse(skb, &p),
+        Picked::Nobody => icmp_answer::refuse(skb, &p),
         Picked::Spoofed => SHOT,
     }
 }

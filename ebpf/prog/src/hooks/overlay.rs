@@ -8,17 +8,17 @@ use ebpf_abi::{
 };
 
 use crate::{
+    balance::published_source,
     clock::now,
-    count::{count, drop},
-    deliver::{self, Target},
+    counters::{count, drop},
+    deliver,
     encap::KEY_5_15,
-    fib,
-    icmp::error,
-    maps::{EP_BY_ADDR, EP_BY_MAC, MEMBERS, REVERSE, TARGETS, config, scratch},
+    fib, icmp_error,
+    maps::{EP_BY_ADDR, EP_BY_MAC, MEMBERS, REVERSE, TARGETS, Target, config, scratch},
     nat,
-    parse::{Packet, Seen, of_family, parse},
-    pick::published_source,
-    reverse::{Client, route_of},
+    parse::{Packet, Parsed, of_family, parse},
+    reverse_nat::Client,
+    routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
 };
 
@@ -46,7 +46,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
 pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
     let mut p = Packet::default();
     let seen = parse(skb, vni, &mut p);
-    if matches!(seen, Seen::Bad | Seen::NotIp) {
+    if matches!(seen, Parsed::Bad | Parsed::NotIp) {
         return drop(D_MALFORMED);
     }
     let Some(dst) = skb.dst_mac() else {
@@ -58,8 +58,8 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
             Err(e) => e,
         };
         match seen {
-            Seen::Ports if is_early_target(&p) => {}
-            Seen::Icmp => return early_error(skb, cfg, &p, vtep, e),
+            Parsed::Ports if is_early_target(&p) => {}
+            Parsed::Icmp => return early_error(skb, cfg, &p, vtep, e),
             _ => return drop(D_NO_TARGET),
         }
         count(C_OVERLAY_EARLY);
@@ -77,8 +77,8 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         // SAFETY: an entry of a hash is freed after a grace period.
         let e = unsafe { &*e };
         match seen {
-            Seen::Ports => {}
-            Seen::Icmp => return late_error(skb, cfg, &p, vtep, e),
+            Parsed::Ports => {}
+            Parsed::Icmp => return late_error(skb, cfg, &p, vtep, e),
             _ => return drop(D_NO_TARGET),
         }
         let addr = of_family(p.v6, e.addr4, &e.addr6);
@@ -108,7 +108,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
 /// Plain traffic between tasks, and what comes back to a client here. Err: to an endpoint, from outside by a node that
 /// translates itself.
 #[inline(always)]
-fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Seen, vtep: u32) -> Result<i32, &'static EpAddrVal> {
+fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> Result<i32, &'static EpAddrVal> {
     let vni = p.flow.net_proto >> 8;
     let early = cfg.flags & CFG_EARLY != 0;
     // Who begins a flow from there is no reply of an older one.
@@ -161,9 +161,9 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Seen, vtep: u32) -> R
 /// What a backend of a node that does not translate sends back: it becomes the service's here. [`NEXT`]: no such flow.
 /// Its rare and its large parts are functions, one after the other: their stacks are not added up.
 #[inline(always)]
-fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Seen, vtep: u32) -> i32 {
+fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> i32 {
     let v = match seen {
-        Seen::Ports => {
+        Parsed::Ports => {
             let Some(v) = REVERSE.get_ptr_mut(&p.flow) else {
                 return NEXT;
             };
@@ -181,7 +181,7 @@ fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Seen, vtep: u32) -> i
             }
             &*v
         }
-        Seen::Icmp => match error::from_backend(skb, p) {
+        Parsed::Icmp => match icmp_error::from_backend(skb, p) {
             Some(v) if is_of_node(&p.flow, vtep) => v,
             Some(_) => return drop(D_SPOOF_MEMBER),
             None => return NEXT,
@@ -217,13 +217,13 @@ fn is_of_node(f: &Flow, vtep: u32) -> bool {
 #[inline(never)]
 fn early_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpAddrVal) -> i32 {
     let Some(s) = scratch() else { return SHOT };
-    if !error::read_late(skb, p, vtep, s) {
+    if !icmp_error::read_late(skb, p, vtep, s) {
         return drop(D_NO_TARGET);
     }
     s.to.addr = p.flow.daddr;
     s.to.port = 0;
     (s.to.ifindex, s.to.vni, s.to.mac) = (e.ifindex, e.vni, e.mac);
-    match error::to_endpoint(skb, cfg, p) {
+    match icmp_error::to_endpoint(skb, cfg, p) {
         NEXT => drop(D_NO_TARGET),
         verdict => verdict,
     }
@@ -243,16 +243,16 @@ fn is_early_target(p: &Packet) -> bool {
 
 /// Whether it comes back from one of our own published ports.
 #[inline(always)]
-fn is_return(skb: Skb, p: &Packet, seen: Seen) -> bool {
+fn is_return(skb: Skb, p: &Packet, seen: Parsed) -> bool {
     match seen {
-        Seen::Ports => {
+        Parsed::Ports => {
             let found = published_source(&p.flow);
             if found {
                 count(C_OVERLAY_RETURN);
             }
             found
         }
-        Seen::Icmp => error::is_return(skb, p),
+        Parsed::Icmp => icmp_error::is_return(skb, p),
         _ => false,
     }
 }
@@ -341,7 +341,7 @@ fn late_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpMacVal) -> i
     let (Some(s), Some(mac)) = (scratch(), skb.dst_mac()) else {
         return SHOT;
     };
-    if !error::read_late(skb, p, vtep, s) {
+    if !icmp_error::read_late(skb, p, vtep, s) {
         return drop(D_NO_TARGET);
     }
     let addr = of_family(p.v6, e.addr4, &e.addr6);
@@ -350,7 +350,7 @@ fn late_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpMacVal) -> i
     };
     (s.to.addr, s.to.port) = (addr, port);
     (s.to.ifindex, s.to.vni, s.to.mac) = (e.ifindex, p.flow.net_proto >> 8, mac);
-    match error::to_endpoint(skb, cfg, p) {
+    match icmp_error::to_endpoint(skb, cfg, p) {
         NEXT => drop(D_NO_TARGET),
         verdict => verdict,
     }

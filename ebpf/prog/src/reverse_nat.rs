@@ -3,15 +3,15 @@
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
     C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_PORT, ROUTE_LOCAL, ROUTE_NODE,
-    ROUTE_VIP, RevVal, RouteVal,
+    ROUTE_VIP, RevVal,
 };
 
 use crate::{
     clock::now,
-    count::count,
-    maps::{FORWARD, REVERSE, ROUTES, route_key, scratch},
+    counters::count,
+    maps::{FORWARD, REVERSE, scratch},
     parse::{Packet, TCP, same},
-    pick::in_pools,
+    routes::{in_pools, route_of},
 };
 
 const BPF_NOEXIST: u64 = 1;
@@ -20,15 +20,6 @@ const TCP_IDLE: u32 = 120;
 const UDP_IDLE: u32 = 30;
 /// Ports tried for a client whose own is taken.
 const PORT_TRIES: u32 = 16;
-
-/// The route of an address within a network.
-#[inline(always)]
-pub(crate) fn route_of(vni: u32, addr: &ebpf_abi::Addr) -> Option<&'static RouteVal> {
-    // SAFETY: an entry of the trie is freed after a grace period.
-    ROUTES
-        .get(&route_key(vni, addr))
-        .map(|r| unsafe { &*(r as *const RouteVal) })
-}
 
 /// Where the client of a flow is.
 #[repr(C)]

@@ -1,16 +1,16 @@
 //! Choosing a backend: the flow's own, else the service's Maglev row.
 
 use ebpf_abi::{
-    Addr, AffVal, BACKEND_ACTIVE, BACKEND_EARLY, BACKEND_GONE, Backend, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal,
+    AffVal, BACKEND_ACTIVE, BACKEND_EARLY, BACKEND_GONE, Backend, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal,
     SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey,
 };
 
 use crate::{
     clock::now,
-    count::count,
-    maps::{AFFINITY, BACKENDS, LUT, POOLS, SERVICES, TARGETS, pool_key},
+    counters::count,
+    maps::{AFFINITY, BACKENDS, LUT, SERVICES, TARGETS},
     parse::{Packet, TCP, of_family},
-    reverse::route_of,
+    routes::{in_pools, route_of},
 };
 
 /// Cells of the row that are tried before a client is refused: between a change of a backend's state and the row's
@@ -162,12 +162,6 @@ fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
         b.addr4
     };
     (has != 0).then_some(b)
-}
-
-/// Whether an address lies inside one of our networks.
-#[inline(always)]
-pub(crate) fn in_pools(a: &Addr) -> bool {
-    POOLS.get(&pool_key(a)).is_some()
 }
 
 /// A new flow, or one whose entry was lost: Maglev leads a flow to the same backend on every node.

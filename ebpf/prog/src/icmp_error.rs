@@ -3,12 +3,11 @@
 use ebpf_abi::{Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal};
 
 use crate::{
-    count::{count, drop},
-    deliver, encap,
-    icmp::quote,
+    balance,
+    counters::{count, drop},
+    deliver, encap, icmp_quote,
     maps::{FORWARD, REVERSE, Scratch, scratch},
     parse::{Packet, TCP, of_family, same},
-    pick,
     skb::{NEXT, Skb},
 };
 
@@ -45,22 +44,22 @@ pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) -> i32 {
 #[inline(never)]
 fn backend_of(skb: Skb, p: &Packet, vni: u32) -> Option<&'static Backend> {
     let s = scratch()?;
-    if !quote::read(skb, p, vni, &mut s.quoted) || !same(&s.quoted.saddr, &p.flow.daddr) {
+    if !icmp_quote::read(skb, p, vni, &mut s.quoted) || !same(&s.quoted.saddr, &p.flow.daddr) {
         return None;
     }
     turn(&s.quoted, &mut s.arrived.flow);
     s.arrived.vtep = 0;
     let f = &s.arrived.flow;
-    let svc = match pick::service(f, vni) {
+    let svc = match balance::service(f, vni) {
         Some(svc) => svc,
-        None if vni != 0 => pick::wildcard(f, vni)?,
+        None if vni != 0 => balance::wildcard(f, vni)?,
         None => return None,
     };
-    let b = match pick::known(f, p.v6) {
+    let b = match balance::known(f, p.v6) {
         Some(b) => b,
-        None => pick::choose(f, p.v6, f.net_proto & 0xff == TCP, svc)?,
+        None => balance::choose(f, p.v6, f.net_proto & 0xff == TCP, svc)?,
     };
-    s.to.port = pick::port_at(svc, f, b, p.v6);
+    s.to.port = balance::port_at(svc, f, b, p.v6);
     Some(b)
 }
 
@@ -81,10 +80,10 @@ fn aim(p: &Packet, b: &Backend) -> u32 {
         return NOW;
     }
     s.to.ifindex = 0;
-    if !pick::is_early(b) {
+    if !balance::is_early(b) {
         return LATE;
     }
-    match pick::node_of(b, p.v6) {
+    match balance::node_of(b, p.v6) {
         Some(r) => s.to.mac = r.mac,
         None => return NOWHERE,
     }
@@ -117,7 +116,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     }
     s.outer.saddr = p.flow.saddr;
     s.outer.daddr = s.to.addr;
-    if !quote::rewrite(skb, p, &s.quoted, &s.outer, &s.back) {
+    if !icmp_quote::rewrite(skb, p, &s.quoted, &s.outer, &s.back) {
         return drop(D_CHECKSUM);
     }
     count(C_ICMP_TRANSLATED);
@@ -130,7 +129,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
 /// An error from the tunnel to a backend: reads what it is about into `s`, as the client's packets had it.
 #[inline(never)]
 pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> bool {
-    if !quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
+    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
         return false;
     }
     turn(&s.quoted, &mut s.arrived.flow);
@@ -143,7 +142,7 @@ pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> boo
 #[inline(never)]
 pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
     let s = scratch()?;
-    if !quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
+    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
         return None;
     }
     turn(&s.quoted, &mut s.back);
@@ -162,7 +161,7 @@ pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
         net_proto: 0,
     };
     turn(&s.inner, &mut s.outer);
-    if !quote::rewrite(skb, p, &s.quoted, &s.outer, &s.inner) {
+    if !icmp_quote::rewrite(skb, p, &s.quoted, &s.outer, &s.inner) {
         return None;
     }
     count(C_ICMP_TRANSLATED);
@@ -173,13 +172,13 @@ pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
 #[inline(never)]
 pub(crate) fn is_return(skb: Skb, p: &Packet) -> bool {
     let Some(s) = scratch() else { return false };
-    if !quote::read(skb, p, 0, &mut s.quoted)
+    if !icmp_quote::read(skb, p, 0, &mut s.quoted)
         || !same(&s.quoted.daddr, &p.flow.saddr)
         || !same(&s.quoted.saddr, &p.flow.daddr)
     {
         return false;
     }
-    let found = pick::service(&s.quoted, 0).is_some();
+    let found = balance::service(&s.quoted, 0).is_some();
     if found {
         count(C_OVERLAY_RETURN);
     }

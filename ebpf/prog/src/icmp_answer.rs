@@ -7,7 +7,7 @@ use aya_ebpf::{
 use ebpf_abi::{C_REFUSED, C_VIP_PING};
 
 use crate::{
-    count::count,
+    counters::count,
     nat::fold16,
     parse::{ICMP, ICMPV6, Packet},
     skb::{ETH, SHOT, Skb},

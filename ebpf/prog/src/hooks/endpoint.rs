@@ -7,16 +7,17 @@ use ebpf_abi::{
 };
 
 use crate::{
+    balance::{Picked, pick, published, service, wildcard},
     clock::now,
-    count::{count, drop},
+    counters::{count, drop},
     deliver, encap,
     hooks::forward,
-    icmp::{answer, error},
+    icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
     neighbour,
-    parse::{ARP, Packet, Seen, UDP, parse, same},
-    pick::{Picked, in_pools, pick, published, service, wildcard},
-    reverse::{Client, route_of},
+    parse::{ARP, Packet, Parsed, UDP, parse, same},
+    reverse_nat::Client,
+    routes::{in_pools, route_of},
     skb::{NEXT, SHOT, Skb, same_mac},
 };
 
@@ -42,10 +43,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return drop(D_SPOOF);
     }
     match seen {
-        Seen::NotIp if p.ethertype == ARP => return neighbour::arp(skb, cfg, ep),
-        Seen::NotIp => return SHOT,
-        Seen::Bad => return drop(D_MALFORMED),
-        Seen::Icmp if p.v6 => {
+        Parsed::NotIp if p.ethertype == ARP => return neighbour::arp(skb, cfg, ep),
+        Parsed::NotIp => return SHOT,
+        Parsed::Bad => return drop(D_MALFORMED),
+        Parsed::Icmp if p.v6 => {
             let mut kind = 0u8;
             if !skb.load(p.l4, &mut kind) {
                 return drop(D_MALFORMED);
@@ -64,7 +65,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
     if ep.flags & EP_BACKEND != 0 {
         let way = match seen {
-            Seen::Ports => match REVERSE.get_ptr_mut(&p.flow) {
+            Parsed::Ports => match REVERSE.get_ptr_mut(&p.flow) {
                 // SAFETY: an entry of an LRU map stays readable during the run; a lost race on the timestamp costs
                 // nothing.
                 Some(v) => {
@@ -80,7 +81,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 }
                 None => None,
             },
-            Seen::Icmp => error::from_backend(skb, &p),
+            Parsed::Icmp => icmp_error::from_backend(skb, &p),
             _ => None,
         };
         if let Some(v) = way {
@@ -90,14 +91,14 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
     let svc = match route_of(ep.vni, &p.flow.daddr) {
         Some(r) if r.kind == ROUTE_VIP => {
-            if seen != Seen::Ports {
+            if seen != Parsed::Ports {
                 return vip_control(skb, cfg, &p, seen);
             }
             match service(&p.flow, ep.vni) {
                 Some(s) => s,
                 None => match wildcard(&p.flow, ep.vni) {
                     Some(s) => s,
-                    None => return answer::refuse(skb, &p),
+                    None => return icmp_answer::refuse(skb, &p),
                 },
             }
         }
@@ -108,7 +109,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
             // A published port of this node, or the world through the host's stack.
             p.flow.net_proto &= 0xff;
-            match if seen == Seen::Ports {
+            match if seen == Parsed::Ports {
                 published(&p.flow, ep.vni)
             } else {
                 None
@@ -137,7 +138,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             };
             forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
         }
-        Picked::Nobody => answer::refuse(skb, &p),
+        Picked::Nobody => icmp_answer::refuse(skb, &p),
         Picked::Spoofed => SHOT,
     }
 }
@@ -171,9 +172,9 @@ fn foreign(ep: &EpCfg, p: &Packet) -> i32 {
 
 /// Destinations that never leave the link, and the cloud's metadata address.
 #[inline(always)]
-fn fenced(p: &Packet, seen: Seen) -> Option<i32> {
+fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
     let ports = u32::from(u16::from_be(p.flow.sport)) << 16 | u32::from(u16::from_be(p.flow.dport));
-    if seen == Seen::Ports && p.proto() == UDP && (ports == DHCP_SERVER || ports == DHCPV6_SERVER) {
+    if seen == Parsed::Ports && p.proto() == UDP && (ports == DHCP_SERVER || ports == DHCPV6_SERVER) {
         return Some(drop(D_SPOOF));
     }
     if p.v6 {
@@ -192,7 +193,7 @@ fn fenced(p: &Packet, seen: Seen) -> Option<i32> {
 
 /// Within the network, to an endpoint.
 #[inline(always)]
-fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Seen, r: &RouteVal) -> i32 {
+fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &RouteVal) -> i32 {
     match r.kind {
         ROUTE_NODE => {
             count(C_EP_ROUTED);
@@ -223,25 +224,25 @@ fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Seen, r: &Route
 
 /// Tells the sender, unless it speaks of an error itself (RFC 1122 3.2.2).
 #[inline(always)]
-fn unreachable(skb: Skb, p: &Packet, seen: Seen) -> i32 {
+fn unreachable(skb: Skb, p: &Packet, seen: Parsed) -> i32 {
     let mut kind = 0u8;
-    if seen == Seen::Icmp && (!skb.load(p.l4, &mut kind) || kind != if p.v6 { 128 } else { 8 }) {
+    if seen == Parsed::Icmp && (!skb.load(p.l4, &mut kind) || kind != if p.v6 { 128 } else { 8 }) {
         return SHOT;
     }
-    answer::unreachable(skb, p)
+    icmp_answer::unreachable(skb, p)
 }
 
 /// Ping of a VIP, and errors about what it sent.
 #[inline(never)]
-fn vip_control(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Seen) -> i32 {
+fn vip_control(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> i32 {
     let mut kind = 0u8;
-    if seen != Seen::Icmp || !skb.load(p.l4, &mut kind) {
+    if seen != Parsed::Icmp || !skb.load(p.l4, &mut kind) {
         return drop(D_NO_TARGET);
     }
     if kind == if p.v6 { 128 } else { 8 } {
-        return answer::echo(skb, p);
+        return icmp_answer::echo(skb, p);
     }
-    match error::to_service(skb, cfg, p, p.flow.net_proto >> 8) {
+    match icmp_error::to_service(skb, cfg, p, p.flow.net_proto >> 8) {
         NEXT => drop(D_NO_TARGET),
         verdict => verdict,
     }
