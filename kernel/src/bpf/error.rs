@@ -49,7 +49,7 @@ pub enum BpfError {
     },
     /// The pinned maps are of another version of the layouts.
     #[error(
-        "the maps below {path} are of layout {found}, this netd speaks {wanted}; hint: use the version of netd that made \
+        "the maps below {path} have layout {found}, but this netd needs {wanted}; hint: use the version of netd that made \
          them, or `netctl cluster leave` and join again",
         path = path.display()
     )]

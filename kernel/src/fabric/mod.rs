@@ -45,7 +45,7 @@ pub enum ObserveError {
     #[error("cannot read the packet filter of the host")]
     Filter(#[from] FirewallError),
     /// The host's namespace itself.
-    #[error("cannot look at the namespace of the host")]
+    #[error("cannot open the host's network namespace")]
     Netns(#[from] NetnsError),
     /// Folder of the sandboxes.
     #[error("cannot list {path}; hint: run as root")]
@@ -77,10 +77,10 @@ pub enum StepError {
     #[error("the packet filter cannot be written")]
     Filter(#[from] FirewallError),
     /// The device that it is about is not there.
-    #[error("there is no device {0}; hint: wait, it is made again when it is wanted")]
+    #[error("there is no device {0}; hint: netd recreates it in the next pass if it is needed")]
     NoLink(String),
     /// A step that it builds on failed, and stands before it among the failures.
-    #[error("left out, because {0} could not be made")]
+    #[error("skipped because {0} could not be created")]
     Skipped(String),
 }
 

@@ -10,7 +10,7 @@ use crate::{netlink::NetlinkError, netns::NetnsError};
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
     /// The kernel lacks something.
-    #[error("the kernel cannot make {what} of table inet netd; hint: it is {option}: modprobe {module}")]
+    #[error("the kernel cannot make {what} of table inet netd; hint: it needs {option}; try: modprobe {module}")]
     Missing {
         /// What was refused.
         what: String,
@@ -84,7 +84,7 @@ pub enum FirewallError {
     },
     /// Somebody holds iptables' lock.
     #[error(
-        "iptables was locked by {holder} for {seconds} s; netd comes again; hint: end it if it hangs: fuser -v {}", lock.display()
+        "iptables was locked by {holder} for {seconds} s; netd will retry; hint: stop that program if it hangs: fuser -v {}", lock.display()
     )]
     Locked {
         /// Who, if it can be told.
@@ -104,7 +104,7 @@ pub enum FirewallError {
         said: String,
     },
     /// The kernel does not tell about a table.
-    #[error("cannot look at iptables; hint: run as root with CAP_NET_ADMIN")]
+    #[error("cannot read iptables; hint: run as root with CAP_NET_ADMIN")]
     Look(#[source] io::Error),
     /// The namespace is not to be entered.
     #[error(transparent)]

@@ -49,7 +49,7 @@ pub enum IpvsError {
         source: NetlinkError,
     },
     /// No namespace to try things in.
-    #[error("cannot try out IPVS in a namespace of its own")]
+    #[error("cannot probe IPVS in a temporary namespace")]
     Scratch(#[from] NetnsError),
 }
 
@@ -68,27 +68,27 @@ pub enum StepError {
     NoIpv6,
     /// The service is not there: a step before could not make it, or somebody removed it.
     #[error(
-        "there is no IPVS service of {0}; hint: wait, it is made again when IPVS is looked at next; else see who runs ipvsadm"
+        "there is no IPVS service of {0}; hint: netd recreates it at the next resync; if this repeats, check whether another program runs ipvsadm"
     )]
     NoService(ServiceKey),
     /// The backend is not there: somebody removed it.
     #[error(
-        "IPVS service of {0} has no backend {1}; hint: wait, it is made again when IPVS is looked at next; else see who runs ipvsadm"
+        "IPVS service of {0} has no backend {1}; hint: netd recreates it at the next resync; if this repeats, check whether another program runs ipvsadm"
     )]
     NoDest(ServiceKey, DestKey),
     /// The backend's address cannot be one.
     #[error(
-        "{0} cannot be a backend: the kernel takes unicast addresses that are not link-local alone; try: netctl endpoint ls"
+        "{0} cannot be a backend: the kernel accepts only unicast addresses that are not link-local; try: netctl endpoint ls"
     )]
     BadAddress(DestKey),
     /// The kernel said no.
-    #[error("IPVS refused: {0}; hint: IPVS tells more in the kernel's log: dmesg")]
+    #[error("IPVS refused: {0}; hint: the kernel log has details: dmesg")]
     Refused(Refusal),
     /// No answer, or none that can be read: it may have been carried out.
-    #[error("IPVS was told, and what it made of it is not known")]
+    #[error("no reply from IPVS: the change may or may not have been applied")]
     Unknown(#[source] NetlinkError),
     /// A step before had no answer.
-    #[error("left out, because the step before had no answer")]
+    #[error("skipped because IPVS did not reply to the previous step")]
     Skipped,
 }
 

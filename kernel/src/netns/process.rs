@@ -40,7 +40,7 @@ pub enum ProcessError {
         source: io::Error,
     },
     /// A file that it should see in place of the host's is missing, or the host has none there.
-    #[error("cannot lay {path} over {over}; try: touch {over}")]
+    #[error("cannot mount {path} over {over}; try: touch {over}")]
     Cover {
         /// The file.
         path: PathBuf,
