@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::Effort;
 use super::figure::Figure;
-use super::joins::LOAD;
+use super::joins::Joiners;
 use super::raft::Disk;
 use super::raft::netd::Managers;
 use crate::ui;
@@ -63,22 +63,7 @@ fn round(programs: &Path) -> anyhow::Result<Vec<f64>> {
             .netctl(&format!("node update {} --availability drain --detach", node.name()))?
             .ok()?;
     }
-    let load = programs.join("examples").join(LOAD).display().to_string();
-    let (token, at) = (leader.join_token()?, leader.at(2377));
-    let (count, known) = (AGENTS.to_string(), managers.lab().nodes().len().to_string());
-    let argv = [
-        &*load,
-        "--tell-slots",
-        "--token",
-        &token,
-        "--at",
-        &at,
-        "--nodes",
-        &count,
-        "--others",
-        &known,
-    ];
-    let mut agents = managers.lab().client()?.spawn(LOAD, &argv)?;
+    let mut agents = Joiners::new(programs, &managers, leader, AGENTS)?.start(&["--tell-slots"])?;
     agents.line("complete_s", LIMIT * 2)?;
     leader
         .netctl("service create web --replicas 0 --detach -- true")?

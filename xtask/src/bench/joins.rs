@@ -56,6 +56,35 @@ struct Round {
     idle: f64,
 }
 
+/// The command of [`LOAD`]. It is prepared ahead, so that the request for the token is not measured.
+pub(super) struct Joiners<'a> {
+    client: &'a lab::Host,
+    program: String,
+    words: String,
+}
+
+impl<'a> Joiners<'a> {
+    pub(super) fn new(
+        programs: &Path,
+        managers: &'a Managers,
+        leader: &lab::Host,
+        nodes: usize,
+    ) -> anyhow::Result<Self> {
+        let (token, at, others) = (leader.join_token()?, leader.at(2377), managers.lab().nodes().len());
+        Ok(Joiners {
+            client: managers.lab().client()?,
+            program: programs.join("examples").join(LOAD).display().to_string(),
+            words: format!("--token {token} --at {at} --nodes {nodes} --others {others}"),
+        })
+    }
+
+    pub(super) fn start(&self, flags: &[&str]) -> anyhow::Result<lab::Process> {
+        let words: Vec<&str> = self.words.split(' ').collect();
+        self.client
+            .spawn(LOAD, &[&[self.program.as_str()], flags, &words].concat())
+    }
+}
+
 pub(super) fn run(programs: &Path, effort: Effort, nodes: u32) -> anyhow::Result<Vec<Figure>> {
     let mut rounds = Vec::new();
     for _ in 0..effort.rounds {
@@ -98,23 +127,8 @@ fn one(programs: &Path, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
         .filter(|n| n.name() != leader.name())
         .map(lab::Host::netd_pid)
         .collect::<anyhow::Result<_>>()?;
-    let load = programs.join("examples").join(LOAD).display().to_string();
-    let (token, at) = (leader.join_token()?, leader.at(2377));
-    let (count, known) = (nodes.to_string(), managers.lab().nodes().len().to_string());
+    let joiners = Joiners::new(programs, &managers, leader, nodes.try_into()?)?;
     let seconds = PATIENCE.as_secs().to_string();
-    let argv = [
-        &*load,
-        "--token",
-        &token,
-        "--at",
-        &at,
-        "--nodes",
-        &count,
-        "--others",
-        &known,
-        "--seconds",
-        &seconds,
-    ];
     let cpu = |pids: &[u32]| {
         pids.iter()
             .map(|p| cpu_seconds(*p))
@@ -124,8 +138,7 @@ fn one(programs: &Path, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
     let over = AtomicBool::new(false);
     let (told, busiest, process) = std::thread::scope(|scope| {
         let busiest = scope.spawn(|| busiest_second(pid, &over));
-        let ran = managers.lab().client().and_then(|host| {
-            let mut process = host.spawn(LOAD, &argv)?;
+        let ran = joiners.start(&["--seconds", &seconds]).and_then(|mut process| {
             let line = process.line("complete_s", PATIENCE + Duration::from_secs(10))?;
             let told: JoinEvent = serde_json::from_str(&line).context("reading what the nodes tell")?;
             anyhow::Ok((told, process))
