@@ -42,13 +42,13 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
         Ok(n2.processes("lab-tool serve")?.is_empty())
     })?;
     restart(n2, "ebpf", Datapath::Ebpf)?;
-    let ebpf = Seen::of(n2)?;
+    let ebpf = KernelObjects::of(n2)?;
     ensure!(
         ebpf.links.contains("nx0") && ebpf.pins.contains("prog_from_ep"),
         "{ebpf:?}"
     );
     restart(n2, "ipvs", Datapath::Ipvs)?;
-    let ipvs = Seen::of(n2)?;
+    let ipvs = KernelObjects::of(n2)?;
     ensure!(
         !ipvs.links.contains("nx0") && ipvs.pins.is_empty() && ipvs.programs.is_empty(),
         "of eBPF nothing is left: {ipvs:?}"
@@ -58,12 +58,12 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
         "{ipvs:?}"
     );
     restart(n2, "ebpf", Datapath::Ebpf)?;
-    same(&Seen::of(n2)?, &ebpf)?;
+    same(&KernelObjects::of(n2)?, &ebpf)?;
 
     n2.use_data_path("ipvs")?;
     n2.kill_netd()?;
     let took = n2.start_netd()?;
-    same(&Seen::of(n2)?, &ipvs)?;
+    same(&KernelObjects::of(n2)?, &ipvs)?;
     let mut midst = 0;
     for (mode, wanted, seen) in [("ebpf", Datapath::Ebpf, &ebpf), ("ipvs", Datapath::Ipvs, &ipvs)] {
         for part in 2..6 {
@@ -76,7 +76,7 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
             midst += u32::from(memory.contains("after"));
         }
         restart(n2, mode, wanted)?;
-        same(&Seen::of(n2)?, seen)?;
+        same(&KernelObjects::of(n2)?, seen)?;
     }
     ensure!(midst > 0, "none was killed between the two");
     Ok(())
@@ -96,7 +96,7 @@ fn under_tasks(lab: &Lab) -> anyhow::Result<()> {
     answered(lab, n1)?;
     // The other one is still of IPVS: asked there, and answered here.
     address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
-    let links = Seen::of(n1)?.links;
+    let links = KernelObjects::of(n1)?.links;
     ensure!(
         links.contains("nx0") && !links.contains("nvh"),
         "of IPVS nothing is left: {links}"
@@ -164,7 +164,7 @@ fn answered(lab: &Lab, host: &Host) -> anyhow::Result<()> {
 
 /// What a data path leaves on a host, as its tools tell it; without what another object of the same kind would have otherwise.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct KernelObjects {
     links: String,
     programs: String,
     pins: String,
@@ -175,15 +175,15 @@ struct Seen {
     filter: Vec<String>,
 }
 
-impl Seen {
-    fn of(host: &Host) -> anyhow::Result<Seen> {
+impl KernelObjects {
+    fn of(host: &Host) -> anyhow::Result<KernelObjects> {
         let ask = |script: &str| -> anyhow::Result<String> { Ok(host.run(&["sh", "-c", script])?.ok()?.stdout) };
         let mut filter: Vec<String> = ask("nft -s list ruleset; iptables-legacy-save 2>/dev/null | grep NETD || true")?
             .split_whitespace()
             .map(|word| word.trim_end_matches(',').to_owned())
             .collect();
         filter.sort_unstable();
-        Ok(Seen {
+        Ok(KernelObjects {
             links: ask("ip -o link | cut -d: -f2 | cut -d@ -f1 | sort")?,
             programs: ask(
                 "for d in $(ip -o link | cut -d: -f2 | cut -d@ -f1); do tc filter show dev $d ingress; tc filter show dev $d egress; done \
@@ -204,7 +204,7 @@ impl Seen {
     }
 }
 
-fn same(seen: &Seen, before: &Seen) -> anyhow::Result<()> {
+fn same(seen: &KernelObjects, before: &KernelObjects) -> anyhow::Result<()> {
     ensure!(seen == before, "it is not as it was: {seen:#?}\nbefore: {before:#?}");
     Ok(())
 }

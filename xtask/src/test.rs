@@ -8,7 +8,7 @@ use crate::build;
 use crate::old_release;
 use crate::packages;
 use crate::stories;
-use crate::test_kernels::ipvs::What;
+use crate::test_kernels::ipvs::Selection;
 use crate::test_kernels::{self, Lane};
 use crate::test_programs::{self, Sums, TestProgram};
 use crate::ui::table;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if let Some(lane) = args.lane {
-        let what = What {
+        let what = Selection {
             unit: !args.e2e,
             short: false,
             e2e: args.e2e,
@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if whole && cfg!(not(target_arch = "x86_64")) {
         println!("the lane with IPVS is left out: User-Mode Linux is for x86-64 alone");
     } else if whole {
-        let short = What {
+        let short = Selection {
             unit: true,
             short: true,
             e2e: false,

@@ -3,7 +3,7 @@
 
 mod death;
 mod down;
-mod kernel;
+mod leftovers;
 mod mesh;
 mod names;
 mod nodes;
@@ -11,7 +11,7 @@ mod overlay;
 mod restart;
 mod services;
 mod show;
-mod traces;
+mod strace;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         None => build::programs(profile(args), build::ALL)?,
     };
     let start = Instant::now();
-    let before = kernel::Machine::look()?;
+    let before = leftovers::Machine::look()?;
     let options = Options {
         bin_dir: Some(programs),
         daemon: DaemonOptions {
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     if args.strace {
         show.heading(STEPS.len() + 1, "What netd executed");
-        traces::nothing(&lab, &mut show);
+        strace::nothing(&lab, &mut show);
     }
     if args.keep {
         println!("\nThe lab stays up. To enter a host:");

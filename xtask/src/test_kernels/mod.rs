@@ -23,7 +23,12 @@ pub(crate) enum Lane {
 /// # Errors
 ///
 /// What the lane needs is missing, a test failed, or none was run.
-pub(crate) fn run(lane: Lane, what: ipvs::What, filter: Option<&str>, guests: Option<usize>) -> anyhow::Result<()> {
+pub(crate) fn run(
+    lane: Lane,
+    what: ipvs::Selection,
+    filter: Option<&str>,
+    guests: Option<usize>,
+) -> anyhow::Result<()> {
     match lane {
         Lane::Kernel61 => stock::run(&stock::KERNEL61, what, filter),
         Lane::Kernel510 => stock::run(&stock::KERNEL510, what, filter),

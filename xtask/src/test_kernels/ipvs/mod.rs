@@ -51,7 +51,7 @@ const LIMIT: Duration = Duration::from_secs(15 * 60);
 
 /// What of the lane is run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct What {
+pub(crate) struct Selection {
     /// The tests of crate `kernel`.
     pub(crate) unit: bool,
     /// As a part of `cargo xtask test`: with the test programs that it has built, and without what others' figures are
@@ -61,7 +61,7 @@ pub(crate) struct What {
     pub(crate) e2e: bool,
 }
 
-impl What {
+impl Selection {
     /// The unit tests of one crate, which `words` for cargo build alone.
     fn tests_of(self, krate: &str, words: &[&str]) -> anyhow::Result<TestProgram> {
         let all = match self.short {
@@ -77,7 +77,7 @@ impl What {
 /// # Errors
 ///
 /// Something that the lane needs is missing, a test failed, or not every test was run.
-pub(crate) fn run(what: What, filter: Option<&str>, guests: usize) -> anyhow::Result<()> {
+pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
     if what.e2e {
         packages::ensure(packages::ALL)?;
@@ -123,7 +123,7 @@ pub(crate) fn run(what: What, filter: Option<&str>, guests: usize) -> anyhow::Re
 }
 
 /// The tests of the lane itself, which boot their guests: what it says of others could not be believed otherwise.
-fn itself(what: What) -> anyhow::Result<()> {
+fn itself(what: Selection) -> anyhow::Result<()> {
     let program = what.tests_of("xtask", &["-p", "xtask", "--bins"])?;
     let status = std::process::Command::new(&program.path)
         // Most of them wait most of the time.

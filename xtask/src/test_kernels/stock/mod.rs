@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::init::quoted;
-use super::ipvs::{self, What, visible};
+use super::ipvs::{self, Selection, visible};
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
@@ -65,7 +65,7 @@ const LIMIT: Duration = Duration::from_secs(40 * 60);
 /// # Errors
 ///
 /// Something that the lane needs is missing, a test failed, or not every test was run.
-pub(super) fn run(stock: &Stock, what: What, filter: Option<&str>) -> anyhow::Result<()> {
+pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyhow::Result<()> {
     packages::ensure(packages::KERNEL61)?;
     let wanted = filter.unwrap_or_default();
     let mut work = Vec::new();
