@@ -445,7 +445,7 @@ async fn what_has_ended_for_good_stays_ended_over_a_restart_of_netd_run() {
     node.want(&[job.clone(), used_up.clone()]);
     assert_eq!(node.line().await, "done");
     node.report("job.1", TaskState::Complete).await;
-    let gone = |s: &support::Seen| {
+    let gone = |s: &support::RequestLog| {
         let mut reports = s.reports.iter();
         reports.find(|(_, r)| r.exhausted).map(|(_, r)| (r.state, r.restarts))
     };

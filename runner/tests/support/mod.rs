@@ -42,7 +42,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// What netd was asked, in order.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct RequestLog {
     /// `put web.1`, `drain web.1`, `delete web.1`.
     pub(crate) asked: Vec<String>,
     /// Reports, in order.
@@ -54,7 +54,7 @@ pub(crate) struct Seen {
 struct Inner {
     folder: PathBuf,
     wanted: watch::Sender<Assignments>,
-    seen: Mutex<Seen>,
+    seen: Mutex<RequestLog>,
     news: watch::Sender<u64>,
 }
 
@@ -233,7 +233,7 @@ impl Node {
     }
 
     /// Waits until `found` finds something in what netd saw.
-    pub(crate) async fn until<T>(&self, what: &str, found: impl Fn(&Seen) -> Option<T>) -> T {
+    pub(crate) async fn until<T>(&self, what: &str, found: impl Fn(&RequestLog) -> Option<T>) -> T {
         let mut news = self.inner.news.subscribe();
         let wait = async {
             loop {
@@ -269,7 +269,7 @@ impl Node {
 
     /// Forgets what was seen so far.
     pub(crate) fn fresh(&self) {
-        *self.inner.seen.lock().unwrap() = Seen::default();
+        *self.inner.seen.lock().unwrap() = RequestLog::default();
     }
 
     /// Living processes in a namespace.
@@ -347,7 +347,7 @@ impl Inner {
         self.folder.join("netns").join(id)
     }
 
-    fn see(&self, change: impl FnOnce(&mut Seen)) {
+    fn see(&self, change: impl FnOnce(&mut RequestLog)) {
         change(&mut self.seen.lock().unwrap());
         self.news.send_modify(|n| *n += 1);
     }

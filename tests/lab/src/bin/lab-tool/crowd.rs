@@ -51,7 +51,7 @@ pub(super) struct Line {
 }
 
 /// How far an answer has come.
-pub(super) enum Came {
+pub(super) enum Progress {
     /// There is more to wait for.
     Part,
     /// To its end of line.
@@ -69,21 +69,21 @@ impl Line {
     }
 
     /// Reads what is there.
-    pub(super) fn read(&mut self, mut stream: &TcpStream) -> Result<Came> {
+    pub(super) fn read(&mut self, mut stream: &TcpStream) -> Result<Progress> {
         let rest = self.octets.get_mut(self.length..).unwrap_or_default();
         if rest.is_empty() {
             return Err(std::io::Error::new(ErrorKind::InvalidData, "an answer without end"));
         }
         match stream.read(rest) {
-            Ok(0) => Ok(Came::End),
+            Ok(0) => Ok(Progress::End),
             Ok(n) => {
                 self.length += n;
                 match self.text().ends_with('\n') {
-                    true => Ok(Came::Whole),
-                    false => Ok(Came::Part),
+                    true => Ok(Progress::Whole),
+                    false => Ok(Progress::Part),
                 }
             }
-            Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(Came::Part),
+            Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(Progress::Part),
             Err(e) => Err(e),
         }
     }
@@ -101,7 +101,7 @@ impl Line {
 
 /// What a connection waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum For {
+pub(super) enum Interest {
     /// That it can be written to, or has failed.
     Writable,
     /// That there is something to read, the end included.
@@ -110,15 +110,15 @@ pub(super) enum For {
 
 /// Waits until one of the connections has what it waits for, or until `due`; tells of each whether it has.
 pub(super) fn wait<'s>(
-    all: impl Iterator<Item = (&'s TcpStream, For)>,
+    all: impl Iterator<Item = (&'s TcpStream, Interest)>,
     now: Instant,
     due: Option<Instant>,
 ) -> Result<Vec<bool>> {
     let mut asked: Vec<PollFd<'s>> = all
         .map(|(stream, what)| {
             let flags = match what {
-                For::Writable => PollFlags::POLLOUT,
-                For::Readable => PollFlags::POLLIN,
+                Interest::Writable => PollFlags::POLLOUT,
+                Interest::Readable => PollFlags::POLLIN,
             };
             PollFd::new(stream.as_fd(), flags)
         })

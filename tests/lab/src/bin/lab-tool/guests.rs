@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::answer::Server;
-use crate::crowd::{Came, Line};
+use crate::crowd::{Line, Progress};
 
 /// A connection, which is read from when there is something to read alone: so that nothing need tell it not to wait.
 struct Guest {
@@ -77,9 +77,9 @@ pub(crate) fn serve(server: &Arc<Server>, listener: &TcpListener) -> anyhow::Res
 impl Guest {
     fn next(&mut self, server: &Server) -> Next {
         match self.line.read(&self.stream) {
-            Ok(Came::Part) => return Next::Stays,
-            Ok(Came::Whole) => {}
-            Ok(Came::End) => return Next::Leaves,
+            Ok(Progress::Part) => return Next::Stays,
+            Ok(Progress::Whole) => {}
+            Ok(Progress::End) => return Next::Leaves,
             // Longer than a line of ours: whoever reads the rest says so.
             Err(e) if e.kind() == ErrorKind::InvalidData => return Next::Moves,
             Err(_) => return Next::Leaves,

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use lab::traffic::{HeldConnections, parse_answer};
 
 use crate::attempt::{kind, millis};
-use crate::crowd::{self, Came, For, Line};
+use crate::crowd::{self, Interest, Line, Progress};
 use crate::report;
 use crate::transfer::resolve;
 
@@ -173,8 +173,8 @@ impl Holder {
                 None
             }
             (At::Waiting, true) => match one.line.read(&one.stream) {
-                Ok(Came::Part) => None,
-                Ok(Came::Whole) if parse_answer(one.line.text()).is_some() => {
+                Ok(Progress::Part) => None,
+                Ok(Progress::Whole) if parse_answer(one.line.text()).is_some() => {
                     held.requests += 1;
                     one.line.clear();
                     if now >= one.until {
@@ -183,15 +183,15 @@ impl Holder {
                     (one.at, one.due) = (At::Resting, now + self.every);
                     None
                 }
-                Ok(Came::Whole) => Some(End::Failed("wrong answer".to_owned())),
-                Ok(Came::End) => Some(End::Failed("closed without an answer".to_owned())),
+                Ok(Progress::Whole) => Some(End::Failed("wrong answer".to_owned())),
+                Ok(Progress::End) => Some(End::Failed("closed without an answer".to_owned())),
                 Err(error) => failed("waiting for an answer", error),
             },
             // Between two requests the other side may end it, which is no failure: nothing was asked.
             (At::Resting, true) => match one.line.read(&one.stream) {
-                Ok(Came::Part) if one.line.text().is_empty() => None,
-                Ok(Came::Part | Came::Whole) => Some(End::Failed("an answer that nobody asked for".to_owned())),
-                Ok(Came::End) | Err(_) => Some(End::Cut),
+                Ok(Progress::Part) if one.line.text().is_empty() => None,
+                Ok(Progress::Part | Progress::Whole) => Some(End::Failed("an answer that nobody asked for".to_owned())),
+                Ok(Progress::End) | Err(_) => Some(End::Cut),
             },
             (At::Resting, false) if is_due => match crowd::ask(&one.stream, REQUEST) {
                 Ok(()) => {
@@ -208,10 +208,10 @@ impl Holder {
 }
 
 impl One {
-    fn waits(&self) -> (&TcpStream, For) {
+    fn waits(&self) -> (&TcpStream, Interest) {
         let what = match self.at {
-            At::Connecting => For::Writable,
-            At::Waiting | At::Resting => For::Readable,
+            At::Connecting => Interest::Writable,
+            At::Waiting | At::Resting => Interest::Readable,
         };
         (&self.stream, what)
     }

@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use crate::answer::plain;
 use crate::attempt::{Answer, Try, Way, answer, answer_to, kind, millis};
-use crate::crowd::{self, Came, For, Line};
+use crate::crowd::{self, Interest, Line, Progress};
 
 /// How often it is asked whether [`Plan::until`] is there.
 const LOOK: Duration = Duration::from_millis(50);
@@ -34,7 +34,7 @@ struct Open {
     /// Milliseconds since 1970.
     started: u64,
     stream: TcpStream,
-    waits: For,
+    waits: Interest,
     deadline: Instant,
     line: Line,
 }
@@ -107,13 +107,13 @@ fn due(number: u64, rate: f64, start: Instant) -> Instant {
 }
 
 /// Begins a try, and what it waits for then.
-fn begin(plan: &Plan, number: u64) -> std::io::Result<(TcpStream, For)> {
+fn begin(plan: &Plan, number: u64) -> std::io::Result<(TcpStream, Interest)> {
     if plan.way != Way::Datagram {
-        return Ok((crowd::begin(plan.to)?, For::Writable));
+        return Ok((crowd::begin(plan.to)?, Interest::Writable));
     }
     let socket = crowd::datagrams(plan.to)?;
     crowd::ask(&socket, number.to_string().as_bytes())?;
-    Ok((socket, For::Readable))
+    Ok((socket, Interest::Readable))
 }
 
 impl Open {
@@ -138,17 +138,17 @@ impl Open {
 
     /// Whether its answer is whole.
     fn step(&mut self, plan: &Plan, now: Instant) -> std::io::Result<bool> {
-        if self.waits == For::Writable {
+        if self.waits == Interest::Writable {
             let request = if plan.way == Way::Bye { b"BYE\n" } else { b"WHO\n" };
             crowd::ask(&self.stream, request)?;
-            (self.waits, self.deadline) = (For::Readable, now + plan.timeout);
+            (self.waits, self.deadline) = (Interest::Readable, now + plan.timeout);
             return Ok(false);
         }
         Ok(match self.line.read(&self.stream)? {
             // A datagram is one, with or without an end of line.
-            Came::Part => plan.way == Way::Datagram && !self.line.text().is_empty(),
-            Came::Whole => plan.way != Way::Bye,
-            Came::End => true,
+            Progress::Part => plan.way == Way::Datagram && !self.line.text().is_empty(),
+            Progress::Whole => plan.way != Way::Bye,
+            Progress::End => true,
         })
     }
 }
