@@ -114,5 +114,5 @@ fn build() -> anyhow::Result<PathBuf> {
     exe.ancestors()
         .nth(2)
         .map(PathBuf::from)
-        .context("this program lies in no target folder")
+        .context("this program is in no target folder")
 }

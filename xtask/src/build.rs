@@ -106,7 +106,7 @@ fn built(profile: Profile, wanted: &[Programs], more: &[&str]) -> anyhow::Result
     }
     let status = command.status().context("running cargo build")?;
     if !status.success() {
-        bail!("cargo build failed ({status}): its messages stand above");
+        bail!("cargo build failed ({status}); see the output above");
     }
     let dir = target_dir()?.join(match profile {
         Profile::Debug => "debug",

@@ -45,7 +45,7 @@ pub(crate) fn run(check: bool) -> anyhow::Result<()> {
     if !check {
         write_changed(&object_path, &object)?;
         write_changed(&lock_path, lock.as_bytes())?;
-        println!("ebpf/netd.bpf.o: {} octets, {}", object.len(), sha256(&object));
+        println!("ebpf/netd.bpf.o: {} bytes, {}", object.len(), sha256(&object));
         return Ok(());
     }
     let committed = fs::read_to_string(&lock_path).with_context(|| format!("reading {}", lock_path.display()))?;

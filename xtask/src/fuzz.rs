@@ -132,7 +132,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
 fn well(command: &mut Command) -> anyhow::Result<()> {
     let status = command.status().with_context(|| format!("running {command:?}"))?;
     if !status.success() {
-        bail!("the fuzzer ended with {status}: what it found stands above");
+        bail!("the fuzzer ended with {status}; see the output above");
     }
     Ok(())
 }

@@ -104,7 +104,7 @@ fn simulator(mutants: bool) -> anyhow::Result<Command> {
 fn well(command: &mut Command, what: &str) -> anyhow::Result<()> {
     let status = command.status().with_context(|| format!("running {what}"))?;
     if !status.success() {
-        bail!("{what} failed: what it found stands above");
+        bail!("{what} failed; see the output above");
     }
     Ok(())
 }

@@ -126,7 +126,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     println!("\n{}", table(&rows));
     println!("{passed} passed, {failed} failed in {} s", start.elapsed().as_secs());
     if !broken.is_empty() {
-        bail!("{} failed: the reasons stand above", broken.join(" and "));
+        bail!("{} failed; see the output above", broken.join(" and "));
     }
     if passed == 0 {
         bail!("no test was run; try: cargo xtask test, without a filter");

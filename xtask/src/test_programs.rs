@@ -170,7 +170,7 @@ fn built(verb: &str, words: &[&str]) -> anyhow::Result<Vec<TestProgram>> {
         .with_context(|| format!("running {said}"))?;
     ensure!(
         out.status.success(),
-        "{said} failed ({}): its messages stand above",
+        "{said} failed ({}); see the output above",
         out.status
     );
     let programs = executables(&String::from_utf8_lossy(&out.stdout));

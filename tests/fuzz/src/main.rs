@@ -100,7 +100,7 @@ fn run(cli: &Cli) -> anyhow::Result<()> {
         }
     }
     if faults > 0 {
-        bail!("{faults} faults: they stand above");
+        bail!("{faults} faults; see the output above");
     }
     Ok(())
 }

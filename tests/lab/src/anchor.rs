@@ -36,7 +36,7 @@ impl Anchor {
         for line in BufReader::new(stdout).lines() {
             let line = line.context("reading from the anchor")?;
             match line.strip_prefix("init ") {
-                Some(pid) => init = Some(pid.parse().context("the anchor told no process number")?),
+                Some(pid) => init = Some(pid.parse().context("the anchor reported no process number")?),
                 None => ready |= line == "ready",
             }
             if ready && init.is_some() {

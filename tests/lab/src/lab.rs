@@ -293,7 +293,7 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
 
 fn default_bin_dir() -> anyhow::Result<PathBuf> {
     let exe = std::env::current_exe().context("asking for this program's path")?;
-    let dir = exe.parent().context("this program lies in no folder")?;
+    let dir = exe.parent().context("this program is in no folder")?;
     Ok(if dir.ends_with("deps") {
         dir.parent().unwrap_or(dir).to_owned()
     } else {

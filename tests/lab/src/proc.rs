@@ -81,7 +81,7 @@ pub fn resident(pid: u32) -> anyhow::Result<u64> {
         .lines()
         .find_map(|l| l.strip_prefix("VmRSS:"))
         .and_then(|l| l.trim().trim_end_matches(" kB").parse().ok())
-        .with_context(|| format!("process {pid} tells no VmRSS: it has ended"))?;
+        .with_context(|| format!("process {pid} reported no VmRSS: it has ended"))?;
     Ok(kib * 1024)
 }
 

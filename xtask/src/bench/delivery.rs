@@ -101,6 +101,6 @@ fn heard(agents: &Process) -> anyhow::Result<Vec<Heard>> {
         .output()
         .lines()
         .filter(|l| l.contains("new_slots"))
-        .map(|l| serde_json::from_str(l).context("reading what a node tells"))
+        .map(|l| serde_json::from_str(l).context("reading the report of the joining nodes"))
         .collect()
 }

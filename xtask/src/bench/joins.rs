@@ -140,7 +140,7 @@ fn one(programs: &Path, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
         let busiest = scope.spawn(|| busiest_second(pid, &over));
         let ran = joiners.start(&["--seconds", &seconds]).and_then(|mut process| {
             let line = process.line("complete_s", PATIENCE + Duration::from_secs(10))?;
-            let told: JoinEvent = serde_json::from_str(&line).context("reading what the nodes tell")?;
+            let told: JoinEvent = serde_json::from_str(&line).context("reading the report of the joining nodes")?;
             anyhow::Ok((told, process))
         });
         over.store(true, Ordering::Relaxed);

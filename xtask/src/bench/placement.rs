@@ -136,10 +136,7 @@ fn program() -> anyhow::Result<PathBuf> {
         "placement",
     ]);
     let status = cargo.status().context("running cargo build")?;
-    ensure!(
-        status.success(),
-        "cargo build failed ({status}): its messages stand above"
-    );
+    ensure!(status.success(), "cargo build failed ({status}); see the output above");
     Ok(build::target_dir()?.join("release/examples/placement"))
 }
 

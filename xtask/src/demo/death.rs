@@ -81,7 +81,7 @@ pub(super) fn node(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     show.run(n1, "netctl node ls")?.ok()?;
     let history = tasks(n1)?.iter().any(|t| !t.desired && t.hostname == victim.name());
     show.expect(
-        "service ps tells the story",
+        "service ps shows the former task",
         format!("a line for {}", victim.name()),
         history,
         history,

@@ -153,6 +153,6 @@ fn in_guest(lane: Lane, args: &Args) -> anyhow::Result<()> {
     words.extend(args.strace.then_some("--strace"));
     match ipvs::own(&words, &programs, IN_GUEST, &mut |line| println!("{line}"))? {
         0 => Ok(()),
-        status => bail!("the demo ended with {status} in the guest: its reasons stand above"),
+        status => bail!("the demo ended with {status} in the guest; see the output above"),
     }
 }

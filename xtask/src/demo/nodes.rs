@@ -75,7 +75,7 @@ pub(super) fn status(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let ok = living == 3 && status.leader.is_some() && status.converged == Some(true) && !seen.stdout.is_empty();
     show.expect("status", "3 ready, a leader, converged", text, ok);
     show.expect(
-        "problems told by n1",
+        "problems reported by n1",
         "none",
         format!("{:?}", status.problems),
         status.problems.is_empty(),

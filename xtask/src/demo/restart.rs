@@ -27,7 +27,7 @@ pub(super) fn adopt(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let transfer: Transfer = ui::during("the transfer", || fetch.report(Duration::from_secs(60)))?;
     println!("    {}", serde_json::to_string(&transfer)?);
     show.expect(
-        "octets lost over kill -9 and restart",
+        "bytes lost over kill -9 and restart",
         "0",
         transfer.lost(),
         transfer.lost() == 0 && transfer.error.is_none(),

@@ -58,7 +58,7 @@ pub(super) fn check(elf: &[u8]) -> anyhow::Result<()> {
     ensure!(!chain.is_empty(), "the object has no function that needs a stack");
     ensure!(
         deepest <= MAX,
-        "the stacks of {} need {deepest} octets together and Linux before 6.9 gives {MAX}",
+        "the stacks of {} need {deepest} bytes together and Linux before 6.9 gives {MAX}",
         chain.join(" -> ")
     );
     Ok(())

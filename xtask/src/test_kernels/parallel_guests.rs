@@ -112,7 +112,7 @@ fn one(work: Work, named: bool, boot: &Boot<'_>) -> GuestEvent {
             passed: 1,
             ..Sums::default()
         }),
-        None => Err(anyhow!("it ended with {status}: the reasons stand above")),
+        None => Err(anyhow!("it ended with {status}; see the output above")),
     });
     let took = start.elapsed();
     println!(

@@ -73,11 +73,11 @@ impl TestOutput {
     /// In every other case.
     pub(super) fn verdict(&self, wanted: usize) -> anyhow::Result<Sums> {
         let status = self.status.as_deref();
-        let status = status.context("the guest ended before its tests did: the reasons stand above")?;
+        let status = status.context("the guest ended before its tests did; see the output above")?;
         let sums = self
             .sums
-            .with_context(|| format!("the tests ended with {status} and without a result: the reasons stand above"))?;
-        ensure!(sums.failed == 0 && status == "0", "{sums}: the reasons stand above");
+            .with_context(|| format!("the tests ended with {status} and without a result; see the output above"))?;
+        ensure!(sums.failed == 0 && status == "0", "{sums}; see the output above");
         ensure!(sums.passed > 0, "no test was run: {sums}");
         ensure!(
             sums.passed + sums.ignored == wanted as u64,

@@ -112,7 +112,7 @@ fn spread(side: &mut impl Side, round: usize) -> anyhow::Result<f64> {
         side.tell(by, &name)?;
         let word = Word::Event(name);
         let (own, others) = wait(side, &word, Some(by), &BTreeSet::new())?;
-        let own = own.context("the member itself did not tell")?;
+        let own = own.context("the member itself reported no event")?;
         all.extend(others.iter().map(|at| at.saturating_duration_since(own).as_secs_f64()));
     }
     Ok(percentile(&mut all, 0.99))

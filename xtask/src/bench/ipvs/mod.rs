@@ -82,9 +82,9 @@ pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Ve
             Err(e) => unread = Some(format!("{line}: {e}")),
         }
     })?;
-    ensure!(status == 0, "the bench ended with {status}: its reasons stand above");
+    ensure!(status == 0, "the bench ended with {status}; see the output above");
     if let Some(unread) = unread {
-        anyhow::bail!("the guest told a figure that cannot be read: {unread}");
+        anyhow::bail!("the guest reported a figure that cannot be read: {unread}");
     }
     Ok(figures)
 }

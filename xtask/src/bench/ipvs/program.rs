@@ -65,6 +65,8 @@ pub(super) fn pairs(text: &str) -> BTreeMap<String, String> {
 }
 
 pub(super) fn value(said: &BTreeMap<String, String>, key: &str) -> anyhow::Result<f64> {
-    let text = said.get(key).with_context(|| format!("{key} is not told"))?;
+    let text = said
+        .get(key)
+        .with_context(|| format!("{key} is missing from the output"))?;
     text.parse().with_context(|| format!("{key}={text} is no number"))
 }

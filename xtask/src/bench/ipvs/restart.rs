@@ -204,6 +204,6 @@ fn restart(host: &Host, runtime: &tokio::runtime::Runtime, revision: u64) -> any
 fn last_pass(log: &str) -> &str {
     log.lines()
         .rfind(|l| l.contains("reconciled"))
-        .unwrap_or("no pass is told of")
+        .unwrap_or("no pass was logged")
         .trim()
 }

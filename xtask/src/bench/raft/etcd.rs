@@ -108,7 +108,7 @@ impl Connection {
         let early = answer.headers().get("grpc-status").cloned();
         let body = answer.into_body().collect().await.context("etcd's answer")?;
         let late = body.trailers().and_then(|t| t.get("grpc-status")).cloned();
-        let status = early.or(late).context("etcd told no status")?;
+        let status = early.or(late).context("etcd reported no status")?;
         ensure!(status == "0", "etcd said gRPC status {status:?}");
         Ok(())
     }

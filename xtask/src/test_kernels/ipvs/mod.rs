@@ -132,7 +132,7 @@ fn itself(what: Selection) -> anyhow::Result<()> {
         .with_context(|| format!("running {}", program.path.display()))?;
     anyhow::ensure!(
         status.success(),
-        "the lane itself failed ({status}): the reasons stand above"
+        "the lane itself failed ({status}); see the output above"
     );
     Ok(())
 }

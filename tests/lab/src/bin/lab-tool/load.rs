@@ -127,7 +127,7 @@ fn bulk(to: SocketAddr, time: Duration) -> anyhow::Result<(u64, u64)> {
     let mut octets = 0;
     while start.elapsed() < time {
         match stream.read(&mut buffer).context("reading")? {
-            0 => bail!("the server closed the connection after {octets} octets"),
+            0 => bail!("the server closed the connection after {octets} bytes"),
             n => octets += n as u64,
         }
     }
@@ -149,7 +149,7 @@ fn upload(to: SocketAddr, time: Duration) -> anyhow::Result<(u64, u64)> {
     BufReader::new(stream)
         .read_line(&mut line)
         .context("reading the server's count")?;
-    let (octets, wrong) = line.trim().split_once(' ').context("the server told no count")?;
+    let (octets, wrong) = line.trim().split_once(' ').context("the server reported no count")?;
     Ok((
         octets.parse().context("reading the count")?,
         wrong.parse().context("reading the count")?,

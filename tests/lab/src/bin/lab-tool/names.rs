@@ -135,7 +135,7 @@ mod tests {
     fn a_cut_query_gets_no_answer() {
         let whole = query("example.org", AAAA);
         for n in 0..whole.len() {
-            assert_eq!(reply(&whole[..n], V4, V6), None, "{n} octets");
+            assert_eq!(reply(&whole[..n], V4, V6), None, "{n} bytes");
         }
     }
 }
