@@ -117,7 +117,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let plugins = Plugins {
         open_datapath: netd_reconcile::open,
         router: netd_api::router,
-        query: |daemon, path| Box::pin(netd_api::query(daemon, path)),
+        query: |router, query| Box::pin(netd_api::query(router, query)),
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
     let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone())));

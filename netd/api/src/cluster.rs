@@ -1,6 +1,5 @@
 //! `/v1/cluster/...`
 
-use crate::nodes::warning;
 use axum::extract::{Query, State};
 use model::{
     api::{
@@ -18,6 +17,8 @@ use crate::{
     ApiState,
     answer::{Answer, Body, Fail},
     node_ref,
+    nodes::warning,
+    stream_query::from_manager,
 };
 
 pub(crate) async fn init(
@@ -127,7 +128,7 @@ async fn unlock_key_of(d: &ApiState, rotate: bool) -> Result<Answer<UnlockKeyAns
 pub(crate) async fn members(State(d): State<ApiState>) -> Result<Answer<Vec<MemberView>>, Fail> {
     let c = d.cluster()?;
     if c.manager_now().is_none()
-        && let Ok(told) = c.ask_manager("/v1/cluster/members").await
+        && let Ok(told) = from_manager(&c, "/v1/cluster/members").await
     {
         return Ok(Answer(told));
     }
@@ -198,10 +199,7 @@ pub(crate) const DISK_FULL: &str =
 
 pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumView>, Fail> {
     let c = d.cluster()?;
-    match c.manager_now() {
-        Some(m) => Ok(Answer(quorum_of(&c, &m))),
-        None => Ok(Answer(c.ask_manager("/v1/cluster/quorum").await?)),
-    }
+    Ok(Answer(quorum_of(&c, &*c.manager()?)))
 }
 
 /// What this manager knows of the majority.

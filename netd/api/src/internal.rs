@@ -1,9 +1,9 @@
-//! What managers ask the leader among themselves: to carry a command out, by one that lost the lead while it carried a
-//! request out, and how far the log has settled, by one that is to answer a read.
+//! Routes that only other nodes may ask the leader for.
 
 use axum::{body::Bytes, extract::State};
 use cluster::state::{Applied, Command, MAX_COMMAND};
 use model::{ApiError, Code};
+use serde::Serialize;
 
 use crate::{
     ApiState,
@@ -33,4 +33,13 @@ pub(crate) async fn settled(State(d): State<ApiState>) -> Result<Answer<u64>, Fa
     let c = d.cluster()?;
     let m = c.manager()?;
     Ok(Answer(m.store.settle().await.map_err(ApiError::from)?))
+}
+
+pub(crate) async fn stuck(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    Ok(Answer(d.cluster()?.manager()?.stuck()))
+}
+
+pub(crate) async fn task_trouble(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    let c = d.cluster()?;
+    Ok(Answer(c.manager()?.told(&c.intent())))
 }

@@ -8,19 +8,21 @@
 mod answer;
 mod cluster;
 mod endpoints;
-mod forwarded;
 mod internal;
 mod leader_route;
 mod networks;
 mod node_ref;
 mod nodes;
+mod not_leader;
 mod placement;
 mod ports;
+mod repeatable;
 mod routes;
 mod services;
 mod settings;
 mod socket;
 mod status;
+mod stream_query;
 mod tasks;
 mod watch;
 
@@ -28,9 +30,9 @@ use std::sync::Arc;
 
 use netd_lifecycle::Daemon;
 
-pub use forwarded::query;
 pub use routes::router;
 pub use socket::{listen, serve};
+pub use stream_query::query;
 
 /// State of every handler.
 pub type ApiState = Arc<Daemon>;

@@ -24,14 +24,15 @@ use serde::Deserialize;
 use crate::{
     ApiState,
     answer::{Answer, Body, Fail},
-    leader_route,
     node_ref::find,
+    not_leader::not_leader,
+    stream_query::from_leader,
 };
 
 /// Every node as seen from here; what only managers know is filled in where a manager answers.
 pub(crate) async fn views(c: &Cluster) -> Vec<NodeView> {
     let (intent, facts) = (c.intent(), c.facts());
-    let progress = c.progress(0).await.ok();
+    let progress = progress(c, 0).await;
     let leader = c.leader();
     let loads = loads(&intent);
     intent
@@ -190,14 +191,14 @@ pub(crate) async fn role(
         Role::Worker if id == c.me && managers(&c.intent()) > 1 => {
             // The leader cannot take itself out: whoever leads next does.
             m.transfer(&c.intent(), None).await?;
-            return Ok(leader_route::not_leader());
+            return Ok(not_leader());
         }
         Role::Worker => (m.demote(&c.intent(), id, req.force).await, "a worker"),
     };
     let revision = match done {
         Ok(revision) => revision,
         // The lead was lost meanwhile: whoever has it goes on from what is there.
-        Err(_) if !m.leads() => return Ok(leader_route::not_leader()),
+        Err(_) if !m.leads() => return Ok(not_leader()),
         Err(e) => return Err(e.into()),
     };
     Ok(role_answer(&c, id, &hostname, becomes, revision))
@@ -237,4 +238,12 @@ pub(crate) fn warning(voters: usize) -> Option<String> {
             voters - 1
         )
     })
+}
+
+/// How far every node has come with a revision; `None` without a leader.
+pub(crate) async fn progress(c: &Cluster, revision: u64) -> Option<model::api::Convergence> {
+    let query = format!("/v1/convergence?revision={revision}");
+    from_leader(c, &query, |m| m.progress(revision, &c.intent(), &c.facts(), c.me))
+        .await
+        .ok()
 }

@@ -23,23 +23,17 @@ use netd_lifecycle::Cluster;
 use crate::{
     ApiState,
     answer::{Answer, Body, Fail, segment},
-    tasks,
+    stream_query::{STUCK, TROUBLE, from_leader},
 };
-
-/// A worker asks this of a manager.
-pub(crate) const STUCK: &str = "stuck";
-/// And this ([`Manager::told`](crate::manager::Manager::told)).
-pub(crate) const TOLD: &str = "told";
 
 /// Why changes and moves of some services do not get on: what the leader's memory alone holds.
 async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n Name>) -> BTreeMap<Name, String> {
     let moves = |(name, s): (&Name, &Service)| Rollouts::concerns(s, intent.leaving.contains_key(name));
     let mut known = names.filter_map(|n| intent.services.get_key_value(n));
     // Most often there is nothing to ask for.
-    match (known.any(moves), c.leading()) {
-        (false, _) => BTreeMap::new(),
-        (true, Some(m)) => m.stuck(),
-        (true, None) => c.ask_manager(STUCK).await.unwrap_or_default(),
+    match known.any(moves) {
+        false => BTreeMap::new(),
+        true => from_leader(c, STUCK.0, |m| m.stuck()).await.unwrap_or_default(),
     }
 }
 
@@ -48,10 +42,7 @@ async fn explain(c: &Cluster, intent: &Intent, views: &mut [ServiceView]) {
     if views.iter().all(|v| v.ready >= v.wanted) {
         return;
     }
-    let mut told = match c.leading() {
-        Some(m) => m.told(intent),
-        None => c.ask_manager(TOLD).await.unwrap_or_default(),
-    };
+    let mut told = from_leader(c, TROUBLE.0, |m| m.told(intent)).await.unwrap_or_default();
     for v in views {
         if let Some(told) = told.remove(&v.name) {
             (v.complete, v.failing) = (told.complete, told.reason());
@@ -350,7 +341,7 @@ pub(crate) async fn logs(
     if !c.intent().services.contains_key(&name) {
         return Err(unknown(&c, &name));
     }
-    Ok(Answer(tasks::gather(&c, &name, None, ask).await?))
+    Ok(Answer(c.manager()?.logs(&name, None, &ask, &c.facts()).await?))
 }
 
 pub(crate) async fn tasks(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
@@ -359,9 +350,5 @@ pub(crate) async fn tasks(State(d): State<ApiState>, path: Path<String>) -> Resu
     if !c.intent().services.contains_key(&name) {
         return Err(unknown(&c, &name));
     }
-    match c.leading() {
-        Some(m) => Ok(Answer(m.tasks(&name, &c.facts()))),
-        // The managers alone remember what became of earlier tasks.
-        None => Ok(Answer(c.ask_manager(&format!("/v1/services/{name}/tasks")).await?)),
-    }
+    Ok(Answer(c.manager()?.tasks(&name, &c.facts())))
 }

@@ -53,7 +53,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     };
     let intent = c.intent();
     let reconciled = c.reconciled();
-    let converged = c.progress(intent.revision).await.ok().map(|p| p.converged);
+    let converged = nodes::progress(&c, intent.revision).await.map(|p| p.converged);
     let mut problems = reconciled.problems.clone();
     problems.extend(d.problems());
     problems.extend(c.trouble());
@@ -98,7 +98,8 @@ pub(crate) async fn convergence(
     State(d): State<ApiState>,
     Query(q): Query<ConvergenceQuery>,
 ) -> Result<Answer<Convergence>, Fail> {
-    Ok(Answer(d.cluster()?.progress(q.revision).await?))
+    let c = d.cluster()?;
+    Ok(Answer(c.manager()?.progress(q.revision, &c.intent(), &c.facts(), c.me)))
 }
 
 /// A change of the CA that takes longer than it should.

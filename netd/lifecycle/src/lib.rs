@@ -29,7 +29,6 @@ use std::{
     },
 };
 
-use futures_util::future::BoxFuture;
 use locked::Locked;
 use model::{ApiError, Code, Intent};
 use netd_agent::{
@@ -54,11 +53,8 @@ pub struct Plugins {
     pub open_datapath: OpenDatapath,
     /// The socket's API. It also answers the requests that other managers pass on.
     pub router: fn(Arc<Daemon>) -> axum::Router,
-    pub query: AnswerQuery,
+    pub query: netd_manager::QueryHandler,
 }
-
-/// Answers a read that came over a node's stream: status code and JSON.
-pub type AnswerQuery = fn(Arc<Daemon>, String) -> BoxFuture<'static, (u16, String)>;
 
 /// The daemon.
 pub struct Daemon {
@@ -272,17 +268,8 @@ impl Daemon {
                 vault: self.vault.clone(),
                 open_datapath: self.plugins.open_datapath,
                 runners: self.runners.clone(),
-                router: Box::new({
-                    let daemon = Arc::downgrade(self);
-                    move || daemon.upgrade().map(|d| (d.plugins.router)(d))
-                }),
-                query: Box::new({
-                    let daemon = Arc::downgrade(self);
-                    move |path| match daemon.upgrade() {
-                        Some(d) => (d.plugins.query)(d, path),
-                        None => Box::pin(async { (503, String::new()) }),
-                    }
-                }),
+                router: (self.plugins.router)(self.clone()),
+                query: self.plugins.query,
                 fatal: self.fatal.clone(),
             },
         )

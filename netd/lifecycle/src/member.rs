@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use model::{ApiError, Code, Intent, api::Convergence};
+use model::{ApiError, Intent};
 use netd_agent::{
     Agent, AgentParts,
     address::{NodeAddress, listen, rpc_listen, where_now},
@@ -12,9 +12,8 @@ use netd_agent::{
 };
 use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
-use netd_manager::{FirstCommand, Manager, NodeView, QueryHandler, RouterSource};
+use netd_manager::{FirstCommand, Manager, NodeView, QueryHandler};
 use netd_rpc::IntentWatch;
-use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
@@ -31,7 +30,7 @@ pub(crate) struct ClusterEntry {
     pub(crate) vault: Arc<Vault>,
     pub(crate) open_datapath: OpenDatapath,
     pub(crate) runners: Runners,
-    pub(crate) router: RouterSource,
+    pub(crate) router: axum::Router,
     pub(crate) query: QueryHandler,
     /// Told why the daemon must end.
     pub(crate) fatal: mpsc::Sender<String>,
@@ -155,28 +154,6 @@ impl Cluster {
             c.manager.subscribe(),
         ));
         Ok(c)
-    }
-
-    /// How far every node has come with a revision.
-    pub async fn progress(&self, revision: u64) -> Result<Convergence, ApiError> {
-        match self.leading() {
-            Some(m) => Ok(m.progress(revision, &self.intent(), &self.facts(), self.me)),
-            None => self.ask_manager(&format!("/v1/convergence?revision={revision}")).await,
-        }
-    }
-
-    /// Reads a path that only managers' memory can answer.
-    pub async fn ask_manager<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        let away = || ApiError::new(Code::Unavailable, "no manager is reached", "netctl cluster members");
-        if !*self.uplink.connected().borrow() {
-            return Err(away());
-        }
-        let (status, body) = self.uplink.query(path).await?;
-        if status == 200 {
-            serde_json::from_str(&body).map_err(|e| ApiError::internal("a manager's answer", e))
-        } else {
-            Err(serde_json::from_str(&body).unwrap_or_else(|_| away()))
-        }
     }
 
     /// Why this manager is not announced where it should be.

@@ -120,7 +120,7 @@ impl DispatcherBackend for ManagerBackend {
     }
 
     fn query(&self, _node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {
-        Box::pin(async move { (self.node.query)(path).await })
+        (self.node.query)(self.node.router.clone(), path)
     }
 
     fn gossip_of(&self, node: NodeId) -> Option<SocketAddr> {
@@ -166,9 +166,7 @@ impl DispatcherBackend for ManagerBackend {
     fn http(&self, stream: PeerStream, peer: PeerId) -> BoxFuture<'_, std::io::Result<()>> {
         Box::pin(async move {
             admit_manager(&self.known.now(), &peer).map_err(std::io::Error::other)?;
-            let gone = || std::io::Error::other("netd is stopping");
-            let router = (self.node.router)().ok_or_else(gone)?;
-            leader_client::serve_http(stream, peer, router).await
+            leader_client::serve_http(stream, peer, self.node.router.clone()).await
         })
     }
 }

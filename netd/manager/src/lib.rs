@@ -56,7 +56,7 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
 pub use dispatcher::Leader;
-pub use node_view::{NodeView, QueryHandler, RouterSource};
+pub use node_view::{NodeView, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::{REQUEST, RequestId};
 

@@ -9,11 +9,8 @@ use netd_identity::{LockedNode, UnlockKey, Vault};
 use netd_rpc::NodeAddresses;
 use tokio::sync::watch;
 
-/// The socket's API, which answers other managers too; `None` once netd stops.
-pub type RouterSource = Box<dyn Fn() -> Option<axum::Router> + Send + Sync>;
-
 /// Answers a read that a worker passes on: status code and JSON.
-pub type QueryHandler = Box<dyn Fn(String) -> BoxFuture<'static, (u16, String)> + Send + Sync>;
+pub type QueryHandler = fn(axum::Router, String) -> BoxFuture<'static, (u16, String)>;
 
 /// The node that a manager runs on.
 pub struct NodeView {
@@ -22,7 +19,8 @@ pub struct NodeView {
     pub facts: watch::Receiver<Arc<Facts>>,
     pub addresses: watch::Receiver<NodeAddresses>,
     pub vault: Arc<Vault>,
-    pub router: RouterSource,
+    /// The socket's API, which answers other nodes too.
+    pub router: axum::Router,
     pub query: QueryHandler,
 }
 

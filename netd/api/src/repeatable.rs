@@ -1,0 +1,73 @@
+//! A request held in memory, so that it can be repeated after a change of leader.
+
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{HeaderMap, Method},
+};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Limited};
+use model::{Code, api::REQUEST_HEADER};
+
+use crate::{
+    answer::{Fail, MAX_BODY},
+    internal::MAX,
+};
+
+pub(crate) struct Repeatable {
+    pub(crate) method: Method,
+    /// With the query string.
+    pub(crate) path: String,
+    headers: HeaderMap,
+    extensions: axum::http::Extensions,
+    pub(crate) body: Bytes,
+    /// The same for every try, so that the log applies the change once.
+    pub(crate) id: u128,
+}
+
+impl Repeatable {
+    pub(crate) async fn read(req: Request) -> Result<Repeatable, Fail> {
+        let (head, body) = req.into_parts();
+        let body = Limited::new(body, MAX_BODY + MAX).collect().await.map_err(|e| {
+            Fail::new(
+                Code::Invalid,
+                format!("the body cannot be read: {e}"),
+                format!("at most {MAX_BODY} octets of JSON"),
+            )
+        })?;
+        let given = head.headers.get(REQUEST_HEADER).map(|v| {
+            let id = v.to_str().ok().and_then(|v| u128::from_str_radix(v, 16).ok());
+            id.ok_or_else(|| {
+                Fail::new(
+                    Code::Invalid,
+                    format!("{REQUEST_HEADER} is no hexadecimal number of at most 32 digits"),
+                    "",
+                )
+            })
+        });
+        Ok(Repeatable {
+            path: head
+                .uri
+                .path_and_query()
+                .map_or_else(|| "/".to_owned(), |p| p.to_string()),
+            method: head.method,
+            headers: head.headers,
+            extensions: head.extensions,
+            body: body.to_bytes(),
+            id: match given {
+                Some(id) => id?,
+                None => u128::from_le_bytes(netd_identity::random().map_err(|e| Fail(e.into()))?),
+            },
+        })
+    }
+
+    pub(crate) fn rebuild(&self) -> Request {
+        let mut req = Request::new(Body::from(self.body.clone()));
+        *req.method_mut() = self.method.clone();
+        // It came from a request line.
+        *req.uri_mut() = self.path.parse().unwrap_or_default();
+        *req.headers_mut() = self.headers.clone();
+        *req.extensions_mut() = self.extensions.clone();
+        req
+    }
+}
