@@ -1,6 +1,7 @@
 //! netd: the daemon of a node.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 
+mod log_filter;
 mod notify;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -146,7 +147,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 }
 
 fn logs(level: &str, format: LogFormat) -> anyhow::Result<()> {
-    let filter = tracing_subscriber::EnvFilter::try_new(level)?;
+    let filter = tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);
