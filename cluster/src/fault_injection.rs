@@ -73,6 +73,14 @@ mutants! {
     AnyToken,
     /// lets log time go back at a new leader
     TimeGoesBack,
+    /// marks a node down before its grace has passed
+    SkipGrace,
+    /// switches gossip keys before all living nodes have the new one
+    SwitchKeyEarly,
+    /// switches the CA before all living nodes are ready for it
+    SwitchRootEarly,
+    /// keeps gossip keys that a removed node knows
+    KeepLeakedKeys,
     /// accepts rows that their owner did not sign
     AcceptForeignRow,
     /// brings removed rows back

@@ -6,10 +6,13 @@
 
 pub mod fault_injection;
 pub mod ipam;
+pub mod key_rotation;
 pub mod log;
 pub mod membership;
+pub mod node_monitor;
 pub mod placement;
 pub mod raft;
+pub mod raft_members;
 pub mod raft_node;
 pub mod rollout;
 pub mod rows;

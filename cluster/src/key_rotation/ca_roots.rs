@@ -1,0 +1,140 @@
+//! The phases of a CA rotation.
+
+use serde::{Deserialize, Serialize};
+
+/// Former roots that are remembered: their certificates may be traded in, and they vouch for their successors.
+const FORMER: usize = 4;
+
+/// A root of the CA: a real certificate in netd, a number in the simulator.
+pub trait RootCertificate {
+    /// The public part, as nodes receive it.
+    fn cert(&self) -> &str;
+    /// The name under which nodes report it.
+    fn fingerprint(&self) -> String;
+    fn without_key(self) -> Self;
+}
+
+/// Where a change of the CA stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CaPhase {
+    /// All nodes learn to trust the new root; the old one signs.
+    Trust,
+    /// The new root signs; all nodes renew their certificates.
+    Renew,
+}
+
+/// A change of the CA under way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaChange<R> {
+    /// Where it stands.
+    pub phase: CaPhase,
+    /// The other root beside the one that signs: the new one, or the old one.
+    other: R,
+    /// Since when, log time, ms.
+    pub since_ms: u64,
+}
+
+/// The CA's current, coming and former roots. The log stores this as JSON, so the field names must stay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaRoots<R> {
+    /// Signs now.
+    root: R,
+    /// Under way.
+    pub change: Option<CaChange<R>>,
+    /// How many roots there have been.
+    number: u32,
+    /// Certificates by which roots vouch for their successors, newest first, PEM.
+    #[serde(default)]
+    crosses: Vec<String>,
+    /// Certificates of roots that are not trusted any more, newest first, PEM.
+    #[serde(default)]
+    former: Vec<String>,
+}
+
+impl<R: RootCertificate> CaRoots<R> {
+    pub fn new(root: R) -> Self {
+        CaRoots {
+            root,
+            change: None,
+            number: 1,
+            crosses: Vec::new(),
+            former: Vec::new(),
+        }
+    }
+
+    /// The root that signs.
+    pub fn root(&self) -> &R {
+        &self.root
+    }
+
+    /// Roots that are trusted, the one that signs first.
+    pub fn trusted(&self) -> Vec<&R> {
+        let other = self.change.iter().map(|c| &c.other);
+        std::iter::once(&self.root).chain(other).collect()
+    }
+
+    /// Certificates of all roots, also of those that are not trusted any more, PEM.
+    pub fn known(&self) -> impl Iterator<Item = &str> {
+        let trusted = self.trusted().into_iter().map(R::cert);
+        trusted.chain(self.former.iter().map(String::as_str))
+    }
+
+    /// The root that nodes learn to trust, and later get their certificates from.
+    pub fn coming(&self) -> &R {
+        match &self.change {
+            Some(c) if c.phase == CaPhase::Trust => &c.other,
+            _ => &self.root,
+        }
+    }
+
+    /// Cross certificates that lead from former roots to the newest one, newest first, PEM.
+    pub fn crosses(&self) -> &[String] {
+        &self.crosses
+    }
+
+    /// The serial number of the next root; the first root has 1.
+    pub fn next_number(&self) -> u32 {
+        self.number + 1
+    }
+
+    /// Starts a rotation to `new`. `cross` is its certificate signed by the current root, if that root's key is available.
+    /// Returns false, and changes nothing, if a rotation is in progress or `new` signs already.
+    #[must_use]
+    pub fn rotate_to(&mut self, new: R, cross: Option<String>, now_ms: u64) -> bool {
+        if self.change.is_some() || new.cert() == self.root.cert() {
+            return false;
+        }
+        if let Some(cross) = cross {
+            self.crosses.insert(0, cross);
+            self.crosses.truncate(FORMER);
+        }
+        self.number += 1;
+        self.change = Some(CaChange {
+            phase: CaPhase::Trust,
+            other: new,
+            since_ms: now_ms,
+        });
+        true
+    }
+
+    /// All trust the new root: it signs from now on, and the old key is forgotten.
+    pub(super) fn renew(&mut self, now_ms: u64) {
+        if let Some(c) = self.change.take() {
+            let old = std::mem::replace(&mut self.root, c.other).without_key();
+            self.change = Some(CaChange {
+                phase: CaPhase::Renew,
+                other: old,
+                since_ms: now_ms,
+            });
+        }
+    }
+
+    /// All have renewed: the old root counts for nothing.
+    pub(super) fn finish(&mut self) {
+        if let Some(c) = self.change.take() {
+            self.former.insert(0, c.other.cert().to_owned());
+            self.former.truncate(FORMER);
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Decides when the leader takes the next step in a rotation of the CA or of the gossip keys.
+//!
+//! All nodes first learn to accept the new key, then use it, and only then drop the old one. The phase is in the log, so
+//! any later leader continues the rotation.
+
+mod ca_roots;
+mod gossip_keys;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use model::{Intent, NodeId, api::NodeHealth, intent::Trust};
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    ca_roots::{CaChange, CaPhase, CaRoots, RootCertificate},
+    gossip_keys::{GossipKeys, GossipPhase},
+};
+use crate::fault_injection::{self, Mutant};
+
+/// Name of [`CaRoots`] among the managers' secrets.
+pub const CA_SECRET: &str = "ca";
+/// Name of [`GossipKeys`] among the managers' secrets.
+pub const GOSSIP_SECRET: &str = "gossip";
+
+/// A phase of a change of the CA does not wait longer for nodes that should answer and do not: they come back by trading
+/// in their old certificate.
+pub const CA_DEADLINE: Duration = Duration::from_secs(3600);
+/// The same for gossip keys. A node that lacks the new one gets it with its next stream.
+pub const GOSSIP_DEADLINE: Duration = Duration::from_secs(30);
+
+/// What a node has reported that it holds.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Holding {
+    /// Fingerprints of the roots that it trusts.
+    pub roots: Vec<String>,
+    /// Fingerprint of the root that its certificate is from.
+    pub issuer: String,
+    /// End of its certificate, seconds since 1970.
+    pub until: u64,
+    /// Numbers of its gossip keys, the one that it seals with first.
+    pub gossip: Vec<u32>,
+}
+
+/// A node as the leader sees it.
+#[derive(Debug, Clone)]
+pub struct KeyHolder {
+    /// By gossip. A node that the log holds for dead counts as [`NodeHealth::Down`].
+    pub health: NodeHealth,
+    /// Its last report.
+    pub holds: Option<Holding>,
+}
+
+/// All nodes as manager `me` sees them. `report` returns a node's holding only while its stream is connected.
+pub fn key_holders(
+    intent: &Intent,
+    me: NodeId,
+    health: &BTreeMap<NodeId, NodeHealth>,
+    report: impl Fn(NodeId) -> Option<Holding>,
+) -> BTreeMap<NodeId, KeyHolder> {
+    let holders = intent.nodes.iter().map(|(id, n)| {
+        let health = match health.get(id) {
+            _ if *id == me => NodeHealth::Ready,
+            // It may be down for tasks alone.
+            Some(NodeHealth::Ready) => NodeHealth::Ready,
+            _ if n.down => NodeHealth::Down,
+            Some(h) => *h,
+            None => NodeHealth::Unknown,
+        };
+
+        let holds = report(*id);
+        (*id, KeyHolder { health, holds })
+    });
+    holders.collect()
+}
+
+/// What to do next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RotationStep {
+    /// The new root signs.
+    CaRenew,
+    /// The old root counts for nothing.
+    CaFinish,
+    /// A new gossip key, for all to open with.
+    GossipReceive,
+    /// The new gossip key seals.
+    GossipSend,
+    /// The change of gossip keys is over.
+    GossipFinish,
+    /// The keys stay, but the intent does not show them yet.
+    PublishTrust,
+}
+
+impl RotationStep {
+    /// Changes the keys. The caller then proposes them together with their [`KeyRotation::trust`].
+    /// `entropy` becomes the new gossip key, if this step makes one.
+    pub fn apply<R: RootCertificate>(
+        self,
+        ca: &mut CaRoots<R>,
+        gossip: &mut GossipKeys,
+        removed_at: u64,
+        now_ms: u64,
+        entropy: [u8; 32],
+    ) {
+        match self {
+            RotationStep::CaRenew => ca.renew(now_ms),
+            RotationStep::CaFinish => ca.finish(),
+            RotationStep::GossipReceive => gossip.receive(removed_at, now_ms, entropy),
+            RotationStep::GossipSend => gossip.send(now_ms),
+            RotationStep::GossipFinish => gossip.finish(),
+            RotationStep::PublishTrust => {}
+        }
+    }
+}
+
+/// The keys as the log holds them. The leader needs no other memory.
+#[derive(Debug)]
+pub struct KeyRotation<'a, R> {
+    pub ca: &'a CaRoots<R>,
+    pub gossip: &'a GossipKeys,
+}
+
+impl<R: RootCertificate> KeyRotation<'_, R> {
+    /// The step that is due at log time `now_ms`. `removed_at` is the log index of the last removal of a node.
+    /// `nodes` may be empty unless a rotation is [in progress](Self::in_progress).
+    pub fn next_step(
+        &self,
+        now_ms: u64,
+        intent: &Intent,
+        removed_at: u64,
+        nodes: &BTreeMap<NodeId, KeyHolder>,
+    ) -> Option<RotationStep> {
+        let period = Duration::from_millis(intent.settings.gossip_key_rotation_ms);
+        self.gossip_step(now_ms, period, removed_at, nodes)
+            .or_else(|| self.ca_step(now_ms, nodes))
+            .or_else(|| (intent.trust != self.trust()).then_some(RotationStep::PublishTrust))
+    }
+
+    fn gossip_step(
+        &self,
+        now_ms: u64,
+        period: Duration,
+        removed_at: u64,
+        nodes: &BTreeMap<NodeId, KeyHolder>,
+    ) -> Option<RotationStep> {
+        let Some(phase) = self.gossip.phase else {
+            let due = removed_at > self.gossip.after || passed(now_ms, self.gossip.made_ms, period);
+            return due.then_some(RotationStep::GossipReceive);
+        };
+        let ready = self.gossip_waits(nodes).is_empty()
+            || passed(now_ms, self.gossip.since_ms, GOSSIP_DEADLINE)
+            || fault_injection::on(Mutant::SwitchKeyEarly);
+        ready.then_some(match phase {
+            GossipPhase::Receive => RotationStep::GossipSend,
+            GossipPhase::Send => RotationStep::GossipFinish,
+        })
+    }
+
+    fn ca_step(&self, now_ms: u64, nodes: &BTreeMap<NodeId, KeyHolder>) -> Option<RotationStep> {
+        let change = self.ca.change.as_ref()?;
+        let ready = self.ca_waits(nodes).is_empty()
+            || passed(now_ms, change.since_ms, CA_DEADLINE)
+            || fault_injection::on(Mutant::SwitchRootEarly);
+        ready.then_some(match change.phase {
+            CaPhase::Trust => RotationStep::CaRenew,
+            CaPhase::Renew => RotationStep::CaFinish,
+        })
+    }
+
+    pub fn in_progress(&self) -> bool {
+        self.ca.change.is_some() || self.gossip.phase.is_some()
+    }
+
+    /// Nodes that a change of the CA waits for.
+    pub fn ca_waits(&self, nodes: &BTreeMap<NodeId, KeyHolder>) -> Vec<NodeId> {
+        let Some(change) = &self.ca.change else {
+            return Vec::new();
+        };
+        let wanted = self.ca.coming().fingerprint();
+        let done = |h: &Holding| match change.phase {
+            CaPhase::Trust => h.roots.contains(&wanted),
+            CaPhase::Renew => h.issuer == wanted,
+        };
+        // A daemon that is silent on a living host is restarted soon: it is waited for.
+        let waits = |s: &KeyHolder| s.health != NodeHealth::Down && !s.holds.as_ref().is_some_and(done);
+        nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
+    }
+
+    /// Nodes that a change of the gossip keys waits for.
+    pub fn gossip_waits(&self, nodes: &BTreeMap<NodeId, KeyHolder>) -> Vec<NodeId> {
+        let newest = self.gossip.newest();
+        let done = |h: &Holding| match self.gossip.phase {
+            Some(GossipPhase::Receive) => h.gossip.contains(&newest),
+            Some(GossipPhase::Send) => h.gossip.first() == Some(&newest),
+            None => true,
+        };
+        let living = |h| matches!(h, NodeHealth::Ready | NodeHealth::Unknown);
+        let waits = |s: &KeyHolder| living(s.health) && !s.holds.as_ref().is_some_and(done);
+        nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
+    }
+
+    /// What all nodes are told.
+    pub fn trust(&self) -> Trust {
+        Trust {
+            roots: self.ca.trusted().into_iter().map(|r| r.cert().to_owned()).collect(),
+            issuer: self.ca.root().fingerprint(),
+            gossip: self.gossip.keys().iter().map(|k| k.id).collect(),
+        }
+    }
+}
+
+fn passed(now_ms: u64, since_ms: u64, limit: Duration) -> bool {
+    u128::from(now_ms.saturating_sub(since_ms)) >= limit.as_millis()
+}

@@ -1,0 +1,152 @@
+//! Decides when the leader moves slots off a node: it is dead beyond its grace, it has no runner, or a task has used up
+//! its restarts there.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use model::{
+    Intent, Name, NodeId,
+    api::NodeHealth,
+    intent::{Availability, Node, SlotSet},
+};
+
+use crate::{
+    fault_injection::{self, Mutant},
+    state::Command,
+};
+
+/// How long a returning node stays down while the leader waits to learn whether it has a runner.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between attempts to move slots that no other node could take.
+const AVOID_RETRY: Duration = Duration::from_secs(30);
+
+/// The leader's knowledge of the nodes at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct HealthView<'a> {
+    pub leader: NodeId,
+    /// From gossip.
+    pub health: &'a BTreeMap<NodeId, NodeHealth>,
+    /// Nodes that have reported to this leader.
+    pub reported: &'a BTreeSet<NodeId>,
+    /// Nodes that report no runner.
+    pub idle: &'a BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MonitorAction {
+    LogHealth {
+        node: NodeId,
+        health: NodeHealth,
+    },
+    LogMissingRunner {
+        node: NodeId,
+    },
+    /// Propose [`Command::SetNodeDown`]. The action repeats until the intent shows the change.
+    SetDown {
+        node: NodeId,
+        down: bool,
+    },
+}
+
+/// Slots of a service that have used up their restarts on a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExhaustedSlots {
+    pub service: Name,
+    pub node: NodeId,
+    pub slots: SlotSet,
+}
+
+impl ExhaustedSlots {
+    /// The command that moves them to other nodes.
+    pub fn command(&self) -> Command {
+        let ExhaustedSlots { service, node, slots } = self.clone();
+        Command::Avoid { service, node, slots }
+    }
+}
+
+/// The leader's timers. Drop them with the lead: a new leader starts every grace anew.
+#[derive(Debug, Default)]
+pub struct NodeMonitor {
+    /// Each node's health, and since when it has had it.
+    since: BTreeMap<NodeId, (NodeHealth, Duration)>,
+    /// The last answered attempt to move exhausted slots, and its time.
+    attempts: BTreeMap<(Name, NodeId), (SlotSet, Duration)>,
+}
+
+impl NodeMonitor {
+    /// Decides which nodes may have tasks. Call it periodically, because graces expire without an event.
+    pub fn handle_health(&mut self, now: Duration, intent: &Intent, view: HealthView<'_>) -> Vec<MonitorAction> {
+        let health_of = |id: NodeId| match id == view.leader {
+            true => NodeHealth::Ready,
+            false => view.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
+        };
+        let without_runner = without_runner(intent, view.idle, health_of);
+        let mut actions = Vec::new();
+        self.since.retain(|id, _| intent.nodes.contains_key(id));
+        for (&node, entry) in &intent.nodes {
+            let health = health_of(node);
+            let (last, since) = self.since.entry(node).or_insert((health, now));
+            if *last != health {
+                actions.push(MonitorAction::LogHealth { node, health });
+                (*last, *since) = (health, now);
+            }
+            let grace = match health {
+                NodeHealth::Unknown => continue,
+                NodeHealth::Down if fault_injection::on(Mutant::SkipGrace) => Duration::ZERO,
+                NodeHealth::Down => intent.settings.node_grace(),
+                NodeHealth::DaemonDown => intent.settings.daemon_grace(),
+                NodeHealth::Ready if entry.down && !view.reported.contains(&node) => REPORT_TIMEOUT,
+                NodeHealth::Ready => Duration::ZERO,
+            };
+            let down = health != NodeHealth::Ready || without_runner.contains(&node);
+            if entry.down != down && now.saturating_sub(*since) >= grace {
+                if without_runner.contains(&node) {
+                    actions.push(MonitorAction::LogMissingRunner { node });
+                }
+                actions.push(MonitorAction::SetDown { node, down });
+            }
+        }
+        actions
+    }
+
+    /// Takes all exhausted slots, and returns those to move now.
+    pub fn handle_exhausted(
+        &mut self,
+        now: Duration,
+        intent: &Intent,
+        mut exhausted: BTreeMap<(Name, NodeId), SlotSet>,
+    ) -> Vec<ExhaustedSlots> {
+        self.attempts.retain(|key, _| exhausted.contains_key(key));
+        if intent.nodes.len() < 2 {
+            return Vec::new();
+        }
+        exhausted.retain(|key, slots| {
+            let last = self.attempts.get(key);
+            last.is_none_or(|(tried, at)| tried != slots || now.saturating_sub(*at) >= AVOID_RETRY)
+        });
+        let due = |((service, node), slots)| ExhaustedSlots { service, node, slots };
+        exhausted.into_iter().map(due).collect()
+    }
+
+    /// The log has moved these slots, or found no node for them. Without this call they are due again at once.
+    pub fn handle_answered(&mut self, now: Duration, tried: ExhaustedSlots) {
+        self.attempts.insert((tried.service, tried.node), (tried.slots, now));
+    }
+}
+
+/// Idle nodes that get no tasks for now: those without a runner, as long as another node has one. If none has, tasks are
+/// placed as ever, and `service ps` says what to start.
+fn without_runner(intent: &Intent, idle: &BTreeSet<NodeId>, health: impl Fn(NodeId) -> NodeHealth) -> BTreeSet<NodeId> {
+    let takes = |(id, node): (&NodeId, &Node)| {
+        node.availability == Availability::Active && !idle.contains(id) && health(*id) == NodeHealth::Ready
+    };
+    match intent.nodes.iter().any(takes) {
+        true => idle.clone(),
+        false => BTreeSet::new(),
+    }
+}

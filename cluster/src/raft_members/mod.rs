@@ -1,0 +1,198 @@
+//! Keeps Raft's membership equal to the roles in the log. A new manager joins as a learner, then votes; a demoted one is
+//! removed. The leader derives each step from the current state, so a change of leader loses nothing.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use model::{ApiError, Code, Intent, NodeId, intent::Role};
+
+use crate::{
+    raft::{Conf, ConfChange, ConfStep},
+    raft_node::{MAX_LAG, Status},
+    state::Command,
+};
+
+/// Pause after a membership change that failed.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a demotion waits for other membership changes to finish.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
+const FORCE_HINT: &str =
+    "start the other managers first; --force demotes it anyway, and the cluster waits until they are back";
+
+/// The leader's knowledge of the managers at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct ManagersView<'a> {
+    pub intent: &'a Intent,
+    pub status: &'a Status,
+    /// Raft ids of the other managers that answer on Raft's streams.
+    pub reached: &'a BTreeSet<u64>,
+}
+
+/// Decides the leader's changes to Raft's membership.
+#[derive(Debug, Default)]
+pub struct Members {
+    /// Raft ids under demotion. The log still lists them as managers, but they must not be added again.
+    leaving: BTreeSet<u64>,
+}
+
+impl Members {
+    /// The next single step towards the roles in the log.
+    pub fn next_change(&self, view: ManagersView<'_>) -> Option<ConfChange> {
+        let ManagersView {
+            intent,
+            status,
+            reached,
+        } = view;
+        let Conf { voters, learners, .. } = &status.conf;
+        let wanted: BTreeSet<u64> = intent.nodes.values().filter_map(|n| n.raft).collect();
+        let step = |step, id: &u64| {
+            Some(ConfChange {
+                steps: vec![(step, *id)],
+            })
+        };
+        if !status.conf.outgoing.is_empty() {
+            // On its way from one configuration to the next.
+            return None;
+        }
+        let gone = |id: &&u64| !wanted.contains(id) && **id != status.id;
+        if let Some(id) = voters.iter().chain(learners).find(gone) {
+            return step(ConfStep::Remove, id);
+        }
+        // A learner that cannot be reached would only be a name on a list.
+        let may_come = |id: &&u64| reached.contains(id) && !self.leaving.contains(id);
+        let new = |id: &&u64| !status.conf.contains(**id) && may_come(id);
+        if let Some(id) = wanted.iter().find(new) {
+            return step(ConfStep::Learner, id);
+        }
+        let lag: BTreeMap<u64, u64> = status.members.iter().filter_map(|m| Some((m.id, m.matched?))).collect();
+        let ready = |id: &&u64| {
+            let has = lag.get(id).copied().unwrap_or(0);
+            may_come(id) && wanted.contains(id) && has > 0 && has + MAX_LAG >= status.last_index
+        };
+        step(ConfStep::Voter, learners.iter().find(ready)?)
+    }
+
+    /// Starts to demote a manager other than the leader. Returns `None` if the node is no manager.
+    /// Call [`Members::end_demotion`] afterwards, also if the demotion fails or is cancelled.
+    pub fn begin_demotion(
+        &mut self,
+        now: Duration,
+        view: ManagersView<'_>,
+        node: NodeId,
+        force: bool,
+    ) -> Result<Option<Demotion>, ApiError> {
+        let Some((raft, hostname)) = view
+            .intent
+            .nodes
+            .get(&node)
+            .and_then(|n| Some((n.raft?, n.hostname.clone())))
+        else {
+            return Ok(None);
+        };
+        if managers(view.intent) == 1 {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("{node} ({hostname}) is the last manager: the cluster would end"),
+                "netctl node promote NODE",
+            ));
+        }
+        let demotion = Demotion {
+            node,
+            hostname,
+            raft,
+            deadline: now + DEMOTION_TIMEOUT,
+        };
+        if !force && let Some(why) = too_few_without(view, raft) {
+            return Err(demotion.refusal(&why, FORCE_HINT));
+        }
+        self.leaving.insert(raft);
+        Ok(Some(demotion))
+    }
+
+    /// If the log still lists the node as a manager, it joins Raft again.
+    pub fn end_demotion(&mut self, demotion: &Demotion) {
+        self.leaving.remove(&demotion.raft);
+    }
+}
+
+/// A demotion in progress. The manager leaves Raft first, because as a worker it deletes its log.
+#[derive(Debug)]
+pub struct Demotion {
+    pub node: NodeId,
+    hostname: String,
+    raft: u64,
+    deadline: Duration,
+}
+
+#[derive(Debug, PartialEq)]
+pub enum DemotionStep {
+    /// Change the membership, then ask for the next step.
+    Change(ConfChange),
+    /// The outcome of this command is the outcome of the demotion.
+    Propose(Box<Command>),
+}
+
+impl Demotion {
+    pub fn next_step(&self, status: &Status) -> DemotionStep {
+        match status.conf.contains(self.raft) {
+            true => DemotionStep::Change(ConfChange {
+                steps: vec![(ConfStep::Remove, self.raft)],
+            }),
+            false => DemotionStep::Propose(Box::new(Command::SetRole {
+                node: self.node,
+                role: Role::Worker,
+                rpc: None,
+            })),
+        }
+    }
+
+    /// Whether to continue, after [`RETRY_PAUSE`], when Raft was busy or the outcome of a change is unknown.
+    pub fn may_retry(&self, now: Duration, status: &Status) -> bool {
+        now < self.deadline && status.leads
+    }
+
+    /// The error for the user when the manager cannot leave Raft.
+    pub fn refusal(&self, why: &str, hint: &str) -> ApiError {
+        let Demotion { node, hostname, .. } = self;
+        ApiError::new(
+            Code::Conflict,
+            format!("demoting {node} ({hostname}) would break the quorum: {why}"),
+            hint,
+        )
+    }
+}
+
+/// Whether the leader must hand over before `node` is demoted. A leader cannot remove itself; its successor does that.
+pub fn must_hand_over(intent: &Intent, leader: NodeId, node: NodeId) -> bool {
+    node == leader && managers(intent) > 1
+}
+
+/// The best manager to lead next: the responsive voter with the longest log.
+pub fn successor(status: &Status) -> Option<u64> {
+    let able = status.members.iter().filter(|m| m.voter && m.heard);
+    able.max_by_key(|m| m.matched).map(|m| m.id)
+}
+
+fn managers(intent: &Intent) -> usize {
+    intent.nodes.values().filter(|n| n.role == Role::Manager).count()
+}
+
+/// Why the managers that would be left without one could not agree on anything. Raft itself misses a manager only after
+/// an election timeout; a stream that broke tells at once.
+fn too_few_without(view: ManagersView<'_>, raft: u64) -> Option<String> {
+    let ManagersView { status, reached, .. } = view;
+    let left: Vec<u64> = status.conf.voters.iter().copied().filter(|v| *v != raft).collect();
+    let can = left.iter().filter(|v| **v == status.id || reached.contains(v)).count();
+    let quorum = left.len() / 2 + 1;
+    (!left.is_empty() && can < quorum).then(|| {
+        format!(
+            "only {can} of the {} remaining managers can be reached, {quorum} must agree",
+            left.len()
+        )
+    })
+}
