@@ -1,4 +1,3 @@
-
 use model::intent::{Machine, Role};
 
 use super::*;

@@ -243,6 +243,34 @@ fn a_leader_dies_and_another_leads() {
 }
 
 #[test]
+fn old_entries_are_hidden_while_a_snapshot_is_being_written() {
+    let mut net = Net::new(3, 5);
+    net.until("a first entry", |n| n.nodes.values().all(|n| n.peer.commit() > 0));
+    let leader = net.leader().unwrap();
+    let lagging = leader % 3 + 1;
+    let away = net.nodes.remove(&lagging).unwrap();
+    for i in 0..20 {
+        net.propose(&i.to_string()).unwrap();
+        net.tick();
+    }
+    net.snapshot(leader);
+    net.nodes.insert(lagging, away);
+    for _ in 0..50 {
+        net.nodes.get_mut(&leader).unwrap().peer.tick().unwrap();
+        (1..=3).for_each(|id| net.work(id));
+        for m in std::mem::take(&mut net.wire) {
+            let peer = &mut net.nodes.get_mut(&m.to).unwrap().peer;
+            let before = peer.entry(1);
+            peer.handle(&m).unwrap();
+            if m.kind == MessageKind::Snapshot {
+                return assert!(before.is_some() && peer.entry(1).is_none());
+            }
+        }
+    }
+    panic!("the leader sent no snapshot");
+}
+
+#[test]
 fn members_come_as_learners_and_get_a_snapshot() {
     let mut net = Net::new(1, 5);
     net.nodes.get_mut(&1).unwrap().peer.campaign().unwrap();

@@ -1,4 +1,3 @@
-
 use model::intent::{Availability, Node};
 
 use super::*;

@@ -4,6 +4,7 @@
 
 mod disk;
 mod event;
+mod keys;
 mod net;
 mod oracle;
 mod rng;

@@ -88,6 +88,8 @@ pub(crate) struct Oracle {
     rafts: BTreeMap<u64, NodeId>,
     rafts_gone: BTreeSet<u64>,
     nodes_gone: BTreeSet<NodeId>,
+    /// Gossip keys that removed nodes may know.
+    pub leaked_keys: BTreeSet<u32>,
     blocks_free: BTreeMap<(Vni, u32), u64>,
     vips_free: BTreeMap<(Vni, Vip), u64>,
 }
@@ -323,6 +325,7 @@ impl Oracle {
                     return broken(17, format!("manager {id} was removed and not demoted"));
                 }
                 self.nodes_gone.insert(*id);
+                self.leaked_keys.extend(&old.trust.gossip);
             }
             if let Some(raft) = node.raft.filter(|r| now.and_then(|n| n.raft) != Some(*r)) {
                 self.rafts_gone.insert(raft);

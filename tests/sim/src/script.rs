@@ -79,6 +79,8 @@ pub enum Act {
     Wipe { host: u8, back_ms: u64 },
     /// The daemon stands still.
     Stop { host: u8, ms: u64 },
+    /// A host reports that its runner has stopped, or runs again.
+    Runner { host: u8, runs: bool },
     /// A clock leaps: the host was suspended.
     Leap { host: u8, secs: u64 },
     /// Nothing goes from one to the other.
@@ -139,8 +141,10 @@ pub enum Want {
     RemoveNetwork { network: u8 },
     /// Sets a node's availability: 0 active, 1 pause, 2 drain.
     Availability { host: u8, to: u8 },
-    /// The verdict on a node.
-    Down { host: u8, down: bool },
+    /// Starts a rotation of the CA.
+    RotateCa,
+    /// Sets the time between two rotations of the gossip keys.
+    GossipKeyPeriod { secs: u64 },
     /// A block for a node.
     Block { host: u8, network: u8 },
     /// Changes a setting.
@@ -281,10 +285,8 @@ impl Want {
                 host,
                 to: rng.below(3) as u8,
             },
-            88..92 => Want::Down {
-                host,
-                down: rng.chance(500),
-            },
+            88..90 => Want::RotateCa,
+            90..92 => Want::GossipKeyPeriod { secs: rng.range(4, 8) },
             92..96 => Want::Block { host, network },
             96 => Want::Remove { host },
             _ => Want::Release { host, network },
@@ -293,7 +295,7 @@ impl Want {
 }
 
 /// Kinds of [`Act::fault`].
-const FAULTS: u64 = 19;
+const FAULTS: u64 = 21;
 
 impl Act {
     fn fault(kind: u64, rng: &mut Rng, hosts: u8, usual: Weather, at: u64, out: &mut Vec<(u64, Act)>) {
@@ -381,6 +383,16 @@ impl Act {
             17 => match rng.chance(500) {
                 true => Act::Promote { host },
                 false => Act::Snapshot { host },
+            },
+            18 => {
+                out.push((at + for_ms, Act::Runner { host, runs: true }));
+                Act::Runner { host, runs: false }
+            }
+            // Long enough for gossip to confirm the death.
+            19 => Act::Crash {
+                host,
+                keep,
+                back_ms: 3_000 + for_ms,
             },
             _ => match rng.chance(500) {
                 true => Act::Forge { host, owner: other },

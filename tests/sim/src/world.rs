@@ -4,6 +4,10 @@ mod acts;
 mod agent;
 mod client;
 mod host;
+mod key_rotation;
+mod leader;
+mod node_monitor;
+mod raft_members;
 mod role;
 mod rollouts;
 mod trace;
@@ -28,6 +32,7 @@ use self::{
 use crate::{
     disk::Keep,
     event::{Event, Packet, Planned},
+    keys::ClusterKeys,
     net::Net,
     oracle::{Check, Oracle, Violation, broken},
     rng::Rng,
@@ -58,6 +63,12 @@ pub struct Report {
     pub committed: u64,
     /// Terms in which somebody led.
     pub terms: usize,
+    /// How often a leader declared a node dead.
+    pub deaths: u64,
+    /// Rotations of the CA that were begun.
+    pub ca_rotations: u32,
+    /// Rotations of the gossip keys that were begun.
+    pub gossip_rotations: u32,
     /// Simulated time, µs.
     pub time: u64,
 }
@@ -87,6 +98,7 @@ pub(crate) struct World {
     pub(crate) requests: u64,
     pub(crate) acknowledged: u64,
     pub(crate) reads: u64,
+    pub(crate) deaths: u64,
     pub(crate) looked: u64,
     /// No more faults: everybody may take the time that it needs.
     pub(crate) quiet: bool,
@@ -102,6 +114,7 @@ pub fn run(script: &Script, told: bool) -> Report {
     let mut world = World::new(script.clone());
     world.told = told;
     let violation = world.play().err().map(|v| (world.now, v));
+    let keys = ClusterKeys::read(&world.oracle.state).unwrap_or_else(ClusterKeys::first);
     Report {
         violation,
         trace: world.trace,
@@ -110,6 +123,9 @@ pub fn run(script: &Script, told: bool) -> Report {
         reads: world.reads,
         committed: world.oracle.committed(),
         terms: world.oracle.terms(),
+        deaths: world.deaths,
+        ca_rotations: keys.ca.next_number() - 2,
+        gossip_rotations: keys.gossip.newest() - 1,
         time: world.now,
     }
 }
@@ -138,6 +154,7 @@ impl World {
             requests: 0,
             acknowledged: 0,
             reads: 0,
+            deaths: 0,
             looked: 0,
             quiet: false,
             trace: 0,
@@ -251,11 +268,16 @@ impl World {
             self.hosts[host].up = true;
         }
         self.found()?;
+        let mut secrets = ClusterKeys::first().secrets();
+        secrets.insert(TOKEN_WORKER.into(), Secret(b"the token of workers".to_vec()));
         let init = InitCluster {
             cluster: CLUSTER.into(),
             node: self.newcomer(0, Role::Manager),
             settings: ClusterSettings {
                 default_addr_pool6: Some(Ipv6Net::new_assert([0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0].into(), 48)),
+                // Shorter than most faults of a script.
+                node_grace_ms: 400,
+                daemon_grace_ms: 1_000,
                 ..ClusterSettings::default()
             },
             default_network: NetworkSpec {
@@ -263,7 +285,7 @@ impl World {
                 ..NetworkSpec::default()
             },
             avoid: vec![],
-            secrets: BTreeMap::from([(TOKEN_WORKER.into(), Secret(b"the token of workers".to_vec()))]),
+            secrets,
         };
         self.order(ADMIN, Command::InitCluster(init), Purpose::Join(0));
         for host in 1..self.hosts.len() {
@@ -333,6 +355,8 @@ impl World {
                     self.plan(h.stopped_until - self.now, Event::Agent { host, boot });
                     return Ok(());
                 }
+                let h = &mut self.hosts[host];
+                h.keys.follow(&h.view);
                 self.retry_role(host)?;
                 self.agent_round(host)
             }
@@ -385,6 +409,7 @@ impl World {
             h.disk.set_cost(200);
             h.stopped_until = 0;
             h.keep = None;
+            h.no_runner = false;
             if h.up {
                 // A disk that was to fail gets a whole one's habits.
                 h.disk.crash(Keep::All);
@@ -433,6 +458,8 @@ impl World {
                 _ => {}
             }
         }
+        self.all_nodes_are_up()?;
+        self.keys_are_settled()?;
         self.nothing_rolls()?;
         self.agents_agree()
     }

@@ -40,16 +40,21 @@ fn a_script_is_the_whole_run() {
 #[test]
 fn nothing_is_broken_in_the_first_seeds() {
     let (mut acknowledged, mut reads, mut terms) = (0, 0, 0);
+    let (mut deaths, mut roots, mut keys) = (0, 0, 0);
     for seed in 0..40 {
         let report = run(&Script::generate(seed), false);
         assert_eq!(report.violation, None, "seed {seed}");
         acknowledged += report.acknowledged;
         reads += report.reads;
         terms += report.terms;
+        deaths += report.deaths;
+        roots += report.ca_rotations;
+        keys += report.gossip_rotations;
     }
     // It would be easy to break nothing by doing nothing.
     assert!(
         acknowledged > 2000 && reads > 500 && terms > 100,
         "{acknowledged} {reads} {terms}"
     );
+    assert!(deaths > 20 && roots > 10 && keys > 20, "{deaths} {roots} {keys}");
 }

@@ -50,6 +50,7 @@ impl World {
                 self.wipe(usize::from(host), back_ms * 1000);
             }
             Act::Stop { host, ms } if ok(host) => self.hosts[usize::from(host)].stopped_until = self.now + ms * 1000,
+            Act::Runner { host, runs } if ok(host) => self.hosts[usize::from(host)].no_runner = !runs,
             Act::Leap { host, secs } if ok(host) => {
                 self.hosts[usize::from(host)].offset += secs * 1_000_000;
                 self.wake(usize::from(host), self.now);

@@ -9,7 +9,7 @@ use cluster::{
 use model::{
     Name, NetworkSpec, NodeId, PortSpec, ServiceSpec,
     ids::Proto,
-    intent::{Availability, Role, Trust},
+    intent::{Availability, Role},
     settings::{Change, Key, Value},
     spec::{Order, RollingUpdate},
 };
@@ -17,6 +17,7 @@ use model::{
 use super::World;
 use crate::{
     event::{ClientReply, ClientRequest, Event},
+    keys,
     oracle::{Check, gave},
     script::{CLIENTS, MAX_HOSTS, Want},
 };
@@ -29,9 +30,23 @@ pub(crate) const fn of_host(host: usize) -> usize {
 /// Whoever administers the cluster.
 pub(crate) const ADMIN: usize = CLIENTS as usize + MAX_HOSTS as usize;
 /// Clients in all.
-pub(crate) const ALL: usize = ADMIN + 1;
+pub(crate) const ALL: usize = LeaderTask::KeyRotation.client(MAX_HOSTS as usize);
 /// Tries of a client of the script before it gives up.
 const TRIES: u32 = 14;
+
+/// A leader's tasks that propose commands. Each has a client of its own, so that they run concurrently.
+#[derive(Clone, Copy)]
+pub(super) enum LeaderTask {
+    Demotion,
+    NodeMonitor,
+    KeyRotation,
+}
+
+impl LeaderTask {
+    pub(super) const fn client(self, host: usize) -> usize {
+        ADMIN + 1 + self as usize * MAX_HOSTS as usize + host
+    }
+}
 
 /// Why something is asked.
 #[derive(Debug, Clone, PartialEq)]
@@ -178,10 +193,11 @@ impl World {
                     _ => Availability::Drain,
                 },
             },
-            Want::Down { host, down } => Command::SetNodeDown {
-                node: node(host)?,
-                down,
-            },
+            Want::RotateCa => keys::rotate_ca(&self.oracle.state)?,
+            Want::GossipKeyPeriod { secs } => Command::UpdateSettings(vec![Change {
+                key: Key::GossipKeyRotation,
+                value: Value::Time(secs * 1000),
+            }]),
             Want::Block { host, network: n } => Command::AssignBlock {
                 node: node(host)?,
                 vni: vni(n)?,
@@ -195,10 +211,7 @@ impl World {
                 Command::ReplaceSecrets {
                     seen: self.oracle.state.secrets_at().saturating_sub(u64::from(old)),
                     secrets: [(TOKEN_WORKER.into(), Some(token))].into(),
-                    trust: Trust {
-                        gossip: vec![self.unique as u32],
-                        ..Trust::default()
-                    },
+                    trust: self.oracle.state.intent().trust.clone(),
                 }
             }
             Want::Stranger => Command::Join {

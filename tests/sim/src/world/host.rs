@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use cluster::rollout::Rollouts;
 use cluster::{
     log::{self, LogError},
     raft::MessageKind,
@@ -18,6 +17,8 @@ use super::{
     World,
     agent::{Agent, NodeDisk},
     client::of_host,
+    key_rotation::NodeKeys,
+    leader::LeaderState,
 };
 use crate::{
     disk::{Keep, SimDisk},
@@ -67,16 +68,16 @@ pub(crate) struct SimHost {
     /// The highest id that it knew to be used when it asked: an answer from before it began another log is none.
     pub(crate) asked_with: u64,
     pub(crate) renewing: bool,
-    pub(crate) changing: bool,
-    pub(crate) duty_at: u64,
+    pub(crate) next_round: u64,
     /// What it knows of the intent, on its disk.
     pub(crate) view: Arc<Intent>,
     pub(crate) recent: VecDeque<Arc<Intent>>,
     pub(crate) agent: Option<Agent>,
     pub(crate) kept: NodeDisk,
     pub(crate) rounds: u32,
-    /// As a leader: what it remembers of rollouts.
-    pub(crate) rollouts: Rollouts,
+    pub(crate) leader: LeaderState,
+    pub(crate) keys: NodeKeys,
+    pub(crate) no_runner: bool,
     /// What its disk keeps when its next write is torn.
     pub(crate) keep: Option<Keep>,
 }
@@ -97,9 +98,9 @@ impl SimHost {
         self.proposals.clear();
         self.reads.clear();
         (self.busy_until, self.stopped_until) = (0, 0);
-        (self.changing, self.seen, self.checked) = (false, (0, 0, 0), 0);
+        (self.seen, self.checked) = ((0, 0, 0), 0);
         self.recent.clear();
-        self.rollouts = Rollouts::default();
+        self.leader = LeaderState::default();
     }
 }
 
@@ -312,7 +313,7 @@ impl World {
             self.crash(host, keep, back * 1000);
             return Ok(());
         }
-        self.duties(host)?;
+        self.manager_round(host)?;
         let h = &self.hosts[host];
         if let Some(m) = &h.manager {
             let next = m.next().as_micros() as u64;
@@ -369,7 +370,7 @@ impl World {
                 };
                 self.tell(late, client, request, told);
             }
-            Output::Changed { .. } => self.hosts[host].changing = false,
+            Output::Changed { request, answer } => self.on_members_changed(host, request, &answer),
         }
         Ok(())
     }

@@ -25,7 +25,7 @@ impl World {
         }
         let intent = m.read().intent();
         let now = self.local(host);
-        let mut rollouts = std::mem::take(&mut self.hosts[host].rollouts);
+        let mut rollouts = std::mem::take(&mut self.hosts[host].leader.rollouts);
         let mut orders = Vec::new();
         rollouts.retain(&intent.services);
         for (name, service) in &intent.services {
@@ -36,7 +36,11 @@ impl World {
             let mut places = Vec::new();
             for (leaving, map) in [(false, &intent.placements), (true, &intent.leaving)] {
                 for (node, slots) in map.get(name).into_iter().flatten() {
-                    places.extend(slots.iter().map(|slot| self.place(host, name, *node, slot, leaving)));
+                    places.extend(
+                        slots
+                            .iter()
+                            .map(|slot| self.slot_node(host, name, *node, slot, leaving)),
+                    );
                 }
             }
             let step = rollouts.step(now, name, service, &places);
@@ -45,7 +49,7 @@ impl World {
                 orders.push(command);
             }
         }
-        self.hosts[host].rollouts = rollouts;
+        self.hosts[host].leader.rollouts = rollouts;
         for command in orders {
             self.order(of_host(host), command, Purpose::Other);
         }
@@ -53,11 +57,8 @@ impl World {
     }
 
     /// What a leader sees of a slot at a place: what is there now, if its host is reached.
-    fn place(&self, leader: usize, name: &Name, node: NodeId, slot: u32, leaving: bool) -> SlotNode {
-        let at = self.host_of(node).filter(|at| {
-            let h = &self.hosts[*at];
-            h.up && !h.removed && (*at == leader || (self.net.open(*at, leader) && self.net.open(leader, *at)))
-        });
+    fn slot_node(&self, leader: usize, name: &Name, node: NodeId, slot: u32, leaving: bool) -> SlotNode {
+        let at = self.host_of(node).filter(|at| self.connected(*at, leader));
         let endpoint = at.and_then(|at| self.hosts[at].kept.endpoints.get(&(name.clone(), slot)));
         SlotNode {
             slot,
