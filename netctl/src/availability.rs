@@ -11,7 +11,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, WaitArgs},
+    context::{Context, WaitArgs},
     managers::in_path,
     output::counted,
     progress::Progress,

@@ -17,7 +17,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, duration},
+    context::{Context, duration},
     progress::Progress,
 };
 

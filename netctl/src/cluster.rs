@@ -9,7 +9,7 @@ use model::intent::Availability;
 
 use crate::{
     Run, backup,
-    cli::{Context, ListArgs, duration},
+    context::{Context, ListArgs, duration},
     identity, managers,
     output::{Column, Table, cell, column},
     progress::Progress,
@@ -253,7 +253,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             let sentence = format!(
                 "this node is {}, a {} of cluster {}",
                 answer.node,
-                crate::node::role_word(answer.role),
+                crate::words::role_word(answer.role),
                 answer.cluster
             );
             cx.out.done(&sentence, &answer.node.to_string(), &answer)

@@ -11,7 +11,7 @@ use model::{ApiError, Code};
 use serde_json::Value;
 
 use crate::Run;
-use crate::cli::{Cli, Context};
+use crate::{cli::Cli, context::Context};
 
 /// The variable by which a shell asks.
 const ASKED: &str = "NETCTL_COMPLETE";

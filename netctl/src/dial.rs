@@ -6,7 +6,7 @@ use tokio::{
     net::UnixStream,
 };
 
-use crate::{Run, cli::Context};
+use crate::{Run, context::Context};
 
 pub(crate) async fn run(cx: &Context) -> Run {
     let path = match cx.client.target() {

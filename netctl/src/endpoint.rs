@@ -10,7 +10,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, ListArgs},
+    context::{Context, ListArgs},
     output::{Cell, Column, Table, Tone, cell, column, maybe, stderr, wide},
 };
 

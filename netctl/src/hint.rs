@@ -6,7 +6,7 @@
 use clap::Parser;
 use model::{PortSpec, hint::is_command};
 
-use crate::cli::Cli;
+use crate::{cli::Cli, shell_words::quoted};
 
 /// The lines of a hint as they are shown. `typed` are the words behind `netctl`.
 pub(crate) fn show(hint: &str, typed: &[String]) -> String {
@@ -130,16 +130,6 @@ fn with_flag(line: &str, typed: &[String]) -> Option<Vec<String>> {
         }
     }
     Some(words)
-}
-
-/// Words as a shell reads them again.
-pub(crate) fn quoted(words: &[String]) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,+%".contains(c);
-    let quote = |w: &String| match !w.is_empty() && w.chars().all(plain) {
-        true => w.clone(),
-        false => format!("'{}'", w.replace('\'', r"'\''")),
-    };
-    words.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
-    cli::{Context, WaitArgs, duration},
+    context::{Context, WaitArgs, duration},
     output,
     progress::Progress,
 };

@@ -10,7 +10,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::Context,
+    context::Context,
     output::{self, Format},
     when,
 };

@@ -9,6 +9,7 @@ mod backup;
 mod cli;
 mod cluster;
 mod complete;
+mod context;
 mod dial;
 mod endpoint;
 mod hint;
@@ -21,12 +22,14 @@ mod output;
 mod progress;
 mod service;
 mod settings;
+mod shell_words;
 mod status;
 mod steady;
 mod swarm;
 mod task;
 mod wait;
 mod when;
+mod words;
 
 #[cfg(test)]
 mod fixture;
@@ -39,7 +42,9 @@ use clap::{
 };
 use model::{ApiError, Code};
 
-use cli::{Cli, Context, Noun};
+use cli::{Cli, Noun};
+use context::Context;
+use shell_words::{quoted, typed};
 
 /// What a verb comes to.
 type Run = Result<(), ApiError>;
@@ -72,12 +77,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// The words behind `netctl`.
-fn typed() -> Vec<String> {
-    let words = std::env::args_os().skip(1);
-    words.map(|w| w.to_string_lossy().into_owned()).collect()
-}
-
 /// What was meant by words that are not netctl's; else says what is wrong with them.
 fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
     let typed = typed();
@@ -92,7 +91,7 @@ fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
         output::stderr(&explain(&e, &typed));
         ExitCode::from(e.code.exit())
     })?;
-    output::stderr(&format!("note: this is netctl {}\n", hint::quoted(&words)));
+    output::stderr(&format!("note: this is netctl {}\n", quoted(&words)));
     hint::parse(&words).map_err(|e| usage(&e))
 }
 
@@ -121,7 +120,7 @@ fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String>
     let mut words: Vec<String> = words.collect();
     let at = words.iter().position(|w| w == wrong)?;
     words.get_mut(at)?.clone_from(&known);
-    hint::parse(&words).is_ok().then(|| hint::quoted(&words))
+    hint::parse(&words).is_ok().then(|| quoted(&words))
 }
 
 async fn run(cli: Cli) -> Run {

@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Run,
-    cli::{Context, ListArgs, WaitArgs, duration},
-    node::{health_cell, role_word},
+    context::{Context, ListArgs, WaitArgs, duration},
     output::{Cell, Column, Format, Table, Tone, cell, column, maybe, stderr, wide},
     progress::Progress,
     wait,
+    words::{health_cell, role_word},
 };
 
 /// Between two looks at the members.

@@ -9,7 +9,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, ListArgs, WaitArgs},
+    context::{Context, ListArgs, WaitArgs},
     output::{Column, Table, cell, column, maybe, wide},
     progress::Progress,
     wait,

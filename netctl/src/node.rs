@@ -2,17 +2,18 @@
 
 use clap::Subcommand;
 use model::{
-    api::{NodeHealth, NodeView, TaskView},
-    intent::{Availability, Role},
+    api::{NodeView, TaskView},
+    intent::Availability,
     row::Datapath,
 };
 
 use crate::{
     Run, availability,
-    cli::{Context, ListArgs},
+    context::{Context, ListArgs},
     managers,
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
     service::tasks_table,
+    words::{health_cell, role_word},
 };
 
 #[derive(Debug, Subcommand)]
@@ -133,23 +134,6 @@ pub(crate) fn table(nodes: &[NodeView]) -> Table {
         table.row(n.id, cells, n);
     }
     table
-}
-
-/// A node's health in words.
-pub(crate) fn health_cell(health: NodeHealth) -> Cell {
-    match health {
-        NodeHealth::Ready => Cell::toned("ready", Tone::Good),
-        NodeHealth::DaemonDown => Cell::toned("daemon-down", Tone::Warn),
-        NodeHealth::Down => Cell::toned("down", Tone::Bad),
-        NodeHealth::Unknown => Cell::toned("unknown", Tone::Warn),
-    }
-}
-
-pub(crate) fn role_word(role: Role) -> &'static str {
-    match role {
-        Role::Manager => "manager",
-        Role::Worker => "worker",
-    }
 }
 
 pub(crate) fn availability_word(a: Availability) -> &'static str {

@@ -10,7 +10,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, ListArgs, WaitArgs},
+    context::{Context, ListArgs, WaitArgs},
     output::{self, Column, Format, Table, cell, column, wide},
     progress::Progress,
     wait,

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
-    cli::Context,
+    context::Context,
     endpoint, network, node,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     service, wait,

@@ -6,7 +6,7 @@
 use clap::error::{ContextKind, ContextValue};
 use model::{ApiError, Code};
 
-use crate::hint::{parse, quoted};
+use crate::{hint::parse, shell_words::quoted};
 
 /// What to do with words that netctl does not take.
 #[derive(Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, ListArgs},
+    context::{Context, ListArgs},
     logs, output,
     service::tasks_table,
 };

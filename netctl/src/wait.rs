@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    cli::{Context, WaitArgs},
+    context::{Context, WaitArgs},
     progress::Progress,
     steady::{Lasts, WatchedTasks},
 };
@@ -159,7 +159,7 @@ pub(crate) fn judge_service(service: &ServiceView, tasks: &[TaskView]) -> Servic
 
 /// A task's state and message.
 pub(crate) fn told(t: &TaskView) -> String {
-    let state = crate::service::state_word(t.state);
+    let state = crate::words::state_word(t.state);
     if t.message.is_empty() {
         state.to_owned()
     } else {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::cli::duration;
+use crate::context::duration;
 
 const DAY_S: i64 = 24 * 3600;
 /// Days of 400 years, after which the calendar repeats itself.

@@ -9,9 +9,9 @@ use model::{
 use super::{flags::SpecFlags, planned, publish, settle};
 use crate::{
     Run,
-    cli::{Context, WaitArgs},
-    hint,
+    context::{Context, WaitArgs},
     output::stderr,
+    shell_words,
 };
 
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ fn no_command(name: &Name, typed: &[String]) -> ApiError {
         format!("no command was given that the tasks of service {name} would run; it stands behind --"),
         format!(
             "netctl {}\nleave --replicas out if endpoints are attached by hand or by an orchestrator",
-            hint::quoted(&words)
+            shell_words::quoted(&words)
         ),
     )
 }
@@ -64,7 +64,7 @@ fn attached(name: &Name) -> String {
 pub(super) async fn run(cx: &Context, args: Create) -> Run {
     let spec = spec(&args)?;
     if spec.command.is_empty() && args.flags.asks_for_tasks() {
-        return Err(no_command(&args.name, &crate::typed()));
+        return Err(no_command(&args.name, &shell_words::typed()));
     }
     for note in args.flags.surprises() {
         stderr(&format!("note: {note}\n"));

@@ -19,11 +19,12 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, ListArgs, WaitArgs},
+    context::{Context, ListArgs, WaitArgs},
     logs,
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
     progress::Progress,
     wait,
+    words::state_word,
 };
 
 #[derive(Debug, Subcommand)]
@@ -221,24 +222,6 @@ async fn settle_at<T: serde::Serialize>(
     drop(progress);
     let sentence = format!("{done} ({}/{} healthy)", v.ready, v.wanted);
     cx.out.done(&sentence, name.as_str(), changed)
-}
-
-/// A life stage in a word.
-pub(crate) fn state_word(state: TaskState) -> &'static str {
-    match state {
-        TaskState::New => "new",
-        TaskState::Assigned => "assigned",
-        TaskState::Accepted => "accepted",
-        TaskState::Preparing => "preparing",
-        TaskState::Ready => "ready",
-        TaskState::Starting => "starting",
-        TaskState::Running => "running",
-        TaskState::Complete => "complete",
-        TaskState::Shutdown => "shutdown",
-        TaskState::Failed => "failed",
-        TaskState::Rejected => "rejected",
-        TaskState::Orphaned => "orphaned",
-    }
 }
 
 fn state_cell(state: TaskState) -> Cell {

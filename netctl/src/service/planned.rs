@@ -10,7 +10,7 @@ use model::{
 use super::settle_at;
 use crate::{
     Run,
-    cli::{Context, WaitArgs},
+    context::{Context, WaitArgs},
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
 

@@ -11,7 +11,7 @@ use model::{
 
 use crate::{
     Run,
-    cli::{Context, WaitArgs},
+    context::{Context, WaitArgs},
     progress::Progress,
     wait::{self, ServiceProgress},
 };

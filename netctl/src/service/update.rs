@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     Run,
-    cli::{Context, WaitArgs},
+    context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
     wait::{self, RolloutTarget},

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use model::spec::{Health, Probe};
 
 use super::task::ms;
-use crate::cli::duration;
+use crate::context::duration;
 
 const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isready -q'";
 

@@ -9,7 +9,7 @@ use model::{
 };
 
 use super::task::ms;
-use crate::cli::duration;
+use crate::context::duration;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "How changes are carried out")]

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
 use super::{health::HealthFlag, twice};
-use crate::cli::duration;
+use crate::context::duration;
 
 #[derive(Debug, Args)]
 pub(super) struct TaskFlags {

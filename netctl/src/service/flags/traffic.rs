@@ -10,7 +10,7 @@ use model::{
 };
 
 use super::twice;
-use crate::cli::duration;
+use crate::context::duration;
 
 #[derive(Debug, Args)]
 pub(super) struct TrafficFlags {

@@ -1,0 +1,43 @@
+//! Words for states and roles that several nouns print.
+
+use model::{
+    api::{NodeHealth, TaskState},
+    intent::Role,
+};
+
+use crate::output::{Cell, Tone};
+
+/// A node's health in words.
+pub(crate) fn health_cell(health: NodeHealth) -> Cell {
+    match health {
+        NodeHealth::Ready => Cell::toned("ready", Tone::Good),
+        NodeHealth::DaemonDown => Cell::toned("daemon-down", Tone::Warn),
+        NodeHealth::Down => Cell::toned("down", Tone::Bad),
+        NodeHealth::Unknown => Cell::toned("unknown", Tone::Warn),
+    }
+}
+
+pub(crate) fn role_word(role: Role) -> &'static str {
+    match role {
+        Role::Manager => "manager",
+        Role::Worker => "worker",
+    }
+}
+
+/// A life stage in a word.
+pub(crate) fn state_word(state: TaskState) -> &'static str {
+    match state {
+        TaskState::New => "new",
+        TaskState::Assigned => "assigned",
+        TaskState::Accepted => "accepted",
+        TaskState::Preparing => "preparing",
+        TaskState::Ready => "ready",
+        TaskState::Starting => "starting",
+        TaskState::Running => "running",
+        TaskState::Complete => "complete",
+        TaskState::Shutdown => "shutdown",
+        TaskState::Failed => "failed",
+        TaskState::Rejected => "rejected",
+        TaskState::Orphaned => "orphaned",
+    }
+}
