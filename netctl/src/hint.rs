@@ -6,7 +6,7 @@
 use clap::Parser;
 use model::{PortSpec, hint::is_command};
 
-use crate::{cli::Cli, shell_words::quoted};
+use crate::{commands::Cli, shell_words::quoted};
 
 /// The lines of a hint as they are shown. `typed` are the words behind `netctl`.
 pub(crate) fn show(hint: &str, typed: &[String]) -> String {

@@ -1,34 +1,19 @@
-//! `netctl`: the command that people type. It asks netd on its Unix socket and waits until what was asked for is true.
+//! `netctl`: sends requests to netd's Unix socket and waits until each change has taken effect.
 //!
-//! A file per noun; each builds requests, and tables from the answers. What all share: [`cli`] (options), [`output`]
-//! (tables, JSON, colours), [`progress`] and [`wait`] (until every living node has it), [`when`] (times).
+//! [`commands`] has a file for each noun. The other modules hold what the nouns share.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 
-mod availability;
-mod backup;
-mod cli;
-mod cluster;
-mod complete;
+mod commands;
 mod context;
-mod dial;
-mod endpoint;
+mod crash_loop;
 mod hint;
-mod identity;
-mod logs;
-mod managers;
-mod network;
-mod node;
 mod output;
 mod progress;
-mod service;
-mod settings;
 mod shell_words;
-mod status;
-mod steady;
-mod swarm;
-mod task;
+mod swarm_syntax;
+mod tab_candidates;
+mod timestamps;
 mod wait;
-mod when;
 mod words;
 
 #[cfg(test)]
@@ -42,15 +27,14 @@ use clap::{
 };
 use model::{ApiError, Code};
 
-use cli::{Cli, Noun};
-use context::Context;
+use commands::Cli;
 use shell_words::{quoted, typed};
 
 /// What a verb comes to.
 type Run = Result<(), ApiError>;
 
 fn main() -> ExitCode {
-    complete::answer();
+    tab_candidates::answer();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(e) => match understood(&e) {
@@ -61,7 +45,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {
-            let outcome = runtime.block_on(run(cli));
+            let outcome = runtime.block_on(commands::run(cli));
             // Standard input may still be waited for.
             runtime.shutdown_background();
             outcome
@@ -82,7 +66,7 @@ fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
     let typed = typed();
     let meant = match e.exit_code() {
         0 => None,
-        _ => swarm::meant(&typed, e),
+        _ => swarm_syntax::meant(&typed, e),
     };
     let Some(meant) = meant else {
         return Err(usage(e));
@@ -121,22 +105,6 @@ fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String>
     let at = words.iter().position(|w| w == wrong)?;
     words.get_mut(at)?.clone_from(&known);
     hint::parse(&words).is_ok().then(|| quoted(&words))
-}
-
-async fn run(cli: Cli) -> Run {
-    let context = Context::new(&cli.common);
-    match cli.noun {
-        Noun::Cluster(verb) => cluster::run(&context, verb).await,
-        Noun::Node(verb) => node::run(&context, verb).await,
-        Noun::Network(verb) => network::run(&context, verb).await,
-        Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
-        Noun::Service(verb) => service::run(&context, verb).await,
-        Noun::Task(verb) => task::run(&context, verb).await,
-        Noun::Discover(args) => cluster::discover(&context, args).await,
-        Noun::DialStdio => dial::run(&context).await,
-        Noun::Status(args) => status::run(&context, args).await,
-        Noun::Completion { shell } => complete::script(shell),
-    }
 }
 
 /// `error: what, why`, then what to type. `typed` are the words behind `netctl`.

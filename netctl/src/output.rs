@@ -1,6 +1,6 @@
 //! Tables for people, JSON and bare names for scripts.
 
-mod fit;
+mod column_widths;
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -153,7 +153,7 @@ pub(crate) struct Cell {
 impl Cell {
     pub(crate) fn toned(text: impl ToString, tone: Tone) -> Self {
         Cell {
-            text: fit::one_line(&text.to_string()).into_owned(),
+            text: column_widths::one_line(&text.to_string()).into_owned(),
             tone,
         }
     }
@@ -270,7 +270,7 @@ impl Table {
         let mut widths: Vec<usize> = shown.iter().map(|(at, c)| width(*at, c.head)).collect();
         if let Some(room) = out.width {
             let heads: Vec<usize> = shown.iter().map(|(_, c)| c.head.chars().count()).collect();
-            fit::narrow(&mut widths, &heads, room);
+            column_widths::narrow(&mut widths, &heads, room);
         }
         let line = |cells: Vec<(&str, Tone)>| {
             let mut line = String::new();
@@ -282,11 +282,11 @@ impl Table {
                 } else {
                     (text, tone)
                 };
-                let text = fit::cut(text, *width);
+                let text = column_widths::cut(text, *width);
                 line.extend(std::iter::repeat_n(' ', blanks));
                 line.push_str(&paint(&text, tone, out.color));
                 // No blanks at the end of a line.
-                blanks = width.saturating_sub(text.chars().count()) + fit::GAP;
+                blanks = width.saturating_sub(text.chars().count()) + column_widths::GAP;
             }
             line.push('\n');
             line

@@ -18,8 +18,8 @@ use tokio::{
 
 use crate::{
     context::{Context, WaitArgs},
+    crash_loop::{Lasts, WatchedTasks},
     progress::Progress,
-    steady::{Lasts, WatchedTasks},
 };
 
 /// First and longest pause between two questions.

@@ -1,10 +1,11 @@
 //! `netctl service ...`
 
 mod create;
+mod dry_run;
 mod flags;
-mod parts;
-mod planned;
+mod list_flags;
 mod publish;
+mod rebalance;
 mod remove;
 mod update;
 
@@ -19,8 +20,8 @@ use model::{
 
 use crate::{
     Run,
+    commands::logs,
     context::{Context, ListArgs, WaitArgs},
-    logs,
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
     progress::Progress,
     wait,
@@ -93,7 +94,7 @@ pub(crate) enum Verb {
     #[command(
         after_help = "Example:\n  netctl service rebalance web --budget 5 --dry-run\n  netctl service rebalance web --budget 5\n\nA node that joins is given new tasks, and none that run: this moves some."
     )]
-    Rebalance(planned::RebalanceArgs),
+    Rebalance(rebalance::RebalanceArgs),
     /// Remove a service. Its tasks are drained and stopped; the command waits until they have ended.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl service rm web")]
     Rm {
@@ -162,12 +163,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             targets, dry_run: true, ..
         } => {
             for t in &targets {
-                planned::show(cx, &t.name, &Preview::Replicas(t.replicas)).await?;
+                dry_run::show(cx, &t.name, &Preview::Replicas(t.replicas)).await?;
             }
             Ok(())
         }
         Verb::Scale { targets, wait, .. } => scale(cx, &targets, &wait).await,
-        Verb::Rebalance(args) => planned::rebalance(cx, args).await,
+        Verb::Rebalance(args) => rebalance::run(cx, args).await,
         Verb::Rm { name, wait } => remove::run(cx, &name, &wait).await,
         Verb::Publish(ports) => publish::publish(cx, ports).await,
         Verb::Unpublish(ports) => publish::unpublish(cx, ports).await,

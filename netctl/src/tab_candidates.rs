@@ -5,16 +5,15 @@
 use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory, Parser};
-use clap_complete::env::{CompleteEnv, Shells};
+use clap_complete::env::CompleteEnv;
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
-use model::{ApiError, Code};
 use serde_json::Value;
 
-use crate::Run;
-use crate::{cli::Cli, context::Context};
+use crate::{
+    commands::{Cli, completion::ASKED},
+    context::Context,
+};
 
-/// The variable by which a shell asks.
-const ASKED: &str = "NETCTL_COMPLETE";
 /// Nobody waits longer for a key.
 const LIMIT: Duration = Duration::from_secs(1);
 /// Nouns, where their things are listed, and what a thing is called there.
@@ -31,18 +30,6 @@ const NEW: &[&str] = &["create", "add"];
 /// Answers a shell that asks, and ends; returns where none does.
 pub(crate) fn answer() {
     CompleteEnv::with_factory(command).var(ASKED).complete();
-}
-
-/// Prints what makes a shell ask.
-pub(crate) fn script(shell: clap_complete::Shell) -> Run {
-    let fault = |why: String| ApiError::new(Code::Internal, why, "");
-    let shells = Shells::builtins();
-    let shell = shells
-        .completer(&shell.to_string())
-        .ok_or_else(|| fault(format!("there is no completion for {shell}")))?;
-    shell
-        .write_registration(ASKED, "netctl", "netctl", "netctl", &mut std::io::stdout())
-        .map_err(|e| fault(format!("cannot print: {e}")))
 }
 
 /// netctl's verbs, with names for their words.

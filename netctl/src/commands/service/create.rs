@@ -6,7 +6,7 @@ use model::{
     api::{ChangeAnswer, Preview},
 };
 
-use super::{flags::SpecFlags, planned, publish, settle};
+use super::{dry_run, flags::SpecFlags, publish, settle};
 use crate::{
     Run,
     context::{Context, WaitArgs},
@@ -70,7 +70,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {
-        return planned::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
+        return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
     let path = format!("/v1/services/{}", args.name);
     let changed: ChangeAnswer = cx.client.put(&path, &spec).await?;

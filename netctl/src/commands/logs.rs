@@ -12,7 +12,7 @@ use crate::{
     Run,
     context::Context,
     output::{self, Format},
-    when,
+    timestamps,
 };
 
 /// Between two questions while a log is followed.
@@ -35,7 +35,7 @@ pub(crate) struct LogArgs {
 }
 
 fn since(text: &str) -> Result<u64, String> {
-    when::since(text, when::now_ms())
+    timestamps::since(text, timestamps::now_ms())
 }
 
 /// Prints a line each; `-o json`: an object each.
@@ -89,7 +89,7 @@ fn note(told: &mut BTreeSet<String>, what: &str) {
 
 /// `2026-11-28T19:03:11.042Z web.1@host | text`
 fn shown(format: Format, timestamps: bool, line: &LogLine) -> Result<String, ApiError> {
-    let at = line.at_ms.map_or("-".to_owned(), when::rfc3339);
+    let at = line.at_ms.map_or("-".to_owned(), timestamps::rfc3339);
     let at = if timestamps { format!("{at} ") } else { String::new() };
     match format {
         Format::Json => output::line(line),

@@ -14,10 +14,10 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
+    commands::{endpoint, network, node, service},
     context::Context,
-    endpoint, network, node,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
-    service, wait,
+    wait,
 };
 
 #[derive(Debug, Args)]

@@ -1,46 +1,16 @@
-//! Placements that are only looked at (`--dry-run`), and `netctl service rebalance`.
+//! `--dry-run`: shows the placement that a change would lead to.
 
-use clap::Args;
 use model::{
     Name,
-    api::{PlacementView, Preview, Rebalance, Rebalanced},
+    api::{PlacementView, Preview},
     intent::SlotSet,
 };
 
-use super::settle_at;
 use crate::{
     Run,
-    context::{Context, WaitArgs},
+    context::Context,
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
-
-#[derive(Debug, Args)]
-pub(crate) struct RebalanceArgs {
-    /// Service.
-    name: Name,
-    /// Most tasks to move: each is stopped on one node and started on another.
-    #[arg(long, value_name = "N", default_value_t = 10)]
-    budget: u32,
-    /// Show what would move, and move nothing.
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    wait: WaitArgs,
-}
-
-pub(super) async fn rebalance(cx: &Context, args: RebalanceArgs) -> Run {
-    if args.dry_run {
-        return show(cx, &args.name, &Preview::Rebalance(args.budget)).await;
-    }
-    let path = format!("/v1/services/{}/rebalance", args.name);
-    let answer: Rebalanced = cx.client.post(&path, &Rebalance { budget: args.budget }).await?;
-    let done = match answer.moved {
-        0 => format!("{} is balanced: nothing moves", args.name),
-        1 => format!("{}: 1 task moves", args.name),
-        n => format!("{}: {n} tasks move", args.name),
-    };
-    settle_at(cx, &args.wait, &args.name, answer.revision, &done, &answer).await
-}
 
 /// Shows what would come of a change.
 pub(super) async fn show(cx: &Context, name: &Name, change: &Preview) -> Run {

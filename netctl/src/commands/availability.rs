@@ -11,8 +11,8 @@ use model::{
 
 use crate::{
     Run,
+    commands::managers::in_path,
     context::{Context, WaitArgs},
-    managers::in_path,
     output::counted,
     progress::Progress,
     wait::{self, Patience},

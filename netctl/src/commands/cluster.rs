@@ -8,12 +8,11 @@ use model::api::{ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer,
 use model::intent::Availability;
 
 use crate::{
-    Run, backup,
+    Run,
+    commands::{backup, identity, managers, settings},
     context::{Context, ListArgs, duration},
-    identity, managers,
     output::{Column, Table, cell, column},
     progress::Progress,
-    settings,
 };
 
 #[derive(Debug, Subcommand)]
@@ -64,7 +63,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         addresses: AddressArgs,
         /// Whether it is given tasks from the beginning: active, pause or drain; a node that is known keeps what it has.
-        #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::availability::word)]
+        #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::word)]
         availability: Availability,
         /// How long to wait for the manager.
         #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]

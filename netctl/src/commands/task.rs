@@ -8,9 +8,9 @@ use model::{
 
 use crate::{
     Run,
+    commands::{logs, service::tasks_table},
     context::{Context, ListArgs},
-    logs, output,
-    service::tasks_table,
+    output,
 };
 
 #[derive(Debug, Subcommand)]

@@ -8,11 +8,10 @@ use model::{
 };
 
 use crate::{
-    Run, availability,
+    Run,
+    commands::{availability, managers, service::tasks_table},
     context::{Context, ListArgs},
-    managers,
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
-    service::tasks_table,
     words::{health_cell, role_word},
 };
 

@@ -489,7 +489,7 @@ mod tests {
 
     #[test]
     fn no_word_of_netctl_changes_its_meaning() {
-        let cli = <crate::cli::Cli as clap::CommandFactory>::command();
+        let cli = <crate::commands::Cli as clap::CommandFactory>::command();
         let theirs = PHRASES.iter().map(|p| p.0);
         let theirs = theirs.chain(NEAR.iter().map(|p| p.0)).chain(ABSENT.iter().map(|p| p.0));
         for phrase in theirs.filter(|p| *p != "cluster join-token") {

@@ -7,9 +7,9 @@ use model::{
 };
 
 use super::{
+    dry_run,
     flags::SpecFlags,
-    parts::{self, Parts},
-    planned,
+    list_flags::{self, Parts},
 };
 use crate::{
     Run,
@@ -44,7 +44,7 @@ pub(crate) struct Update {
 fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<String>), ApiError> {
     let before = spec.clone();
     args.flags.apply(&mut spec)?;
-    let gone = parts::gone(&before, &spec);
+    let gone = list_flags::gone(&before, &spec);
     args.parts.apply(&args.name, &mut spec)?;
     if !args.command.is_empty() {
         spec.command.clone_from(&args.command);
@@ -60,7 +60,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
         stderr(&format!("note: {note}\n"));
     }
     if args.dry_run {
-        return planned::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
+        return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
     if args.force {
         again(&mut spec, view.service.changed);

@@ -87,7 +87,7 @@ pub(crate) async fn inspect(cx: &Context, list: ListArgs) -> Run {
                 ));
                 // Only managers know, and only while there is a leader.
                 if let Ok(custody) = cx.client.get::<CustodyView>("/v1/cluster/custody").await
-                    && let Some(line) = crate::identity::change_line(&custody)
+                    && let Some(line) = crate::commands::identity::change_line(&custody)
                 {
                     output::stderr(&format!("{line}\n"));
                 }

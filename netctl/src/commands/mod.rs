@@ -1,8 +1,27 @@
 //! The command line: its nouns, and the module that runs each.
 
+mod availability;
+mod backup;
+mod cluster;
+pub(crate) mod completion;
+mod dial_stdio;
+mod endpoint;
+mod identity;
+mod logs;
+mod managers;
+mod network;
+mod node;
+mod service;
+mod settings;
+mod status;
+mod task;
+
 use clap::{Parser, Subcommand};
 
-use crate::{cluster, context::Common, endpoint, network, node, service, status, task};
+use crate::{
+    Run,
+    context::{Common, Context},
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,4 +83,20 @@ pub(crate) enum Noun {
         /// The shell.
         shell: clap_complete::Shell,
     },
+}
+
+pub(crate) async fn run(cli: Cli) -> Run {
+    let context = Context::new(&cli.common);
+    match cli.noun {
+        Noun::Cluster(verb) => cluster::run(&context, verb).await,
+        Noun::Node(verb) => node::run(&context, verb).await,
+        Noun::Network(verb) => network::run(&context, verb).await,
+        Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
+        Noun::Service(verb) => service::run(&context, verb).await,
+        Noun::Task(verb) => task::run(&context, verb).await,
+        Noun::Discover(args) => cluster::discover(&context, args).await,
+        Noun::DialStdio => dial_stdio::run(&context).await,
+        Noun::Status(args) => status::run(&context, args).await,
+        Noun::Completion { shell } => completion::script(shell),
+    }
 }
