@@ -5,12 +5,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use ipnet::IpNet;
 use model::{
     EndpointId, Mac, NodeId, Proto, Vni,
     intent::Vip,
     row::Datapath,
-    spec::{Lb, SourceIp, Timeouts},
+    spec::{Lb, Traffic},
 };
 
 /// The whole mesh, as one node should carry it.
@@ -72,14 +71,8 @@ pub struct MeshService {
     pub vips: BTreeMap<Vni, Vip>,
     /// Index of the mark of each VIP, for the ports that are not published; unique in its network.
     pub vip_marks: BTreeMap<Vni, u32>,
-    /// Who gets a new flow.
-    pub lb: Lb,
-    /// What its backends see as the source of what comes by a published port.
-    pub source_ip: SourceIp,
-    /// Who reaches its published ports; empty: everybody.
-    pub allow_from: BTreeSet<IpNet>,
-    /// How long its flows are remembered.
-    pub timeouts: Timeouts,
+    /// As in the specification.
+    pub traffic: Traffic,
     /// Published ports.
     pub ports: BTreeSet<MeshPort>,
     /// Endpoints that are ready or draining.

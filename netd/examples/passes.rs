@@ -216,7 +216,10 @@ impl Load {
             let spec = ServiceSpec {
                 networks: vec![network.clone()],
                 publish: vec![port],
-                lb: self.lb,
+                traffic: model::spec::Traffic {
+                    lb: self.lb,
+                    ..Default::default()
+                },
                 ..ServiceSpec::default()
             };
             let vip = Vip {

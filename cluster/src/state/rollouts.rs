@@ -281,9 +281,9 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
     if !old.spec.replaces(spec) {
         // What was changed around the tasks meanwhile stays changed.
         macro_rules! carry {
-            ($($field:ident),+) => {
-                $(if old.spec.$field != spec.$field {
-                    out.$field.clone_from(&spec.$field);
+            ($($($field:ident).+),+) => {
+                $(if old.spec$(.$field)+ != spec$(.$field)+ {
+                    out$(.$field)+.clone_from(&spec$(.$field)+);
                 })+
             };
         }
@@ -293,7 +293,7 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             labels,
             publish,
             endpoint_mode,
-            lb,
+            traffic.lb,
             health,
             restart,
             update,
@@ -302,9 +302,9 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             stop_grace_ms,
             drain_timeout_ms,
             attachable,
-            source_ip,
-            allow_from,
-            timeouts
+            traffic.source_ip,
+            traffic.allow_from,
+            traffic.timeouts
         );
     }
     out

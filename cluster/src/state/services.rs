@@ -222,7 +222,7 @@ impl State {
                 "10s",
             ));
         }
-        super::traffic::check(name, spec)?;
+        super::traffic::check(name, &spec.traffic)?;
         super::task::check(name, spec)?;
         self.check_placement(name, &spec.placement)?;
         self.check_ports(name, spec)

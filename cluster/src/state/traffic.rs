@@ -1,18 +1,21 @@
 //! What is wrong with what a service says of its traffic.
 
 use ipnet::IpNet;
-use model::{Name, ServiceSpec, spec::Timeouts};
+use model::{
+    Name,
+    spec::{Timeouts, Traffic},
+};
 
 use super::CommandRefusal;
 
-pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    if spec.allow_from.len() > ServiceSpec::MAX_ALLOW_FROM {
+pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal> {
+    if traffic.allow_from.len() > Traffic::MAX_ALLOW_FROM {
         return Err(CommandRefusal::invalid(
-            format!("{} sources may be allowed at most", ServiceSpec::MAX_ALLOW_FROM),
+            format!("{} sources may be allowed at most", Traffic::MAX_ALLOW_FROM),
             "--allow-from with larger networks",
         ));
     }
-    for net in &spec.allow_from {
+    for net in &traffic.allow_from {
         if net.trunc() != *net {
             return Err(CommandRefusal::invalid(
                 format!("the allowed source {net} has host bits set"),
@@ -26,7 +29,7 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
             ));
         }
     }
-    if !spec.timeouts.fit() {
+    if !traffic.timeouts.fit() {
         return Err(CommandRefusal::invalid(
             format!(
                 "a timeout of flows is not between 1 s and {} days",

@@ -1,6 +1,7 @@
 //! Specifications from users: networks, services, published ports.
 
 mod health;
+mod json;
 mod lb;
 mod packed;
 mod placement;
@@ -23,7 +24,7 @@ pub use port::{PortKey, PortSpec, PublishAddress, PublishMode, parse_ports};
 pub use restart::{Condition, Restart};
 pub use rolling::{FailureAction, Monitor, Order, RollingUpdate};
 pub use service::{EndpointMode, Mode, ServiceSpec, lead_elsewhere};
-pub use traffic::{FlowTimeouts, SourceIp, Timeouts};
+pub use traffic::{FlowTimeouts, SourceIp, Timeouts, Traffic};
 
 /// Specification of a network. Missing subnets come from the cluster's default pools.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     EndpointMode, Health, Lb, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp, Timeouts,
+    Traffic, json::Json,
 };
 use crate::ids::Name;
 
@@ -24,10 +25,10 @@ macro_rules! packed {
         impl From<ServiceSpec> for Packed {
             fn from(s: ServiceSpec) -> Packed {
                 let later = Later {
-                    lb: s.lb,
-                    source_ip: s.source_ip,
-                    allow_from: s.allow_from,
-                    timeouts: s.timeouts,
+                    lb: s.traffic.lb,
+                    source_ip: s.traffic.source_ip,
+                    allow_from: s.traffic.allow_from,
+                    timeouts: s.traffic.timeouts,
                 };
                 let further = s.names_before_ready.then_some(Further::NamesBeforeReady);
                 Packed {
@@ -50,10 +51,12 @@ macro_rules! packed {
                     names_before_ready: further.contains(&Further::NamesBeforeReady),
                     $($field: p.$field,)+
                     attachable,
-                    lb: later.lb,
-                    source_ip: later.source_ip,
-                    allow_from: later.allow_from,
-                    timeouts: later.timeouts,
+                    traffic: Traffic {
+                        lb: later.lb,
+                        source_ip: later.source_ip,
+                        allow_from: later.allow_from,
+                        timeouts: later.timeouts,
+                    },
                 }
             }
         }
@@ -121,7 +124,7 @@ impl Last {
 impl Serialize for ServiceSpec {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match to.is_human_readable() {
-            true => ServiceSpec::serialize(self, to),
+            true => Json::from(self.clone()).serialize(to),
             false => Packed::from(self.clone()).serialize(to),
         }
     }
@@ -130,7 +133,7 @@ impl Serialize for ServiceSpec {
 impl<'de> Deserialize<'de> for ServiceSpec {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         match from.is_human_readable() {
-            true => ServiceSpec::deserialize(from),
+            true => Json::deserialize(from).map(ServiceSpec::from),
             false => Packed::deserialize(from).map(ServiceSpec::from),
         }
     }
@@ -181,27 +184,42 @@ mod tests {
     fn what_is_new_is_read_again_in_both_forms() {
         let later = [
             ServiceSpec {
-                lb: Lb::Rr,
+                traffic: Traffic {
+                    lb: Lb::Rr,
+                    ..Default::default()
+                },
                 ..web(true)
             },
             ServiceSpec {
-                source_ip: SourceIp::Masquerade,
+                traffic: Traffic {
+                    source_ip: SourceIp::Masquerade,
+                    ..Default::default()
+                },
                 ..web(true)
             },
             ServiceSpec {
-                allow_from: ["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()].into(),
+                traffic: Traffic {
+                    allow_from: ["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()].into(),
+                    ..Default::default()
+                },
                 ..web(false)
             },
             ServiceSpec {
-                timeouts: Timeouts {
-                    tcp_s: Some(60),
-                    ..Timeouts::default()
+                traffic: Traffic {
+                    timeouts: Timeouts {
+                        tcp_s: Some(60),
+                        ..Timeouts::default()
+                    },
+                    ..Default::default()
                 },
                 ..web(true)
             },
             ServiceSpec {
                 names_before_ready: true,
-                lb: Lb::Rr,
+                traffic: Traffic {
+                    lb: Lb::Rr,
+                    ..Default::default()
+                },
                 ..web(true)
             },
             ServiceSpec {

@@ -1,11 +1,10 @@
 //! Specification of a service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::{Health, Lb, PlacementSpec, PortSpec, Restart, RollingUpdate, SourceIp, Timeouts};
+use super::{Health, PlacementSpec, PortSpec, Restart, RollingUpdate, Traffic};
 use crate::ids::Name;
 
 /// Rule for the number of a service's tasks.
@@ -30,9 +29,8 @@ pub enum EndpointMode {
     Dnsrr,
 }
 
-/// Specification of a service. This is its JSON form; `packed` has the form in the log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default, remote = "Self")]
+/// Specification of a service. `json` has its form in the API, `packed` its form in the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSpec {
     /// Networks of the tasks. Default: the network `default`.
     pub networks: Vec<Name>,
@@ -54,8 +52,8 @@ pub struct ServiceSpec {
     pub publish: Vec<PortSpec>,
     /// Result of a DNS query for the service's name.
     pub endpoint_mode: EndpointMode,
-    /// How new flows are spread over the tasks. Default: `maglev`.
-    pub lb: Lb,
+    /// In JSON, its fields stand directly in the specification.
+    pub traffic: Traffic,
     /// Health check. Without it, a task is ready when it listens on the published ports.
     pub health: Option<Health>,
     /// Restart policy.
@@ -72,33 +70,15 @@ pub struct ServiceSpec {
     pub drain_timeout_ms: u64,
     /// Whether endpoints may be attached manually (`netctl endpoint add --service`).
     pub attachable: bool,
-    /// Source address that backends see on flows to a published port. Default: `preserve`, the client's.
-    #[serde(skip_serializing_if = "is_default")]
-    pub source_ip: SourceIp,
-    /// Source prefixes that may use the published ports, at most 256. Empty: everybody. A node can always use its own
-    /// ports, and tasks on the service's networks always can. Checked when a flow begins.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub allow_from: BTreeSet<IpNet>,
-    /// How long idle flows are remembered.
-    #[serde(skip_serializing_if = "is_default")]
-    pub timeouts: Timeouts,
     /// Whether `tasks.NAME` and the names of single tasks also resolve to tasks that are not ready. Needed by database
     /// members that become ready only after they have found each other. The virtual address and published ports always
     /// use ready tasks only.
-    #[serde(skip_serializing_if = "is_default")]
     pub names_before_ready: bool,
-}
-
-/// Defaults are left out of the JSON, so that an older netd, which rejects unknown fields, can read the rest.
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 impl ServiceSpec {
     /// Most tasks of a service.
     pub const MAX_REPLICAS: u32 = 1_000_000;
-    /// Most prefixes in [`ServiceSpec::allow_from`].
-    pub const MAX_ALLOW_FROM: usize = 256;
 
     /// Environment variable that changes when a user restarts the tasks. Every release replaces tasks for such a
     /// change, in batches. Tasks see the variable.
@@ -164,7 +144,7 @@ impl Default for ServiceSpec {
             labels: BTreeMap::new(),
             publish: Vec::new(),
             endpoint_mode: EndpointMode::default(),
-            lb: Lb::default(),
+            traffic: Traffic::default(),
             health: None,
             restart: Restart::default(),
             update: RollingUpdate::default(),
@@ -173,9 +153,6 @@ impl Default for ServiceSpec {
             stop_grace_ms: 10_000,
             drain_timeout_ms: 10_000,
             attachable: true,
-            source_ip: SourceIp::default(),
-            allow_from: BTreeSet::new(),
-            timeouts: Timeouts::default(),
             names_before_ready: false,
         }
     }

@@ -1,10 +1,31 @@
-//! Options for a service's traffic: its source address, and timeouts of idle flows.
+//! Options for a service's traffic: balancing, source address, allowed clients, timeouts of idle flows.
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::Lb;
 use crate::ids::BadValue;
+
+/// How the data path treats a service's flows. The value travels whole from the specification to the lowering.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Traffic {
+    /// How new flows are spread over the tasks. Default: `maglev`.
+    pub lb: Lb,
+    /// Source address that backends see on flows to a published port. Default: `preserve`, the client's.
+    pub source_ip: SourceIp,
+    /// Source prefixes that may use the published ports, at most 256. Empty: everybody. A node can always use its own
+    /// ports, and tasks on the service's networks always can. Checked when a flow begins.
+    pub allow_from: BTreeSet<IpNet>,
+    /// How long idle flows are remembered.
+    pub timeouts: Timeouts,
+}
+
+impl Traffic {
+    /// Most prefixes in [`Traffic::allow_from`].
+    pub const MAX_ALLOW_FROM: usize = 256;
+}
 
 /// Source address that backends see on flows to a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]

@@ -173,15 +173,15 @@ pub(crate) fn can_publish(c: &Cluster, port: PortSpec) -> Result<(), Fail> {
 
 /// What of a service nodes with the eBPF data path do not do and was not asked of them before; why, and what they do.
 fn beyond_ebpf(spec: &ServiceSpec, had: &ServiceSpec) -> Option<(String, &'static str, &'static str)> {
-    if spec.lb != had.lb && spec.lb != Lb::Maglev {
-        let what = format!("--lb {}", spec.lb);
+    if spec.traffic.lb != had.traffic.lb && spec.traffic.lb != Lb::Maglev {
+        let what = format!("--lb {}", spec.traffic.lb);
         return Some((what, "balances by maglev alone", "--lb maglev"));
     }
-    if spec.source_ip != had.source_ip && spec.source_ip != SourceIp::Preserve {
-        let what = format!("--source-ip {}", spec.source_ip);
+    if spec.traffic.source_ip != had.traffic.source_ip && spec.traffic.source_ip != SourceIp::Preserve {
+        let what = format!("--source-ip {}", spec.traffic.source_ip);
         return Some((what, "shows tasks the client's own address", "--source-ip preserve"));
     }
-    if spec.allow_from != had.allow_from && !spec.allow_from.is_empty() {
+    if spec.traffic.allow_from != had.traffic.allow_from && !spec.traffic.allow_from.is_empty() {
         let why = "would let everybody in, and so keeps the published ports of such a service closed";
         return Some(("--allow-from".to_owned(), why, "--allow-from all"));
     }
@@ -193,7 +193,7 @@ fn beyond_ebpf(spec: &ServiceSpec, had: &ServiceSpec) -> Option<(String, &'stati
             "80/tcp or 53/udp",
         ));
     }
-    if spec.timeouts != had.timeouts && spec.timeouts != Timeouts::default() {
+    if spec.traffic.timeouts != had.traffic.timeouts && spec.traffic.timeouts != Timeouts::default() {
         let why = "remembers flows for as long as its maps have room";
         return Some((
             "--idle-timeout".to_owned(),

@@ -258,7 +258,10 @@ fn what_a_service_says_of_its_traffic_is_checked_and_changed_around_its_tasks() 
         spec,
     };
     let from = |nets: &[&str]| model::ServiceSpec {
-        allow_from: nets.iter().map(|n| n.parse().unwrap()).collect(),
+        traffic: model::spec::Traffic {
+            allow_from: nets.iter().map(|n| n.parse().unwrap()).collect(),
+            ..Default::default()
+        },
         ..web("a", &[])
     };
     let many: Vec<String> = (0..257).map(|n| format!("10.{}.{}.0/24", n / 256, n % 256)).collect();
@@ -272,18 +275,17 @@ fn what_a_service_says_of_its_traffic_is_checked_and_changed_around_its_tasks() 
         assert!(e.message.contains(word) || e.hint.contains(word), "{e}");
     }
     let mut late = web("a", &[]);
-    late.timeouts.udp_s = Some(0);
+    late.traffic.timeouts.udp_s = Some(0);
     assert!(log.no(make(late)).message.contains("between 1 s and 24 days"));
     log.ok(make(from(&["0.0.0.0/0", "2001:db8::/32"])));
     let made = log.service("web").generation;
     let mut other = from(&["192.0.2.0/24"]);
-    other.source_ip = model::spec::SourceIp::Masquerade;
-    other.timeouts.tcp_s = Some(60);
+    other.traffic.source_ip = model::spec::SourceIp::Masquerade;
+    other.traffic.timeouts.tcp_s = Some(60);
     log.replace("web", other.clone());
     let s = log.service("web");
     assert_eq!(s.generation, made, "no task is replaced");
-    let said = |s: &model::ServiceSpec| (s.source_ip, s.allow_from.clone(), s.timeouts);
-    assert_eq!(said(&s.spec), said(&other));
+    assert_eq!(s.spec.traffic, other.traffic);
 }
 
 impl Log {

@@ -82,13 +82,13 @@ impl DesiredMaps {
         let mut out = DesiredMaps::default();
         let mut owners: BTreeMap<CellKey, &BackendId> = BTreeMap::new();
         for (index, service) in &wanted.services {
-            if service.lb != Lb::Maglev {
-                out.problems.insert(MeshProblem::OnlyMaglev(*index, service.lb));
+            if service.traffic.lb != Lb::Maglev {
+                out.problems.insert(MeshProblem::OnlyMaglev(*index, service.traffic.lb));
             }
-            if service.source_ip != SourceIp::Preserve {
+            if service.traffic.source_ip != SourceIp::Preserve {
                 out.problems.insert(MeshProblem::NoMasquerade(*index));
             }
-            if service.timeouts != Timeouts::default() {
+            if service.traffic.timeouts != Timeouts::default() {
                 out.problems.insert(MeshProblem::NoTimeouts(*index));
             }
             let left_out = service.ports.iter().filter(|p| p.proto == Proto::Sctp);
@@ -287,7 +287,7 @@ impl DesiredMaps {
             return;
         }
         // Nobody is asked for his source here: closed, not open to everybody.
-        if !service.allow_from.is_empty() {
+        if !service.traffic.allow_from.is_empty() {
             self.problems.insert(MeshProblem::NoAllowFrom(index));
             return;
         }

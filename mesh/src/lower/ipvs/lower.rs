@@ -133,7 +133,7 @@ fn timeouts(wanted: &DesiredMesh, vni: Vni) -> table::IpvsTimeouts {
         tcp_s,
         tcp_fin_s,
         udp_s,
-    } = Timeouts::kept(there.map(|s| &s.timeouts));
+    } = Timeouts::kept(there.map(|s| &s.traffic.timeouts));
     table::IpvsTimeouts {
         tcp: tcp_s,
         tcp_fin: tcp_fin_s,
@@ -255,11 +255,11 @@ impl Lowering {
             v4: None,
             v6: None,
             port: if port.host { port.target } else { port.published },
-            allow: match service.allow_from.is_empty() {
+            allow: match service.traffic.allow_from.is_empty() {
                 true => Allow::All,
-                false => Allow::Only(service.allow_from.clone()),
+                false => Allow::Only(service.traffic.allow_from.clone()),
             },
-            masquerade: service.source_ip == SourceIp::Masquerade,
+            masquerade: service.traffic.source_ip == SourceIp::Masquerade,
         };
         let leads = |w: &PortTargets<'_>| match port.host {
             true => w.own(service, port).is_some(),
@@ -406,7 +406,7 @@ fn balanced(
             .or_insert(dest);
         at.weight = at.weight.max(weight);
     }
-    let (scheduler, flags) = scheduler(service.lb);
+    let (scheduler, flags) = scheduler(service.traffic.lb);
     IpvsService {
         scheduler,
         flags,

@@ -151,7 +151,7 @@ impl Parts {
         change(name, "--near", &mut p.near, &self.near_rm, &self.near_add)?;
         change(name, "--apart", &mut p.apart, &self.apart_rm, &self.apart_add)?;
         change(name, "--after", &mut p.after, &self.after_rm, &self.after_add)?;
-        let mut from: Vec<IpNet> = spec.allow_from.iter().copied().collect();
+        let mut from: Vec<IpNet> = spec.traffic.allow_from.iter().copied().collect();
         change(
             name,
             "allowed source",
@@ -159,7 +159,7 @@ impl Parts {
             &self.allow_from_rm,
             &self.allow_from_add,
         )?;
-        spec.allow_from = from.into_iter().collect();
+        spec.traffic.allow_from = from.into_iter().collect();
         Ok(())
     }
 }
@@ -179,7 +179,7 @@ pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
             ("near", texts(&p.near)),
             ("apart", texts(&p.apart)),
             ("after", texts(&p.after)),
-            ("allow-from", texts(&s.allow_from)),
+            ("allow-from", texts(&s.traffic.allow_from)),
             ("env", texts(s.env.keys())),
             ("label", texts(s.labels.keys())),
         ]

@@ -167,11 +167,14 @@ mod tests {
             command: vec!["old".into()],
             env: [("A".to_owned(), "1".to_owned())].into(),
             publish: vec!["80:8080".parse().unwrap()],
-            allow_from: ["192.0.2.0/24".parse().unwrap()].into(),
-            timeouts: model::spec::Timeouts {
-                tcp_s: Some(60),
-                udp_s: Some(7),
-                tcp_fin_s: None,
+            traffic: model::spec::Traffic {
+                allow_from: ["192.0.2.0/24".parse().unwrap()].into(),
+                timeouts: model::spec::Timeouts {
+                    tcp_s: Some(60),
+                    udp_s: Some(7),
+                    tcp_fin_s: None,
+                },
+                ..Default::default()
             },
             ..ServiceSpec::default()
         };
@@ -230,7 +233,7 @@ mod tests {
              --constraint-add node.id==@2 --spread-add zone --near-add db --allow-from-rm 192.0.2.0/24 -- new -v",
         )
         .unwrap();
-        assert!(s.env.is_empty() && s.allow_from.is_empty());
+        assert!(s.env.is_empty() && s.traffic.allow_from.is_empty());
         let p = &s.placement;
         assert_eq!(
             (p.constraints[0].as_str(), p.spread[0].as_str()),
@@ -261,13 +264,13 @@ mod tests {
     #[test]
     fn traffic_by_parts() {
         let s = apply("web --idle-timeout tcp=usual,tcp-fin=9s").unwrap();
-        let t = s.timeouts;
+        let t = s.traffic.timeouts;
         assert_eq!((t.tcp_s, t.tcp_fin_s, t.udp_s), (None, Some(9), Some(7)));
-        assert_eq!(s.allow_from.len(), 1);
-        assert!(apply("web --allow-from all").unwrap().allow_from.is_empty());
+        assert_eq!(s.traffic.allow_from.len(), 1);
+        assert!(apply("web --allow-from all").unwrap().traffic.allow_from.is_empty());
         let s = apply("web --allow-from 198.51.100.0/24").unwrap();
         assert_eq!(
-            s.allow_from.first().unwrap().to_string(),
+            s.traffic.allow_from.first().unwrap().to_string(),
             "198.51.100.0/24",
             "in place of the others"
         );

@@ -65,10 +65,7 @@ pub(super) fn mesh_wanted_of(
                 vip_marks: vips()
                     .filter_map(|(net, vip)| Some((net.vni, net.offset(vip.v4)?)))
                     .collect(),
-                lb: service.spec.lb,
-                source_ip: service.spec.source_ip,
-                allow_from: service.spec.allow_from.clone(),
-                timeouts: service.spec.timeouts,
+                traffic: service.spec.traffic.clone(),
                 ports,
                 ..mesh::MeshService::default()
             },

@@ -24,7 +24,7 @@ fn what_cannot_be_used_is_named() {
     let mut twin = backend(6, 3);
     twin.1.mac = backend(5, 2).1.mac;
     let mut w = web(&["80"], [bare, absent, ours, six, backend(5, 2), twin]);
-    w.services.get_mut(&7).unwrap().lb = model::spec::Lb::Rr;
+    w.services.get_mut(&7).unwrap().traffic.lb = model::spec::Lb::Rr;
     w.services.insert(
         9,
         MeshService {
@@ -56,9 +56,9 @@ fn what_cannot_be_used_is_named() {
 fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports() {
     let mut w = web(&["80", "81,mode=host"], [backend(1, 1), backend(2, 2)]);
     let s = w.services.get_mut(&7).unwrap();
-    s.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
-    s.source_ip = model::spec::SourceIp::Masquerade;
-    s.timeouts.udp_s = Some(9);
+    s.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+    s.traffic.source_ip = model::spec::SourceIp::Masquerade;
+    s.traffic.timeouts.udp_s = Some(9);
     let mut o = small();
     let p = settle(&w, &mut o);
     let expected = [
@@ -82,7 +82,7 @@ fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports(
     );
     // Open again as soon as everybody may come; a protocol that is not carried stays the host's.
     let s = w.services.get_mut(&7).unwrap();
-    s.allow_from.clear();
+    s.traffic.allow_from.clear();
     s.ports.insert(port("3868/sctp"));
     assert!(plan(&w, &o).problems.contains(&MeshProblem::NoSctp(7, 3868)));
     settle(&w, &mut o);

@@ -327,7 +327,7 @@ fn every_kind_of_balancing() {
         (Lb::Wlc, Scheduler::Wlc, false, false),
     ] {
         let mut s = service(&[("80", 1)], [backend(1, APP, 1)]);
-        s.lb = lb;
+        s.traffic.lb = lb;
         let l = lower(&wanted([s]));
         for s in l.networks[&vni(APP)].table.services.values() {
             assert_eq!(
@@ -343,15 +343,15 @@ fn every_kind_of_balancing() {
 #[test]
 fn who_may_come_and_whom_backends_see_goes_with_each_door() {
     let mut some = service(&[("80", 1), ("81,mode=host", 2)], [backend(1, APP, 1)]);
-    some.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
-    some.source_ip = SourceIp::Masquerade;
+    some.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+    some.traffic.source_ip = SourceIp::Masquerade;
     let all = WantedService {
         vips: [].into(),
         ..service(&[("82,mode=host", 3)], [backend(2, APP, 1)])
     };
     let l = lower(&wanted([some.clone(), all]));
     let told: Vec<_> = l.doors.iter().map(|(k, d)| (k.port, &d.allow, d.masquerade)).collect();
-    let only = Allow::Only(some.allow_from);
+    let only = Allow::Only(some.traffic.allow_from);
     assert_eq!(told, [(80, &only, true), (81, &only, true), (82, &Allow::All, false)]);
 }
 
@@ -359,7 +359,7 @@ fn who_may_come_and_whom_backends_see_goes_with_each_door() {
 fn the_longest_timeouts_of_a_networks_services_count_there() {
     let of = |tcp_s, udp_s| {
         let mut s = service(&[], []);
-        (s.timeouts.tcp_s, s.timeouts.udp_s) = (tcp_s, udp_s);
+        (s.traffic.timeouts.tcp_s, s.traffic.timeouts.udp_s) = (tcp_s, udp_s);
         s
     };
     let kept = |services: Vec<WantedService>, net| {
@@ -380,7 +380,7 @@ fn the_longest_timeouts_of_a_networks_services_count_there() {
         ..service(&[("80,mode=host", 1)], [backend(1, APP, 1)])
     };
     let mut long = host.clone();
-    long.timeouts.tcp_s = Some(9000);
+    long.traffic.timeouts.tcp_s = Some(9000);
     assert_eq!(kept(vec![long], APP).0, 9000);
 }
 

@@ -78,7 +78,7 @@ impl PublishFlags {
             Some(Leads::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
             None => {}
         }
-        spec.lb = self.lb.unwrap_or(spec.lb);
+        spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
         spec.names_before_ready = self.names_before_ready.unwrap_or(spec.names_before_ready);
         Ok(())
     }

@@ -91,9 +91,9 @@ impl FromStr for Timeout {
 
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        spec.source_ip = self.source_ip.unwrap_or(spec.source_ip);
+        spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
         if !self.allow_from.is_empty() {
-            spec.allow_from = match &*self.allow_from {
+            spec.traffic.allow_from = match &*self.allow_from {
                 [Source::All] => Default::default(),
                 some => some.iter().map(net).collect::<Result<_, _>>()?,
             };
@@ -103,9 +103,9 @@ impl TrafficFlags {
                 return Err(twice(&format!("--idle-timeout {}", t.of), "TIME"));
             }
             match t.of {
-                "tcp" => spec.timeouts.tcp_s = t.seconds,
-                "tcp-fin" => spec.timeouts.tcp_fin_s = t.seconds,
-                _ => spec.timeouts.udp_s = t.seconds,
+                "tcp" => spec.traffic.timeouts.tcp_s = t.seconds,
+                "tcp-fin" => spec.traffic.timeouts.tcp_fin_s = t.seconds,
+                _ => spec.traffic.timeouts.udp_s = t.seconds,
             }
         }
         Ok(())

@@ -1,0 +1,123 @@
+//! JSON form of a service: one flat object, which includes the fields of [`Traffic`].
+//!
+//! `#[serde(flatten)]` would not do: serde does not support it together with `deny_unknown_fields`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    EndpointMode, Health, Lb, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp, Timeouts,
+    Traffic,
+};
+use crate::ids::Name;
+
+/// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key.
+macro_rules! json {
+    ($($(#[$attribute:meta])* $key:ident $(in $part:ident)?: $type:ty,)+) => {
+        #[derive(Serialize, Deserialize)]
+        #[serde(deny_unknown_fields, default, expecting = "struct ServiceSpec")]
+        pub(super) struct Json {
+            $($(#[$attribute])* $key: $type,)+
+        }
+
+        impl From<ServiceSpec> for Json {
+            fn from(spec: ServiceSpec) -> Json {
+                Json { $($key: spec$(.$part)?.$key,)+ }
+            }
+        }
+    };
+}
+
+json! {
+    networks: Vec<Name>,
+    mode: Mode,
+    replicas: u32,
+    command: Vec<String>,
+    env: BTreeMap<String, String>,
+    hostname: Option<String>,
+    labels: BTreeMap<String, String>,
+    publish: Vec<PortSpec>,
+    endpoint_mode: EndpointMode,
+    lb in traffic: Lb,
+    health: Option<Health>,
+    restart: Restart,
+    update: RollingUpdate,
+    rollback: RollingUpdate,
+    placement: PlacementSpec,
+    stop_grace_ms: u64,
+    drain_timeout_ms: u64,
+    attachable: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    source_ip in traffic: SourceIp,
+    #[serde(skip_serializing_if = "is_default")]
+    allow_from in traffic: BTreeSet<IpNet>,
+    #[serde(skip_serializing_if = "is_default")]
+    timeouts in traffic: Timeouts,
+    #[serde(skip_serializing_if = "is_default")]
+    names_before_ready: bool,
+}
+
+// Written out, so that a new field without a key does not compile.
+impl From<Json> for ServiceSpec {
+    fn from(json: Json) -> ServiceSpec {
+        ServiceSpec {
+            networks: json.networks,
+            mode: json.mode,
+            replicas: json.replicas,
+            command: json.command,
+            env: json.env,
+            hostname: json.hostname,
+            labels: json.labels,
+            publish: json.publish,
+            endpoint_mode: json.endpoint_mode,
+            traffic: Traffic {
+                lb: json.lb,
+                source_ip: json.source_ip,
+                allow_from: json.allow_from,
+                timeouts: json.timeouts,
+            },
+            health: json.health,
+            restart: json.restart,
+            update: json.update,
+            rollback: json.rollback,
+            placement: json.placement,
+            stop_grace_ms: json.stop_grace_ms,
+            drain_timeout_ms: json.drain_timeout_ms,
+            attachable: json.attachable,
+            names_before_ready: json.names_before_ready,
+        }
+    }
+}
+
+impl Default for Json {
+    fn default() -> Json {
+        ServiceSpec::default().into()
+    }
+}
+
+/// Defaults are left out of the JSON, so that an older netd, which rejects unknown fields, can read the rest.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_is_flat_and_its_later_keys_are_left_out_at_their_defaults() {
+        let text = r#"{"lb":"rr","source_ip":"masquerade","allow_from":["192.0.2.0/24"],"timeouts":{"udp_s":9}}"#;
+        let spec: ServiceSpec = serde_json::from_str(text).unwrap();
+        assert_eq!((spec.traffic.lb, spec.traffic.timeouts.udp_s), (Lb::Rr, Some(9)));
+        let written = serde_json::to_value(&spec).unwrap();
+        let plain = serde_json::to_value(ServiceSpec::default()).unwrap();
+        assert_eq!(plain["lb"], "maglev");
+        for key in ["source_ip", "allow_from", "timeouts"] {
+            assert!(written.get(key).is_some() && plain.get(key).is_none(), "{key}");
+        }
+        let refused = serde_json::from_str::<ServiceSpec>(r#"{"traffic":{}}"#).unwrap_err();
+        assert!(refused.to_string().contains("`allow_from`"), "{refused}");
+    }
+}
