@@ -1,16 +1,12 @@
 //! What the mesh of one node should do: plain data, built by the daemon from intent and facts.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use model::{
-    EndpointId, Mac, NodeId, Proto, Vni,
-    intent::Vip,
-    row::Datapath,
-    spec::{Lb, Traffic},
-};
+use model::{EndpointId, Feature, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
 /// The whole mesh, as one node should carry it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +81,31 @@ pub struct MeshService {
 }
 
 impl MeshService {
+    /// Returns the service without the ports that `datapath` cannot carry. Adds a problem for each missing feature.
+    pub(crate) fn supported_by(
+        &self,
+        datapath: Datapath,
+        index: u32,
+        problems: &mut BTreeSet<MeshProblem>,
+    ) -> Cow<'_, MeshService> {
+        let missing = self.traffic.features().filter(|f| !datapath.supports(*f));
+        // An allow list applies to published ports only.
+        let carried = |port: &MeshPort| datapath.supports(Feature::Protocol(port.proto));
+        let missing = missing.filter(|f| *f != Feature::AllowFrom || self.ports.iter().any(carried));
+        problems.extend(missing.map(|f| MeshProblem::Unsupported(index, f, datapath)));
+        let mut service = Cow::Borrowed(self);
+        for port in self.ports.iter().filter(|port| !carried(port)) {
+            problems.insert(MeshProblem::UnsupportedPort(
+                index,
+                port.published,
+                port.proto,
+                datapath,
+            ));
+            service.to_mut().ports.remove(port);
+        }
+        service
+    }
+
     /// The port that a published one leads to at a backend.
     pub fn target(&self, id: &BackendId, port: &MeshPort) -> u16 {
         let other = self.others.get(id).and_then(|o| o.get(port));
@@ -190,36 +211,23 @@ pub enum MeshProblem {
     /// Two services claim one address and port.
     #[error("service #{0} does not get {1}: service #{2} has it; try: netctl service unpublish NAME PORT")]
     Taken(u32, String, u32),
-    /// This data path does not know how the service is to be balanced.
+    /// This node's data path lacks a feature that a service's [`Traffic`] needs.
     #[error(
-        "service #{0} is balanced by maglev on this node, not by {1}: its data path is eBPF; try: netctl service update NAME --lb maglev"
+        "service #{0} uses {1}, which this node's data path, {path}, does not support: the node {fallback}; hint: change datapath.mode on this node, or update the service with {flag}",
+        path = .2.title(), fallback = .1.fallback(), flag = .1.alternative()
     )]
-    OnlyMaglev(u32, Lb),
-    /// This data path asks nobody where he comes from.
+    Unsupported(u32, Feature, Datapath),
+    /// This node's data path does not carry the protocol of a published port.
     #[error(
-        "the published ports of service #{0} are closed on this node: its data path, eBPF, does not know --allow-from, and would let everybody in; hint: set datapath.mode = \"ipvs\" on this node, or let everybody in: netctl service update NAME --allow-from all"
+        "port {1}/{2} of service #{0} does not answer on this node: its data path, {path}, does not support {2}; hint: change datapath.mode on this node, or remove the port: netctl service unpublish NAME PORT",
+        path = .3.title()
     )]
-    NoAllowFrom(u32),
-    /// This data path carries TCP and UDP alone.
-    #[error(
-        "port {1}/sctp of service #{0} does not answer on this node: its data path, eBPF, carries tcp and udp alone; hint: set datapath.mode = \"ipvs\" on this node, or take the port away: netctl service unpublish NAME PORT"
-    )]
-    NoSctp(u32, u16),
+    UnsupportedPort(u32, u16, Proto, Datapath),
     /// The packet filter cannot tell a packet's port of SCTP.
     #[error(
         "port {1}/sctp of service #{0} does not answer on this node: its packet filter, iptables, has no match for sctp; hint: it is CONFIG_NETFILTER_XT_MATCH_SCTP, and nf_tables needs none: modprobe xt_sctp"
     )]
     NoSctpMatch(u32, u16),
-    /// This data path shows backends the client.
-    #[error(
-        "the backends of service #{0} see clients' own addresses in what comes by this node: its data path, eBPF, does not masquerade; try: netctl service update NAME --source-ip preserve"
-    )]
-    NoMasquerade(u32),
-    /// This data path has timeouts of its own.
-    #[error(
-        "flows of service #{0} are remembered on this node as its data path, eBPF, does it, not as --idle-timeout asks; try: netctl service update NAME --idle-timeout tcp=usual,tcp-fin=usual,udp=usual"
-    )]
-    NoTimeouts(u32),
     /// A port or VIP cannot be marked.
     #[error(
         "{1} of service #{0} is left out: {2} is no index of a mark; hint: publish it again after: netctl service unpublish NAME PORT"

@@ -6,6 +6,7 @@
 pub mod api;
 #[cfg(feature = "client")]
 pub mod client;
+pub mod datapath_features;
 pub mod error;
 pub mod hint;
 pub mod ids;
@@ -19,6 +20,7 @@ pub mod stamps;
 pub mod text;
 pub mod units;
 
+pub use datapath_features::Feature;
 pub use error::{ApiError, Code};
 pub use ids::{BadValue, Device, EndpointId, Mac, Name, NodeId, Proto, Vni};
 pub use intent::Intent;

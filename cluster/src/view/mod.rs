@@ -13,7 +13,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    row::{Datapath, listens},
+    row::listens,
 };
 
 use crate::rows::Facts;
@@ -72,7 +72,7 @@ pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
 /// Whether a member cannot translate late: what is for its backends is translated before it is sent there.
 pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
-    rows.any(|row| row.datapath == Datapath::Ipvs)
+    rows.any(|row| !row.datapath.supports(model::Feature::LateTranslation))
 }
 
 /// Whether a node's endpoints may get new flows: a silent daemon on a living host keeps its data path (CONTRACTS, Death).

@@ -107,14 +107,13 @@ pub fn possible(mode: Mode) -> Result<(), String> {
 /// `auto` takes is decided when netd starts.
 pub fn carries_ipv6(config: &Config) -> bool {
     static OFFERED: OnceLock<bool> = OnceLock::new();
-    match config.datapath.mode {
-        Mode::Ipvs => true,
-        Mode::Ebpf => false,
-        Mode::Auto => {
-            LastDatapath::open(&config.node.state_dir).last() == Datapath::Ipvs
-                || *OFFERED.get_or_init(|| offers().is_ok())
-        }
-    }
+    let datapath = match config.datapath.mode {
+        Mode::Ipvs => Datapath::Ipvs,
+        Mode::Auto if LastDatapath::open(&config.node.state_dir).last() == Datapath::Ipvs => Datapath::Ipvs,
+        Mode::Auto if *OFFERED.get_or_init(|| offers().is_ok()) => Datapath::Ipvs,
+        Mode::Auto | Mode::Ebpf => Datapath::Ebpf,
+    };
+    datapath.supports(model::Feature::Ipv6Underlay)
 }
 
 /// Which data path this node used last, so that a change of mode leaves nothing of the other one.

@@ -10,13 +10,13 @@ use cluster::{
     view::{self, Release},
 };
 use model::{
-    Code, EndpointId, Intent, Name, NodeId, PortSpec, Proto, ServiceSpec,
+    Code, EndpointId, Feature, Intent, Name, NodeId, PortSpec, ServiceSpec,
     api::{
         BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Replace, Scale, ServiceView, TaskView,
     },
     intent::{Service, SlotSet},
     row::Datapath,
-    spec::{Lb, Mode, SourceIp, Timeouts},
+    spec::Mode,
 };
 use netd_lifecycle::Cluster;
 
@@ -134,16 +134,26 @@ fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Resu
     if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
     }
-    let Some((what, why, hint)) = beyond_ebpf(spec, had.unwrap_or(&ServiceSpec::default())) else {
+    let default = ServiceSpec::default();
+    let had = had.unwrap_or(&default);
+    for feature in spec.traffic.features_since(&had.traffic) {
+        require(c, feature, &feature.to_string())?;
+    }
+    for port in spec.publish.iter().filter(|port| !had.publish.contains(port)) {
+        require(c, Feature::Protocol(port.proto), &format!("publishing {port}"))?;
+    }
+    Ok(())
+}
+
+/// Refuses `what` if the data path of a living node lacks `feature`.
+fn require(c: &Cluster, feature: Feature, what: &str) -> Result<(), Fail> {
+    if Datapath::ALL.iter().all(|datapath| datapath.supports(feature)) {
         return Ok(());
-    };
+    }
     let (intent, facts) = (c.intent(), c.facts());
-    let ebpf = |id: &&NodeId| {
-        view::forwards(&facts, **id)
-            && c.node_row(&facts, **id)
-                .is_some_and(|row| row.datapath == Datapath::Ebpf)
-    };
-    let Some((id, node)) = intent.nodes.iter().find(|(id, _)| ebpf(id)) else {
+    let living = intent.nodes.iter().filter(|(id, _)| view::forwards(&facts, **id));
+    let mut datapaths = living.filter_map(|(id, node)| Some((id, node, c.node_row(&facts, *id)?.datapath)));
+    let Some((id, node, datapath)) = datapaths.find(|(_, _, datapath)| !datapath.supports(feature)) else {
         return Ok(());
     };
     let progress = c.leading().map(|m| m.progress(0, &intent, &facts, c.me));
@@ -155,10 +165,12 @@ fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Resu
     Err(Fail::new(
         Code::Unsupported,
         format!(
-            "{what} cannot be done on node {} ({id}), whose data path is eBPF{reason}: that {why}",
-            node.hostname
+            "{what} is not supported on node {} ({id}), whose data path is {}{reason}: the node {}",
+            node.hostname,
+            datapath.title(),
+            feature.fallback()
         ),
-        hint,
+        feature.alternative(),
     ))
 }
 
@@ -169,39 +181,6 @@ pub(crate) fn can_publish(c: &Cluster, port: PortSpec) -> Result<(), Fail> {
         ..ServiceSpec::default()
     };
     can_serve(c, &spec, None)
-}
-
-/// What of a service nodes with the eBPF data path do not do and was not asked of them before; why, and what they do.
-fn beyond_ebpf(spec: &ServiceSpec, had: &ServiceSpec) -> Option<(String, &'static str, &'static str)> {
-    if spec.traffic.lb != had.traffic.lb && spec.traffic.lb != Lb::Maglev {
-        let what = format!("--lb {}", spec.traffic.lb);
-        return Some((what, "balances by maglev alone", "--lb maglev"));
-    }
-    if spec.traffic.source_ip != had.traffic.source_ip && spec.traffic.source_ip != SourceIp::Preserve {
-        let what = format!("--source-ip {}", spec.traffic.source_ip);
-        return Some((what, "shows tasks the client's own address", "--source-ip preserve"));
-    }
-    if spec.traffic.allow_from != had.traffic.allow_from && !spec.traffic.allow_from.is_empty() {
-        let why = "would let everybody in, and so keeps the published ports of such a service closed";
-        return Some(("--allow-from".to_owned(), why, "--allow-from all"));
-    }
-    let sctp = |p: &&PortSpec| p.proto == Proto::Sctp && !had.publish.contains(p);
-    if let Some(port) = spec.publish.iter().find(sctp) {
-        return Some((
-            format!("publishing {port}"),
-            "carries tcp and udp alone",
-            "80/tcp or 53/udp",
-        ));
-    }
-    if spec.traffic.timeouts != had.traffic.timeouts && spec.traffic.timeouts != Timeouts::default() {
-        let why = "remembers flows for as long as its maps have room";
-        return Some((
-            "--idle-timeout".to_owned(),
-            why,
-            "--idle-timeout tcp=usual,tcp-fin=usual,udp=usual",
-        ));
-    }
-    None
 }
 
 pub(crate) async fn create(

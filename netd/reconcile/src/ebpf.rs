@@ -137,7 +137,7 @@ impl Ebpf {
             return Ok(());
         };
         let vtep = world.here.vtep;
-        if vtep.is_ipv6() {
+        if vtep.is_ipv6() && !world.here.datapath.supports(model::Feature::Ipv6Underlay) {
             // What the kernel holds stays: it carried what it could until now.
             done.problems.push(format!(
                 "the data-path address {vtep} is IPv6, and this node's data path, eBPF, sends to IPv4 alone; hint: set datapath.address to an IPv4 address or device, or datapath.mode = \"ipvs\""

@@ -9,11 +9,7 @@ use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, Mac, SVC_NETWORKS, SVC_TARGETS, SvcKey,
     TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal,
 };
-use model::{
-    NodeId, Proto, Vni,
-    row::Datapath,
-    spec::{Lb, SourceIp, Timeouts},
-};
+use model::{Feature, NodeId, Proto, Vni, row::Datapath};
 
 use crate::{
     desired::{
@@ -82,31 +78,13 @@ impl DesiredMaps {
         let mut out = DesiredMaps::default();
         let mut owners: BTreeMap<CellKey, &BackendId> = BTreeMap::new();
         for (index, service) in &wanted.services {
-            if service.traffic.lb != Lb::Maglev {
-                out.problems.insert(MeshProblem::OnlyMaglev(*index, service.traffic.lb));
-            }
-            if service.traffic.source_ip != SourceIp::Preserve {
-                out.problems.insert(MeshProblem::NoMasquerade(*index));
-            }
-            if service.traffic.timeouts != Timeouts::default() {
-                out.problems.insert(MeshProblem::NoTimeouts(*index));
-            }
-            let left_out = service.ports.iter().filter(|p| p.proto == Proto::Sctp);
-            out.problems
-                .extend(left_out.map(|p| MeshProblem::NoSctp(*index, p.published)));
+            let supported = service.supported_by(Datapath::Ebpf, *index, &mut out.problems);
             let usable: Vec<(&BackendId, &Backend)> = service
                 .backends
                 .iter()
                 .filter(|(id, b)| out.take_backend(wanted, id, b, &mut owners))
                 .collect();
-            match service.ports.iter().any(|p| p.proto == Proto::Sctp) {
-                false => out.take_service(wanted, *index, service, &usable),
-                true => {
-                    let mut carried = service.clone();
-                    carried.ports.retain(|p| p.proto != Proto::Sctp);
-                    out.take_service(wanted, *index, &carried, &usable);
-                }
-            }
+            out.take_service(wanted, *index, &supported, &usable);
         }
         out
     }
@@ -142,9 +120,9 @@ impl DesiredMaps {
             BackendLocation::Remote {
                 vtep: IpAddr::V4(vtep),
                 datapath,
-            } => match datapath {
-                Datapath::Ebpf => (0, word(vtep)),
-                Datapath::Ipvs => (BACKEND_EARLY, word(vtep)),
+            } => match datapath.supports(Feature::LateTranslation) {
+                true => (0, word(vtep)),
+                false => (BACKEND_EARLY, word(vtep)),
             },
         };
         let value = Cell {
@@ -287,8 +265,7 @@ impl DesiredMaps {
             return;
         }
         // Nobody is asked for his source here: closed, not open to everybody.
-        if !service.traffic.allow_from.is_empty() {
-            self.problems.insert(MeshProblem::NoAllowFrom(index));
+        if !service.traffic.allow_from.is_empty() && !Datapath::Ebpf.supports(Feature::AllowFrom) {
             return;
         }
         for family in [Family::V4, Family::V6] {
@@ -439,7 +416,7 @@ fn is_local(b: &Backend) -> bool {
 fn translated_here(b: &Backend) -> bool {
     match b.place {
         BackendLocation::Local { .. } => true,
-        BackendLocation::Remote { datapath, .. } => datapath == Datapath::Ipvs,
+        BackendLocation::Remote { datapath, .. } => !datapath.supports(Feature::LateTranslation),
     }
 }
 

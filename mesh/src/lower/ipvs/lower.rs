@@ -11,6 +11,7 @@ use std::{
 use model::{
     Proto, Vni,
     intent::Vip,
+    row::Datapath,
     spec::{FlowTimeouts, Lb, SourceIp, Timeouts},
 };
 
@@ -106,6 +107,7 @@ pub struct PublishedTarget {
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
     let mut out = Lowering::default();
     for (index, service) in &wanted.services {
+        let service = &*service.supported_by(Datapath::Ipvs, *index, &mut out.problems);
         let backends = out.usable(service);
         out.vips(*index, service, &backends);
         let ways = [Family::V4, Family::V6].map(|family| PortTargets::new(service, &backends, family));

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use cluster::{rows::Facts, view::node_row};
-use model::{Intent, NodeRow, row::Datapath};
+use model::{Feature, Intent, NodeRow};
 
 use super::HostFacts;
 
@@ -18,8 +18,12 @@ const NAMED: usize = 3;
 pub(super) fn way(here: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
     let there = to.datapath_addr;
     match (here.datapath, here.vtep.is_ipv4() == there.is_ipv4()) {
-        (Datapath::Ebpf, _) if there.is_ipv6() => Err((
-            format!("its data-path address {there} is IPv6, and this node's data path, eBPF, sends to IPv4 alone"),
+        (datapath, _) if there.is_ipv6() && !datapath.supports(Feature::Ipv6Underlay) => Err((
+            format!(
+                "its data-path address {there} is IPv6, and this node's data path, {}, {}",
+                datapath.title(),
+                Feature::Ipv6Underlay.fallback()
+            ),
             "set an IPv4 datapath.address there, or datapath.mode = \"ipvs\" and an IPv6 address here",
         )),
         (_, false) => Err((
@@ -80,7 +84,7 @@ mod tests {
 
     use std::collections::BTreeMap;
 
-    use model::NodeId;
+    use model::{NodeId, row::Datapath};
 
     use super::*;
 

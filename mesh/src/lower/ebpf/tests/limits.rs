@@ -2,6 +2,8 @@
 
 use ebpf_abi::SvcVal;
 
+use model::Feature;
+
 use super::*;
 use crate::desired::MeshProblem;
 
@@ -36,7 +38,10 @@ fn what_cannot_be_used_is_named() {
     let p = settle(&w, &mut o);
     assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some([5].into()));
     let count = |f: fn(&MeshProblem) -> bool| p.problems.iter().filter(|p| f(p)).count();
-    assert_eq!(count(|p| matches!(p, MeshProblem::OnlyMaglev(7, _))), 1);
+    assert_eq!(
+        count(|p| matches!(p, MeshProblem::Unsupported(7, Feature::Lb(_), _))),
+        1
+    );
     assert_eq!(count(|p| matches!(p, MeshProblem::Unreachable(..))), 4);
     assert_eq!(count(|p| matches!(p, MeshProblem::DuplicateMac(..))), 1);
     assert_eq!(
@@ -62,9 +67,9 @@ fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports(
     let mut o = small();
     let p = settle(&w, &mut o);
     let expected = [
-        MeshProblem::NoAllowFrom(7),
-        MeshProblem::NoMasquerade(7),
-        MeshProblem::NoTimeouts(7),
+        MeshProblem::Unsupported(7, Feature::AllowFrom, Datapath::Ebpf),
+        MeshProblem::Unsupported(7, Feature::SourceIp(model::spec::SourceIp::Masquerade), Datapath::Ebpf),
+        MeshProblem::Unsupported(7, Feature::IdleTimeout, Datapath::Ebpf),
     ];
     assert_eq!(p.problems, expected);
     assert!(
@@ -84,7 +89,12 @@ fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports(
     let s = w.services.get_mut(&7).unwrap();
     s.traffic.allow_from.clear();
     s.ports.insert(port("3868/sctp"));
-    assert!(plan(&w, &o).problems.contains(&MeshProblem::NoSctp(7, 3868)));
+    assert!(plan(&w, &o).problems.contains(&MeshProblem::UnsupportedPort(
+        7,
+        3868,
+        model::Proto::Sctp,
+        Datapath::Ebpf
+    )));
     settle(&w, &mut o);
     assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some([1, 2].into()));
     assert!(o.services.keys().all(|k| k.proto != 132));
