@@ -304,9 +304,9 @@ fn start_first_without_room_stops_first() {
     let rule = rules(2, Order::StartFirst, FailureAction::Pause);
     let mut w = World::new(1, with("a", 4, rule.clone()));
     w.run(5_000);
-    w.command(Command::SetAvailability {
+    w.command(Command::UpdateNode {
         node: NodeId(1),
-        availability: model::intent::Availability::Pause,
+        update: model::intent::Availability::Pause.into(),
     });
     w.replace(with("b", 4, rule));
     w.least = 2;
@@ -320,27 +320,27 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
     let mut w = World::new(3, with("a", 6, rule));
     w.run(5_000);
     w.least = 6;
-    w.command(Command::SetAvailability {
+    w.command(Command::UpdateNode {
         node: NodeId(2),
-        availability: model::intent::Availability::Drain,
+        update: model::intent::Availability::Drain.into(),
     });
     w.run(10_000);
     assert_eq!((w.running("a"), w.places()), (6, 6));
     assert!(w.intent().tasks_on(NodeId(2)).next().is_none());
     // The last node goes: there is no other place, so they go on where they are, and it is told.
     for n in [1, 3] {
-        w.command(Command::SetAvailability {
+        w.command(Command::UpdateNode {
             node: NodeId(n),
-            availability: model::intent::Availability::Drain,
+            update: model::intent::Availability::Drain.into(),
         });
     }
     w.run(10_000);
     assert_eq!(w.running("a"), 6);
     assert!(w.service().problem.is_some());
     // One comes back, and takes those that have no other.
-    w.command(Command::SetAvailability {
+    w.command(Command::UpdateNode {
         node: NodeId(2),
-        availability: model::intent::Availability::Active,
+        update: model::intent::Availability::Active.into(),
     });
     w.finish(20_000);
     assert_eq!((w.running("a"), w.places(), w.service().problem.clone()), (6, 6, None));

@@ -83,13 +83,8 @@ pub enum Command {
         /// Its slots move (`true`), or it may be given new ones again.
         down: bool,
     },
-    /// Active, pause, drain.
-    SetAvailability {
-        /// Which.
-        node: NodeId,
-        /// What.
-        availability: Availability,
-    },
+    /// Keeps the number of `SetAvailability`. Use [`Command::UpdateNode`].
+    Retired4(Retired),
     /// Changes what people say of a node.
     UpdateNode {
         /// Which.
@@ -132,13 +127,8 @@ pub enum Command {
         /// What was asked for.
         spec: ServiceSpec,
     },
-    /// Changes what is named. Answer: [`Applied::Service`].
-    UpdateService {
-        /// Name.
-        name: Name,
-        /// What changes.
-        update: ServiceUpdate,
-    },
+    /// Keeps the number of `UpdateService`. Use [`Command::ReplaceService`] or [`Command::Scale`].
+    Retired11(Retired),
     /// Makes a service what `spec` says, whole. Where running tasks must be replaced for that, a rollout begins, which
     /// the leader takes on by [`Command::Advance`]; one that is paused goes on. Answer: [`Applied::Service`].
     ReplaceService {
@@ -334,26 +324,19 @@ pub struct NodeUpdate {
     pub max_tasks: Option<Option<u32>>,
 }
 
-/// What changes in a service; what is `None` stays.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ServiceUpdate {
-    /// Networks.
-    pub networks: Option<Vec<Name>>,
-    /// Tasks.
-    pub replicas: Option<u32>,
-    /// Command and arguments.
-    pub command: Option<Vec<String>>,
-    /// Environment.
-    pub env: Option<BTreeMap<String, String>>,
-    /// All published ports.
-    pub publish: Option<Vec<PortSpec>>,
-    /// SIGTERM to SIGKILL, ms.
-    pub stop_grace_ms: Option<u64>,
-    /// Drain, ms.
-    pub drain_timeout_ms: Option<u64>,
-    /// Endpoints by hand.
-    pub attachable: Option<bool>,
+impl From<Availability> for NodeUpdate {
+    fn from(availability: Availability) -> NodeUpdate {
+        NodeUpdate {
+            availability: Some(availability),
+            ..NodeUpdate::default()
+        }
+    }
 }
+
+/// Body of a command that no release writes. It has no value, so the command can be neither built nor decoded. The
+/// variant stays because postcard numbers variants by their position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Retired {}
 
 /// Octets that never appear in a log line.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

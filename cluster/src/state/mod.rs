@@ -45,8 +45,8 @@ use crate::{
 };
 
 pub use command::{
-    Applied, CodecError, Command, CommandRefusal, Envelope, InitCluster, MAX_COMMAND, NewNode, NodeUpdate, RolloutEnd,
-    Secret, ServiceUpdate,
+    Applied, CodecError, Command, CommandRefusal, Envelope, InitCluster, MAX_COMMAND, NewNode, NodeUpdate, Retired,
+    RolloutEnd, Secret,
 };
 pub use preview::{Preview, Proposal};
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
@@ -195,22 +195,14 @@ impl State {
             Command::AddNode(node) => self.add_node(index, node, Availability::Active),
             Command::RemoveNode { node } => self.remove_node(index, *node),
             Command::SetNodeDown { node, down } => self.set_down(index, *node, *down),
-            Command::SetAvailability { node, availability } => self.set_availability(index, *node, *availability),
+            Command::Retired4(never) | Command::Retired11(never) => match *never {},
             Command::UpdateNode { node, update } => self.update_node(index, *node, update),
             Command::SetMachine { node, machine } => self.set_machine(index, *node, machine),
             Command::Rebalance { service, budget } => self.rebalance(index, service, *budget),
             Command::CreateNetwork { name, spec, avoid } => self.create_network(index, name, spec, avoid),
             Command::RemoveNetwork { name } => self.remove_network(index, name),
             Command::CreateService { name, spec } => self.create_service(index, name, spec),
-            Command::UpdateService { name, update } => self.update_service(index, name, update),
-            Command::Scale { name, replicas } => self.update_service(
-                index,
-                name,
-                &ServiceUpdate {
-                    replicas: Some(*replicas),
-                    ..ServiceUpdate::default()
-                },
-            ),
+            Command::Scale { name, replicas } => self.scale(index, name, *replicas),
             Command::ReplaceService { name, spec, seen } => self.replace_service(index, name, spec, *seen),
             Command::Rollback { name } => self.rollback(index, name),
             Command::Advance {

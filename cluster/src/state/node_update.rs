@@ -1,10 +1,6 @@
 //! What people say of nodes, and what nodes say of their machines.
 
-use model::{
-    NodeId,
-    intent::{Availability, Machine},
-    spec::Lb,
-};
+use model::{NodeId, intent::Machine, spec::Lb};
 
 use super::{Applied, CommandRefusal, NodeUpdate, State};
 
@@ -44,19 +40,6 @@ impl State {
         }
         self.put_node(index, id, new);
         Ok(Applied::Done)
-    }
-
-    pub(super) fn set_availability(
-        &mut self,
-        index: u64,
-        id: NodeId,
-        availability: Availability,
-    ) -> Result<Applied, CommandRefusal> {
-        let update = NodeUpdate {
-            availability: Some(availability),
-            ..NodeUpdate::default()
-        };
-        self.update_node(index, id, &update)
     }
 
     pub(super) fn set_machine(&mut self, index: u64, id: NodeId, machine: &Machine) -> Result<Applied, CommandRefusal> {

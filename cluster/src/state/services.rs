@@ -8,7 +8,7 @@ use model::{
     spec::EndpointMode,
 };
 
-use super::{Applied, CommandRefusal, ServiceUpdate, State, nodes::listed, ports::AllocatedPorts, rollouts};
+use super::{Applied, CommandRefusal, State, nodes::listed, ports::AllocatedPorts, rollouts};
 use crate::ipam::REST_MS;
 
 /// Most networks of one service.
@@ -32,23 +32,12 @@ impl State {
         self.put_service(index, name, spec.clone(), None)
     }
 
-    pub(super) fn update_service(
-        &mut self,
-        index: u64,
-        name: &Name,
-        update: &ServiceUpdate,
-    ) -> Result<Applied, CommandRefusal> {
+    pub(super) fn scale(&mut self, index: u64, name: &Name, replicas: u32) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
-        let mut spec = old.spec.clone();
-        let u = update.clone();
-        spec.networks = u.networks.unwrap_or(spec.networks);
-        spec.replicas = u.replicas.unwrap_or(spec.replicas);
-        spec.command = u.command.unwrap_or(spec.command);
-        spec.env = u.env.unwrap_or(spec.env);
-        spec.publish = u.publish.unwrap_or(spec.publish);
-        spec.stop_grace_ms = u.stop_grace_ms.unwrap_or(spec.stop_grace_ms);
-        spec.drain_timeout_ms = u.drain_timeout_ms.unwrap_or(spec.drain_timeout_ms);
-        spec.attachable = u.attachable.unwrap_or(spec.attachable);
+        let spec = ServiceSpec {
+            replicas,
+            ..old.spec.clone()
+        };
         self.put_service(index, name, spec, Some(old))
     }
 

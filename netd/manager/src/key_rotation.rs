@@ -393,7 +393,10 @@ mod tests {
         // What is no change of the secrets is no reason to read them.
         let id = model::NodeId(1);
         let availability = model::intent::Availability::Pause;
-        let other = Command::SetAvailability { node: id, availability };
+        let other = Command::UpdateNode {
+            node: id,
+            update: availability.into(),
+        };
         store.propose(other).await.unwrap();
         assert!(Arc::ptr_eq(&old, &read.now(&store).unwrap()));
         let mut rotated = held(&store).unwrap();

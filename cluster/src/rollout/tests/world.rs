@@ -172,9 +172,9 @@ impl World {
     }
 
     fn available(&mut self, node: u64, availability: Availability) {
-        self.command(Command::SetAvailability {
+        self.command(Command::UpdateNode {
             node: NodeId(node),
-            availability,
+            update: availability.into(),
         });
     }
 

@@ -100,6 +100,17 @@ impl Log {
         }
     }
 
+    /// Replaces a service by an edited copy of its specification.
+    fn edit(&mut self, s: &str, edit: impl FnOnce(&mut model::ServiceSpec)) {
+        let (mut spec, seen) = (self.service(s).spec.clone(), self.service(s).changed);
+        edit(&mut spec);
+        self.ok(Command::ReplaceService {
+            name: name(s),
+            spec,
+            seen,
+        });
+    }
+
     fn service(&self, s: &str) -> &model::intent::Service {
         &self.state.intent.services[&name(s)]
     }
@@ -481,4 +492,19 @@ fn formats_are_told_apart() {
         ..e
     };
     assert!(matches!(long.encode(), Err(CodecError::TooLong(_))));
+}
+
+#[test]
+fn retired_commands_keep_their_numbers() {
+    let number = |command: Command| postcard::to_allocvec(&command).unwrap()[0];
+    let (node, update) = (NodeId(1), NodeUpdate::default());
+    assert_eq!(number(Command::UpdateNode { node, update }), 5);
+    assert_eq!(number(Command::Rollback { name: name("web") }), 13);
+    assert_eq!(number(Command::UpdateSettings(vec![])), 25);
+    // Format, request, time, command, node, one more byte.
+    assert!(Envelope::decode(&[1, 0, 0, 3, 1, 0]).is_ok());
+    assert!(matches!(
+        Envelope::decode(&[1, 0, 0, 4, 1, 0]),
+        Err(CodecError::Malformed(_))
+    ));
 }

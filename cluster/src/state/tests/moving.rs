@@ -90,15 +90,15 @@ fn one_beyond_those_asked_for_that_is_on_the_move_ends_in_both_places() {
     log.changing(2, |_| {});
     log.ask_beyond(&[5]);
     assert_eq!(log.placed("web"), "n1=[(1, 1)] n2=[(2, 2)] n3=[(5, 5)]");
-    log.ok(Command::SetAvailability {
+    log.ok(Command::UpdateNode {
         node: NodeId(3),
-        availability: Availability::Drain,
+        update: Availability::Drain.into(),
     });
     assert_eq!(log.placed("web"), "n1=[(1, 1), (5, 5)] n2=[(2, 2)]");
     assert_eq!(log.left("web"), "n3=[(5, 5)]");
-    log.ok(Command::SetAvailability {
+    log.ok(Command::UpdateNode {
         node: NodeId(3),
-        availability: Availability::Active,
+        update: Availability::Active.into(),
     });
     // The others' nodes are fuller: what is too much would be taken there.
     log.ok(zone(3, "b"));
@@ -136,9 +136,9 @@ fn a_global_service_beside_itself() {
         "on nodes that have one, and under no other number"
     );
     // Nodes that are not given more keep it; those that are emptied do not, and their slots wait nowhere.
-    let set = |node, availability| Command::SetAvailability {
+    let set = |node, availability: Availability| Command::UpdateNode {
         node: NodeId(node),
-        availability,
+        update: availability.into(),
     };
     log.ok(set(1, Availability::Pause));
     log.ok(set(2, Availability::Drain));
@@ -170,9 +170,9 @@ fn no_room_beside_itself() {
 fn what_rebalancing_moves_goes_on() {
     let mut log = Log::new(1);
     log.ok(service("web", 4, &[]));
-    let drain = |availability| Command::SetAvailability {
+    let drain = |availability: Availability| Command::UpdateNode {
         node: NodeId(2),
-        availability,
+        update: availability.into(),
     };
     log.ok(drain(Availability::Drain));
     assert_eq!(log.left("web"), "n2=[(3, 4)]");

@@ -43,9 +43,9 @@ fn machine(node: u64, cpu_milli: u64) -> Command {
 }
 
 fn availability(node: u64, availability: Availability) -> Command {
-    Command::SetAvailability {
+    Command::UpdateNode {
         node: NodeId(node),
-        availability,
+        update: availability.into(),
     }
 }
 

@@ -35,13 +35,9 @@ fn the_log_chooses_a_port_and_keeps_it() {
     // Whatever else changes.
     log.ok(scale("web", 5));
     log.ok(publish("web", "443"));
-    log.ok(Command::UpdateService {
-        name: name("web"),
-        update: ServiceUpdate {
-            command: Some(vec!["other".into()]),
-            publish: Some(["53/udp", "auto:80/udp", "auto:80"].map(|p| p.parse().unwrap()).into()),
-            ..Default::default()
-        },
+    log.edit("web", |s| {
+        s.command = vec!["other".into()];
+        s.publish = ["53/udp", "auto:80/udp", "auto:80"].map(|p| p.parse().unwrap()).into();
     });
     assert_eq!(given(&log), ["30000/tcp", "30001/udp", "53/udp"]);
     assert_eq!(number(log.ok(publish("web", "auto:80"))), 30_000, "asked for again");
@@ -213,12 +209,10 @@ fn a_name_for_its_tasks_has_no_address_of_its_own() {
 #[test]
 fn a_port_that_leads_elsewhere_keeps_its_mark() {
     let mut log = Log::new(1);
-    let publish = |ports: &[&str]| Command::UpdateService {
-        name: name("web"),
-        update: ServiceUpdate {
-            publish: Some(ports.iter().map(|p| p.parse().unwrap()).collect()),
-            ..Default::default()
-        },
+    let publish = |log: &mut Log, ports: &[&str]| {
+        log.edit("web", |s| {
+            s.publish = ports.iter().map(|p| p.parse().unwrap()).collect()
+        });
     };
     let marks = |log: &Log| -> Vec<(String, u32)> {
         let ports = log.service("web").ports.values();
@@ -229,14 +223,14 @@ fn a_port_that_leads_elsewhere_keeps_its_mark() {
     };
     log.ok(service("web", 1, &["80:8080", "443"]));
     assert_eq!(marks(&log), has(&[("443/tcp", 2), ("80:8080/tcp", 1)]));
-    log.ok(publish(&["80:9090", "443"]));
+    publish(&mut log, &["80:9090", "443"]);
     assert_eq!(
         marks(&log),
         has(&[("443/tcp", 2), ("80:9090/tcp", 1)]),
         "what is established goes on"
     );
     // In another way it is another port, and what was let go rests.
-    log.ok(publish(&["80:9090,mode=host", "81:443"]));
+    publish(&mut log, &["80:9090,mode=host", "81:443"]);
     assert_eq!(marks(&log), has(&[("80:9090/tcp,mode=host", 3), ("81:443/tcp", 4)]));
     log.ok(Command::RemoveService { name: name("web") });
     log.ok(service("web", 1, &["80:8080"]));

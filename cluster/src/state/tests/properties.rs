@@ -4,6 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// As `seen` of a replacement: [`aimed`] gives it the mode and placement that the service has.
+const KEEP_PLACEMENT: u64 = u64::MAX;
+
 /// Commands that mostly make sense, on few names, so that they meet.
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let n = 0usize..4;
@@ -107,7 +110,10 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         }),
         (id.clone(), 1u64..4).prop_map(|(node, old)| Command::RenewRaft { node, old }),
         (id.clone(), any::<bool>()).prop_map(|(node, down)| Command::SetNodeDown { node, down }),
-        (id.clone(), avail).prop_map(|(node, availability)| Command::SetAvailability { node, availability }),
+        (id.clone(), avail).prop_map(|(node, availability)| Command::UpdateNode {
+            node,
+            update: availability.into()
+        }),
         (net.clone(), net_spec).prop_map(|(name, spec)| Command::CreateNetwork {
             name,
             spec,
@@ -138,15 +144,10 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
             },
         }),
         (svc.clone(), 0u32..5).prop_map(|(service, budget)| Command::Rebalance { service, budget }),
-        (svc.clone(), spec).prop_map(|(name, s)| Command::UpdateService {
+        (svc.clone(), spec).prop_map(|(name, spec)| Command::ReplaceService {
             name,
-            update: ServiceUpdate {
-                networks: Some(s.networks),
-                replicas: Some(s.replicas),
-                command: Some(s.command),
-                publish: Some(s.publish),
-                ..Default::default()
-            },
+            spec,
+            seen: KEEP_PLACEMENT
         }),
         (svc.clone(), 0u32..20).prop_map(|(name, replicas)| Command::Scale { name, replicas }),
         (svc.clone(), again, placement, 0u64..40).prop_map(|(name, mut spec, (mode, placement), seen)| {
@@ -191,6 +192,11 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
 pub(super) fn aimed(log: &Log, mut command: Command) -> Command {
     let known = |s: &Name| log.state.intent.services.get(s);
     match &mut command {
+        Command::ReplaceService { name, spec, seen } if *seen == KEEP_PLACEMENT => {
+            if let Some(old) = known(name) {
+                (spec.mode, spec.placement, *seen) = (old.spec.mode, old.spec.placement.clone(), old.changed);
+            }
+        }
         Command::ReplaceService { name, seen, .. } if *seen > 5 => *seen = known(name).map_or(0, |s| s.changed),
         Command::Advance {
             service, generation, ..

@@ -43,13 +43,9 @@ fn a_service_lives() {
     log.ok(scale("web", 5));
     assert_eq!(log.state.intent().revision, revision, "nothing changed, nobody is told");
 
-    log.ok(Command::UpdateService {
-        name: name("web"),
-        update: ServiceUpdate {
-            env: Some(BTreeMap::from([("A".into(), "b".into())])),
-            networks: Some(vec![name("app"), name("default")]),
-            ..Default::default()
-        },
+    log.edit("web", |s| {
+        s.env = BTreeMap::from([("A".into(), "b".into())]);
+        s.networks = vec![name("app"), name("default")];
     });
     let s = log.service("web");
     assert_eq!(s.generation, log.index, "its tasks are replaced");
@@ -81,9 +77,9 @@ fn a_service_lives() {
 fn tasks_follow_nodes() {
     let mut log = Log::new(2);
     let down = |n, down| Command::SetNodeDown { node: NodeId(n), down };
-    let avail = |n, availability| Command::SetAvailability {
+    let avail = |n, availability: Availability| Command::UpdateNode {
         node: NodeId(n),
-        availability,
+        update: availability.into(),
     };
     use model::intent::Availability::*;
     log.ok(service("web", 3, &[]));
@@ -124,12 +120,8 @@ fn tasks_follow_nodes() {
     assert!(log.service("web").problem.is_some());
     log.ok(Command::AddNode(node(8, Role::Worker)));
     assert_eq!(log.placed("web"), "n1=[(1, 3)] n4=[(4, 4)]");
-    log.ok(Command::UpdateService {
-        name: name("web"),
-        update: ServiceUpdate {
-            command: Some(vec![]),
-            ..Default::default()
-        },
+    log.edit("web", |s| {
+        s.command = vec![];
     });
     assert_eq!(log.placed("web"), "", "without a command an orchestrator places");
 }

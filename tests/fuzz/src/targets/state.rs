@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::state::{Command, Envelope, InitCluster, NewNode, Secret, ServiceUpdate, State};
+use cluster::state::{Command, Envelope, InitCluster, NewNode, Secret, State};
 use model::{
     ClusterSettings, NetworkSpec, NodeId, ServiceSpec, Vni,
     intent::{Availability, Role},
@@ -65,14 +65,16 @@ fn commands() -> Vec<Command> {
         },
         Command::CreateService {
             name: name("web"),
-            spec: web,
+            spec: web.clone(),
         },
-        Command::UpdateService {
+        Command::ReplaceService {
             name: name("web"),
-            update: ServiceUpdate {
-                env: Some(BTreeMap::from([("a".into(), "b".into())])),
-                ..ServiceUpdate::default()
+            spec: ServiceSpec {
+                env: BTreeMap::from([("a".into(), "b".into())]),
+                ..web
             },
+            // The index of the command before.
+            seen: 6,
         },
         Command::Scale {
             name: name("web"),
@@ -92,9 +94,9 @@ fn commands() -> Vec<Command> {
             vni,
             blocks: vec![1],
         },
-        Command::SetAvailability {
+        Command::UpdateNode {
             node: worker,
-            availability: Availability::Drain,
+            update: Availability::Drain.into(),
         },
         Command::SetNodeDown {
             node: worker,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use cluster::{
     raft_node::RequestError,
-    state::{Applied, Command, Secret, ServiceUpdate, TOKEN_WORKER},
+    state::{Applied, Command, Secret, TOKEN_WORKER},
 };
 use model::{
     Name, NetworkSpec, NodeId, PortSpec, ServiceSpec,
@@ -132,12 +132,9 @@ impl World {
                     ..ServiceSpec::default()
                 },
             },
-            Want::Scale { service, replicas } => Command::UpdateService {
+            Want::Scale { service, replicas } => Command::Scale {
                 name: name("svc", service),
-                update: ServiceUpdate {
-                    replicas: Some(replicas),
-                    ..ServiceUpdate::default()
-                },
+                replicas,
             },
             Want::Update {
                 service,
@@ -185,13 +182,14 @@ impl World {
                 avoid: vec![],
             },
             Want::RemoveNetwork { network: n } => Command::RemoveNetwork { name: network(n) },
-            Want::Availability { host, to } => Command::SetAvailability {
+            Want::Availability { host, to } => Command::UpdateNode {
                 node: node(host)?,
-                availability: match to {
+                update: match to {
                     0 => Availability::Active,
                     1 => Availability::Pause,
                     _ => Availability::Drain,
-                },
+                }
+                .into(),
             },
             Want::RotateCa => keys::rotate_ca(&self.oracle.state)?,
             Want::GossipKeyPeriod { secs } => Command::UpdateSettings(vec![Change {
