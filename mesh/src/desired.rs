@@ -163,7 +163,7 @@ pub struct Backend {
     /// MAC, unique in the cluster.
     pub mac: Mac,
     /// Where it is.
-    pub place: BackendLocation,
+    pub location: BackendLocation,
     /// Slot, for a task. One on several networks has a backend on each, and published ports lead to its first by id
     /// that speaks the family.
     pub slot: Option<u32>,

@@ -30,18 +30,18 @@ struct TaskHistory {
 
 /// What is to be said of them.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Lasts {
+pub(crate) enum Stability {
     /// All that are ready were watched.
-    Yes,
+    Stable,
     /// For so long they are still to be watched.
-    NotYet(Duration),
+    Watching(Duration),
     /// They do not: why.
-    No(String),
+    Crashing(String),
 }
 
 impl WatchedTasks {
     /// Takes one look at a service.
-    pub(crate) fn look(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Lasts {
+    pub(crate) fn look(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
         let spec = &service.service.spec;
         let time = spec.update.monitor(false).whole;
         let in_use = |t: &TaskView| {
@@ -88,11 +88,11 @@ impl WatchedTasks {
                 0 => String::new(),
                 n => format!("; and {n} more"),
             };
-            return Lasts::No(format!("{}{more}", failed.join("; ")));
+            return Stability::Crashing(format!("{}{more}", failed.join("; ")));
         }
         match left.is_zero() {
-            true => Lasts::Yes,
-            false => Lasts::NotYet(left),
+            true => Stability::Stable,
+            false => Stability::Watching(left),
         }
     }
 }
@@ -133,14 +133,17 @@ mod tests {
     fn new_tasks_are_watched_and_old_ones_are_not() {
         let ((service, mut tasks), now) = (ready(), Instant::now());
         let mut w = WatchedTasks::default();
-        assert_eq!(w.look(now, &service, &tasks), Lasts::NotYet(Duration::from_secs(5)));
+        assert_eq!(
+            w.look(now, &service, &tasks),
+            Stability::Watching(Duration::from_secs(5))
+        );
         assert_eq!(
             w.look(after(3, now), &service, &tasks),
-            Lasts::NotYet(Duration::from_secs(2))
+            Stability::Watching(Duration::from_secs(2))
         );
-        assert_eq!(w.look(after(5, now), &service, &tasks), Lasts::Yes);
+        assert_eq!(w.look(after(5, now), &service, &tasks), Stability::Stable);
         tasks.iter_mut().for_each(|t| t.since_s = 5);
-        assert_eq!(WatchedTasks::default().look(now, &service, &tasks), Lasts::Yes);
+        assert_eq!(WatchedTasks::default().look(now, &service, &tasks), Stability::Stable);
     }
 
     #[test]
@@ -160,7 +163,7 @@ mod tests {
             } else {
                 tasks[0] = end;
             }
-            let Lasts::No(why) = w.look(after(2, now), &service, &tasks) else {
+            let Stability::Crashing(why) = w.look(after(2, now), &service, &tasks) else {
                 panic!("{runs_again}");
             };
             assert!(why.contains("web.1 on alpha: exit status 1"), "{why}");
@@ -172,15 +175,15 @@ mod tests {
         let ((mut service, mut tasks), now) = (ready(), Instant::now());
         let mut w = WatchedTasks::default();
         tasks[0].state = TaskState::Failed;
-        assert!(matches!(w.look(now, &service, &tasks), Lasts::NotYet(_)));
+        assert!(matches!(w.look(now, &service, &tasks), Stability::Watching(_)));
         // A job that has ended well, and one that has not and is not tried again.
         tasks[0].state = TaskState::Complete;
-        assert_eq!(w.look(after(5, now), &service, &tasks), Lasts::Yes);
+        assert_eq!(w.look(after(5, now), &service, &tasks), Stability::Stable);
         service.service.spec.restart.condition = Condition::None;
         tasks[0].state = TaskState::Failed;
         assert!(matches!(
             WatchedTasks::default().look(now, &service, &tasks),
-            Lasts::No(_)
+            Stability::Crashing(_)
         ));
     }
 }

@@ -10,7 +10,7 @@ use crate::{hint::parse, shell_words::quoted};
 
 /// What to do with words that netctl does not take.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Meant {
+pub(crate) enum Translation {
     /// They mean the same as these.
     Same(Vec<String>),
     /// These come near; why they are not the same.
@@ -19,13 +19,15 @@ pub(crate) enum Meant {
     Nothing(String, &'static str),
 }
 
-impl Meant {
+impl Translation {
     /// The refusal to show, where there is nothing to carry out.
     pub(crate) fn refusal(self) -> Result<Vec<String>, ApiError> {
         match self {
-            Meant::Same(words) => Ok(words),
-            Meant::Near(words, why) => Err(ApiError::new(Code::Invalid, why, format!("netctl {}", quoted(&words)))),
-            Meant::Nothing(what, instead) => Err(ApiError::new(Code::Invalid, what, instead)),
+            Translation::Same(words) => Ok(words),
+            Translation::Near(words, why) => {
+                Err(ApiError::new(Code::Invalid, why, format!("netctl {}", quoted(&words))))
+            }
+            Translation::Nothing(what, instead) => Err(ApiError::new(Code::Invalid, what, instead)),
         }
     }
 }
@@ -209,7 +211,7 @@ const NETWORK_FLAGS: &[(&str, Flag)] = &[
 const MOST: usize = 16;
 
 /// What was meant by words that netctl refused with `e`.
-pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Meant> {
+pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
     let (mut words, mut why, mut at) = (typed.to_vec(), None, wrong(e));
     for _ in 0..MOST {
         let near = match step(&words, at.as_deref())? {
@@ -217,18 +219,18 @@ pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Meant> {
                 words = next;
                 near
             }
-            Step::Nothing(what, instead) => return Some(Meant::Nothing(what, instead)),
+            Step::Nothing(what, instead) => return Some(Translation::Nothing(what, instead)),
         };
         why = why.or(near);
         match parse(&words) {
             Ok(_) => {
                 return Some(match why {
-                    None => Meant::Same(words),
-                    Some(why) => Meant::Near(words, why),
+                    None => Translation::Same(words),
+                    Some(why) => Translation::Near(words, why),
                 });
             }
             // Help and the version are answers.
-            Err(e) if e.exit_code() == 0 => return Some(Meant::Same(words)),
+            Err(e) if e.exit_code() == 0 => return Some(Translation::Same(words)),
             Err(e) => at = wrong(&e),
         }
     }
@@ -407,9 +409,9 @@ mod tests {
             return "taken".to_owned();
         };
         match meant(&typed, &e) {
-            Some(Meant::Same(words)) => format!("= {}", quoted(&words)),
-            Some(Meant::Near(words, _)) => format!("~ {}", quoted(&words)),
-            Some(Meant::Nothing(_, instead)) => format!("- {}", instead.lines().next().unwrap()),
+            Some(Translation::Same(words)) => format!("= {}", quoted(&words)),
+            Some(Translation::Near(words, _)) => format!("~ {}", quoted(&words)),
+            Some(Translation::Nothing(_, instead)) => format!("- {}", instead.lines().next().unwrap()),
             None => "?".to_owned(),
         }
     }

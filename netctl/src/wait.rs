@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     context::{Context, WaitArgs},
-    crash_loop::{Lasts, WatchedTasks},
+    crash_loop::{Stability, WatchedTasks},
     progress::Progress,
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct NodesProgress {
 }
 
 /// Reads a convergence answer.
-pub(crate) fn judge(c: &Convergence) -> NodesProgress {
+pub(crate) fn nodes_progress(c: &Convergence) -> NodesProgress {
     let label = |n: &NodeProgress| format!("{} ({})", n.id, n.hostname);
     let living: Vec<&NodeProgress> = c.nodes.iter().filter(|n| n.living).collect();
     let lag: Vec<String> = living
@@ -84,7 +84,7 @@ pub(crate) struct ServiceProgress {
 }
 
 /// Reads a service and its tasks; without tasks its endpoints alone decide what is ready.
-pub(crate) fn judge_service(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
+pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
     let unit = |b: &BackendView| b.unit(&service.name);
     let mut endpoints: Vec<_> = service.backends.iter().map(unit).collect();
     endpoints.sort_unstable();
@@ -117,15 +117,15 @@ pub(crate) fn judge_service(service: &ServiceView, tasks: &[TaskView]) -> Servic
     for t in tasks {
         let runs = t.state <= TaskState::Running;
         if t.desired && !matches!(t.state, TaskState::Running | TaskState::Complete) {
-            lag.push(format!("{} on {}: {}", t.id, t.hostname, told(t)));
+            lag.push(format!("{} on {}: {}", t.id, t.hostname, task_summary(t)));
         } else if !t.desired && runs {
             lag.push(format!("{} on {} is not stopped yet", t.id, t.hostname));
         }
     }
     // Placed by the log, no longer wanted, and still there: it drains.
     let desired = |b: &BackendView| tasks.iter().any(|t| t.desired && (t.node, t.id.clone()) == unit(b));
-    let told = |b: &BackendView| tasks.iter().any(|t| t.id == unit(b).1);
-    let drains: Vec<&BackendView> = service.backends.iter().filter(|b| told(b) && !desired(b)).collect();
+    let has_task = |b: &BackendView| tasks.iter().any(|t| t.id == unit(b).1);
+    let drains: Vec<&BackendView> = service.backends.iter().filter(|b| has_task(b) && !desired(b)).collect();
     for b in &drains {
         let line = format!("{} on {} is not stopped yet", unit(b).1, b.hostname);
         if !lag.contains(&line) {
@@ -158,7 +158,7 @@ pub(crate) fn judge_service(service: &ServiceView, tasks: &[TaskView]) -> Servic
 }
 
 /// A task's state and message.
-pub(crate) fn told(t: &TaskView) -> String {
+pub(crate) fn task_summary(t: &TaskView) -> String {
     let state = crate::words::state_word(t.state);
     if t.message.is_empty() {
         state.to_owned()
@@ -168,7 +168,7 @@ pub(crate) fn told(t: &TaskView) -> String {
 }
 
 /// Time left, and pauses that grow.
-pub(crate) struct Patience {
+pub(crate) struct Poller {
     begin: Instant,
     end: Instant,
     pause: Duration,
@@ -176,10 +176,10 @@ pub(crate) struct Patience {
     interrupt: Option<Signal>,
 }
 
-impl Patience {
+impl Poller {
     pub(crate) fn new(timeout: Duration) -> Self {
         let begin = Instant::now();
-        Patience {
+        Poller {
             begin,
             end: begin + timeout,
             pause: PAUSE.0,
@@ -234,13 +234,13 @@ pub(crate) async fn everywhere(
     revision: u64,
     progress: &mut Progress,
 ) -> Result<NodesProgress, ApiError> {
-    let mut patience = Patience::new(args.timeout);
+    let mut poller = Poller::new(args.timeout);
     let path = format!("/v1/convergence?revision={revision}");
     loop {
         let outcome = cx.client.get::<Convergence>(&path).await;
         let late = match outcome {
             Ok(c) => {
-                let v = judge(&c);
+                let v = nodes_progress(&c);
                 if v.done {
                     for node in &v.dead {
                         progress.note(&format!("note: {node} is down and was not waited for"));
@@ -251,7 +251,7 @@ pub(crate) async fn everywhere(
                 not_converged(
                     format!(
                         "accepted as revision {revision}, but after {} not every living node has it: {}",
-                        span(patience.waited()),
+                        span(poller.waited()),
                         v.lag.join("; ")
                     ),
                     "netctl status",
@@ -270,7 +270,7 @@ pub(crate) async fn everywhere(
             }
             Err(e) => return Err(e),
         };
-        if !patience.wait().await {
+        if !poller.wait().await {
             return Err(late);
         }
     }
@@ -309,14 +309,14 @@ async fn ready(
     progress: &mut Progress,
     mut watched: Option<WatchedTasks>,
 ) -> Result<ServiceProgress, ApiError> {
-    let mut patience = Patience::new(args.timeout);
+    let mut poller = Poller::new(args.timeout);
     loop {
         let seen = look(cx, name).await.map(|(service, tasks)| {
             let lasts = watched.as_mut().map(|w| w.look(Instant::now(), &service, &tasks));
-            (judge_service(&service, &tasks), lasts.unwrap_or(Lasts::Yes))
+            (service_progress(&service, &tasks), lasts.unwrap_or(Stability::Stable))
         });
         let late = match seen {
-            Ok((_, Lasts::No(why))) => {
+            Ok((_, Stability::Crashing(why))) => {
                 // A job is restarted too, unless it is said to be one.
                 let hint = match why.contains("exit status 0,") {
                     true => format!("netctl service update {name} --restart-condition on-failure"),
@@ -324,24 +324,24 @@ async fn ready(
                 };
                 return Err(not_converged(format!("the tasks of {name} do not last: {why}"), &hint));
             }
-            Ok((v, Lasts::Yes)) if v.done => return Ok(v),
-            Ok((v, Lasts::NotYet(left))) if v.done => {
+            Ok((v, Stability::Stable)) if v.done => return Ok(v),
+            Ok((v, Stability::Watching(left))) if v.done => {
                 let whole = left.as_secs_f64().ceil();
                 progress.say(&format!(
                     "{name}: {} of {} ready, watched for {whole} s",
                     v.ready, v.wanted
                 ));
-                patience.grant(left + PAUSE.1);
-                unready(name, patience.waited(), &v)
+                poller.grant(left + PAUSE.1);
+                unready(name, poller.waited(), &v)
             }
-            Ok((v, _)) if v.hopeless => return Err(unready(name, patience.waited(), &v)),
+            Ok((v, _)) if v.hopeless => return Err(unready(name, poller.waited(), &v)),
             Ok((v, _)) => {
                 let mut line = format!("{name}: {} of {} ready", v.ready, v.wanted);
                 if let Some(first) = v.lag.first() {
                     line.push_str(&format!(" ({first})"));
                 }
                 progress.say(&line);
-                unready(name, patience.waited(), &v)
+                unready(name, poller.waited(), &v)
             }
             Err(e) if e.retryable => {
                 progress.say(&format!("{name}: {}", e.message));
@@ -349,7 +349,7 @@ async fn ready(
             }
             Err(e) => return Err(e),
         };
-        if !patience.wait().await {
+        if !poller.wait().await {
             return Err(late);
         }
     }
@@ -376,7 +376,7 @@ pub(crate) struct RolloutProgress {
 }
 
 /// Reads how far a service's rollout is.
-pub(crate) fn judge_rollout(view: &ServiceView, aim: RolloutTarget) -> RolloutProgress {
+pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> RolloutProgress {
     let name = &view.name;
     let verdict = |done, failed, line| RolloutProgress { done, failed, line };
     let Some(r) = &view.service.rollout else {
@@ -427,13 +427,13 @@ pub(crate) async fn rolled_out(
     aim: RolloutTarget,
     progress: &mut Progress,
 ) -> Result<(), ApiError> {
-    let mut patience = Patience::new(args.timeout);
+    let mut poller = Poller::new(args.timeout);
     let path = format!("/v1/services/{name}");
     let mut last = String::new();
     loop {
         let late = match cx.client.get::<ServiceView>(&path).await {
             Ok(view) => {
-                let v = judge_rollout(&view, aim);
+                let v = rollout_progress(&view, aim);
                 if let Some(why) = v.failed {
                     return Err(not_converged(why, &format!("netctl service ps {name}")));
                 }
@@ -450,10 +450,10 @@ pub(crate) async fn rolled_out(
                 }
                 if v.line != last {
                     last.clone_from(&v.line);
-                    patience.extend(args.timeout);
+                    poller.extend(args.timeout);
                 }
                 progress.say(&v.line);
-                let waited = span(patience.waited());
+                let waited = span(poller.waited());
                 not_converged(
                     format!("accepted, but not over after {waited}: {}", v.line),
                     &format!("netctl service ps {name}"),
@@ -465,7 +465,7 @@ pub(crate) async fn rolled_out(
             }
             Err(e) => return Err(e),
         };
-        if !patience.wait().await {
+        if !poller.wait().await {
             return Err(late);
         }
     }

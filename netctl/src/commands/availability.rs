@@ -15,7 +15,7 @@ use crate::{
     context::{Context, WaitArgs},
     output::counted,
     progress::Progress,
-    wait::{self, Patience},
+    wait::{self, Poller},
 };
 
 /// `active`, `pause`, `drain`.
@@ -170,7 +170,7 @@ async fn make(cx: &Context, nodes: &[String], change: &NodeChange, args: &WaitAr
 
 /// Waits until the nodes have no task; as long as they get fewer, there is time.
 async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut Progress) -> Result<(), ApiError> {
-    let mut patience = Patience::new(args.timeout);
+    let mut poller = Poller::new(args.timeout);
     let mut fewest = u32::MAX;
     loop {
         let mut left = Vec::new();
@@ -197,13 +197,13 @@ async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut P
         left.extend(unseen);
         if count < fewest {
             fewest = count;
-            patience.extend(args.timeout);
+            poller.extend(args.timeout);
         }
         progress.say(&left.join("; "));
-        if !patience.wait().await {
+        if !poller.wait().await {
             let mut message = format!(
                 "accepted, but after {} s {}",
-                patience.waited().as_secs_f64(),
+                poller.waited().as_secs_f64(),
                 left.join("; ")
             );
             for line in homeless(cx).await {

@@ -46,14 +46,14 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
         follow: args.follow,
         ..LogsRequest::default()
     };
-    let mut told = BTreeSet::new();
+    let mut printed = BTreeSet::new();
     loop {
         let piece: Result<Logs, ApiError> = cx.client.post(path, &ask).await;
         let piece = match piece {
             Ok(piece) => piece,
             // A leader that changes is waited for: what follows is not lost.
             Err(e) if args.follow && e.retryable => {
-                note(&mut told, &e.message);
+                note(&mut printed, &e.message);
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
@@ -66,7 +66,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
         if !text.is_empty() {
             output::stdout(&text)?;
         }
-        piece.problems.iter().for_each(|p| note(&mut told, p));
+        piece.problems.iter().for_each(|p| note(&mut printed, p));
         ask.after = piece.after;
         // Tasks that come later are read from their beginning.
         ask.tail = ask.tail.filter(|_| ask.after.is_empty());
@@ -81,8 +81,8 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
 }
 
 /// Once each.
-fn note(told: &mut BTreeSet<String>, what: &str) {
-    if told.insert(what.to_owned()) {
+fn note(printed: &mut BTreeSet<String>, what: &str) {
+    if printed.insert(what.to_owned()) {
         output::stderr(&format!("note: {what}\n"));
     }
 }

@@ -97,7 +97,7 @@ pub(crate) async fn promote(cx: &Context, args: Promote) -> Run {
         let ids = answers.iter().map(|a| a.node).collect();
         voters(cx, ids, args.wait.timeout, &mut progress).await?;
     }
-    told(cx, &answers, "a manager", !args.wait.detach)
+    print_role_changes(cx, &answers, "a manager", !args.wait.detach)
 }
 
 /// Waits until nodes vote.
@@ -162,10 +162,10 @@ pub(crate) async fn demote(cx: &Context, args: Demote) -> Run {
     {
         wait::everywhere(cx, &args.wait, revision, &mut progress).await?;
     }
-    told(cx, &answers, "a worker", !args.wait.detach)
+    print_role_changes(cx, &answers, "a worker", !args.wait.detach)
 }
 
-fn told(cx: &Context, answers: &[RoleAnswer], what: &str, done: bool) -> Run {
+fn print_role_changes(cx: &Context, answers: &[RoleAnswer], what: &str, done: bool) -> Run {
     let lines: Vec<String> = answers
         .iter()
         .map(|a| match done {

@@ -64,7 +64,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
 fn is_degraded(s: &Status) -> bool {
     let dead = |n: &NodeView| matches!(n.health, NodeHealth::Down | NodeHealth::DaemonDown);
     let short = |s: &ServiceView| {
-        let v = wait::judge_service(s, &[]);
+        let v = wait::service_progress(s, &[]);
         v.ready < v.wanted
     };
     s.nodes.iter().any(dead) || s.services.iter().any(short) || !trouble(s).is_empty()

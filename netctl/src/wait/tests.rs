@@ -4,7 +4,7 @@ use crate::fixture;
 #[test]
 fn the_dead_are_named_and_not_waited_for() {
     let mut c = fixture::convergence();
-    let v = judge(&c);
+    let v = nodes_progress(&c);
     assert!(v.done && v.lag.is_empty());
     assert_eq!((v.have, v.living), (2, 2));
     assert_eq!(v.dead, ["@3 (gamma)"]);
@@ -12,7 +12,7 @@ fn the_dead_are_named_and_not_waited_for() {
     c.converged = false;
     c.nodes[1].applied = 41;
     c.nodes[1].problems = vec!["port 80/tcp is in use".into()];
-    let v = judge(&c);
+    let v = nodes_progress(&c);
     assert!(!v.done);
     assert_eq!((v.have, v.living), (1, 2));
     assert_eq!(v.lag, ["@2 (beta) has applied 41 of 42: port 80/tcp is in use"]);
@@ -23,21 +23,21 @@ fn a_service_is_ready_when_all_its_tasks_are() {
     let mut service = fixture::service();
     let mut tasks = fixture::tasks();
     tasks.retain(|t| t.desired);
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert!(!v.done, "one of the two drains");
     assert_eq!((v.ready, v.wanted), (1, 2));
     assert_eq!(v.lag, ["web.2 on beta: draining"]);
     for b in &mut service.backends {
         b.in_use = true;
     }
-    assert!(judge_service(&service, &tasks).done);
+    assert!(service_progress(&service, &tasks).done);
     tasks[0].state = TaskState::Failed;
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert_eq!((v.done, v.ready), (false, 1));
     // A job that has ended well is no endpoint any more, and none is missed.
     tasks[0].state = TaskState::Complete;
     service.backends.remove(0);
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert_eq!((v.done, v.ready, v.wanted), (true, 1, 1));
 }
 
@@ -51,18 +51,18 @@ fn a_port_that_nobody_listens_on_is_waited_for_while_tasks_are_young() {
         b.silent = [(model::Proto::Tcp, 443)].into();
     }
     tasks.iter_mut().for_each(|t| t.since_s = 3);
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert_eq!((v.done, v.hopeless, v.ready, v.wanted), (false, false, 2, 2));
     assert_eq!(v.lag, ["nothing listens on 443/tcp"]);
     tasks[1].since_s = 90;
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert!(v.hopeless && !v.done);
     let e = unready(&service.name, Duration::ZERO, &v);
     assert_eq!(e.code.exit(), 5);
     assert!(e.message.ends_with("\n  nothing listens on 443/tcp"), "{e}");
     // While anything else is missing that is waited for.
     service.backends[0].in_use = false;
-    assert!(!judge_service(&service, &tasks).hopeless);
+    assert!(!service_progress(&service, &tasks).hopeless);
 }
 
 #[test]
@@ -73,19 +73,19 @@ fn what_should_have_stopped_is_waited_for() {
     let mut tasks = fixture::tasks();
     tasks.retain(|t| t.desired);
     tasks[1].desired = false;
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert!(!v.done);
     assert_eq!(v.lag, ["web.2 on beta is not stopped yet"]);
     // Its task counts as ended, its endpoint still drains.
     tasks[1].state = TaskState::Shutdown;
     service.backends = fixture::service().backends;
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert!(!v.done);
     assert_eq!((v.ready, v.wanted), (1, 1));
     assert_eq!(v.lag, ["web.2 on beta is not stopped yet"]);
     service.backends.truncate(1);
     tasks[1].state = TaskState::Shutdown;
-    assert!(judge_service(&service, &tasks).done);
+    assert!(service_progress(&service, &tasks).done);
 }
 
 #[test]
@@ -93,11 +93,11 @@ fn without_a_command_the_attached_ones_count() {
     let mut service = fixture::service();
     service.service.spec.command.clear();
     service.backends.truncate(1);
-    let v = judge_service(&service, &[]);
+    let v = service_progress(&service, &[]);
     assert!(v.done);
     assert_eq!((v.ready, v.wanted), (1, 1));
     service.backends.clear();
-    assert!(judge_service(&service, &[]).done);
+    assert!(service_progress(&service, &[]).done);
 }
 
 #[test]
@@ -116,10 +116,10 @@ fn a_change_of_a_global_service_counts_nodes() {
         surge: Default::default(),
         message: String::new(),
     });
-    let v = judge_rollout(&service, RolloutTarget::Update);
+    let v = rollout_progress(&service, RolloutTarget::Update);
     assert_eq!(v.line, "web: 2 of 3 tasks are updated");
     service.stuck = Some("the update is held up: the disk is full".into());
-    let v = judge_rollout(&service, RolloutTarget::Update);
+    let v = rollout_progress(&service, RolloutTarget::Update);
     assert_eq!(
         v.line,
         "web: 2 of 3 tasks are updated; the update is held up: the disk is full"
@@ -135,9 +135,9 @@ fn an_endpoint_on_two_networks_counts_once() {
     let mut second = service.backends[0].clone();
     second.in_use = false;
     service.backends.push(second);
-    assert_eq!(judge_service(&service, &[]).ready, 0);
+    assert_eq!(service_progress(&service, &[]).ready, 0);
     service.backends[1].in_use = true;
-    assert_eq!(judge_service(&service, &[]).ready, 1);
+    assert_eq!(service_progress(&service, &[]).ready, 1);
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn failing_tasks_are_told_with_their_message() {
     tasks.retain(|t| t.desired);
     tasks[0].state = TaskState::Failed;
     tasks[0].message = "exit status 1, next try in 2 s".into();
-    let v = judge_service(&service, &tasks);
+    let v = service_progress(&service, &tasks);
     assert_eq!(v.lag, ["web.1 on alpha: failed, exit status 1, next try in 2 s"]);
     let e = unready(&service.name, Duration::from_secs(60), &v);
     assert_eq!(e.code.exit(), 3);

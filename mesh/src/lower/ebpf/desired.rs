@@ -98,7 +98,7 @@ impl DesiredMaps {
         owners: &mut BTreeMap<CellKey, &'w BackendId>,
     ) -> bool {
         let unreachable = |why| MeshProblem::Unreachable(id.clone(), why);
-        let (ifindex, vtep) = match b.place {
+        let (ifindex, vtep) = match b.location {
             _ if b.v4.is_none() && b.v6.is_none() => {
                 return self.refuse(unreachable("it has no address"));
             }
@@ -171,7 +171,7 @@ impl DesiredMaps {
         // On several addresses of a node a port is one and the same on VIPs.
         let of_mesh = service.ports.iter().filter(|p| !p.host);
         let ports: BTreeMap<(u16, u16), &MeshPort> = of_mesh.map(|p| (numbers(p), p)).collect();
-        self.take_doors(wanted, index, service, backends, &mut sets);
+        self.take_published(wanted, index, service, backends, &mut sets);
         for (vni, vip) in &service.vips {
             let addresses = [
                 Some((IpAddr::V4(vip.v4), Family::V4)),
@@ -253,7 +253,7 @@ impl DesiredMaps {
     }
 
     /// Published ports on the addresses of this node.
-    fn take_doors(
+    fn take_published(
         &mut self,
         wanted: &DesiredMesh,
         index: u32,
@@ -269,7 +269,7 @@ impl DesiredMaps {
             return;
         }
         for family in [Family::V4, Family::V6] {
-            let all = doors(backends, family, None);
+            let all = port_backends(backends, family, None);
             // A task that asks is led to the network that it shares with the backend: an answer by UDP bears the
             // address of the interface that it leaves by, and it leaves by the client's network.
             let (networks, flags) = match further(backends, &all, family) {
@@ -278,7 +278,7 @@ impl DesiredMaps {
             };
             self.take_doors_of(wanted, index, service, (family, 0, flags), &all, sets);
             for vni in networks {
-                let there = doors(backends, family, Some(vni));
+                let there = port_backends(backends, family, Some(vni));
                 self.take_doors_of(wanted, index, service, (family, vni.get(), 0), &there, sets);
             }
         }
@@ -409,19 +409,19 @@ fn offer<'c>(
 }
 
 fn is_local(b: &Backend) -> bool {
-    matches!(b.place, BackendLocation::Local { .. })
+    matches!(b.location, BackendLocation::Local { .. })
 }
 
 /// Whether this node translates what its clients send to a backend: it is here, or its node cannot.
 fn translated_here(b: &Backend) -> bool {
-    match b.place {
+    match b.location {
         BackendLocation::Local { .. } => true,
         BackendLocation::Remote { datapath, .. } => !datapath.supports(Feature::LateTranslation),
     }
 }
 
 /// The backends that published ports lead to: of a task's one, on network `near` where it has one there.
-fn doors<'s, 'b>(
+fn port_backends<'s, 'b>(
     backends: &'s [(&'b BackendId, &'b Backend)],
     family: Family,
     near: Option<Vni>,
@@ -429,25 +429,31 @@ fn doors<'s, 'b>(
     let mut chosen: BTreeMap<(NodeId, u32), &'s (&'b BackendId, &'b Backend)> = BTreeMap::new();
     for c in backends.iter().filter(|(_, b)| has(b, family)) {
         let Some(slot) = c.1.slot else { continue };
-        let door = chosen.entry((c.0.node, slot)).or_insert(c);
-        if near == Some(c.1.vni) && near != Some(door.1.vni) {
-            *door = c;
+        let backend = chosen.entry((c.0.node, slot)).or_insert(c);
+        if near == Some(c.1.vni) && near != Some(backend.1.vni) {
+            *backend = c;
         }
     }
-    let is_door = |id: &BackendId, b: &Backend| {
+    let is_chosen = |id: &BackendId, b: &Backend| {
         b.slot
             .is_none_or(|slot| chosen.get(&(id.node, slot)).is_some_and(|c| c.0 == id))
     };
     backends
         .iter()
-        .filter(|(id, b)| has(b, family) && is_door(id, b))
+        .filter(|(id, b)| has(b, family) && is_chosen(id, b))
         .collect()
 }
 
 /// Networks on which some task has a backend that is not its door.
-fn further(backends: &[(&BackendId, &Backend)], doors: &[&(&BackendId, &Backend)], family: Family) -> BTreeSet<Vni> {
-    let doors: BTreeSet<&BackendId> = doors.iter().map(|(id, _)| *id).collect();
-    let others = backends.iter().filter(|(id, b)| has(b, family) && !doors.contains(id));
+fn further(
+    backends: &[(&BackendId, &Backend)],
+    port_backends: &[&(&BackendId, &Backend)],
+    family: Family,
+) -> BTreeSet<Vni> {
+    let port_backends: BTreeSet<&BackendId> = port_backends.iter().map(|(id, _)| *id).collect();
+    let others = backends
+        .iter()
+        .filter(|(id, b)| has(b, family) && !port_backends.contains(id));
     others.map(|(_, b)| b.vni).collect()
 }
 

@@ -64,14 +64,14 @@ pub(super) fn assign<'o>(
 
     let mut out = Vec::with_capacity(placed.len());
     for (p, kept) in placed.iter().zip(offs) {
-        let place = if p.want == 0 {
+        let span = if p.want == 0 {
             None
         } else if let Some(off) = kept {
             Some((off, p.want, true))
         } else {
             p.elsewhere(observed, &mut space, &mut claimed)
         };
-        let got = place.map_or(0, |(_, len, _)| len);
+        let got = span.map_or(0, |(_, len, _)| len);
         if got < p.want {
             problems.insert(MeshProblem::ShortRow {
                 service: p.set.service,
@@ -79,7 +79,7 @@ pub(super) fn assign<'o>(
                 got,
             });
         }
-        out.push(place.map(|(off, len, kept)| LutRow {
+        out.push(span.map(|(off, len, kept)| LutRow {
             off,
             cells: p.fill(len),
             kept,

@@ -127,11 +127,11 @@ pub(super) fn steps<'o>(
 
     let mut room = FreeEntries::new("services", observed.sizes.services, observed.services.len());
     for (key, row) in &desired.keys {
-        let place = row.set.and_then(|at| rows.get(at)).and_then(Option::as_ref);
+        let span = row.set.and_then(|at| rows.get(at)).and_then(Option::as_ref);
         let value = SvcVal {
             id: row.service,
-            lut_off: place.map_or(0, |p| p.off),
-            lut_len: place.map_or(0, maglev_rows::LutRow::len),
+            lut_off: span.map_or(0, |p| p.off),
+            lut_len: span.map_or(0, maglev_rows::LutRow::len),
             tport: row.tport,
             flags: row.flags,
         };

@@ -43,7 +43,7 @@ fn backend(n: u8, node: u8) -> (BackendId, Backend) {
         node: NodeId(node.into()),
         endpoint: format!("web.{n}").parse().unwrap(),
     };
-    let place = match node {
+    let location = match node {
         1 => BackendLocation::Local {
             ifindex: 100 + u32::from(n),
         },
@@ -57,7 +57,7 @@ fn backend(n: u8, node: u8) -> (BackendId, Backend) {
         v4: Some(Ipv4Addr::new(10, 77, 1, n)),
         v6: Some(Ipv6Addr::new(0xfd00, 0, 0, 1, 0, 0, 0, n.into())),
         mac: Mac([2, 0x6e, 0, 0, node, n]),
-        place,
+        location,
         slot: Some(n.into()),
         state: BackendState::Active,
         weight: 1,
@@ -402,7 +402,7 @@ fn equal_services_are_balanced_alike_on_two_nodes() {
         datapath: Datapath::Ebpf,
     };
     for (id, back) in &mut there.services.get_mut(&7).unwrap().backends {
-        back.place = match id.node.0 {
+        back.location = match id.node.0 {
             2 => BackendLocation::Local { ifindex: 5 },
             _ => BackendLocation::Remote {
                 vtep: ME,

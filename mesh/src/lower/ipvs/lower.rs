@@ -32,7 +32,7 @@ pub struct Lowered {
     /// One namespace a network. Networks without a service are absent.
     pub networks: BTreeMap<Vni, Sandbox>,
     /// Published ports, where packets enter the node.
-    pub doors: BTreeMap<PublishedKey, PublishedTarget>,
+    pub published: BTreeMap<PublishedKey, PublishedTarget>,
     /// What was left out.
     pub problems: Vec<MeshProblem>,
 }
@@ -51,7 +51,7 @@ impl Lowered {
         let networks = || self.networks.iter().zip(&other.networks);
         self.problems.is_empty()
             && other.problems.is_empty()
-            && self.doors == other.doors
+            && self.published == other.published
             && self.networks.len() == other.networks.len()
             && networks().all(|((vni, a), (of, b))| vni == of && same(a, b))
     }
@@ -112,7 +112,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         out.vips(*index, service, &backends);
         let ways = [Family::V4, Family::V6].map(|family| PortTargets::new(service, &backends, family));
         for port in &service.ports {
-            out.door(wanted, *index, service, port, &ways);
+            out.publish(wanted, *index, service, port, &ways);
         }
     }
     for (vni, sandbox) in &mut out.networks {
@@ -120,7 +120,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
     }
     Lowered {
         networks: out.networks,
-        doors: out.doors,
+        published: out.published,
         problems: out.problems.into_iter().collect(),
     }
 }
@@ -151,7 +151,7 @@ type PortHolder = (u32, Option<BTreeSet<IpAddr>>);
 #[derive(Default)]
 struct Lowering {
     networks: BTreeMap<Vni, Sandbox>,
-    doors: BTreeMap<PublishedKey, PublishedTarget>,
+    published: BTreeMap<PublishedKey, PublishedTarget>,
     /// Who has a port.
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     problems: BTreeSet<MeshProblem>,
@@ -161,7 +161,7 @@ impl Lowering {
     fn usable<'w>(&mut self, service: &'w desired::MeshService) -> UsableBackends<'w> {
         let mut out = Vec::new();
         for (id, b) in &service.backends {
-            let why = match b.place {
+            let why = match b.location {
                 _ if b.v4.is_none() && b.v6.is_none() => "it has no address",
                 BackendLocation::Local { ifindex: 0 } => "its interface is not there yet",
                 _ => {
@@ -236,7 +236,7 @@ impl Lowering {
     }
 
     /// A published port on the addresses of this node.
-    fn door(
+    fn publish(
         &mut self,
         wanted: &DesiredMesh,
         index: u32,
@@ -253,7 +253,7 @@ impl Lowering {
                 .as_ref()
                 .map(|on| on.iter().copied().filter(desired::publishable).collect()),
         };
-        let mut door = PublishedTarget {
+        let mut entry = PublishedTarget {
             v4: None,
             v6: None,
             port: if port.host { port.target } else { port.published },
@@ -278,7 +278,7 @@ impl Lowering {
                 let Some((vni, address, target)) = way.own(service, port) else {
                     continue;
                 };
-                door.port = target;
+                entry.port = target;
                 let own: Vec<_> = way.own.iter().filter(|(_, _, b)| b.vni == vni).copied().collect();
                 self.put(vni, mark, way.family, balanced(service, &own, Some(port)));
                 (address, vec![(vni, mark)])
@@ -287,8 +287,8 @@ impl Lowering {
                 (address, self.near(service, port, way.family))
             };
             match address {
-                IpAddr::V4(a) => door.v4 = Some(a),
-                IpAddr::V6(a) => door.v6 = Some(a),
+                IpAddr::V4(a) => entry.v4 = Some(a),
+                IpAddr::V6(a) => entry.v6 = Some(a),
             }
             // The loopback of a task is its own.
             let reached = |ip: &&IpAddr| {
@@ -305,7 +305,7 @@ impl Lowering {
                 }
             }
         }
-        self.doors.insert(key, door);
+        self.published.insert(key, entry);
     }
 
     /// Takes a port of some addresses for a service; `false`: another one has one of them.
@@ -367,7 +367,7 @@ impl<'w> PortTargets<'w> {
         let own = able
             .iter()
             .filter(|(id, _, b)| {
-                matches!(b.place, BackendLocation::Local { .. })
+                matches!(b.location, BackendLocation::Local { .. })
                     && b.slot.is_none_or(|slot| tasks.insert((id.node, slot)))
             })
             .copied()

@@ -11,7 +11,7 @@ use super::flags::{Pair, Ports, constraint, put, spread_key};
 /// Every list has a flag that adds and one that takes away.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Parts of lists (each may be repeated)")]
-pub(super) struct Parts {
+pub(super) struct ListFlags {
     /// Set a variable of the environment.
     #[arg(long, value_name = "NAME=VALUE")]
     env_add: Vec<Pair>,
@@ -107,7 +107,7 @@ fn change<T: PartialEq + Clone + Display>(
     Ok(())
 }
 
-impl Parts {
+impl ListFlags {
     pub(super) fn apply(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         for (what, map, out, add) in [
             ("variable", &mut spec.env, &self.env_rm, &self.env_add),

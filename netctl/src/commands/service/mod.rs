@@ -254,7 +254,7 @@ pub(crate) fn vips(service: &Service) -> Vec<String> {
 
 /// `2/2`, in the colour of what it means; of a job whose tasks have all ended well `complete`.
 pub(crate) fn health_cell(view: &ServiceView) -> Cell {
-    let v = wait::judge_service(view, &[]);
+    let v = wait::service_progress(view, &[]);
     let tone = match (v.ready, v.wanted) {
         (0, 0) if view.complete > 0 => return Cell::toned("complete", Tone::Good),
         (r, w) if r == w => Tone::Good,

@@ -113,7 +113,7 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
     if ports.wait.detach {
         let sentence = format!(
             "{} -> {}, not waited for (revision {})",
-            door(answer.port),
+            port_label(answer.port),
             backend(&answer),
             answer.revision
         );
@@ -140,7 +140,7 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
         let mut progress = Progress::new(cx.out);
         wait::everywhere(cx, &ports.wait, answer.revision, &mut progress).await?;
     }
-    let sentence = format!("{} no longer leads to {}", door(answer.port), answer.service);
+    let sentence = format!("{} no longer leads to {}", port_label(answer.port), answer.service);
     cx.out.done(&sentence, answer.service.as_str(), &answer)
 }
 
@@ -149,7 +149,7 @@ pub(super) async fn given(cx: &Context, service: &Name) -> Result<String, ApiErr
     let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
     let autos = view.service.ports.values().filter(|p| p.auto);
     Ok(autos
-        .map(|p| format!(", {} -> {}", door(p.spec), p.spec.target))
+        .map(|p| format!(", {} -> {}", port_label(p.spec), p.spec.target))
         .collect())
 }
 
@@ -162,7 +162,7 @@ async fn homes(cx: &Context, service: &Name) -> Result<Vec<String>, ApiError> {
 }
 
 /// `:80`, `:53/udp`, `192.0.2.1:80`, `eth0:80`.
-pub(super) fn door(port: PortSpec) -> String {
+pub(super) fn port_label(port: PortSpec) -> String {
     let on = match port.on {
         PublishAddress::Address(IpAddr::V6(a)) => format!("[{a}]"),
         on => on.to_string(),
@@ -199,7 +199,7 @@ fn sentence(
     };
     let mut text = format!(
         "{} {on} -> {} ({}/{} healthy)",
-        door(port),
+        port_label(port),
         backend(answer),
         ready.ready,
         ready.wanted

@@ -9,7 +9,7 @@ use crate::{
     Run,
     context::{Context, WaitArgs},
     progress::Progress,
-    wait::{self, Patience},
+    wait::{self, Poller},
 };
 
 pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
@@ -26,14 +26,14 @@ pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
 /// not answer are named on standard error, and not waited for.
 async fn ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progress) -> Run {
     let path = format!("/v1/services/{name}/ending");
-    let mut patience = Patience::new(args.timeout);
+    let mut poller = Poller::new(args.timeout);
     let mut last = usize::MAX;
     loop {
         let tasks: Vec<EndingTask> = match cx.client.get(&path).await {
             Ok(tasks) => tasks,
             // An older netd does not know which tasks end.
             Err(e) if e.code == Code::NotFound => return Ok(()),
-            Err(e) if e.retryable && patience.wait().await => continue,
+            Err(e) if e.retryable && poller.wait().await => continue,
             Err(e) => return Err(e),
         };
         let (awaited, silent): (Vec<_>, Vec<_>) = tasks.iter().partition(|t| t.answers);
@@ -48,10 +48,10 @@ async fn ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progre
         }
         if awaited.len() < last {
             last = awaited.len();
-            patience.extend(args.timeout);
+            poller.extend(args.timeout);
         }
         progress.say(&left(name, &awaited));
-        if !patience.wait().await {
+        if !poller.wait().await {
             return Err(late(name, &awaited));
         }
     }

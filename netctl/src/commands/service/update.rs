@@ -9,7 +9,7 @@ use model::{
 use super::{
     dry_run,
     flags::SpecFlags,
-    list_flags::{self, Parts},
+    list_flags::{self, ListFlags},
 };
 use crate::{
     Run,
@@ -26,7 +26,7 @@ pub(crate) struct Update {
     #[command(flatten)]
     flags: SpecFlags,
     #[command(flatten)]
-    parts: Parts,
+    parts: ListFlags,
     /// Replace the tasks even if nothing of them changes.
     #[arg(long)]
     force: bool,

@@ -88,13 +88,15 @@ pub(super) fn mesh_wanted_of(
             (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
             _ => continue,
         };
-        let Some(place) = place(facts, here, e) else { continue };
+        let Some(location) = location(facts, here, e) else {
+            continue;
+        };
         let backend = Backend {
             vni: e.row.vni,
             v4: e.row.v4,
             v6: e.row.v6,
             mac: e.row.mac,
-            place,
+            location,
             slot: e.row.slot,
             state,
             weight: weight(intent, e.node),
@@ -138,7 +140,7 @@ pub(super) fn mesh_wanted_of(
             v4: Some(network.v4(e.offset)),
             v6: network.v6(e.offset),
             mac: endpoint_mac(network, e.offset),
-            place: BackendLocation::Local { ifindex: *ifindex },
+            location: BackendLocation::Local { ifindex: *ifindex },
             slot: e.slot,
             state: BackendState::Draining,
             weight: weight(intent, here.me),
@@ -222,7 +224,7 @@ fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
 }
 
 /// Where an endpoint is, seen from here; `None`: not reachable (yet: its interface or its node's row is still on its way).
-fn place(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
+fn location(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
     if e.node == here.me {
         return here.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
     }
@@ -432,7 +434,7 @@ mod tests {
                 v4: None,
                 v6: None,
                 mac: model::Mac([0; 6]),
-                place: BackendLocation::Local { ifindex: 1 },
+                location: BackendLocation::Local { ifindex: 1 },
                 slot: None,
                 state,
                 weight: 1,

@@ -18,15 +18,15 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         pools: n.subnets().map(|s| s.trunc()).collect(),
         outside: !n.internal,
     });
-    let published = lowered.doors.iter().map(|(key, door)| rules::Published {
+    let published = lowered.published.iter().map(|(key, entry)| rules::Published {
         transport: key.proto.into(),
         port: key.port,
         on: key.on.clone(),
-        v4: door.v4,
-        v6: door.v6,
-        target: door.port,
-        allow: door.allow.clone(),
-        masquerade: door.masquerade,
+        v4: entry.v4,
+        v6: entry.v6,
+        target: entry.port,
+        allow: entry.allow.clone(),
+        masquerade: entry.masquerade,
     });
     rules::HostRules {
         tunnel: desired.node.as_ref().map(|n| (n.vtep, n.vxlan_port)),
@@ -142,7 +142,7 @@ mod tests {
             on: None,
         };
         let vip: Ipv4Addr = "10.77.0.1".parse().unwrap();
-        let door = PublishedTarget {
+        let entry = PublishedTarget {
             v4: Some(vip),
             v6: None,
             port: 80,
@@ -150,7 +150,7 @@ mod tests {
             masquerade: true,
         };
         let lowered = Lowered {
-            doors: [(key, door)].into(),
+            published: [(key, entry)].into(),
             ..Lowered::default()
         };
         for internal in [false, true] {

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn what_nodes_that_balance_by_ipvs_are_sent_and_send() {
     let mut far = backend(1, 2);
-    far.1.place = BackendLocation::Remote {
+    far.1.location = BackendLocation::Remote {
         vtep: IpAddr::from([198, 18, 0, 2]),
         datapath: Datapath::Ipvs,
     };

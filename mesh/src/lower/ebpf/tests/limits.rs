@@ -12,14 +12,14 @@ fn what_cannot_be_used_is_named() {
     let mut bare = backend(2, 2);
     (bare.1.v4, bare.1.v6) = (None, None);
     let mut absent = backend(3, 1);
-    absent.1.place = BackendLocation::Local { ifindex: 0 };
+    absent.1.location = BackendLocation::Local { ifindex: 0 };
     let mut ours = backend(4, 2);
-    ours.1.place = BackendLocation::Remote {
+    ours.1.location = BackendLocation::Remote {
         vtep: ME,
         datapath: Datapath::Ebpf,
     };
     let mut six = backend(8, 2);
-    six.1.place = BackendLocation::Remote {
+    six.1.location = BackendLocation::Remote {
         vtep: "fd18::2".parse().unwrap(),
         datapath: Datapath::Ipvs,
     };
@@ -77,8 +77,8 @@ fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports(
             .iter()
             .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
     );
-    let doors = o.services.keys().filter(|k| k.vni == 0).count();
-    assert_eq!(doors, 0, "nobody is let in by a published port");
+    let published = o.services.keys().filter(|k| k.vni == 0).count();
+    assert_eq!(published, 0, "nobody is let in by a published port");
     let vip = key("10.77.0.2", 4096, 80, 6);
     assert_eq!(
         leads_to(&o, &vip),

@@ -228,7 +228,7 @@ fn a_changed_target_holds_where_the_change_has_come() {
     // What a node that balances by IPVS has is translated to here, so its ports are looked up here.
     let far = |n: u8| {
         let mut b = backend(n, 2);
-        b.1.place = BackendLocation::Remote {
+        b.1.location = BackendLocation::Remote {
             vtep: IpAddr::from([198, 18, 0, 2]),
             datapath: Datapath::Ipvs,
         };
@@ -260,17 +260,17 @@ fn a_port_leads_to_those_who_listen_on_it_alone() {
             .map(|(n, ports)| (ids[*n].clone(), ports.iter().map(|p| port(p)).collect()));
         w.services.get_mut(&7).unwrap().silent = silent.collect();
         assert_eq!(settle(&w, &mut o).problems, []);
-        let door =
+        let entry =
             |ip: &str, vni| [(8090, 6), (8443, 6), (53, 17)].map(|(p, proto)| leads_to(&o, &key(ip, vni, p, proto)));
-        let doors = door("198.18.0.1", 0);
-        assert_eq!(doors, door("2001:db8::1", 0));
-        assert_eq!(doors, door("10.77.0.2", 4096), "the same ports of the VIP");
+        let published = entry("198.18.0.1", 0);
+        assert_eq!(published, entry("2001:db8::1", 0));
+        assert_eq!(published, entry("10.77.0.2", 4096), "the same ports of the VIP");
         assert_eq!(
             leads_to(&o, &key("10.77.0.2", 4096, 0, 0)),
             Some([1, 2, 3].into()),
             "its other ports"
         );
-        doors.map(|d| d.map(Vec::from_iter).unwrap_or_default())
+        published.map(|d| d.map(Vec::from_iter).unwrap_or_default())
     };
     // Nobody listens on 443: refused there, and everything else goes on.
     let none: &[&str] = &["8443:443"];

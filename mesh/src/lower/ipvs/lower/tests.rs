@@ -28,7 +28,7 @@ fn backend(n: u8, net: u32, node: u8) -> (BackendId, Backend) {
         v4: Some(Ipv4Addr::new(10, third, node, n)),
         v6: (net == APP).then(|| format!("fd00::{node}:{n}").parse().unwrap()),
         mac: Mac([2, 0x6e, third, 0, node, n]),
-        place: match node {
+        location: match node {
             1 => BackendLocation::Local { ifindex: 7 },
             _ => BackendLocation::Remote {
                 vtep: IpAddr::from([198, 18, 0, node]),
@@ -127,12 +127,14 @@ fn show(l: &Lowered) -> String {
             writeln!(out, "  node {address} {port}/{proto} -> {}", mark(m)).unwrap();
         }
     }
-    for (key, door) in &l.doors {
+    for (key, entry) in &l.published {
         let on = key.on.iter().flatten().map(|a| format!(" on {a}"));
-        let to = [door.v4.map(IpAddr::V4), door.v6.map(IpAddr::V6)].into_iter().flatten();
-        let to = to.map(|a| format!(" {}", std::net::SocketAddr::new(a, door.port)));
+        let to = [entry.v4.map(IpAddr::V4), entry.v6.map(IpAddr::V6)]
+            .into_iter()
+            .flatten();
+        let to = to.map(|a| format!(" {}", std::net::SocketAddr::new(a, entry.port)));
         let (on, to): (String, String) = (on.collect(), to.collect());
-        writeln!(out, "door {}/{}{on} ->{to}", key.port, key.proto).unwrap();
+        writeln!(out, "published {}/{}{on} ->{to}", key.port, key.proto).unwrap();
     }
     for p in &l.problems {
         writeln!(out, "problem {p}").unwrap();
@@ -196,8 +198,8 @@ fn a_service_with_backends_here_and_there() {
           node 198.18.0.1 53/udp -> +4
           node 2001:db8::1 80/tcp -> +1
           node 2001:db8::1 53/udp -> +4
-        door 80/tcp -> 10.77.0.2:80 [fd00::2]:80
-        door 53/udp -> 10.77.0.2:53 [fd00::2]:53
+        published 80/tcp -> 10.77.0.2:80 [fd00::2]:80
+        published 53/udp -> 10.77.0.2:53 [fd00::2]:53
         ",
     );
 }
@@ -218,7 +220,7 @@ fn a_service_without_backends_refuses_on_ipv4_and_leaves_ipv6_to_the_host() {
           vip fd00::2 80/tcp -> +1
           vip fd00::2 -> +800002
           node 198.18.0.1 80/tcp -> +1
-        door 80/tcp -> 10.77.0.2:80
+        published 80/tcp -> 10.77.0.2:80
         ",
     );
 }
@@ -237,8 +239,8 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
     let l = lower(&wanted([two.clone()]));
     assert_eq!(l.problems, []);
     let to = |l: &Lowered| {
-        let door = l.doors.values().next().unwrap();
-        (door.v4.unwrap().to_string(), door.v6.map(|a| a.to_string()))
+        let entry = l.published.values().next().unwrap();
+        (entry.v4.unwrap().to_string(), entry.v6.map(|a| a.to_string()))
     };
     let app = ("10.77.0.2".to_owned(), Some("fd00::2".to_owned()));
     assert_eq!(to(&l), app, "of two equals the first");
@@ -261,7 +263,7 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
     let mut moved = two;
     moved
         .backends
-        .retain(|_, b| b.vni == vni(DB) || b.place == BackendLocation::Local { ifindex: 7 });
+        .retain(|_, b| b.vni == vni(DB) || b.location == BackendLocation::Local { ifindex: 7 });
     let l = lower(&wanted([moved]));
     assert_eq!(to(&l), ("10.78.0.9".to_owned(), app.1), "IPv6 where it is");
 }
@@ -284,7 +286,7 @@ fn ports_of_mode_host_lead_to_a_task_of_this_node() {
             [fd00::1:1]:8080 1
           node 198.18.0.1 80/tcp -> +1
           node 2001:db8::1 80/tcp -> +1
-        door 80/tcp -> 10.77.1.1:8080 [fd00::1:1]:8080
+        published 80/tcp -> 10.77.1.1:8080 [fd00::1:1]:8080
         ",
     );
     let mut elsewhere = s.clone();
@@ -296,16 +298,16 @@ fn ports_of_mode_host_lead_to_a_task_of_this_node() {
     );
     // Two services with one port of mode host, on different nodes.
     let l = lower(&wanted([elsewhere, s]));
-    assert_eq!((l.doors.len(), l.problems.len()), (1, 0));
+    assert_eq!((l.published.len(), l.problems.len()), (1, 0));
 }
 
 #[test]
 fn ports_of_one_address_answer_there_alone() {
     let s = service(&[("198.18.0.1:80:81", 5), ("127.0.0.1:80:81", 6)], [backend(1, APP, 2)]);
     let l = lower(&wanted([s]));
-    let doors = l.doors.keys().flat_map(|k| k.on.iter().flatten());
-    let doors: Vec<String> = doors.map(|a| a.to_string()).collect();
-    assert_eq!(doors, ["127.0.0.1", "198.18.0.1"]);
+    let published = l.published.keys().flat_map(|k| k.on.iter().flatten());
+    let published: Vec<String> = published.map(|a| a.to_string()).collect();
+    assert_eq!(published, ["127.0.0.1", "198.18.0.1"]);
     let sandbox = &l.networks[&vni(APP)];
     let marks: BTreeSet<&Mark> = sandbox.vips.values().flat_map(|v| v.ports.values()).collect();
     assert_eq!(
@@ -341,7 +343,7 @@ fn every_kind_of_balancing() {
 }
 
 #[test]
-fn who_may_come_and_whom_backends_see_goes_with_each_door() {
+fn who_may_come_and_whom_backends_see_goes_with_each_published_port() {
     let mut some = service(&[("80", 1), ("81,mode=host", 2)], [backend(1, APP, 1)]);
     some.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
     some.traffic.source_ip = SourceIp::Masquerade;
@@ -350,7 +352,11 @@ fn who_may_come_and_whom_backends_see_goes_with_each_door() {
         ..service(&[("82,mode=host", 3)], [backend(2, APP, 1)])
     };
     let l = lower(&wanted([some.clone(), all]));
-    let told: Vec<_> = l.doors.iter().map(|(k, d)| (k.port, &d.allow, d.masquerade)).collect();
+    let told: Vec<_> = l
+        .published
+        .iter()
+        .map(|(k, d)| (k.port, &d.allow, d.masquerade))
+        .collect();
     let only = Allow::Only(some.traffic.allow_from);
     assert_eq!(told, [(80, &only, true), (81, &only, true), (82, &Allow::All, false)]);
 }
@@ -389,7 +395,7 @@ fn what_is_left_out_is_said() {
     let mut bare = backend(1, APP, 2);
     (bare.1.v4, bare.1.v6) = (None, None);
     let mut absent = backend(2, APP, 1);
-    absent.1.place = BackendLocation::Local { ifindex: 0 };
+    absent.1.location = BackendLocation::Local { ifindex: 0 };
     let one = service(&[("80", VIP_MARKS)], [bare, absent, backend(3, APP, 2)]);
     let mut far = service(&[("81", 2)], [backend(4, APP, 2)]);
     far.vip_marks = [(vni(APP), VIP_MARKS)].into();
@@ -422,7 +428,7 @@ fn what_is_left_out_is_said() {
 fn without_a_match_for_sctp_all_else_is_as_it_was() {
     let with = |ports: &[(&str, u32)]| wanted([service(ports, [backend(1, APP, 1), backend(2, APP, 2)])]);
     let mut w = with(&[("80", 1), ("3868/sctp", 3), ("53/udp", 4), ("3869/sctp,mode=host", 5)]);
-    assert!(lower(&w).doors.keys().any(|k| k.proto == Proto::Sctp));
+    assert!(lower(&w).published.keys().any(|k| k.proto == Proto::Sctp));
     let left_out = w.without_sctp();
     assert_eq!(left_out, [3868, 3869].map(|port| MeshProblem::NoSctpMatch(7, port)));
     assert!(
@@ -526,6 +532,6 @@ fn a_service_alone_changes_as_it_does_among_all() {
     assert!(!change(&|s| s.ports = [port("81", 1)].into()).0);
     assert!(!change(&|s| s.vips.clear()).0);
     let nowhere =
-        |s: &mut WantedService| s.backends.get_mut(&of(1)).unwrap().place = BackendLocation::Local { ifindex: 0 };
+        |s: &mut WantedService| s.backends.get_mut(&of(1)).unwrap().location = BackendLocation::Local { ifindex: 0 };
     assert!(!change(&nowhere).0);
 }

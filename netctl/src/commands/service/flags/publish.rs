@@ -19,7 +19,7 @@ pub(super) struct PublishFlags {
     publish: Vec<Ports>,
     /// What its name leads to: a virtual address (vip), or the addresses of its ready tasks (dnsrr); default: vip.
     #[arg(long, visible_alias = "mode", value_name = "vip|dnsrr")]
-    endpoint_mode: Option<Leads>,
+    endpoint_mode: Option<EndpointModeArg>,
     /// Who of its tasks gets a new flow: by hash of the client's address and port (maglev), in turn (rr; by weights of
     /// the nodes: wrr), the one with the fewest flows (lc, wlc), by hash of the client's address (sh); default: maglev.
     /// Only maglev while a node balances by eBPF. A node's weight is its label netd.weight (1).
@@ -65,7 +65,7 @@ pub(crate) fn put(ports: &mut Vec<PortSpec>, given: &[Ports]) {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Leads {
+enum EndpointModeArg {
     Vip,
     Dnsrr,
 }
@@ -74,8 +74,8 @@ impl PublishFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         put(&mut spec.publish, &self.publish);
         match self.endpoint_mode {
-            Some(Leads::Vip) => spec.endpoint_mode = EndpointMode::Vip,
-            Some(Leads::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
+            Some(EndpointModeArg::Vip) => spec.endpoint_mode = EndpointMode::Vip,
+            Some(EndpointModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
             None => {}
         }
         spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
