@@ -206,7 +206,7 @@ pub enum MeshProblem {
     #[error("backend {0} is left out: {1}; try: netctl endpoint inspect {ep}", ep = .0.endpoint)]
     Unreachable(BackendId, &'static str),
     /// Two backends bear one MAC on one network.
-    #[error("backend {0} is left out: {1} bears the same MAC {2} on network {3}; hint: attach it again after: netctl endpoint rm {ep}", ep = .0.endpoint)]
+    #[error("backend {0} is left out: {1} has the same MAC {2} on network {3}; hint: attach it again after: netctl endpoint rm {ep}", ep = .0.endpoint)]
     DuplicateMac(BackendId, BackendId, Mac, Vni),
     /// Two services claim one address and port.
     #[error("service #{0} does not get {1}: service #{2} has it; try: netctl service unpublish NAME PORT")]
@@ -230,7 +230,7 @@ pub enum MeshProblem {
     NoSctpMatch(u32, u16),
     /// A port or VIP cannot be marked.
     #[error(
-        "{1} of service #{0} is left out: {2} is no index of a mark; hint: publish it again after: netctl service unpublish NAME PORT"
+        "{1} of service #{0} is left out: {2} is not a valid mark index; hint: publish it again after: netctl service unpublish NAME PORT"
     )]
     NoMark(u32, String, u32),
     /// A map is full.

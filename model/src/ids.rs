@@ -251,14 +251,7 @@ impl fmt::Display for Mac {
 impl FromStr for Mac {
     type Err = BadValue;
     fn from_str(s: &str) -> Result<Self, BadValue> {
-        let bad = || {
-            BadValue::new(
-                "MAC address",
-                s,
-                "is not six octets in hexadecimal",
-                "02:6e:00:00:00:01",
-            )
-        };
+        let bad = || BadValue::new("MAC address", s, "is not six bytes in hexadecimal", "02:6e:00:00:00:01");
         let mut out = [0u8; 6];
         let mut parts = s.split(':');
         for o in &mut out {
@@ -330,7 +323,7 @@ impl FromStr for Device {
                 return Err(BadValue::new(
                     "interface",
                     s,
-                    "is no name of a device",
+                    "is not a valid device name",
                     "eth0, or an address such as 192.0.2.1",
                 ));
             }

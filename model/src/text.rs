@@ -9,7 +9,7 @@ pub enum NotText {
     /// UTF-16 that is cut off or has a lone surrogate.
     #[error("its UTF-16 is damaged: save the file as UTF-8")]
     Utf16,
-    #[error("it is no text: it has zero bytes")]
+    #[error("it is not text: it has zero bytes")]
     Binary,
 }
 

@@ -104,7 +104,7 @@ fn why(t: &TaskView, tasks: &[TaskView]) -> String {
         true if !t.message.is_empty() => t.message.clone(),
         _ => match tasks.iter().find(ended) {
             Some(o) => o.message.clone(),
-            None => "it ended and was started again".to_owned(),
+            None => "it exited and was restarted".to_owned(),
         },
     }
 }

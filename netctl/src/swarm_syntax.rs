@@ -77,11 +77,7 @@ const NEAR: &[(&str, &str, &str)] = &[
         "service inspect",
         "inspect is a verb of nodes, networks, services and tasks",
     ),
-    (
-        "rm",
-        "service rm",
-        "nodes, networks and services are what can be removed",
-    ),
+    ("rm", "service rm", "only nodes, networks and services can be removed"),
     ("create", "service create", "create is a verb of networks and services"),
     (
         "update",
@@ -195,7 +191,10 @@ const SERVICE_FLAGS: &[(&str, Flag)] = &[
     ),
     (
         "--dns",
-        Flag::None(true, "tasks ask netd for names, which asks the resolvers of the host"),
+        Flag::None(
+            true,
+            "tasks resolve names through netd, which forwards to the host's resolvers",
+        ),
     ),
 ];
 const JOIN_FLAGS: &[(&str, Flag)] = &[("--token", Flag::Is(""))];
@@ -319,7 +318,7 @@ fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
     }
     let mut next = words.to_vec();
     next.insert(at, "--".to_owned());
-    Some(Step::To(next, Some("the command of a service stands behind --")))
+    Some(Step::To(next, Some("the command of a service goes after --")))
 }
 
 /// Flags of services that are more than another name.
@@ -384,7 +383,7 @@ fn service_flag(words: &[String]) -> Option<Step> {
         next.extend(found.2.split_whitespace().map(str::to_owned));
         return Some(Step::To(
             next,
-            Some("the command of a service stands behind --, with its arguments"),
+            Some("the command of a service goes after --, with its arguments"),
         ));
     }
     match words.get(1).map(String::as_str) {

@@ -47,13 +47,12 @@ pub(crate) fn since(text: &str, now_ms: u64) -> Result<u64, String> {
     if text.contains('-') {
         return moment(text).ok_or_else(|| {
             format!(
-                "{text:?} is no moment since 1970; use 2026-11-28T19:03:11Z (RFC 3339), or 10m for the last ten minutes"
+                "{text:?} is not a valid timestamp from 1970 on; use 2026-11-28T19:03:11Z (RFC 3339), or 10m for the last ten minutes"
             )
         });
     }
-    let ago = duration(text).map_err(|_| {
-        format!("{text:?} is neither a time such as 10m or 2h nor a moment; use 10m or 2026-11-28T19:03:11Z")
-    })?;
+    let ago = duration(text)
+        .map_err(|_| format!("{text:?} is neither a duration nor a timestamp; use 10m or 2026-11-28T19:03:11Z"))?;
     Ok(now_ms.saturating_sub(ms(ago)))
 }
 

@@ -262,7 +262,7 @@ pub(crate) async fn everywhere(
                 progress.say(&format!("revision {revision}: {}", e.message));
                 not_converged(
                     format!(
-                        "accepted as revision {revision}, but its progress cannot be seen: {}",
+                        "accepted as revision {revision}, but its progress cannot be read: {}",
                         e.message
                     ),
                     "netctl status",
@@ -322,7 +322,7 @@ async fn ready(
                     true => format!("netctl service update {name} --restart-condition on-failure"),
                     false => format!("netctl service logs {name}"),
                 };
-                return Err(not_converged(format!("the tasks of {name} do not last: {why}"), &hint));
+                return Err(not_converged(format!("the tasks of {name} keep exiting: {why}"), &hint));
             }
             Ok((v, Stability::Stable)) if v.done => return Ok(v),
             Ok((v, Stability::Watching(left))) if v.done => {
@@ -389,7 +389,7 @@ pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> Rollou
         false => format!(": {}", r.message),
     };
     let count = format!("{} of {all} tasks", all - pending);
-    let back = format!("{name}: {count} are what they were");
+    let back = format!("{name}: {count} are rolled back");
     let stuck = view.stuck.as_ref().map(|s| format!("; {s}")).unwrap_or_default();
     match (r.state, aim) {
         (RolloutState::Updating, _) => verdict(false, None, format!("{name}: {count} are updated{stuck}")),
@@ -406,11 +406,11 @@ pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> Rollou
             verdict(false, Some(failed), String::new())
         }
         (RolloutState::RollbackPaused, _) => {
-            let failed = format!("the rollback of {name} is paused, {count} are what they were{why}");
+            let failed = format!("the rollback of {name} is paused, {count} are rolled back{why}");
             verdict(false, Some(failed), String::new())
         }
         (RolloutState::RollbackCompleted, RolloutTarget::Update) => {
-            let failed = format!("the update of {name} was taken back{why}");
+            let failed = format!("the update of {name} was rolled back{why}");
             verdict(false, Some(failed), String::new())
         }
     }
@@ -455,7 +455,7 @@ pub(crate) async fn rolled_out(
                 progress.say(&v.line);
                 let waited = span(poller.waited());
                 not_converged(
-                    format!("accepted, but not over after {waited}: {}", v.line),
+                    format!("accepted, but not finished after {waited}: {}", v.line),
                     &format!("netctl service ps {name}"),
                 )
             }

@@ -69,7 +69,7 @@ fn updated_start_first_it_loses_nothing() {
         let told = n1.netctl(&format!(
             "service update {SERVICE} --update-failure-action rollback -- /bin/false"
         ))?;
-        ensure!(told.code == 3 && told.stderr.contains("was taken back"), "{told:?}");
+        ensure!(told.code == 3 && told.stderr.contains("was rolled back"), "{told:?}");
         ensure!(load.runs(), "the load ended before the updates did: nothing is proved");
         load.unharmed("start-first, global")?;
         let web = inspect_service(n1, SERVICE)?;

@@ -70,7 +70,7 @@ fn a_release_that_fails_goes_back_by_itself() {
         let told = n1.netctl(&format!("service update {SERVICE} -- /bin/false"))?;
         ensure!(told.code == 3, "it did not come true: {told:?}");
         ensure!(
-            told.stderr.contains("was taken back") && told.stderr.contains("exit status 1"),
+            told.stderr.contains("was rolled back") && told.stderr.contains("exit status 1"),
             "why is told: {told:?}"
         );
         ensure!(load.runs(), "the load ended too early: nothing is proved");
@@ -121,7 +121,7 @@ fn health_checks_and_restarts_go_by_the_rules_of_updates() {
         ))?;
         ensure!(told.code == 3, "it did not come true: {told:?}");
         ensure!(
-            told.stderr.contains("was taken back") && told.stderr.contains("the new health check fails"),
+            told.stderr.contains("was rolled back") && told.stderr.contains("the new health check fails"),
             "{told:?}"
         );
         let health = inspect_service(n1, SERVICE)?.service.spec.health;
@@ -143,13 +143,13 @@ fn health_checks_and_restarts_go_by_the_rules_of_updates() {
         // Ready for two seconds each time. Whom such a task has just taken, it takes along: no load now.
         let dies = format!("timeout 2 {}", command(n1, "dies"));
         let told = n1.netctl(&format!("service update {SERVICE} --update-monitor 5s -- {dies}"))?;
-        ensure!(told.code == 3 && told.stderr.contains("was taken back"), "{told:?}");
+        ensure!(told.code == 3 && told.stderr.contains("was rolled back"), "{told:?}");
         ensure!(releases(client, &to)? == ["one"], "the first release answers");
         let told = n1.netctl(&format!(
             "service create bad --network app --replicas 2 --update-monitor 5s -- {dies}"
         ))?;
         ensure!(
-            told.code == 3 && told.stderr.contains("watched for") && told.stderr.contains("do not last"),
+            told.code == 3 && told.stderr.contains("watched for") && told.stderr.contains("keep exiting"),
             "{told:?}"
         );
         Ok(())

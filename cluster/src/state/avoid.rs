@@ -57,7 +57,7 @@ impl State {
         }
         (self.intent, self.loads, self.avoided) = (intent, loads, avoided);
         Err(CommandRefusal::conflict(
-            format!("no other node may take what fails on {node}"),
+            format!("no other node may take the tasks that fail on {node}"),
             format!("netctl service ps {name}\nthen choose another command, constraint or node"),
         ))
     }

@@ -35,7 +35,7 @@ pub enum CodecError {
     #[error("the command cannot be read: {0}; hint: join again after: netctl cluster leave --force")]
     Malformed(String),
     /// Beyond [`MAX_COMMAND`].
-    #[error("the command has {0} octets, more than {MAX_COMMAND}; hint: a shorter command or environment")]
+    #[error("the command has {0} bytes, more than {MAX_COMMAND}; hint: a shorter command or environment")]
     TooLong(usize),
 }
 
@@ -54,7 +54,7 @@ impl Envelope {
         match bytes.split_first() {
             Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
                 Ok((envelope, [])) => Ok(envelope),
-                Ok((_, rest)) => Err(CodecError::Malformed(format!("{} octets too many", rest.len()))),
+                Ok((_, rest)) => Err(CodecError::Malformed(format!("{} bytes too many", rest.len()))),
                 Err(e) => Err(CodecError::Malformed(e.to_string())),
             },
             Some((&f, _)) if f > FORMAT => Err(CodecError::Newer(f)),
@@ -344,7 +344,7 @@ pub struct Secret(pub Vec<u8>);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret({} octets)", self.0.len())
+        write!(f, "Secret({} bytes)", self.0.len())
     }
 }
 

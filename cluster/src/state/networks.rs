@@ -30,7 +30,7 @@ impl State {
         let least = if six { MIN_MTU6 } else { MIN_MTU4 };
         if let Some(mtu) = spec.mtu.filter(|m| *m < least) {
             return Err(CommandRefusal::invalid(
-                format!("an MTU of {mtu} is below {least}, which IP asks for"),
+                format!("an MTU of {mtu} is below {least}, the minimum for IP"),
                 format!("--mtu {least} or more, or none"),
             ));
         }
@@ -142,7 +142,8 @@ impl State {
     fn choose_vni(&mut self, asked: Option<Vni>) -> Result<Vni, CommandRefusal> {
         let Some(vni) = asked else {
             let number = self.vnis.take(self.now_ms).and_then(|n| Vni::try_from(n).ok());
-            return number.ok_or_else(|| CommandRefusal::conflict("all VNIs are in use or rest", "netctl network ls"));
+            return number
+                .ok_or_else(|| CommandRefusal::conflict("all VNIs are in use or quarantined", "netctl network ls"));
         };
         let why = match self.vnis.claim(vni.get(), self.now_ms) {
             Ok(()) => return Ok(vni),
@@ -151,12 +152,15 @@ impl State {
                 None => "it is in use".into(),
             },
             Err(NumberError::Resting(ms)) => {
-                format!("it was used until now and rests for another {} s", ms.div_ceil(1000))
+                format!(
+                    "it was recently released and is quarantined for another {} s",
+                    ms.div_ceil(1000)
+                )
             }
             Err(NumberError::Outside) => "it is outside 1 to 16777215".into(),
         };
         Err(CommandRefusal::conflict(
-            format!("the VNI {vni} cannot be had: {why}"),
+            format!("the VNI {vni} is not available: {why}"),
             "another --vni, or none to get one",
         ))
     }
@@ -169,7 +173,7 @@ impl State {
         let vni = self.network(name)?.vni;
         if name.as_str() == "default" {
             return Err(CommandRefusal::conflict(
-                "the network default stays: services without a network join it",
+                "the network default cannot be removed: services without a network join it",
                 "netctl network ls",
             ));
         }
@@ -220,7 +224,7 @@ impl State {
             let network = self.intent.network_by_vni(vni);
             let name = network.map_or_else(|| vni.to_string(), |(n, _)| n.to_string());
             return Err(CommandRefusal::conflict(
-                format!("the network {name} has no free address block: all {total} are given out or rest"),
+                format!("the network {name} has no free address block: all {total} are assigned or quarantined"),
                 "use a network with a larger --subnet for more services",
             ));
         };

@@ -47,7 +47,7 @@ impl State {
         for word in [&machine.os, &machine.arch] {
             if word.len() > MAX_WORD || word.chars().any(char::is_control) {
                 return Err(CommandRefusal::invalid(
-                    format!("{id} tells an odd name of its machine"),
+                    format!("node {id} reported an invalid OS or CPU architecture"),
                     "the same version of netd on all nodes",
                 ));
             }
@@ -74,13 +74,13 @@ fn check_label(key: &str, value: Option<&str>) -> Result<(), CommandRefusal> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
     if key.is_empty() || key.len() > MAX_LABEL || !key.chars().all(ok) {
         return Err(CommandRefusal::invalid(
-            format!("{key:?} is no name of a label: letters, digits and . _ - / alone"),
+            format!("{key:?} is not a valid label name: use only letters, digits and . _ - /"),
             "netctl node label NODE zone=a",
         ));
     }
     if value.is_some_and(|v| v.len() > MAX_LABEL || v.chars().any(char::is_control)) {
         return Err(CommandRefusal::invalid(
-            format!("the value of the label {key} is longer than {MAX_LABEL} octets or has control characters"),
+            format!("the value of the label {key} is longer than {MAX_LABEL} bytes or has control characters"),
             format!("netctl node label NODE {key}=a"),
         ));
     }

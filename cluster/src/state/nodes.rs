@@ -165,7 +165,7 @@ impl State {
 pub(super) fn check_node(node: &NewNode) -> Result<(), CommandRefusal> {
     if node.key.len() != 32 {
         return Err(CommandRefusal::invalid(
-            format!("the node's key has {} octets, Ed25519 keys have 32", node.key.len()),
+            format!("the node's key has {} bytes, Ed25519 keys have 32", node.key.len()),
             "netctl cluster join TOKEN ADDR",
         ));
     }

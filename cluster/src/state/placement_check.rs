@@ -43,7 +43,7 @@ impl State {
         }
         if spec.max_per_node == Some(0) {
             return Err(CommandRefusal::invalid(
-                "0 tasks a node are no tasks at all",
+                "the limit of tasks per node must be at least 1",
                 "--max-per-node 1",
             ));
         }

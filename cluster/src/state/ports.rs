@@ -125,7 +125,7 @@ impl State {
         for (at, port) in spec.publish.iter().enumerate() {
             if port.target == 0 {
                 return Err(CommandRefusal::invalid(
-                    format!("{port} leads to no port: they count from 1 to 65535"),
+                    format!("{port} has an invalid port: the range is 1 to 65535"),
                     "80, 80:8080, 53/udp or auto:80",
                 ));
             }
@@ -232,7 +232,7 @@ impl State {
                 let minutes = REST_MS / 60_000;
                 CommandRefusal::conflict(
                     format!(
-                        "no port of {first} to {last} is free: all are published, rest for {minutes} minutes after \
+                        "no port of {first} to {last} is free: all are published, quarantined for {minutes} minutes after \
                          use, or are in use on a node"
                     ),
                     format!(

@@ -120,7 +120,7 @@ impl State {
                 if node.raft.is_some_and(|r| self.is_raft_member(r)) {
                     // Promoted again meanwhile, perhaps: without its log the others may have no majority.
                     return Err(CommandRefusal::conflict(
-                        format!("{id} ({}) still takes part in Raft", node.hostname),
+                        format!("{id} ({}) is still a member of Raft", node.hostname),
                         format!("netctl node demote {id}"),
                     ));
                 }
@@ -154,7 +154,7 @@ impl State {
         let node = self.node(id)?;
         let Some(raft) = node.raft else {
             return Err(CommandRefusal::conflict(
-                format!("{id} ({}) is no manager", node.hostname),
+                format!("{id} ({}) is not a manager", node.hostname),
                 format!("netctl node promote {id}"),
             ));
         };
@@ -243,7 +243,7 @@ fn check_rpc(rpc: &str) -> Result<(), CommandRefusal> {
     match rpc.parse::<std::net::SocketAddr>() {
         Ok(a) if a.port() != 0 && !a.ip().is_unspecified() => Ok(()),
         _ => Err(CommandRefusal::invalid(
-            format!("{rpc:?} is no address for the managers' RPC"),
+            format!("{rpc:?} is not a valid address for the managers' RPC"),
             "an address with a port, such as 192.0.2.1:2377",
         )),
     }
@@ -328,16 +328,16 @@ mod tests {
         log.state.conf_changed(90, &change(&[(ConfStep::Learner, 2)]));
         log.state.conf_changed(91, &change(&[(ConfStep::Voter, 2)]));
         let e = log.no(demote(2));
-        assert!(e.message.contains("still takes part"), "{e}");
+        assert!(e.message.contains("still a member"), "{e}");
         log.state
             .conf_changed(92, &change(&[(ConfStep::Remove, 2), (ConfStep::Learner, 3)]));
         assert!(
-            log.no(demote(2)).message.contains("still takes part"),
+            log.no(demote(2)).message.contains("still a member"),
             "it votes until the joint configuration is left"
         );
         log.state.conf_changed(93, &change(&[]));
         log.ok(demote(2));
-        assert!(log.no(demote(3)).message.contains("still takes part"));
+        assert!(log.no(demote(3)).message.contains("still a member"));
         let kept = State::decode(&log.state.encode().unwrap()).unwrap();
         assert!(kept.is_raft_member(3) && !kept.is_raft_member(2), "also in a snapshot");
     }

@@ -28,7 +28,7 @@ impl State {
         if old.changed != seen {
             return Err(CommandRefusal::conflict(
                 format!(
-                    "{name} was changed meanwhile (revision {}, revision {seen} was looked at)",
+                    "{name} was changed meanwhile (revision {}, but the request is based on revision {seen})",
                     old.changed
                 ),
                 format!("netctl service inspect {name}\nthen make the change again"),
@@ -90,7 +90,7 @@ impl State {
         if pending.len() > MAX_PENDING {
             return Err(CommandRefusal::conflict(
                 format!(
-                    "tasks of {name} run {} different things already, left by changes in the middle of others",
+                    "tasks of {name} run {} different versions already, left by overlapping updates",
                     pending.len()
                 ),
                 format!("wait for the change that is being carried out, or netctl service rollback {name}"),

@@ -201,7 +201,7 @@ impl State {
         }
         if let Some(key) = spec.env.keys().find(|k| k.is_empty() || k.contains('=')) {
             return Err(CommandRefusal::invalid(
-                format!("{key:?} is no name of an environment variable"),
+                format!("{key:?} is not a valid name for an environment variable"),
                 "--env NAME=VALUE",
             ));
         }
@@ -252,7 +252,7 @@ impl State {
             let Some(offset) = pool.and_then(|p| p.take(now)) else {
                 return Err(CommandRefusal::conflict(
                     format!(
-                        "the network {name} has no free VIP: its {} are in use or rest for 10 minutes after use",
+                        "the network {name} has no free VIP: its {} are in use or quarantined for 10 minutes after use",
                         network.vip_pool() - 1
                     ),
                     "use a network with a larger --subnet: a sixteenth of it are VIPs",

@@ -39,7 +39,7 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
     if let Some((k, _)) = spec.labels.iter().find(|(k, v)| k.is_empty() || !text(k) || !text(v)) {
         return Err(CommandRefusal::invalid(
             format!(
-                "the label {k:?} has no name, more than {} octets, or a NUL character",
+                "the label {k:?} has no name, more than {} bytes, or a NUL character",
                 MAX_LABELS.1
             ),
             "--label NAME=VALUE",
@@ -58,7 +58,7 @@ fn restart(r: &Restart) -> Result<(), CommandRefusal> {
     }
     match r.max_attempts {
         Some(n) if !(1..=MAX_ATTEMPTS).contains(&n) => Err(CommandRefusal::invalid(
-            format!("{n} restarts cannot be counted: 1 to {MAX_ATTEMPTS} can"),
+            format!("the limit of {n} restarts is outside 1 to {MAX_ATTEMPTS}"),
             "--restart-max-attempts 3; without it there is no limit",
         )),
         _ => Ok(()),
@@ -82,7 +82,10 @@ fn health(h: &Health) -> Result<(), CommandRefusal> {
         ));
     }
     let port = |p: u16| match p {
-        0 => Err(CommandRefusal::invalid("port 0 cannot be asked", "--health tcp:8080")),
+        0 => Err(CommandRefusal::invalid(
+            "a health check cannot use port 0",
+            "--health tcp:8080",
+        )),
         _ => Ok(()),
     };
     match &h.probe {
@@ -93,7 +96,9 @@ fn health(h: &Health) -> Result<(), CommandRefusal> {
             match sound {
                 true => Ok(()),
                 false => Err(CommandRefusal::invalid(
-                    format!("{path:?} is no path for a health check: / and then no spaces, at most {MAX_PATH} octets"),
+                    format!(
+                        "{path:?} is not a valid path for a health check: / and then no spaces, at most {MAX_PATH} bytes"
+                    ),
                     "--health http:8080/healthz",
                 )),
             }

@@ -91,7 +91,7 @@ impl FromStr for Target {
                 ip,
                 Some(
                     port.strip_prefix(':')
-                        .ok_or_else(|| bad("has something behind its bracket"))?,
+                        .ok_or_else(|| bad("has text after its closing bracket"))?,
                 ),
             ),
             None => match at.split_once(':') {

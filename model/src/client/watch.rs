@@ -158,7 +158,7 @@ impl Lines {
             self.part = Vec::new();
             return Err(ApiError::new(
                 Code::Internal,
-                format!("a line of the stream is longer than {MAX_LINE} octets"),
+                format!("a line of the stream is longer than {MAX_LINE} bytes"),
                 "",
             ));
         }

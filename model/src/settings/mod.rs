@@ -266,10 +266,10 @@ fn wrong_signers(all: &[ExternalCa]) -> Option<String> {
     all.iter().find_map(|s| {
         let url = s.url.chars().take(80).collect::<String>();
         if s.url.len() > MAX_URL || !s.url.starts_with("https://") || s.url.chars().any(char::is_whitespace) {
-            return Some(format!("{url:?} is no https:// URL of at most {MAX_URL} octets"));
+            return Some(format!("{url:?} is no https:// URL of at most {MAX_URL} bytes"));
         }
         let pem = s.ca.as_deref()?;
         (pem.len() > MAX_PEM || !pem.contains("-----BEGIN CERTIFICATE-----"))
-            .then(|| format!("the cacert of {url} is no PEM certificate of at most {MAX_PEM} octets"))
+            .then(|| format!("the cacert of {url} is no PEM certificate of at most {MAX_PEM} bytes"))
     })
 }

@@ -92,16 +92,16 @@ impl PublishAddress {
             ))
         };
         if ip.is_unspecified() {
-            return bad("stands for every address, which is what no address says too");
+            return bad("means every address; leave the address out instead");
         }
         match ip {
-            _ if ip.is_multicast() => bad("is no address of one host"),
-            IpAddr::V4(Ipv4Addr::BROADCAST) => bad("is no address of one host"),
+            _ if ip.is_multicast() => bad("is not a unicast address"),
+            IpAddr::V4(Ipv4Addr::BROADCAST) => bad("is not a unicast address"),
             IpAddr::V4(a) if a.is_loopback() && a != Ipv4Addr::LOCALHOST => {
-                bad("is not served: of loopback 127.0.0.1 is")
+                bad("is not served; the only loopback address is 127.0.0.1")
             }
-            IpAddr::V6(a) if a.is_loopback() => bad("is not served; 127.0.0.1 is"),
-            IpAddr::V6(a) if a.is_unicast_link_local() => bad("is link-local, and says nothing without its device"),
+            IpAddr::V6(a) if a.is_loopback() => bad("is not served; the only loopback address is 127.0.0.1"),
+            IpAddr::V6(a) if a.is_unicast_link_local() => bad("is link-local, and ambiguous without its device"),
             _ => Ok(PublishAddress::Address(ip)),
         }
     }
@@ -239,7 +239,7 @@ fn split_on<'t>(whole: &str, text: &'t str) -> Result<(PublishAddress, &'t str),
     if let Some(rest) = text.strip_prefix('[') {
         let (ip, ports) = rest
             .split_once("]:")
-            .ok_or_else(|| bad("has an address without its end and a port"))?;
+            .ok_or_else(|| bad("lacks the closing bracket or the port after its address"))?;
         let ip = ip.parse().map_err(|_| bad("has no IPv6 address in its brackets"))?;
         return Ok((PublishAddress::address(ip)?, ports));
     }
@@ -296,9 +296,9 @@ impl FromStr for PortSpec {
         for part in parts {
             let (key, value) = part
                 .split_once('=')
-                .ok_or_else(|| bad("has a part that is no key=value"))?;
+                .ok_or_else(|| bad("has a part that is not key=value"))?;
             if seen.contains(&key) {
-                return Err(bad("says one thing twice"));
+                return Err(bad("has a key twice"));
             }
             seen.push(key);
             match key {
@@ -307,14 +307,14 @@ impl FromStr for PortSpec {
                 "protocol" | "proto" => spec.proto = value.parse()?,
                 "mode" => spec.mode = value.parse()?,
                 "address" | "interface" if spec.on != PublishAddress::All => {
-                    return Err(bad("says twice on which addresses"));
+                    return Err(bad("names its address or interface twice"));
                 }
                 "address" => {
                     let text = value
                         .strip_prefix('[')
                         .and_then(|t| t.strip_suffix(']'))
                         .unwrap_or(value);
-                    let ip = text.parse().map_err(|_| bad("has an address that is none"))?;
+                    let ip = text.parse().map_err(|_| bad("has an invalid address"))?;
                     spec.on = PublishAddress::address(ip)?;
                 }
                 "interface" => spec.on = PublishAddress::Device(value.parse()?),
@@ -468,20 +468,20 @@ mod tests {
             ("80/dccp", "tcp nor udp"),
             ("2001:db8::1:80", "brackets"),
             ("fe80::1:80", "brackets"),
-            ("[2001:db8::1]", "without its end"),
+            ("[2001:db8::1]", "closing bracket or the port"),
             ("[x]:80", "no IPv6 address"),
             ("0.0.0.0:80", "every address"),
-            ("[::1]:80", "127.0.0.1 is"),
-            ("127.0.0.2:80", "127.0.0.1 is"),
-            ("224.0.0.1:80", "no address of one host"),
-            ("1.2.3.4.5:80", "no name of a device"),
-            ("averylongdevicename:80", "no name of a device"),
+            ("[::1]:80", "is 127.0.0.1"),
+            ("127.0.0.2:80", "is 127.0.0.1"),
+            ("224.0.0.1:80", "not a unicast address"),
+            ("1.2.3.4.5:80", "not a valid device name"),
+            ("averylongdevicename:80", "not a valid device name"),
             ("mode=host", "target"),
             ("80,mode=local", "neither ingress nor host"),
             ("80,color=red", "none of published"),
             ("80,mode=host,mode=host", "twice"),
             ("eth0:80,address=192.0.2.1", "twice"),
-            ("80,host", "no key=value"),
+            ("80,host", "not key=value"),
         ] {
             let e = text.parse::<PortSpec>().unwrap_err().to_string();
             assert!(e.contains(word), "{text}: {e}");

@@ -63,7 +63,7 @@ impl FromStr for SourceIp {
             "masquerade" => Ok(SourceIp::Masquerade),
             // See docs/design/contracts.md, IPVS numbers.
             "direct" => bad(
-                "is not done: a task's node would answer with the address of the node that was asked, which networks with \
+                "is not supported: a task's node would answer with the address of the node that was asked, which networks with \
                  reverse path filters, clouds and address translators drop, and nothing finds out yet whether this \
                  network lets it pass; nor can direct routing lead a port to another one",
             ),

@@ -25,7 +25,7 @@ pub(crate) fn word(text: &str) -> Result<Availability, String> {
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
         _ => Err(format!(
-            "{text:?} is none of active, pause and drain; use --availability active"
+            "{text:?} is not active, pause or drain; use --availability active"
         )),
     }
 }
@@ -74,7 +74,7 @@ pub(crate) struct Nodes {
 fn no_label(text: &str) -> ApiError {
     ApiError::new(
         Code::Invalid,
-        format!("{text:?} neither sets a label nor takes one away"),
+        format!("{text:?} neither sets nor removes a label"),
         "netctl node label NODE zone=a\nnetctl node label NODE zone-",
     )
 }
@@ -119,7 +119,7 @@ pub(crate) async fn update(cx: &Context, args: Update) -> Run {
     if change == NodeChange::default() {
         return Err(ApiError::new(
             Code::Invalid,
-            "nothing is to change",
+            "no change was given",
             "--availability, --max-tasks, --label-add or --label-rm",
         ));
     }
@@ -247,6 +247,6 @@ mod tests {
     #[test]
     fn words_of_availability() {
         assert_eq!(word("drain"), Ok(Availability::Drain));
-        assert!(word("Drained").unwrap_err().contains("active, pause and drain"));
+        assert!(word("Drained").unwrap_err().contains("active, pause or drain"));
     }
 }

@@ -94,7 +94,7 @@ impl Secret {
             None => std::env::var(PASSPHRASE).map_err(|_| {
                 ApiError::new(
                     Code::Invalid,
-                    "a backup holds the cluster's keys: it is sealed with a passphrase or a key file, and none is given",
+                    "a backup holds the cluster's keys, so it needs a passphrase or a key file",
                     format!("--key-file FILE, --passphrase-file FILE, or {PASSPHRASE}"),
                 )
             })?,
@@ -107,8 +107,8 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> Run {
     if args.file.exists() {
         return Err(ApiError::new(
             Code::Invalid,
-            format!("{} is there already", args.file.display()),
-            "another name: a backup is never overwritten",
+            format!("{} already exists", args.file.display()),
+            "choose another name: a backup is never overwritten",
         ));
     }
     let secret = args.secret.read()?;
@@ -119,7 +119,7 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> Run {
     let octets = decode(&answer.file)?;
     write(&args.file, &octets).map_err(|e| failed("write", &args.file, &e))?;
     let sentence = format!(
-        "{} octets of cluster {}, as of entry {}, are in {}\nit is worth nothing without its passphrase or key file: keep that elsewhere",
+        "wrote {} bytes of cluster {}, as of entry {}, to {}\nrestoring it needs its passphrase or key file: store that elsewhere",
         octets.len(),
         answer.cluster,
         answer.index,
@@ -132,7 +132,7 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> Run {
 fn decode(text: &str) -> Result<Vec<u8>, ApiError> {
     BASE64
         .decode(text)
-        .map_err(|e| ApiError::new(Code::Internal, format!("netd's answer is no base64: {e}"), ""))
+        .map_err(|e| ApiError::new(Code::Internal, format!("netd's answer is not valid base64: {e}"), ""))
 }
 
 /// Whole or not at all, and for its owner alone.
@@ -179,12 +179,12 @@ pub(crate) async fn force_new(cx: &Context, timeout: Duration) -> Run {
 
 fn alone(cx: &Context, answer: &AloneAnswer) -> Run {
     let mut sentence = format!(
-        "cluster {} goes on with {} as its only manager, from revision {}; its nodes come back by themselves",
+        "cluster {} continues with {} as its only manager, from revision {}; its nodes reconnect automatically",
         answer.cluster, answer.node, answer.revision
     );
     if !answer.former.is_empty() {
         sentence.push_str(&format!(
-            "\nformer managers are workers now: {}\nto make managers of them again: netctl node promote NODE",
+            "\nformer managers are workers now: {}\nto promote them again: netctl node promote NODE",
             answer.former.join(", ")
         ));
     }

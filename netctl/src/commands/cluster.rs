@@ -211,7 +211,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             );
             if let Some(key) = &answer.unlock_key {
                 sentence.push_str(&format!(
-                    "\nafter a restart this manager is opened by: netctl cluster unlock\nkeep this key where no manager's disk is:\n  {key}"
+                    "\nafter a restart, unlock this manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {key}"
                 ));
             }
             cx.out.done(&sentence, &answer.cluster, &answer)

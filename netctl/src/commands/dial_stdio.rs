@@ -14,7 +14,7 @@ pub(crate) async fn run(cx: &Context) -> Run {
         Target::Ssh(_) => {
             return Err(ApiError::new(
                 Code::Invalid,
-                "dial-stdio speaks to a socket of this host",
+                "dial-stdio needs a local socket, not ssh://",
                 "netctl --socket /run/netd/netd.sock dial-stdio",
             ));
         }

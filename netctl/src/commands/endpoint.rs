@@ -112,7 +112,7 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
     let mut networks = args.networks.into_iter();
     let network = networks
         .next()
-        .ok_or_else(|| ApiError::new(Code::Invalid, "a network is missing", "--network default"))?;
+        .ok_or_else(|| ApiError::new(Code::Invalid, "no network was given", "--network default"))?;
     let body = EndpointCreate {
         network,
         netns,

@@ -97,7 +97,7 @@ pub(crate) async fn token(cx: &Context, args: Token) -> Run {
         false => cx.client.get(&format!("/v1/cluster/token?role={word}")).await?,
     };
     let done = if args.rotate {
-        "the old token is worth nothing\n"
+        "the old token is no longer valid\n"
     } else {
         ""
     };
@@ -128,7 +128,10 @@ pub(crate) async fn ca(cx: &Context, verb: Ca) -> Run {
                 if begun.elapsed() >= wait.timeout {
                     return Err(ApiError::new(
                         Code::NotConverged,
-                        format!("the change of the CA goes on: {what}; waiting for {}", who.join(", ")),
+                        format!(
+                            "the CA rotation is still running: {what}; waiting for {}",
+                            who.join(", ")
+                        ),
                         "netctl cluster ca show",
                     ));
                 }
@@ -139,7 +142,7 @@ pub(crate) async fn ca(cx: &Context, verb: Ca) -> Run {
             drop(progress);
             let sentence = match &view.ca.phase {
                 None => format!("all nodes have certificates of the CA {}", view.ca.signs.fingerprint),
-                Some(_) => "the change of the CA has begun; netctl cluster ca show".to_owned(),
+                Some(_) => "the CA rotation has started; netctl cluster ca show".to_owned(),
             };
             cx.out.done(&sentence, &view.ca.signs.fingerprint, &view)
         }
@@ -165,7 +168,7 @@ fn read_pem(path: PathBuf) -> Result<String, ApiError> {
 fn shown(v: &CustodyView) -> String {
     let root = |r: &RootView| match r.key_here {
         true => r.fingerprint.clone(),
-        false => format!("{} (its key is an external signer's, or forgotten)", r.fingerprint),
+        false => format!("{} (its key is at an external signer, or was deleted)", r.fingerprint),
     };
     let mut text = format!("certificates come from  {}\n", root(&v.ca.signs));
     for other in v.ca.trusted.iter().filter(|r| r.fingerprint != v.ca.signs.fingerprint) {
@@ -212,7 +215,7 @@ pub(crate) fn change_line(v: &CustodyView) -> Option<String> {
 
 pub(crate) async fn renew(cx: &Context, args: Renew) -> Run {
     let mut progress = Progress::new(cx.out);
-    progress.say(&format!("proving this node anew at {}", args.addr));
+    progress.say(&format!("requesting a new certificate from {}", args.addr));
     let (token, addr) = token_and_address(typed_token(args.token)?, Some(args.addr));
     let body = ClusterRenew {
         token,
@@ -242,12 +245,12 @@ pub(crate) async fn unlock_key(cx: &Context, args: UnlockKey) -> Run {
         false => cx.client.get(path).await?,
     };
     let done = if args.rotate {
-        "managers that are up are sealed with a new key; one that is down opens with the key of when it stopped\n"
+        "running managers now use a new key; a stopped manager still needs the key that it had when it stopped\n"
     } else {
         ""
     };
     let sentence = format!(
-        "{done}after a restart a manager is opened by: netctl cluster unlock\nkeep this key where no manager's disk is:\n  {}",
+        "{done}after a restart, unlock a manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {}",
         answer.key
     );
     cx.out.done(&sentence, &answer.key, &answer)
@@ -282,7 +285,7 @@ pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String,
 
 /// One line from standard input; typed, it is not shown. Never from the command line: others see that.
 fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
-    let failed = |e: io::Error| ApiError::new(Code::Invalid, format!("nothing was read: {e}"), hint);
+    let failed = |e: io::Error| ApiError::new(Code::Invalid, format!("cannot read the input: {e}"), hint);
     let stdin = io::stdin();
     let hidden = stdin
         .is_terminal()

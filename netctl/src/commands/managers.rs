@@ -145,8 +145,11 @@ fn standing(m: &MemberView) -> String {
     let problem = m.problem.as_ref().map(|p| format!(": {p}")).unwrap_or_default();
     match m.vote {
         Some(Vote::Voter) => format!("{who} votes"),
-        Some(Vote::Learner) => format!("{who} gets the log, {} entries so far", m.log_index.unwrap_or(0)),
-        _ => format!("{who} is not heard yet{problem}"),
+        Some(Vote::Learner) => format!(
+            "{who} is receiving the log, {} entries so far",
+            m.log_index.unwrap_or(0)
+        ),
+        _ => format!("{who} has not answered yet{problem}"),
     }
 }
 
@@ -200,7 +203,7 @@ pub(crate) async fn remove(cx: &Context, args: Remove) -> Run {
 
 pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> Run {
     let mut progress = Progress::new(cx.out);
-    progress.say("handing the lead over");
+    progress.say("transferring leadership");
     let client = cx.client.clone().with_timeout(args.timeout);
     let to = args.node.as_deref().map(in_path).transpose()?;
     let answer: TransferAnswer = client.post("/v1/cluster/transfer", &Transfer { to }).await?;

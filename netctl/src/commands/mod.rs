@@ -32,7 +32,7 @@ Examples:
   netctl service publish 80                            :80 on every node
   netctl status --watch
 
-Exit codes: 0 done, 1 error, 2 usage, 3 not true everywhere in time, 4 netd cannot be reached, 5 degraded.";
+Exit codes: 0 done, 1 error, 2 usage, 3 not applied on all nodes in time, 4 netd cannot be reached, 5 degraded.";
 
 /// Networks, names, virtual addresses and published ports over many Linux hosts.
 ///

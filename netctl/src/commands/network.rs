@@ -58,7 +58,7 @@ pub(crate) struct Create {
     #[arg(long)]
     internal: bool,
     /// MTU inside, octets; default: the underlay's less 50.
-    #[arg(long, value_name = "OCTETS")]
+    #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
     /// Number on the wire, 1 to 16777215; default: a free one.
     #[arg(long, value_parser = vni, value_name = "NUMBER")]
@@ -70,7 +70,7 @@ pub(crate) struct Create {
 fn vni(text: &str) -> Result<Vni, String> {
     let number: u32 = text
         .parse()
-        .map_err(|_| format!("{text:?} is no number; use --vni 4100"))?;
+        .map_err(|_| format!("{text:?} is not a number; use --vni 4100"))?;
     Vni::try_from(number).map_err(|e| e.to_string())
 }
 

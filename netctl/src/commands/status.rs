@@ -140,7 +140,7 @@ fn section(text: &mut String, title: &str, table: &Table, out: Output) -> Result
 fn revision(s: &Status) -> (String, Tone) {
     let Some(converged) = s.converged else {
         let line = format!(
-            "revision {} known, {} applied here; the other nodes cannot be asked about",
+            "revision {} known, {} applied here; the state of the other nodes is unknown",
             s.revision, s.applied
         );
         return (line, Tone::Warn);
@@ -306,7 +306,7 @@ mod tests {
         );
         assert_eq!(tone, Tone::Bad);
         s.converged = None;
-        assert!(revision(&s).0.contains("cannot be asked"));
+        assert!(revision(&s).0.contains("other nodes is unknown"));
     }
 
     #[test]

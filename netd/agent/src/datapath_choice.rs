@@ -76,7 +76,7 @@ impl ChosenDatapath {
                     before.endpoints
                 )),
                 Ok(has) => Self::ipvs(said("auto", &has), has),
-                Err(why) => Self::ebpf(format!("datapath.mode is auto, and IPVS cannot be had: {why}")),
+                Err(why) => Self::ebpf(format!("datapath.mode is auto, and IPVS is not available: {why}")),
             }),
         }
     }

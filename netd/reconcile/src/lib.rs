@@ -302,7 +302,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
 }
 
 /// Said while this node has neither a last view nor a manager.
-const NOTHING_KNOWN: &str = "this node knows no intent, neither from its disk nor from a manager: what the kernel holds is left as it is; hint: start a manager: netctl cluster members";
+const NOTHING_KNOWN: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
 
 struct Loop {
     inputs: DatapathInputs,

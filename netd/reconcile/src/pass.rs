@@ -122,8 +122,10 @@ impl KernelHandles {
             return Ok(self.memory.left()?);
         }
         let old = datapath_choice::word(old);
-        done.problems
-            .extend(left.iter().map(|e| format!("left of data path {old}: {e}")));
+        done.problems.extend(
+            left.iter()
+                .map(|e| format!("cannot remove the remains of data path {old}: {e}")),
+        );
         Ok(())
     }
 

@@ -404,7 +404,11 @@ fn what_is_refused_says_why() {
             Conflict,
             "the network app has it",
         ),
-        (Command::RemoveNetwork { name: name("default") }, Conflict, "stays"),
+        (
+            Command::RemoveNetwork { name: name("default") },
+            Conflict,
+            "cannot be removed",
+        ),
         (
             Command::RemoveNetwork { name: name("nope") },
             NotFound,

@@ -84,7 +84,7 @@ fn labels_move_tasks() {
     if let Command::UpdateNode { update, .. } = &mut bad {
         update.labels = BTreeMap::from([("a b".into(), Some("c".into()))]);
     }
-    assert!(log.no(bad).message.contains("no name of a label"));
+    assert!(log.no(bad).message.contains("not a valid label name"));
     let weight = |text: &str| {
         let mut command = label(2, Some("a"));
         if let Command::UpdateNode { update, .. } = &mut command {
@@ -356,7 +356,7 @@ fn what_cannot_be_meant_is_refused() {
         }),
         ("neither == nor !=", |p| p.constraints = vec!["node.role".into()]),
         ("nothing that a node has", |p| p.spread = vec!["zone".into()]),
-        ("0 tasks a node", |p| p.max_per_node = Some(0)),
+        ("per node must be at least 1", |p| p.max_per_node = Some(0)),
         ("both near", |p| (p.near, p.apart) = (vec![name("a")], vec![name("a")])),
         ("64 constraints", |p| p.constraints = vec!["node.id!=n1".into(); 65]),
     ];

@@ -108,7 +108,9 @@ impl DesiredMaps {
             }
             BackendLocation::Local { ifindex } => (ifindex, 0),
             BackendLocation::Remote { vtep, .. } if vtep.is_unspecified() || vtep == wanted.node.vtep => {
-                return self.refuse(unreachable("its node's data-path address is not another node's"));
+                return self.refuse(unreachable(
+                    "its node's data-path address is unspecified or equals this node's",
+                ));
             }
             BackendLocation::Remote {
                 vtep: IpAddr::V6(_), ..

@@ -45,7 +45,7 @@ fn no_command(name: &Name, typed: &[String]) -> ApiError {
     words.extend(["--".to_owned(), name.to_string()]);
     ApiError::new(
         Code::Invalid,
-        format!("no command was given that the tasks of service {name} would run; it stands behind --"),
+        format!("no command was given for the tasks of service {name}; put it after --"),
         format!(
             "netctl {}\nleave --replicas out if endpoints are attached by hand or by an orchestrator",
             shell_words::quoted(&words)
@@ -195,7 +195,7 @@ mod tests {
             ("web --source-ip snat", "neither preserve nor masquerade"),
             ("web --allow-from 192.0.2.1/24", "192.0.2.0/24"),
             ("web --allow-from here", "neither a network nor an address"),
-            ("web --allow-from all --allow-from ::/0", "everybody"),
+            ("web --allow-from all --allow-from ::/0", "cannot be combined"),
             ("web --idle-timeout 15m", "KIND=TIME"),
             ("web --idle-timeout sctp=15m", "tcp-fin"),
             ("web --idle-timeout udp=500ms", "whole seconds"),

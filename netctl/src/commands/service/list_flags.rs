@@ -10,7 +10,7 @@ use super::flags::{Pair, Ports, constraint, put, spread_key};
 
 /// Every list has a flag that adds and one that takes away.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Parts of lists (each may be repeated)")]
+#[command(next_help_heading = "Adding to and removing from lists (each may be repeated)")]
 pub(super) struct ListFlags {
     /// Set a variable of the environment.
     #[arg(long, value_name = "NAME=VALUE")]
@@ -190,7 +190,7 @@ pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         let gone: Vec<String> = before.into_iter().filter(|b| !after.contains(b)).collect();
         if !gone.is_empty() {
             notes.push(format!(
-                "--{flag} has replaced {}; --{flag}-add adds to what there is",
+                "--{flag} has replaced {}; --{flag}-add adds to the existing values",
                 gone.join(", ")
             ));
         }

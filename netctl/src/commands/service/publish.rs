@@ -44,7 +44,7 @@ impl Ports {
             (None, _) => {
                 return Err(ApiError::new(
                     Code::Invalid,
-                    "a port is missing",
+                    "no port was given",
                     "netctl service publish 80",
                 ));
             }
@@ -65,8 +65,8 @@ impl Ports {
         if on != PublishAddress::All && port.on != PublishAddress::All && port.on != on {
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("{port} says another address than the flag"),
-                "one of the two",
+                format!("{port} and the flag name different addresses"),
+                "give the address only once",
             ));
         }
         if on != PublishAddress::All {
@@ -205,7 +205,7 @@ fn sentence(
         ready.wanted
     );
     if port.mode == PublishMode::Host {
-        text.push_str("\neach node leads to its own task; an update stops a task before it starts the next one");
+        text.push_str("\neach node forwards to its own task; an update stops a task before it starts the next one");
     }
     let fits = |n: &&NodeView| match (port.mode, port.on) {
         (PublishMode::Host, _) => homes.contains(&n.hostname),

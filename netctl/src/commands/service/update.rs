@@ -98,7 +98,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
         if spec.command.is_empty() {
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("{name} has no command: its endpoints were attached by others, who restart what runs there"),
+                format!("{name} has no command: restart its processes with the tool that attached their endpoints"),
                 format!("netctl service ps {name}"),
             ));
         }
@@ -127,7 +127,7 @@ pub(crate) struct Rollback {
 pub(super) async fn rollback(cx: &Context, args: Rollback) -> Run {
     let path = format!("/v1/services/{}/rollback", args.name);
     let done: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
-    let sentence = format!("service {} is what it was before", args.name);
+    let sentence = format!("service {} is rolled back", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Rollback).await
 }
 

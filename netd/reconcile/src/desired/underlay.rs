@@ -50,7 +50,7 @@ pub(crate) fn unreached(intent: &Intent, facts: &Facts, here: &HostFacts) -> Vec
     let more = all.len().saturating_sub(NAMED);
     all.truncate(NAMED);
     if let (Some((last, _)), 1..) = (all.last_mut(), more) {
-        last.push_str(&format!(" (and so with {more} more)"));
+        last.push_str(&format!(" (and {more} more nodes)"));
     }
     all.into_iter()
         .map(|(what, hint)| model::hint::inline(&what, hint))

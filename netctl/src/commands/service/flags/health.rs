@@ -33,7 +33,7 @@ impl FromStr for HealthFlag {
                 "timeout" => health.timeout_ms = ms(duration(value)?),
                 "start" => health.start_period_ms = ms(duration(value)?),
                 _ => {
-                    let bad = |_| format!("retries={value} is no number; {HINT}");
+                    let bad = |_| format!("retries={value} is not a number; {HINT}");
                     health.retries = value.parse().map_err(bad)?;
                 }
             }
@@ -63,7 +63,7 @@ fn probe(text: &str) -> Result<Probe, String> {
         Some(("cmd", line)) => match words(line) {
             Some(words) if !words.is_empty() => Ok(Probe::Command(words)),
             Some(_) => Err(bad("has no command")),
-            None => Err(bad("has a quote that does not end")),
+            None => Err(bad("has an unclosed quote")),
         },
         _ => Err(bad("is neither http:, tcp: nor cmd:")),
     }
@@ -129,7 +129,7 @@ mod tests {
             ("cmd: ", "no command"),
             ("cmd:a 'b", "quote"),
             ("ping", "neither"),
-            ("tcp:80,retries=x", "no number"),
+            ("tcp:80,retries=x", "not a number"),
             ("tcp:80,interval=soon", "not a time"),
             ("tcp:80,tries=3", "65535"),
         ] {

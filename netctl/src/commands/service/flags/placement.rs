@@ -78,7 +78,7 @@ fn strategy(text: &str) -> Result<Strategy, String> {
         "binpack" => Ok(Strategy::Binpack),
         "random" => Ok(Strategy::Random),
         _ => Err(format!(
-            "{text:?} is none of spread, binpack and random; use --strategy spread"
+            "{text:?} is not spread, binpack or random; use --strategy spread"
         )),
     }
 }

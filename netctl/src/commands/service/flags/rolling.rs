@@ -12,7 +12,7 @@ use super::task::ms;
 use crate::context::duration;
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "How changes are carried out")]
+#[command(next_help_heading = "Updates and rollbacks")]
 pub(super) struct RollingFlags {
     /// Tasks replaced at a time; 0: all at once; default: 1.
     #[arg(long, value_name = "N")]

@@ -73,7 +73,7 @@ impl FromStr for Timeout {
         let of = KINDS
             .into_iter()
             .find(|k| *k == of)
-            .ok_or_else(|| format!("{of:?} is none of {}; use --idle-timeout tcp=2h", KINDS.join(", ")))?;
+            .ok_or_else(|| format!("{of:?} is not one of {}; use --idle-timeout tcp=2h", KINDS.join(", ")))?;
         if time == "usual" {
             return Ok(Timeout { of, seconds: None });
         }
@@ -117,8 +117,8 @@ fn net(from: &Source) -> Result<IpNet, ApiError> {
         Source::Net(n) => Ok(*n),
         Source::All => Err(ApiError::new(
             Code::Invalid,
-            "--allow-from all lets everybody in, and others name some",
-            "--allow-from all, or the networks alone",
+            "--allow-from all cannot be combined with other sources",
+            "use either --allow-from all or a list of networks",
         )),
     }
 }
