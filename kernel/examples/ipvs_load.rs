@@ -48,7 +48,7 @@ fn main() -> ExitCode {
 }
 
 fn parse(args: &[String]) -> Result<Load, Failure> {
-    let usage = "try: ipvs_load SERVICES BACKENDS mh|rr|wrr|lc|wlc|sh [4|6]";
+    let usage = "try: ipvs_load SERVICES BACKENDS mh|rr|... [4|6]";
     let [services, backends, scheduler, rest @ ..] = args else {
         return Err(usage.into());
     };

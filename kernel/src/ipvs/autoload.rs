@@ -47,7 +47,8 @@ mod tests {
     #[test]
     #[ignore = "takes a module out of the kernel: for the lanes with a stock kernel"]
     fn the_module_comes_without_its_familys_name() {
-        let users = ["ip_vs_rr", "ip_vs_wrr", "ip_vs_lc", "ip_vs_wlc", "ip_vs_sh", "ip_vs_mh"];
+        let users = mesh::ipvs::Scheduler::ALL.map(|scheduler| format!("ip_vs_{scheduler}"));
+        let users = users.iter().map(String::as_str);
         let all = ["-r", "xt_ipvs"].into_iter().chain(users).chain(["ip_vs"]);
         let modprobe = std::fs::read_to_string("/proc/sys/kernel/modprobe").unwrap_or_default();
         if !is_loaded() {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use clap::{Args, ValueEnum};
 use model::{
     ApiError, BadValue, PortSpec, ServiceSpec,
-    spec::{EndpointMode, Lb, parse_ports},
+    spec::{EndpointMode, parse_ports},
 };
 
 #[derive(Debug, Args)]
@@ -20,11 +20,6 @@ pub(super) struct PublishFlags {
     /// What its name leads to: a virtual address (vip), or the addresses of its ready tasks (dnsrr); default: vip.
     #[arg(long, visible_alias = "mode", value_name = "vip|dnsrr")]
     endpoint_mode: Option<EndpointModeArg>,
-    /// Who of its tasks gets a new flow: by hash of the client's address and port (maglev), in turn (rr; by weights of
-    /// the nodes: wrr), the one with the fewest flows (lc, wlc), by hash of the client's address (sh); default: maglev.
-    /// Only maglev while a node balances by eBPF. A node's weight is its label netd.weight (1).
-    #[arg(long, value_name = "maglev|rr|wrr|lc|wlc|sh")]
-    lb: Option<Lb>,
     /// Whether tasks.NAME and the names of single tasks lead to tasks that are not ready yet, too: for members of a database
     /// that become ready once they have found each other. The virtual address never does.
     #[arg(
@@ -78,7 +73,6 @@ impl PublishFlags {
             Some(EndpointModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
             None => {}
         }
-        spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
         spec.names_before_ready = self.names_before_ready.unwrap_or(spec.names_before_ready);
         Ok(())
     }

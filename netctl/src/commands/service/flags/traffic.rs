@@ -6,7 +6,7 @@ use clap::Args;
 use ipnet::IpNet;
 use model::{
     ApiError, Code, ServiceSpec,
-    spec::{SourceIp, Timeouts},
+    spec::{Lb, SourceIp, Timeouts},
 };
 
 use super::twice;
@@ -14,6 +14,11 @@ use crate::context::duration;
 
 #[derive(Debug, Args)]
 pub(super) struct TrafficFlags {
+    /// Who of its tasks gets a new flow: by hash of the client's address and port (maglev), in turn (rr; by weights of
+    /// the nodes: wrr), the one with the fewest flows (lc, wlc), by hash of the client's address (sh); default: maglev.
+    /// Only maglev while a node balances by eBPF. A node's weight is its label netd.weight (1).
+    #[arg(long, value_name = "maglev|rr|wrr|lc|wlc|sh")]
+    lb: Option<Lb>,
     /// What its tasks see as the source of what comes by a published port: the client (preserve), or the node that it asked
     /// (masquerade; not while a node balances by eBPF); default: preserve.
     #[arg(long, value_name = "preserve|masquerade")]
@@ -91,6 +96,7 @@ impl FromStr for Timeout {
 
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
         spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
         if !self.allow_from.is_empty() {
             spec.traffic.allow_from = match &*self.allow_from {
