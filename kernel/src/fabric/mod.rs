@@ -11,6 +11,7 @@ mod carrier;
 mod observe;
 mod read_namespace;
 mod sandbox;
+pub(crate) mod tc_probe;
 
 use std::{
     collections::BTreeSet,
@@ -20,15 +21,12 @@ use std::{
 
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
-pub use self::{apply::apply, observe::observe};
+pub use self::{apply::apply, observe::observe, tc_probe::Lack};
 use crate::{
     firewall::FirewallError,
     netlink::{NetlinkError, Refusal},
     netns::NetnsError,
-    rtnl::{
-        RtnlError,
-        tc::{self, Lack},
-    },
+    rtnl::RtnlError,
     sysctl::{self, SysctlError},
 };
 
@@ -145,8 +143,8 @@ pub fn abilities() -> Abilities {
 
 /// What this kernel lacks for the shape that it routes by itself ([`overlay::routed`]). Empty: nothing. Modules are loaded
 /// by asking, where the host lets the kernel do so.
-pub fn routed_lacks() -> Result<Vec<Lack>, RtnlError> {
-    let mut lacks = tc::lacks()?;
+pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
+    let mut lacks = tc_probe::lacks()?;
     if !abilities().ipv6 {
         // A gateway is an IPv6 address, also for IPv4.
         lacks.push(Lack {

@@ -31,7 +31,7 @@ struct World {
 }
 
 fn set_up(ns: &Netns, link: &str, nets: &[&str], gateway: Option<&str>) {
-    let mut rtnl = Rtnl::open_in(ns).unwrap();
+    let mut rtnl = ns.rtnl().unwrap();
     let index = rtnl.link(link).unwrap().unwrap().index;
     let mut requests = vec![change_link(
         &LinkRef::Index(index),
@@ -85,10 +85,7 @@ impl World {
             mtu: None,
             netns: Some(outsider.as_fd()),
         };
-        Rtnl::open_in(&node)
-            .unwrap()
-            .execute_all(&[create_veth(&near, &far)])
-            .unwrap();
+        node.rtnl().unwrap().execute_all(&[create_veth(&near, &far)]).unwrap();
         set_up(&outsider, "eth0", &["198.18.0.9/24", "fd18::9/64"], None);
         set_up(&node, "up0", &["198.18.0.1/24", "fd18::1/64"], None);
         World { folder, node, outsider }
@@ -230,7 +227,7 @@ fn a_task_gets_its_network_and_a_second_look_finds_nothing_to_do() {
             "masqueraded"
         );
     }
-    let mut task = Rtnl::open_in(&one).unwrap();
+    let mut task = one.rtnl().unwrap();
     let eth0 = task.link("eth0").unwrap().unwrap();
     assert_eq!(
         (eth0.mtu, eth0.alias.as_deref(), eth0.mac),
@@ -248,12 +245,7 @@ fn a_task_gets_its_network_and_a_second_look_finds_nothing_to_do() {
     assert!(task.addresses().unwrap().iter().all(|a| !a.tentative));
 
     let rows = overlay::rows(&d, &round.survey.observed);
-    let index = Rtnl::open_in(&w.node)
-        .unwrap()
-        .link(&veth("web.1"))
-        .unwrap()
-        .unwrap()
-        .index;
+    let index = w.node.rtnl().unwrap().link(&veth("web.1")).unwrap().unwrap().index;
     assert_eq!(rows.ep_config[&index].vni, 4096);
     assert_eq!(rows.ep_config.len(), 2);
     assert!(rows.config.is_some());
@@ -285,11 +277,11 @@ fn killed_after_any_step_the_next_round_completes_it() {
         w.settle(&d);
         w.settle(&DesiredOverlay::default());
     }
-    let links = Rtnl::open_in(&w.node).unwrap().links().unwrap();
+    let links = w.node.rtnl().unwrap().links().unwrap();
     let mut left: Vec<&str> = links.iter().map(|l| l.name.as_str()).collect();
     left.sort_unstable();
     assert_eq!(left, ["lo", "up0"]);
-    let routes = Rtnl::open_in(&w.node).unwrap().routes().unwrap();
+    let routes = w.node.rtnl().unwrap().routes().unwrap();
     assert!(routes.iter().all(|r| r.protocol != crate::rtnl::PROTOCOL));
 }
 
@@ -322,7 +314,7 @@ fn a_task_on_two_networks_answers_where_it_was_asked() {
     let w = World::new("fabric-two");
     let one = w.task("one");
     w.settle(&w.with(&[("a", 4096, 5, "one", "eth0"), ("b", 4097, 6, "one", "eth1")]));
-    let mut task = Rtnl::open_in(&one).unwrap();
+    let mut task = one.rtnl().unwrap();
     assert_eq!(task.way_to("192.0.2.1".parse().unwrap()).unwrap().link.name, "eth0");
     let way = task.way_to("10.79.99.9".parse().unwrap()).unwrap();
     assert_eq!(
@@ -361,13 +353,13 @@ fn tasks_that_vanish_or_are_replaced_are_followed() {
     w.task("one");
     let d = w.with(&[("a", 4096, 5, "one", "eth0")]);
     w.settle(&d);
-    let before = Rtnl::open_in(&w.node).unwrap().link(&veth("a")).unwrap().unwrap().index;
+    let before = w.node.rtnl().unwrap().link(&veth("a")).unwrap().unwrap().index;
     // Held open, so that the old veth does not go by itself: what leads to it is removed by us.
     let old = Netns::open(&w.path("one")).unwrap();
     netns::remove(&w.path("one")).unwrap();
     let round = w.settle(&d);
     assert_eq!(round.plan.gone, [w.path("one")].into());
-    assert!(Rtnl::open_in(&w.node).unwrap().link(&veth("a")).unwrap().is_none());
+    assert!(w.node.rtnl().unwrap().link(&veth("a")).unwrap().is_none());
     assert!(overlay::rows(&d, &round.survey.observed).ep_config.is_empty());
     // Another namespace takes the path.
     w.task("one");
@@ -378,9 +370,9 @@ fn tasks_that_vanish_or_are_replaced_are_followed() {
     netns::remove(&w.path("one")).unwrap();
     w.task("one");
     w.settle(&d);
-    let after = Rtnl::open_in(&w.node).unwrap().link(&veth("a")).unwrap().unwrap().index;
+    let after = w.node.rtnl().unwrap().link(&veth("a")).unwrap().unwrap().index;
     assert_ne!(before, after);
-    assert!(Rtnl::open_in(&second).unwrap().link("eth0").unwrap().is_none());
+    assert!(second.rtnl().unwrap().link("eth0").unwrap().is_none());
     drop(old);
 }
 
@@ -390,7 +382,7 @@ fn what_changes_is_changed_in_place() {
     let one = w.task("one");
     let mut d = w.with(&[("a", 4096, 5, "one", "eth0")]);
     w.settle(&d);
-    let index = |name: &str| Rtnl::open_in(&w.node).unwrap().link(name).unwrap().unwrap().index;
+    let index = |name: &str| w.node.rtnl().unwrap().link(name).unwrap().unwrap().index;
     let before = (index(&veth("a")), index("nx0"));
     let node = d.node.as_mut().unwrap();
     (node.mac, node.mtu) = (Mac([6, 0x6e, 0, 0, 0, 7]), 1400);
@@ -401,7 +393,7 @@ fn what_changes_is_changed_in_place() {
     // Another address for the endpoint, and somebody's mischief.
     let ep = d.endpoints.get_mut(&"a".parse().unwrap()).unwrap();
     ep.v4 = Some([10, 77, 16, 9].into());
-    let mut host = Rtnl::open_in(&w.node).unwrap();
+    let mut host = w.node.rtnl().unwrap();
     host.execute_all(&[change_link(
         &LinkRef::Name(&veth("a")),
         &LinkChange {
@@ -425,13 +417,10 @@ fn what_is_foreign_stays_and_is_named() {
     let w = World::new("fabric-foreign");
     let (one, _two) = (w.task("one"), w.task("two"));
     let d = w.with(&[("a", 4096, 5, "one", "eth0"), ("b", 4096, 6, "two", "eth0")]);
-    let mut host = Rtnl::open_in(&w.node).unwrap();
+    let mut host = w.node.rtnl().unwrap();
     host.execute_all(&[create_bridge("nx0"), create_bridge("docker0")])
         .unwrap();
-    Rtnl::open_in(&one)
-        .unwrap()
-        .execute_all(&[create_bridge("eth0")])
-        .unwrap();
+    one.rtnl().unwrap().execute_all(&[create_bridge("eth0")]).unwrap();
     let nx0 = host.link("nx0").unwrap();
     let round = w.round(&d);
     assert!(round.report.failed.is_empty(), "{:?}", round.report.failed);
@@ -446,7 +435,7 @@ fn what_is_foreign_stays_and_is_named() {
     );
     // Out of the way, and it is made.
     host.execute_all(&[delete_link(&LinkRef::Name("nx0"))]).unwrap();
-    Rtnl::open_in(&one)
+    one.rtnl()
         .unwrap()
         .execute_all(&[delete_link(&LinkRef::Name("eth0"))])
         .unwrap();
@@ -460,10 +449,7 @@ fn a_failure_stops_only_what_builds_on_it_and_is_told_once() {
     let w = World::new("fabric-fail");
     let (one, _two) = (w.task("one"), w.task("two"));
     // A default route of somebody else: the kernel refuses ours.
-    Rtnl::open_in(&one)
-        .unwrap()
-        .execute_all(&[create_bridge("br0")])
-        .unwrap();
+    one.rtnl().unwrap().execute_all(&[create_bridge("br0")]).unwrap();
     set_up(&one, "br0", &["10.1.1.1/24"], Some("10.1.1.254"));
     let d = w.with(&[("a", 4096, 5, "one", "eth0"), ("b", 4096, 6, "two", "eth0")]);
     let round = w.round(&d);

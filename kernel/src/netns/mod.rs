@@ -20,7 +20,7 @@ use nix::{
 pub use process::{Process, ProcessError, Spawn, open_many};
 
 use crate::rtnl::{
-    NetlinkError, RtnlError,
+    NetlinkError, Rtnl, RtnlError,
     request::{LinkChange, LinkRef, change_link},
 };
 
@@ -66,7 +66,9 @@ pub enum NetnsError {
     Enter(#[source] io::Error),
     /// The loopback could not be brought up.
     #[error("cannot bring the loopback of a new namespace up")]
-    Loopback(#[source] Box<RtnlError>),
+    Loopback(#[source] RtnlError),
+    #[error(transparent)]
+    Rtnl(RtnlError),
 }
 
 impl NetnsError {
@@ -152,6 +154,11 @@ impl Netns {
     pub fn id(&self) -> NetnsId {
         self.id
     }
+
+    /// Opens an rtnetlink socket in this namespace. Any thread may use it.
+    pub fn rtnl(&self) -> Result<Rtnl, NetnsError> {
+        run_in(self, Rtnl::open)?.map_err(NetnsError::Rtnl)
+    }
 }
 
 /// `NS_GET_NSTYPE`, `_IO(0xb7, 3)` of linux/nsfs.h.
@@ -176,7 +183,7 @@ pub fn run_in<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T,
 pub fn run_in_new<T: Send>(f: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
     on_thread(|| {
         unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetnsError::Enter(e.into()))?;
-        loopback_up().map_err(|e| NetnsError::Loopback(Box::new(e)))?;
+        loopback_up().map_err(NetnsError::Loopback)?;
         Ok(f())
     })
 }
@@ -206,7 +213,7 @@ pub fn create_marked(path: &Path, alias: &str) -> Result<Netns, NetnsError> {
             alias: Some(alias),
             ..LinkChange::default()
         };
-        let mut rtnl = crate::rtnl::Rtnl::open()?;
+        let mut rtnl = Rtnl::open()?;
         Ok(rtnl.execute_all(&[change_link(&LinkRef::Index(1), &change)])?)
     })
 }
@@ -228,7 +235,7 @@ fn create_prepared(path: &Path, prepare: impl FnOnce() -> Result<(), RtnlError> 
         .map_err(system("make", path))?;
     let made = on_thread(|| {
         unshare(CloneFlags::CLONE_NEWNET).map_err(|e| system("make a network namespace for", path)(e.into()))?;
-        prepare().map_err(|e| NetnsError::Loopback(Box::new(e)))?;
+        prepare().map_err(NetnsError::Loopback)?;
         mount(
             Some("/proc/thread-self/ns/net"),
             path,
@@ -278,7 +285,7 @@ pub fn remove(path: &Path) -> Result<(), NetnsError> {
 
 /// Brings the loopback of the calling thread's namespace up; nothing is written when it is.
 pub fn loopback_up() -> Result<(), RtnlError> {
-    let mut rtnl = crate::rtnl::Rtnl::open()?;
+    let mut rtnl = Rtnl::open()?;
     // The loopback has index 1 in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
     let lo = rtnl.link_by_index(1)?.ok_or_else(|| RtnlError::NoLink("lo".into()))?;
     if lo.up {

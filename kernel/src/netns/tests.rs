@@ -6,10 +6,7 @@ use nix::sys::signal::Signal;
 
 use super::*;
 use crate::{
-    rtnl::{
-        Rtnl,
-        request::{VethEnd, create_veth},
-    },
+    rtnl::request::{VethEnd, create_veth},
     testing::Folder,
 };
 
@@ -41,7 +38,7 @@ fn a_namespace_is_made_recognised_and_removed() {
     assert_eq!(made.id(), Netns::open(&path).unwrap().id());
     assert!(matches!(create(&path), Err(NetnsError::Exists { .. })));
     assert_eq!(open_or_create(&path).unwrap().id(), made.id());
-    let lo = Rtnl::open_in(&made).unwrap().link("lo").unwrap().unwrap();
+    let lo = made.rtnl().unwrap().link("lo").unwrap().unwrap();
     assert!(lo.up && lo.loopback && lo.index == 1);
     assert_eq!(run_in(&made, || Netns::current().unwrap().id()).unwrap(), made.id());
     remove(&path).unwrap();
@@ -171,7 +168,7 @@ fn a_task_elsewhere_does_not_keep_a_removed_namespace_alive() {
     let resolv = folder.path().join("resolv.conf");
     fs::write(&resolv, "").unwrap();
     let other = sh(&folder, "echo ready; sleep 1000", Some(&resolv), &host);
-    let mut rtnl = Rtnl::open_in(&host).unwrap();
+    let mut rtnl = host.rtnl().unwrap();
     let near = VethEnd {
         name: "near",
         mac: None,

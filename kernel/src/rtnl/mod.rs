@@ -26,11 +26,8 @@ pub use self::{
     events::{Event, Events},
     types::{Address, Fdb, Link, Neighbour, PROTOCOL, PolicyRule, Route, RouteKind, RouteLookup, TABLE_MAIN, Vxlan},
 };
+use crate::netlink::{Answer, Socket};
 pub use crate::netlink::{NetlinkError, Refusal, Request};
-use crate::{
-    netlink::{Answer, Socket},
-    netns::{Netns, NetnsError},
-};
 
 /// A failed question or change, with what was being done.
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +44,6 @@ pub enum RtnlError {
     /// No socket, or no answers.
     #[error("rtnetlink failed")]
     Socket(#[from] NetlinkError),
-    /// The namespace could not be entered.
-    #[error("cannot open an rtnetlink socket in a namespace")]
-    Netns(#[from] NetnsError),
     /// A device that should be there is not.
     #[error("there is no device {0:?}; try: ip -br link")]
     NoLink(String),
@@ -75,11 +69,6 @@ impl Rtnl {
         Ok(Rtnl {
             socket: Socket::open(NETLINK_ROUTE)?,
         })
-    }
-
-    /// For another namespace. The socket may be used from any thread.
-    pub fn open_in(netns: &Netns) -> Result<Self, RtnlError> {
-        crate::netns::run_in(netns, Self::open)?
     }
 
     /// Carries out requests in order; the result at index `i` is that of request `i`. The kernel goes on after a refusal.

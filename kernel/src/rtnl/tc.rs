@@ -14,9 +14,6 @@ use super::{Rtnl, RtnlError};
 use crate::netlink::{Attrs, Request, Writer};
 
 mod action;
-mod probe;
-
-pub use probe::{Lack, lacks};
 
 const RTM_NEWQDISC: u16 = 36;
 const RTM_GETQDISC: u16 = 38;
@@ -487,10 +484,10 @@ mod tests {
 
     #[test]
     fn what_the_kernel_lacks_is_named_and_what_it_has_works() {
-        let lacks = lacks().unwrap();
+        let lacks = crate::fabric::tc_probe::lacks().unwrap();
         let folder = Folder::new("tc");
         let ns = netns::create(&folder.path().join("a")).unwrap();
-        let mut rtnl = Rtnl::open_in(&ns).unwrap();
+        let mut rtnl = ns.rtnl().unwrap();
         assert!(!rtnl.has_clsact(1).unwrap());
         rtnl.execute_all(&[add_clsact(1)]).unwrap();
         assert!(rtnl.has_clsact(1).unwrap());

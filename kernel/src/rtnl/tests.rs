@@ -32,7 +32,7 @@ fn defaults(host: &mut Rtnl) -> Vec<String> {
 }
 fn namespace(folder: &Folder, name: &str) -> (Netns, Rtnl) {
     let netns = netns::create(&folder.path().join(name)).unwrap();
-    let rtnl = Rtnl::open_in(&netns).unwrap();
+    let rtnl = netns.rtnl().unwrap();
     (netns, rtnl)
 }
 fn pair(near: &str, mac: Mac, mtu: u32, far: &str, netns: &Netns) -> Request {

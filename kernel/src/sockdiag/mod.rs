@@ -305,14 +305,11 @@ mod tests {
 
     #[test]
     fn connections_from_outside_are_counted_until_all_is_said() {
-        use crate::rtnl::{
-            Rtnl,
-            request::{VethEnd, create_veth},
-        };
+        use crate::rtnl::request::{VethEnd, create_veth};
         let folder = Folder::new("sockdiag-flows");
         let task = netns::create(&folder.path().join("task")).unwrap();
         let client = netns::create(&folder.path().join("client")).unwrap();
-        let mut rtnl = Rtnl::open_in(&task).unwrap();
+        let mut rtnl = task.rtnl().unwrap();
         let near = VethEnd {
             name: "near",
             mac: None,

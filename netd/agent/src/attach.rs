@@ -273,7 +273,7 @@ impl Agent {
             let path = path.to_owned();
             tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {
                 let ns = Netns::open(&path).map_err(|e| e.to_string())?;
-                let mut rtnl = kernel::rtnl::Rtnl::open_in(&ns).map_err(|e| e.to_string())?;
+                let mut rtnl = ns.rtnl().map_err(|e| e.to_string())?;
                 Ok(rtnl
                     .links()
                     .map_err(|e| e.to_string())?

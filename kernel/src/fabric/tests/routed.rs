@@ -255,7 +255,7 @@ fn a_vxlan_device_that_exists_already_is_found_wherever_it_is() {
     let a = c.task("a");
     let d = c.desired(1, &[("a", 4096, 5)]);
     // Left on its way, in the host's namespace.
-    let mut host = Rtnl::open_in(&c.hosts[&1]).unwrap();
+    let mut host = c.hosts[&1].rtnl().unwrap();
     let alias = names::tunnel_alias(vni(4096));
     let marked = LinkChange {
         alias: Some(&alias),
@@ -279,7 +279,7 @@ fn a_vxlan_device_that_exists_already_is_found_wherever_it_is() {
         "{:#?}",
         texts(&round.plan)
     );
-    assert!(Rtnl::open_in(&held).unwrap().link("nx4096").unwrap().is_none());
+    assert!(held.rtnl().unwrap().link("nx4096").unwrap().is_none());
     assert!(ping(&a, "198.18.0.1").is_some(), "the task has its way again");
     // Another one's device of the same network and port is not touched; why it cannot be is told.
     c.settle(1, &DesiredOverlay::default());
@@ -303,18 +303,15 @@ fn what_is_foreign_stays_and_is_named() {
     let c = Cluster::new("routed-foreign");
     let d = c.desired(1, &[]);
     let theirs = netns::create(&c.sandbox(1, 4096)).unwrap();
-    Rtnl::open_in(&theirs)
-        .unwrap()
-        .execute_all(&[create_bridge("br0")])
-        .unwrap();
-    let mut host = Rtnl::open_in(&c.hosts[&1]).unwrap();
+    theirs.rtnl().unwrap().execute_all(&[create_bridge("br0")]).unwrap();
+    let mut host = c.hosts[&1].rtnl().unwrap();
     host.execute_all(&[create_bridge("nx4097")]).unwrap();
     let round = c.round(1, c.wanted(1, &d));
     assert!(round.report.failed.is_empty(), "{:?}", round.report.failed);
     let told: Vec<String> = round.plan.conflicts.iter().map(ToString::to_string).collect();
     assert_eq!(told.len(), 2, "{told:#?}");
     assert!(told.iter().any(|t| t.contains("net-4096")) && told.iter().any(|t| t.contains("nx4097")));
-    assert!(Rtnl::open_in(&theirs).unwrap().link("br0").unwrap().is_some());
+    assert!(theirs.rtnl().unwrap().link("br0").unwrap().is_some());
     assert_eq!(Netns::open(&c.sandbox(1, 4096)).unwrap().id(), theirs.id());
     // It is not taken for a leftover either.
     c.round(1, c.wanted(1, &DesiredOverlay::default()));
@@ -388,7 +385,7 @@ fn one_shape_follows_the_other_and_leaves_nothing_behind() {
     let folder = c.folder(1);
     let programs = OverlayKind::Programs { folder: &folder };
     let of_programs = || netns::run_in(&c.hosts[&1], || programs.want(&d)).unwrap();
-    let mut host = Rtnl::open_in(&c.hosts[&1]).unwrap();
+    let mut host = c.hosts[&1].rtnl().unwrap();
     for _ in 0..2 {
         c.settle_wanted(1, of_programs());
         assert!(host.link("nx0").unwrap().is_some() && host.link(&veth("a.4096")).unwrap().is_some());

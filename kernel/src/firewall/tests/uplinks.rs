@@ -4,7 +4,7 @@ use nix::sys::socket::{setsockopt, sockopt::BindToDevice};
 
 use super::{world::*, *};
 use crate::rtnl::{
-    PolicyRule, Route, Rtnl,
+    PolicyRule, Route,
     request::{add_route, add_rule},
 };
 
@@ -20,7 +20,7 @@ fn a_reply_leaves_by_the_uplink_that_was_asked() {
         set_up(&w.node, "up0", &[], &["198.18.0.9", "fd18::9"]);
         let far = ["198.18.1.9/24", "fd18:1::9/64", "203.0.113.9/32", "fd99::9/128"];
         set_up(&w.outsider, "eth1", &far, &[]);
-        let mut rtnl = Rtnl::open_in(&w.node).unwrap();
+        let mut rtnl = w.node.rtnl().unwrap();
         let index = rtnl.link("up1").unwrap().unwrap().index;
         let families = [
             ("0.0.0.0/0", "198.18.1.9", "198.18.1.1", "10.128.0.2", "203.0.113.9"),

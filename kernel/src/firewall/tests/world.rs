@@ -10,7 +10,7 @@ use std::{
 use super::*;
 use crate::{
     rtnl::{
-        Address, Route, Rtnl, TABLE_MAIN,
+        Address, Route, TABLE_MAIN,
         request::{LinkChange, LinkRef, VethEnd, add_address, add_route, change_link, create_veth},
     },
     sysctl,
@@ -24,7 +24,7 @@ pub(super) struct World {
 }
 
 pub(super) fn set_up(ns: &Netns, link: &str, nets: &[&str], gateways: &[&str]) {
-    let mut rtnl = Rtnl::open_in(ns).unwrap();
+    let mut rtnl = ns.rtnl().unwrap();
     let index = rtnl.link(link).unwrap().unwrap().index;
     let up = LinkChange {
         up: Some(true),
@@ -67,7 +67,7 @@ pub(super) fn wire((a, device): (&Netns, &str), (b, peer): (&Netns, &str)) {
         netns,
     };
     let veth = create_veth(&end(device, None), &end(peer, Some(b.as_fd())));
-    Rtnl::open_in(a).unwrap().execute_all(&[veth]).unwrap();
+    a.rtnl().unwrap().execute_all(&[veth]).unwrap();
     let ends = [(a, device), (b, peer)];
     for (ns, name) in ends {
         // Duplicate address detection would add up to two seconds to the wait below.
@@ -85,7 +85,7 @@ pub(super) fn wire((a, device): (&Netns, &str), (b, peer): (&Netns, &str)) {
 /// A router sends neighbour solicitations for forwarded packets from that address. Without one, `ndisc_send_ns()` sends
 /// nothing but the attempt counts, and after three attempts the client gets "no route to host".
 fn wait_for_link_local(ns: &Netns, device: &str) {
-    let mut rtnl = Rtnl::open_in(ns).unwrap();
+    let mut rtnl = ns.rtnl().unwrap();
     let index = rtnl.link(device).unwrap().unwrap().index;
     let usable = |a: &Address| {
         a.index == index && !a.tentative && matches!(a.net.addr(), IpAddr::V6(a) if a.is_unicast_link_local())

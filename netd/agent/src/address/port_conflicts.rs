@@ -113,7 +113,7 @@ fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
         .map(|e| e.path())
         .filter_map(|path| Some((names::sandbox_of(&path)?, Netns::open(&path).ok()?)))
         .any(|(vni, ns)| {
-            let links = Rtnl::open_in(&ns).and_then(|mut r| r.links()).unwrap_or_default();
+            let links = ns.rtnl().ok().and_then(|mut r| r.links().ok()).unwrap_or_default();
             let ours = |l: &&Link| l.alias.as_deref() == Some(names::tunnel_alias(vni).as_str());
             links.iter().filter(ours).any(|l| such(&l))
         })

@@ -66,7 +66,7 @@ impl Cluster {
     pub(super) fn over(underlay: Underlay, test: &str, addresses: &[&str]) -> Self {
         let folder = Folder::new(test);
         let switch = netns::create(&folder.path().join("switch")).unwrap();
-        let mut at_switch = Rtnl::open_in(&switch).unwrap();
+        let mut at_switch = switch.rtnl().unwrap();
         at_switch.execute_all(&[create_bridge("ul")]).unwrap();
         set_up(&switch, "ul", &[], None);
         let bridge = at_switch.link("ul").unwrap().unwrap().index;
@@ -116,7 +116,7 @@ impl Cluster {
         netns::create(&self.folder.path().join(name)).unwrap()
     }
     pub(super) fn in_sandbox(&self, host: u8, net: u32) -> Rtnl {
-        Rtnl::open_in(&Netns::open(&self.sandbox(host, net)).unwrap()).unwrap()
+        Netns::open(&self.sandbox(host, net)).unwrap().rtnl().unwrap()
     }
 
     /// What a host wants: networks 4096 (both families) and 4097 (IPv4), hosts 1 and 2 with a block each.
@@ -218,7 +218,7 @@ impl Cluster {
     }
     /// Nothing of ours is on a host.
     pub(super) fn is_clean(&self, host: u8) {
-        let mut rtnl = Rtnl::open_in(&self.hosts[&host]).unwrap();
+        let mut rtnl = self.hosts[&host].rtnl().unwrap();
         let mut left: Vec<String> = rtnl.links().unwrap().into_iter().map(|l| l.name).collect();
         left.sort_unstable();
         assert_eq!(left, ["lo", "up0"]);

@@ -3,8 +3,13 @@
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
 
-use super::{add, add_clsact};
-use crate::rtnl::{Rtnl, RtnlError};
+use crate::{
+    netns::{self, NetnsError},
+    rtnl::{
+        Rtnl,
+        tc::{add, add_clsact},
+    },
+};
 
 /// A part of tc that filters need, and whether the kernel has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +23,7 @@ pub struct Lack {
 }
 
 /// What the kernel lacks for filters, found by trying in a namespace that ends with the trial. Empty: nothing.
-pub fn lacks() -> Result<Vec<Lack>, RtnlError> {
+pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
     let frame = Match::Frame {
         mac: None,
         source: None,
@@ -66,7 +71,7 @@ pub fn lacks() -> Result<Vec<Lack>, RtnlError> {
         ),
         (redirect, "the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
     ];
-    crate::netns::run_in_new(|| {
+    netns::run_in_new(|| {
         let mut rtnl = Rtnl::open()?;
         let mut out = Vec::new();
         // The loopback has index 1 in every namespace.
@@ -90,4 +95,5 @@ pub fn lacks() -> Result<Vec<Lack>, RtnlError> {
         }
         Ok(out)
     })?
+    .map_err(NetnsError::Rtnl)
 }
