@@ -5,6 +5,7 @@
 //! bytes go out. The shells are in netd: `store` drives a [`manager`], `gossip` drives `membership` and `rows`.
 
 pub mod fault_injection;
+pub mod gossip;
 pub mod ipam;
 pub mod key_rotation;
 pub mod log;

@@ -12,7 +12,7 @@ pub mod grant;
 mod signed;
 mod table;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use deltas::Deltas;
 pub use digest::{Diff, Page, PageRow, Summary};

@@ -13,7 +13,7 @@ use super::{grant::Masked, *};
 
 const T0: Duration = Duration::ZERO;
 
-fn signer(node: u8) -> RowSigner {
+pub(crate) fn signer(node: u8) -> RowSigner {
     RowSigner::new("c1", Ed25519KeyPair::from_seed_unchecked(&[node; 32]).unwrap())
 }
 
@@ -26,7 +26,7 @@ fn name(s: &str) -> Name {
 }
 
 /// Three nodes; network `app` 10.77.0.0/20 with block 20 of n1 and 21 of n2; service `web`, slot 1 on n1.
-fn intent() -> Intent {
+pub(crate) fn intent() -> Intent {
     let mut i = Intent {
         revision: 1,
         cluster: "c1".into(),
@@ -72,7 +72,7 @@ fn intent() -> Intent {
     i
 }
 
-fn endpoint() -> EndpointRow {
+pub(crate) fn endpoint() -> EndpointRow {
     EndpointRow {
         vni: vni(),
         v4: Some("10.77.1.65".parse().unwrap()),
@@ -97,7 +97,7 @@ fn node_row() -> NodeRow {
     }
 }
 
-fn key(s: &str) -> RowKey {
+pub(crate) fn key(s: &str) -> RowKey {
     RowKey::Endpoint(s.parse::<EndpointId>().unwrap())
 }
 

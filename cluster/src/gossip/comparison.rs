@@ -1,0 +1,209 @@
+//! Anti-entropy: two nodes compare members and rows over a stream, to repair the loss of datagrams.
+//!
+//! ```text
+//! A -> B  Offer { root of the rows, digest of the members }
+//! B -> A  Answer { members unless the digests are equal, summary of the rows unless the roots are }
+//! A -> B  Differ { members, pages of what A holds of owners that differ }, each only if B has sent its own
+//! B -> A  Rows that A lacks, keys that B wants; Done, if it was members alone
+//! A -> B  Rows that B wants
+//! B -> A  Done
+//! ```
+//!
+//! In a quiet cluster a comparison ends after the first two messages.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use model::{ids::NodeId, row::RowKey};
+use rand::{RngExt, seq::IteratorRandom};
+use serde::{Deserialize, Serialize};
+
+use super::{GossipAction, GossipNode};
+use crate::{
+    membership::MemberState,
+    rows::{Diff, Page, RowError, Summary},
+};
+
+/// Most connections that a node keeps to others. Enough for news to find a way around a few nodes that hang; few enough
+/// that their buffers do not matter.
+pub const POOL_SIZE: usize = 8;
+/// Comparisons that this node has begun and that are not over.
+const MAX_SYNCS: usize = 4;
+/// Octets of rows in one message of a comparison.
+const SYNC_ROWS: usize = 512 << 10;
+
+/// Sent with postcard, so the order of variants and fields must stay.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum TcpMessage {
+    Ping,
+    Pong,
+    Offer {
+        root: u64,
+        members: u64,
+    },
+    Answer {
+        members: Option<Vec<MemberState>>,
+        summary: Option<Summary>,
+    },
+    Differ {
+        members: Option<Vec<MemberState>>,
+        pages: Option<Vec<Page>>,
+    },
+    Rows {
+        rows: Vec<u8>,
+        want: Vec<(NodeId, RowKey)>,
+    },
+    Done,
+}
+
+/// The state of one side of a comparison. Side A starts with [`GossipNode::offer`], side B at `AwaitOffer`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Comparison {
+    AwaitOffer,
+    AwaitAnswer,
+    AwaitDiffer,
+    /// Side A waits for the rows that it lacks.
+    AwaitRows,
+    /// Side B waits for the rows that it asked for.
+    AwaitWantedRows,
+    AwaitDone,
+    Finished,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ComparisonError {
+    #[error("the peer sent an unexpected gossip message in state {0:?}")]
+    Unexpected(Comparison),
+    #[error(transparent)]
+    Rows(#[from] RowError),
+}
+
+impl GossipNode {
+    /// Starts a comparison: returns its state and its first message.
+    pub fn offer(&self) -> (Comparison, TcpMessage) {
+        let (root, members) = (self.table.root(), self.membership.digest());
+        (Comparison::AwaitAnswer, TcpMessage::Offer { root, members })
+    }
+
+    /// Advances `state` by one message and returns the reply, if there is one.
+    ///
+    /// The caller must have authenticated `peer`: its own rows are accepted without a check of their signatures.
+    pub fn compare(
+        &mut self,
+        now: Duration,
+        state: &mut Comparison,
+        peer: NodeId,
+        message: TcpMessage,
+    ) -> Result<(Option<TcpMessage>, Vec<GossipAction>), ComparisonError> {
+        use Comparison::*;
+        use TcpMessage::*;
+        let (next, reply) = match (*state, message) {
+            (AwaitOffer, Offer { root, members }) => {
+                let members = (self.membership.digest() != members).then(|| self.members());
+                let summary = (self.table.root() != root).then(|| self.table.summary());
+                let equal = members.is_none() && summary.is_none();
+                let next = if equal { Finished } else { AwaitDiffer };
+                (next, Some(Answer { members, summary }))
+            }
+            (AwaitAnswer, Answer { members, summary }) if members.is_none() && summary.is_none() => (Finished, None),
+            (AwaitAnswer, Answer { members, summary }) => {
+                let differ = Differ {
+                    members: members.is_some().then(|| self.members()),
+                    pages: summary.map(|theirs| self.pages(&theirs)),
+                };
+                self.merge_members(now, members);
+                (AwaitRows, Some(differ))
+            }
+            (AwaitDiffer, Differ { members, pages }) => {
+                self.merge_members(now, members);
+                match pages {
+                    Some(pages) => (AwaitWantedRows, Some(self.difference(&pages))),
+                    None => (Finished, Some(Done)),
+                }
+            }
+            (AwaitRows, Rows { rows, want }) => {
+                self.merge_all(now, &rows, Some(peer))?;
+                let rows = self.encode(&want);
+                (AwaitDone, Some(Rows { rows, want: Vec::new() }))
+            }
+            (AwaitWantedRows, Rows { rows, .. }) => {
+                self.merge_all(now, &rows, Some(peer))?;
+                (Finished, Some(Done))
+            }
+            (AwaitRows | AwaitDone, Done) => (Finished, None),
+            _ => return Err(ComparisonError::Unexpected(*state)),
+        };
+        *state = next;
+        Ok((reply, std::mem::take(&mut self.actions)))
+    }
+
+    pub(super) fn start_comparison(&mut self, idle: &[NodeId], busy: usize) {
+        if busy < MAX_SYNCS
+            && let Some((node, addr)) = self.partner(self.schedule.is_far_turn(), idle)
+        {
+            self.actions.push(GossipAction::Compare { node, addr });
+        }
+    }
+
+    /// Picks a living member. With `far`, or if none lives, prefers a seed or a node that seems dead.
+    ///
+    /// Once [`POOL_SIZE`] living members have an `idle` connection, no other living member is picked.
+    pub fn partner(&mut self, far: bool, idle: &[NodeId]) -> Option<(Option<NodeId>, SocketAddr)> {
+        let living: BTreeMap<NodeId, SocketAddr> = self.membership.living().map(|m| (m.node, m.addr)).collect();
+        let idle = idle.iter().filter_map(|n| living.get_key_value(n));
+        let near: Vec<(&NodeId, &SocketAddr)> = match idle.clone().count() >= POOL_SIZE {
+            true => idle.collect(),
+            false => living.iter().collect(),
+        };
+        let near = near.into_iter().choose(&mut self.rng).map(|(n, a)| (Some(*n), *a));
+        if !far && near.is_some() {
+            return near;
+        }
+        let known = self
+            .addrs
+            .iter()
+            .filter(|(n, _)| **n != self.me && !living.contains_key(n));
+        let known = known.map(|(n, a)| (Some(*n), *a));
+        // A seed that lives is near: were it asked as a seed, all nodes would ask the same few managers.
+        let lives = |who: &Option<NodeId>| who.is_some_and(|n| living.contains_key(&n));
+        let seeds = self.seeds.iter().filter(|(_, who)| !lives(who));
+        let seeds = seeds.map(|(a, _)| (None, *a));
+        let mine = self.membership.me().addr;
+        let far = known.chain(seeds).filter(|(_, a)| *a != mine);
+        far.choose(&mut self.rng).or(near)
+    }
+
+    fn merge_members(&mut self, now: Duration, members: Option<Vec<MemberState>>) {
+        if let Some(members) = members {
+            self.membership.apply(now, &members);
+        }
+    }
+
+    fn pages(&mut self, theirs: &Summary) -> Vec<Page> {
+        let turn = self.rng.random::<u32>();
+        self.table
+            .pages(theirs, self.limits.page_rows, usize::try_from(turn).unwrap_or(0))
+    }
+
+    /// Rows that the other one lacks, encoded, and keys that we lack.
+    fn difference(&self, pages: &[Page]) -> TcpMessage {
+        let Diff { send, mut want } = self.table.compare(pages);
+        want.truncate(self.limits.page_rows);
+        let rows = self.encode(&send);
+        TcpMessage::Rows { rows, want }
+    }
+
+    /// Rows by key, encoded, as many as one message takes.
+    fn encode(&self, keys: &[(NodeId, RowKey)]) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (owner, key) in keys {
+            let Some(row) = self.table.get(*owner, key) else {
+                continue;
+            };
+            if out.len() + row.size() > SYNC_ROWS {
+                break;
+            }
+            row.encode(&mut out);
+        }
+        out
+    }
+}

@@ -1,0 +1,120 @@
+//! The inputs and outputs of gossip.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use model::{ids::NodeId, intent::Intent};
+
+use super::{counters::Counters, saved_view::SavedView};
+use crate::{
+    membership::{Member, PingOutcome},
+    rows::{Facts, RowRejected},
+};
+
+#[derive(Debug, Clone)]
+pub enum GossipEvent<'a> {
+    /// Runs the timers that are due, then sends and publishes. Follows each batch of other inputs.
+    Tick,
+    /// The unsealed content of a datagram.
+    Datagram(&'a [u8]),
+    /// No gossip key opened a datagram.
+    DatagramRefused,
+    /// This node refused a connection from a stranger or a removed node.
+    ConnectionRefused,
+    Intent(Arc<Intent>),
+    /// Answers [`GossipAction::Ping`].
+    Pinged {
+        node: NodeId,
+        outcome: PingOutcome,
+    },
+    /// Further addresses at which to look for other nodes.
+    Seeds(&'a [SocketAddr]),
+    /// Answers [`GossipAction::ListConnections`].
+    Connections {
+        /// Nodes to which an unused connection is open.
+        idle: &'a [NodeId],
+        /// The number of [`GossipAction::Compare`] that still run.
+        busy: usize,
+    },
+    /// This node opened a connection for a comparison, and `node` answered.
+    Connected {
+        addr: SocketAddr,
+        node: NodeId,
+    },
+    /// A comparison that this node started has ended.
+    Compared {
+        ok: bool,
+    },
+    /// This node's gossip address has changed.
+    Moved(SocketAddr),
+    /// This node leaves the cluster for good.
+    Leave,
+    /// Publishes changed facts without waiting for a tick.
+    PublishNow,
+    /// Saves a changed view without waiting for its timer.
+    SaveNow,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GossipAction {
+    /// Must reach the disk before any later action or input. Otherwise a restart could reuse a version that peers hold.
+    SaveCounters(Counters),
+    SaveView(SavedView),
+    DeleteView,
+    Publish(Arc<Facts>),
+    /// Seal `plain` and send it as a datagram.
+    Send {
+        to: SocketAddr,
+        plain: Vec<u8>,
+    },
+    /// Ping over TCP. The node is not pinged again until [`GossipEvent::Pinged`] reports the outcome.
+    Ping {
+        node: NodeId,
+        addr: SocketAddr,
+    },
+    /// A comparison is due. Answer with [`GossipEvent::Connections`], which decides the partner.
+    ListConnections,
+    /// Run a comparison. `node` is the node that must answer; it is `None` for a seed.
+    Compare {
+        node: Option<NodeId>,
+        addr: SocketAddr,
+    },
+    /// The datagrams before this action announce that this node leaves.
+    Left,
+    Log(GossipLog),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GossipLog {
+    MemberUp(Member),
+    /// SWIM declared the member dead. A ping has yet to confirm that.
+    MemberSilent(NodeId),
+    /// Other nodes declared this one dead, so it took a new generation.
+    Rejoined,
+    RowRefused {
+        owner: NodeId,
+        error: RowRejected,
+    },
+}
+
+/// Counters since the start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct GossipStats {
+    /// Datagrams taken.
+    pub received: u64,
+    /// Datagrams sent.
+    pub sent: u64,
+    /// Datagrams that did not open, or made no sense.
+    pub refused: u64,
+    /// Rows not taken: forged, malformed, of strangers.
+    pub rows_refused: u64,
+    /// News dropped because a peer's queue was full; anti-entropy brings them.
+    pub news_dropped: u64,
+    /// Comparisons with other nodes that ended well.
+    pub syncs: u64,
+    /// Those that did not.
+    pub syncs_failed: u64,
+    /// Connections made for them; the others went over one that was kept.
+    pub opened: u64,
+    /// Connections by strangers and removed nodes.
+    pub strangers: u64,
+}

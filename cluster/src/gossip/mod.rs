@@ -1,0 +1,288 @@
+//! One node's side of gossip: joins membership, health, rows and the intent.
+//!
+//! The daemon and the simulator both drive [`GossipNode`]. Most events only change its state. The next
+//! [`GossipEvent::Tick`] sends and publishes the result, so a burst of changes shares its datagrams.
+
+mod comparison;
+mod counters;
+mod datagrams;
+mod event;
+mod facts;
+mod intent;
+mod merge;
+mod saved_view;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use model::{
+    ids::NodeId,
+    intent::Intent,
+    row::{RowBody, RowKey},
+};
+use rand::{SeedableRng, rngs::StdRng};
+
+pub use comparison::{Comparison, ComparisonError, POOL_SIZE, TcpMessage};
+pub use counters::{Counters, Reservation};
+pub use datagrams::ROWS_TAG;
+pub use event::{GossipAction, GossipEvent, GossipLog, GossipStats};
+pub use saved_view::SavedView;
+
+use self::schedule::Schedule;
+use crate::{
+    membership::{HealthTracker, Member, MemberState, Membership},
+    rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all},
+};
+
+/// Before this much time has passed nobody is missed.
+const START_GRACE: Duration = Duration::from_secs(2);
+
+/// Bounds on queues and messages. The simulator lowers them, so that a small cluster reaches them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GossipLimits {
+    /// Bytes of changed rows that may wait for one peer.
+    pub queue: usize,
+    /// Datagrams of rows for one peer in one tick. More would overflow its socket.
+    pub burst: usize,
+    /// Keys listed in one message of a comparison.
+    pub page_rows: usize,
+}
+
+impl Default for GossipLimits {
+    fn default() -> Self {
+        GossipLimits {
+            queue: 512 << 10,
+            burst: 32,
+            page_rows: 8192,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct GossipOptions {
+    pub me: NodeId,
+    /// The address at which other nodes reach this one.
+    pub addr: SocketAddr,
+    pub signer: RowSigner,
+    /// Seeds every random choice.
+    pub seed: u64,
+    pub limits: GossipLimits,
+}
+
+/// Times count from any fixed moment.
+///
+/// [`put`](Self::put) and [`compare`](Self::compare) are inputs like [`handle`](Self::handle), but also return an answer.
+/// The caller performs their actions before it uses that answer.
+pub struct GossipNode {
+    me: NodeId,
+    signer: RowSigner,
+    limits: GossipLimits,
+    reservation: Reservation,
+    started: Duration,
+    schedule: Schedule,
+    table: RowTable,
+    membership: Membership,
+    health: HealthTracker,
+    deltas: Deltas,
+    intent: Arc<Intent>,
+    /// Highest node id that the intent has ever held here: below it, an unknown id is a removed node.
+    highest: NodeId,
+    /// Last known gossip addresses.
+    addrs: BTreeMap<NodeId, SocketAddr>,
+    /// Addresses to meet others at, and who was met there last.
+    seeds: BTreeMap<SocketAddr, Option<NodeId>>,
+    /// What this node wants its own rows to say.
+    own: BTreeMap<RowKey, RowBody>,
+    pending: Vec<SignedRow>,
+    dirty: BTreeSet<NodeId>,
+    facts: Arc<Facts>,
+    /// The health of nodes may have changed since it was published.
+    health_dirty: bool,
+    unsaved: bool,
+    leaving: bool,
+    rng: StdRng,
+    stats: GossipStats,
+    /// Collected until the next input returns them.
+    actions: Vec<GossipAction>,
+}
+
+impl GossipNode {
+    /// Resumes from the `last` view. The caller must have saved the counters of `reservation`.
+    pub fn new(
+        now: Duration,
+        options: GossipOptions,
+        reservation: Reservation,
+        last: SavedView,
+        intent: Arc<Intent>,
+    ) -> GossipNode {
+        let GossipOptions {
+            me,
+            addr,
+            signer,
+            seed,
+            limits,
+        } = options;
+        let me = Member {
+            node: me,
+            generation: reservation.counters().generation,
+            addr,
+        };
+        let mut node = GossipNode {
+            me: me.node,
+            signer,
+            limits,
+            reservation,
+            started: now,
+            schedule: Schedule::new(now),
+            table: RowTable::new(me.node),
+            membership: Membership::new(me, seed),
+            health: HealthTracker::new(me.node, &last.health),
+            deltas: Deltas::new(limits.queue),
+            intent: Arc::default(),
+            highest: NodeId(0),
+            addrs: last.members.iter().map(|m| (m.member.node, m.member.addr)).collect(),
+            seeds: BTreeMap::new(),
+            own: BTreeMap::new(),
+            pending: decode_all(&last.rows).unwrap_or_default(),
+            dirty: BTreeSet::new(),
+            facts: Arc::default(),
+            health_dirty: true,
+            unsaved: false,
+            leaving: false,
+            rng: StdRng::seed_from_u64(seed ^ 1),
+            stats: GossipStats::default(),
+            actions: Vec::new(),
+        };
+        node.on_intent(now, intent);
+        node.membership.apply(now, &last.members);
+        // Those that were there last time may not have noticed that we were away: come with the new generation.
+        for m in last.members.iter().filter(|m| m.member.node != me.node) {
+            node.membership.announce(now, m.member);
+        }
+        node
+    }
+
+    #[must_use]
+    pub fn handle(&mut self, now: Duration, event: GossipEvent<'_>) -> Vec<GossipAction> {
+        match event {
+            GossipEvent::Tick => self.tick(now),
+            GossipEvent::Datagram(plain) => self.on_datagram(now, plain),
+            GossipEvent::DatagramRefused => self.stats.refused += 1,
+            GossipEvent::ConnectionRefused => self.stats.strangers += 1,
+            GossipEvent::Intent(intent) => self.on_intent(now, intent),
+            GossipEvent::Pinged { node, outcome } => {
+                self.health.pinged(now, node, outcome);
+                self.health_dirty = true;
+            }
+            GossipEvent::Seeds(seeds) => {
+                for seed in seeds {
+                    self.seeds.entry(*seed).or_insert(None);
+                }
+            }
+            GossipEvent::Connections { idle, busy } => self.start_comparison(idle, busy),
+            GossipEvent::Connected { addr, node } => {
+                self.stats.opened += 1;
+                self.seeds.entry(addr).and_modify(|met| *met = Some(node));
+            }
+            GossipEvent::Compared { ok: true } => self.stats.syncs += 1,
+            GossipEvent::Compared { ok: false } => self.stats.syncs_failed += 1,
+            GossipEvent::Moved(addr) => {
+                let me = self.membership.moved(now, addr);
+                self.save_generation(me);
+                self.unsaved = true;
+            }
+            GossipEvent::Leave => {
+                self.membership.leave(now);
+                self.leaving = true;
+                self.actions.push(GossipAction::DeleteView);
+            }
+            GossipEvent::PublishNow => self.publish(),
+            GossipEvent::SaveNow => self.save_view(now),
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// When the next [`GossipEvent::Tick`] is due if nothing else happens. At most a second after the last one.
+    pub fn next_timer(&self) -> Duration {
+        let timers = [self.membership.next_timer(), self.health.next()];
+        timers.into_iter().flatten().fold(self.schedule.next(), Duration::min)
+    }
+
+    /// The facts that were published last.
+    pub fn facts(&self) -> &Arc<Facts> {
+        &self.facts
+    }
+
+    pub fn table(&self) -> &RowTable {
+        &self.table
+    }
+
+    pub fn deltas(&self) -> &Deltas {
+        &self.deltas
+    }
+
+    pub fn members(&self) -> Vec<MemberState> {
+        self.membership.state()
+    }
+
+    pub fn stats(&self) -> GossipStats {
+        self.stats
+    }
+
+    fn tick(&mut self, now: Duration) {
+        self.membership.tick(now);
+        if self.schedule.take_housekeeping(now) {
+            self.housekeeping(now);
+        }
+        self.poll_membership(now);
+        self.send_rows(now);
+        if self.leaving {
+            self.actions.push(GossipAction::Left);
+        }
+        for node in self.health.due(now) {
+            match self.addr(node) {
+                Some(addr) => self.actions.push(GossipAction::Ping { node, addr }),
+                None => self.health.skipped(now, node),
+            }
+        }
+        self.publish();
+        if self.schedule.take_comparison(now, &mut self.rng) {
+            self.actions.push(GossipAction::ListConnections);
+        }
+        if self.schedule.take_save(now, self.unsaved && !self.leaving) {
+            self.save_view(now);
+        }
+    }
+
+    /// Once a second.
+    fn housekeeping(&mut self, now: Duration) {
+        self.table.expire(now);
+        self.stats.news_dropped = self.deltas.dropped();
+        if now >= self.started + START_GRACE {
+            let living: BTreeSet<NodeId> = self.membership.living().map(|m| m.node).collect();
+            for node in self.health.unmet(|id| living.contains(&id)) {
+                self.health.down(now, node);
+            }
+        }
+    }
+
+    fn save_generation(&mut self, me: Member) {
+        let counters = self.reservation.raise_generation(me.generation);
+        self.actions.push(GossipAction::SaveCounters(counters));
+    }
+
+    fn log(&mut self, entry: GossipLog) {
+        self.actions.push(GossipAction::Log(entry));
+    }
+
+    fn addr(&self, node: NodeId) -> Option<SocketAddr> {
+        self.addrs.get(&node).copied()
+    }
+}

@@ -1,0 +1,19 @@
+//! The state that a restarted daemon resumes from. It is stored with postcard, so the order of fields must stay.
+
+use std::collections::BTreeMap;
+
+use model::{api::NodeHealth, ids::NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::membership::MemberState;
+
+/// The last view.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SavedView {
+    /// Members that SWIM held for alive.
+    pub members: Vec<MemberState>,
+    /// Health of nodes.
+    pub health: BTreeMap<NodeId, NodeHealth>,
+    /// Encoded rows, tombstones included.
+    pub rows: Vec<u8>,
+}

@@ -1,0 +1,92 @@
+//! The timers of gossip, apart from those of SWIM and of pings.
+
+use std::time::Duration;
+
+use rand::{RngExt, rngs::StdRng};
+
+/// A comparison with another node begins this often, less up to a half by chance.
+const SYNC_EVERY: Duration = Duration::from_millis(1500);
+/// Each so-manieth goes to a node that does not seem to live, so that two halves of a cluster find each other again.
+const FAR_EACH: u64 = 4;
+/// Looks at what is expired, missing.
+const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// What changed is on disk so soon: a daemon that is killed goes on from there, and what it lacks would be withdrawn when
+/// nobody is there to ask.
+const SAVED_IN: Duration = Duration::from_millis(20);
+/// As long as more changes, so long after the last time,
+const SAVED_APART: Duration = Duration::from_millis(250);
+/// and a millisecond longer for so many octets, so that a large table that changes all the time is no load for the disk.
+const SAVED_RATE: usize = 1024;
+/// Pause when a burst of news was sent and more wait.
+const PACE: Duration = Duration::from_millis(2);
+
+/// Each `take_` method returns whether its job is due, and if so resets the timer.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    housekeeping_at: Duration,
+    compare_at: Duration,
+    comparisons: u64,
+    save_at: Option<Duration>,
+    no_save_before: Duration,
+    next_burst_at: Option<Duration>,
+}
+
+impl Schedule {
+    pub(super) fn new(now: Duration) -> Schedule {
+        Schedule {
+            housekeeping_at: now,
+            compare_at: now,
+            comparisons: 0,
+            save_at: None,
+            no_save_before: now,
+            next_burst_at: None,
+        }
+    }
+
+    pub(super) fn next(&self) -> Duration {
+        let periodic = self.housekeeping_at.min(self.compare_at);
+        [self.save_at, self.next_burst_at]
+            .into_iter()
+            .flatten()
+            .fold(periodic, Duration::min)
+    }
+
+    pub(super) fn take_housekeeping(&mut self, now: Duration) -> bool {
+        let due = now >= self.housekeeping_at;
+        if due {
+            self.housekeeping_at = now + HOUSEKEEPING;
+        }
+        due
+    }
+
+    pub(super) fn take_comparison(&mut self, now: Duration, rng: &mut StdRng) -> bool {
+        let due = now >= self.compare_at;
+        if due {
+            self.compare_at = now + rng.random_range(SYNC_EVERY / 2..SYNC_EVERY);
+            self.comparisons += 1;
+        }
+        due
+    }
+
+    /// Whether the current comparison should go to a node that seems dead.
+    pub(super) fn is_far_turn(&self) -> bool {
+        self.comparisons.is_multiple_of(FAR_EACH)
+    }
+
+    /// The first call with `unsaved` starts the timer.
+    pub(super) fn take_save(&mut self, now: Duration, unsaved: bool) -> bool {
+        if unsaved {
+            self.save_at.get_or_insert((now + SAVED_IN).max(self.no_save_before));
+        }
+        self.save_at.take_if(|at| now >= *at).is_some()
+    }
+
+    pub(super) fn saved(&mut self, now: Duration, bytes: usize) {
+        let millis = u64::try_from(bytes / SAVED_RATE).unwrap_or(u64::MAX);
+        self.no_save_before = now + SAVED_APART + Duration::from_millis(millis);
+    }
+
+    pub(super) fn sent_burst(&mut self, now: Duration, more_waits: bool) {
+        self.next_burst_at = more_waits.then(|| now + PACE);
+    }
+}
