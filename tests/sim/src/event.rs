@@ -3,12 +3,13 @@
 use std::{cmp::Ordering, rc::Rc};
 
 use cluster::{
+    gossip::{Comparison, TcpMessage},
+    membership::PingOutcome,
     raft::Message,
     raft_node::RequestError,
-    rows::{Page, Summary},
     state::{Command, RequestOutcome},
 };
-use model::{NodeId, intent::IntentDelta, row::RowKey};
+use model::{NodeId, intent::IntentDelta};
 
 /// What a client sends.
 #[derive(Debug, Clone)]
@@ -34,21 +35,27 @@ pub(crate) enum ClientReply {
     Nobody,
 }
 
+/// One end of a comparison's connection. It travels with the only message in flight, so a lost message leaves no state behind.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamEnd {
+    /// A restart of the host breaks the connection.
+    pub boot: u32,
+    pub state: Comparison,
+}
+
 /// What agents send each other.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
-    /// SWIM.
-    Swim(Rc<[u8]>),
-    /// Rows.
-    Rows(Rc<[u8]>),
-    /// Begins a comparison (over a stream).
-    Compare(Summary),
-    /// What the other one holds of the owners that differ.
-    Pages(Vec<Page>),
-    /// Rows that the other one lacks, and those wanted of it.
-    Lacks(Rc<[u8]>, Vec<(NodeId, RowKey)>),
-    /// The rest.
-    Rest(Rc<[u8]>),
+    /// SWIM or rows, unsealed.
+    Datagram(Rc<[u8]>),
+    /// A message of a comparison, with the sender's end and the receiver's.
+    Stream([StreamEnd; 2], Box<TcpMessage>),
+    /// The outcome of a ping that the receiver started during `boot`.
+    Pinged {
+        boot: u32,
+        node: NodeId,
+        outcome: PingOutcome,
+    },
     /// Has the intent changed since this revision?
     Pull(u64),
     /// It has.

@@ -18,6 +18,7 @@ use std::{
 };
 
 use cluster::{
+    gossip::ROWS_TAG,
     raft_node::Input,
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
@@ -212,8 +213,8 @@ impl World {
 
     /// A packet goes out.
     pub(crate) fn packet(&mut self, from: usize, to: usize, packet: Packet) {
-        let datagram = matches!(packet, Packet::Swim(_) | Packet::Rows(_));
-        if matches!(packet, Packet::Rows(_)) && self.old.len() < MAX_OLD {
+        let datagram = matches!(packet, Packet::Datagram(_));
+        if matches!(&packet, Packet::Datagram(plain) if plain.starts_with(&[ROWS_TAG])) && self.old.len() < MAX_OLD {
             self.old.push((from, to, packet.clone()));
         }
         let ways = match datagram {

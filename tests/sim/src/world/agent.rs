@@ -2,19 +2,18 @@
 //! that netd has around the same cores, without its sockets.
 
 mod agree;
+mod gossip;
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    rc::Rc,
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
 use cluster::{
-    membership::{Member, Membership, Output},
-    rows::{Deltas, RowRejected, RowSigner, RowTable, SignedRow, decode_all},
+    gossip::{Counters, GossipEvent, SavedView},
     state::Command,
 };
 use model::{
@@ -25,25 +24,18 @@ use model::{
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
+pub(crate) use self::gossip::Agent;
 use super::{
     World,
     client::{Purpose, of_host},
 };
 use crate::{
     event::Packet,
-    oracle::{Check, broken, hash},
+    oracle::{Check, broken},
 };
 
 /// Id of the simulated cluster.
 pub(crate) const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
-/// Octets of rows in a datagram.
-const ROOM: usize = 1300;
-/// Datagrams of rows to one peer in a round.
-const BURST: usize = 4;
-/// Rows of a page.
-const PAGE: usize = 16;
-/// Rows that wait for their owner to be known.
-const MAX_PENDING: usize = 256;
 /// Between two rounds of an agent, µs.
 const ROUND: u64 = 100_000;
 
@@ -95,81 +87,27 @@ pub(crate) struct NodeDisk {
     used: BTreeSet<(Vni, u32)>,
     /// Blocks that are being given back.
     releasing: BTreeSet<(Vni, u32)>,
-    /// Counter of rows' versions.
-    version: u64,
+    counters: Counters,
+    gossip_view: SavedView,
     /// Whether blocks that it finds to be its own may hold addresses that it has forgotten.
     pub forgetful: bool,
 }
 
-/// The running part.
-pub(crate) struct Agent {
-    me: NodeId,
-    signer: RowSigner,
-    pub table: RowTable,
-    membership: Membership,
-    news: Deltas,
-    queue: usize,
-    pending: Vec<SignedRow>,
-    highest: NodeId,
-    /// Version, and whether it is a tombstone, of each row seen.
-    peaks: BTreeMap<(NodeId, RowKey), (u64, bool)>,
-    turn: usize,
-    sync_at: u64,
-}
-
 impl World {
-    fn member(&self, host: usize, generation: u64) -> Option<Member> {
-        let addr = SocketAddr::new(IpAddr::from([198, 18, 0, host as u8 + 1]), 7946);
-        Some(Member {
-            node: self.hosts[host].node?,
-            generation,
-            addr,
-        })
-    }
-
     /// A host's agent begins, with what is on its disk.
     pub(crate) fn start_agent(&mut self, host: usize) {
         let boot = self.hosts[host].boot;
         let first = self.rng.below(ROUND);
         self.plan(first, crate::event::Event::Agent { host, boot });
-        let Some(me) = self.member(host, self.now + 1).filter(|_| self.script.shape.agents) else {
-            return;
-        };
-        let seed = self.rng.word();
-        let now = self.local(host);
-        let mut agent = Agent {
-            me: me.node,
-            signer: RowSigner::new(CLUSTER, key_pair(host)),
-            table: RowTable::new(me.node),
-            membership: Membership::new(me, seed),
-            news: Deltas::new(self.script.shape.queue),
-            queue: self.script.shape.queue,
-            pending: vec![],
-            highest: NodeId(0),
-            peaks: BTreeMap::new(),
-            turn: 0,
-            sync_at: self.now + 300_000 + self.rng.below(700_000),
-        };
-        for other in (0..self.hosts.len()).filter(|o| *o != host) {
-            if let Some(m) = self.member(other, 0) {
-                agent.membership.announce(now, m);
-            }
+        if let Some(me) = self.hosts[host].node.filter(|_| self.script.shape.agents) {
+            self.start_gossip(host, me);
         }
-        self.hosts[host].agent = Some(agent);
     }
 
     /// A host has a new view.
     pub(crate) fn view_changed(&mut self, host: usize) {
-        let now = self.local(host);
-        let h = &mut self.hosts[host];
-        let view = Arc::clone(&h.view);
-        let Some(a) = h.agent.as_mut() else { return };
-        a.highest = a.highest.max(view.nodes.keys().last().copied().unwrap_or(NodeId(0)));
-        a.table.retain(&view);
-        a.peaks.retain(|(owner, _), _| view.nodes.contains_key(owner));
-        a.news.retain(|id| view.nodes.contains_key(&id));
-        let (highest, ids) = (a.highest, view.nodes.keys().copied().collect::<BTreeSet<_>>());
-        a.membership.refuse(now, move |id| id <= highest && !ids.contains(&id));
+        let view = Arc::clone(&self.hosts[host].view);
+        self.gossip_event(host, GossipEvent::Intent(view));
     }
 
     /// An agent goes round.
@@ -184,210 +122,33 @@ impl World {
             return Ok(());
         }
         self.endpoints(host)?;
-        let now = self.local(host);
-        let (at, len) = (self.now, self.hosts.len());
-        let Some(a) = self.hosts[host].agent.as_mut() else {
-            return Ok(());
-        };
-        a.membership.tick(now);
-        a.table.expire(now);
-        let mut out = Vec::new();
-        for peer in a.news.peers() {
-            if a.news.waiting(peer) > a.queue {
-                return broken(18, format!("{} octets of news wait for {peer}", a.news.waiting(peer)));
-            }
-            for _ in 0..BURST {
-                let rows = a.news.take(peer, &a.table, ROOM);
-                if rows.is_empty() {
-                    break;
-                }
-                out.push((peer, Packet::Rows(rows.into())));
-            }
-        }
-        let sync = at >= a.sync_at;
-        if sync {
-            a.sync_at = at + 1_000_000;
-        }
-        let summary = a.table.summary();
-        for (peer, packet) in out {
-            if let Some(to) = self.host_of(peer) {
-                self.packet(host, to, packet);
-            }
-        }
-        if sync {
-            let partner = (host + 1 + self.rng.below(len as u64 - 1) as usize) % len;
-            self.packet(host, partner, Packet::Compare(summary));
-        }
-        self.swim_out(host)
-    }
-
-    fn swim_out(&mut self, host: usize) -> Check {
-        loop {
-            let Some(output) = self.hosts[host].agent.as_mut().and_then(|a| a.membership.poll()) else {
-                return Ok(());
-            };
-            if let Output::Send { to, bytes } = output {
-                let IpAddr::V4(addr) = to.addr.ip() else { continue };
-                self.packet(host, usize::from(addr.octets()[3]) - 1, Packet::Swim(bytes.into()));
-            }
-        }
+        self.tick_gossip(host)
     }
 
     /// A packet has come to a living host.
     pub(crate) fn on_packet(&mut self, from: usize, host: usize, packet: Packet) -> Check {
-        let now = self.local(host);
         match packet {
             Packet::Pull(have) => self.on_pull(from, host, have),
-            Packet::View(delta) => return self.on_view(host, *delta),
-            Packet::Swim(bytes) => {
-                if let Some(a) = self.hosts[host].agent.as_mut() {
-                    // Refused from removed nodes; SWIM takes the rest or heals itself.
-                    let _ = a.membership.handle_data(now, &bytes);
-                }
-                return self.swim_out(host);
-            }
-            Packet::Rows(bytes) => return self.merge(host, &bytes, None),
-            Packet::Compare(theirs) => {
-                let Some(a) = self.hosts[host].agent.as_mut() else {
-                    return Ok(());
-                };
-                a.turn += 1;
-                let pages = a.table.pages(&theirs, PAGE, a.turn);
-                if !pages.is_empty() {
-                    self.packet(host, from, Packet::Pages(pages));
-                }
-            }
-            Packet::Pages(pages) => {
-                let Some(a) = self.hosts[host].agent.as_ref() else {
-                    return Ok(());
-                };
-                let diff = a.table.compare(&pages);
-                let rows = encode(&a.table, &diff.send);
-                self.packet(host, from, Packet::Lacks(rows.into(), diff.want));
-            }
-            Packet::Lacks(rows, want) => {
-                self.merge(host, &rows, self.hosts[from].node)?;
-                let Some(a) = self.hosts[host].agent.as_ref() else {
-                    return Ok(());
-                };
-                let rest = encode(&a.table, &want);
-                if !rest.is_empty() {
-                    self.packet(host, from, Packet::Rest(rest.into()));
-                }
-            }
-            Packet::Rest(rows) => return self.merge(host, &rows, self.hosts[from].node),
+            Packet::View(delta) => self.on_view(host, *delta)?,
+            Packet::Datagram(plain) => self.gossip_event(host, GossipEvent::Datagram(&plain)),
+            Packet::Stream(ends, message) => self.on_stream(from, host, ends, *message)?,
+            Packet::Pinged { boot, .. } if boot != self.hosts[host].boot => {}
+            Packet::Pinged { node, outcome, .. } => self.gossip_event(host, GossipEvent::Pinged { node, outcome }),
         }
-        Ok(())
-    }
-
-    fn merge(&mut self, host: usize, bytes: &[u8], from: Option<NodeId>) -> Check {
-        let Ok(rows) = decode_all(bytes) else {
-            return broken(0, "rows on the wire cannot be read");
-        };
-        for row in rows {
-            self.merge_one(host, row, from)?;
-        }
-        Ok(())
-    }
-
-    fn merge_one(&mut self, host: usize, signed: SignedRow, from: Option<NodeId>) -> Check {
-        let now = self.local(host);
-        let view = Arc::clone(&self.hosts[host].view);
-        let Some(a) = self.hosts[host].agent.as_mut() else {
-            return Ok(());
-        };
-        let row = signed.row().clone();
-        match a.table.merge(now, &view, signed.clone(), from) {
-            Ok(true) => {}
-            Err(RowRejected::Stranger(id)) if id > a.highest && a.pending.len() < MAX_PENDING => {
-                a.pending.push(signed);
-                return Ok(());
-            }
-            _ => return Ok(()),
-        }
-        let mut octets = Vec::new();
-        signed.encode(&mut octets);
-        let genuine = self
-            .signed
-            .get(&row.owner)
-            .is_some_and(|all| all.contains(&hash(&octets)));
-        if !genuine {
-            return broken(
-                13,
-                format!("host {host} holds a row of {} that it never signed", row.owner),
-            );
-        }
-        let dead = row.body == RowBody::Tombstone;
-        let peak = a.peaks.insert((row.owner, row.key.clone()), (row.version, dead));
-        if let Some((version, was_dead)) = peak
-            && (row.version < version || (was_dead && !dead && row.version == version))
-        {
-            return broken(12, format!("host {host}: row {:?} of {} came back", row.key, row.owner));
-        }
-        if row.owner == a.me {
-            // A peer gave back a row of ours that is newer than what we know: what we want must win.
-            self.insist(host, row.key)?;
-        }
-        Ok(())
-    }
-
-    fn insist(&mut self, host: usize, key: RowKey) -> Check {
-        let body = match &key {
-            RowKey::Node => self.node_row(host),
-            RowKey::Endpoint(id) => {
-                let wanted = self.hosts[host].kept.endpoints.iter();
-                let mut wanted = wanted.filter(|((s, slot), _)| id.as_str() == format!("{s}.{slot}"));
-                match wanted.next() {
-                    Some(((service, slot), e)) => endpoint_row(host, &self.hosts[host].view, service, *slot, *e),
-                    None => RowBody::Tombstone,
-                }
-            }
-        };
-        self.put(host, key, body)
+        self.tick_gossip(host)
     }
 
     fn node_row(&self, host: usize) -> RowBody {
-        let ip = IpAddr::from([198, 18, 0, host as u8 + 1]);
+        let gossip = gossip_addr(host);
         RowBody::Node(NodeRow {
             hostname: format!("host{host}"),
-            datapath_addr: ip,
+            datapath_addr: gossip.ip(),
             datapath_port: 4789,
-            gossip: SocketAddr::new(ip, 7946),
+            gossip,
             mac: mac(host, 0),
             datapath: Datapath::Ebpf,
             version: "sim".into(),
         })
-    }
-
-    fn put(&mut self, host: usize, key: RowKey, body: RowBody) -> Check {
-        let now = self.local(host);
-        let h = &mut self.hosts[host];
-        let (Some(a), version) = (h.agent.as_mut(), &mut h.kept.version) else {
-            return Ok(());
-        };
-        let put = a.table.put(now, &a.signer, key.clone(), body, || {
-            *version += 1;
-            *version
-        });
-        match put {
-            Ok((_, false)) => return Ok(()),
-            Ok((_, true)) => {}
-            Err(e) => return broken(0, format!("a row cannot be signed: {e}")),
-        }
-        let Some(row) = a.table.get(a.me, &key) else {
-            return Ok(());
-        };
-        let (size, me) = (row.size(), a.me);
-        let mut octets = Vec::new();
-        row.encode(&mut octets);
-        let dead = row.row().body == RowBody::Tombstone;
-        a.peaks.insert((me, key.clone()), (row.row().version, dead));
-        self.signed.entry(me).or_default().insert(hash(&octets));
-        let others: Vec<NodeId> = h.view.nodes.keys().copied().filter(|id| *id != me).collect();
-        for peer in others {
-            a.news.push(peer, me, &key, size);
-        }
-        Ok(())
     }
 
     /// Makes the endpoints be what is placed here.
@@ -396,15 +157,6 @@ impl World {
         let Some(me) = self.hosts[host].node.filter(|me| view.nodes.contains_key(me)) else {
             return Ok(());
         };
-        let waiting = std::mem::take(
-            &mut self.hosts[host]
-                .agent
-                .as_mut()
-                .map_or(vec![], |a| std::mem::take(&mut a.pending)),
-        );
-        for row in waiting {
-            self.merge_one(host, row, None)?;
-        }
         let row = self.node_row(host);
         self.put(host, RowKey::Node, row)?;
         self.blocks(host, me, &view);
@@ -451,6 +203,18 @@ impl World {
             let row = endpoint_row(host, &view, &service, slot, e);
             self.put(host, endpoint_key(&service, slot), row)?;
         }
+        self.remove_stale_rows(host)
+    }
+
+    /// The saved view or a peer may bring back rows of endpoints that no longer exist.
+    fn remove_stale_rows(&mut self, host: usize) -> Check {
+        let endpoints = self.hosts[host].kept.endpoints.keys();
+        let existing: BTreeSet<RowKey> = endpoints.map(|(service, slot)| endpoint_key(service, *slot)).collect();
+        for key in self.gossip(host).map(|g| g.own_keys()).unwrap_or_default() {
+            if key != RowKey::Node && !existing.contains(&key) {
+                self.put(host, key, RowBody::Tombstone)?;
+            }
+        }
         Ok(())
     }
 
@@ -492,47 +256,14 @@ impl World {
         }
     }
 
-    /// A host tells rows of another one, signed by itself.
-    pub(crate) fn forge(&mut self, host: usize, owner: usize) {
-        let (Some(node), Some(victim)) = (self.hosts[host].node, self.hosts[owner].node) else {
-            return;
-        };
-        if self.hosts[host].agent.is_none() || node == victim {
-            return;
-        }
-        let Some(a) = self.hosts[host].agent.as_ref() else {
-            return;
-        };
-        let row = model::row::Row {
-            owner: victim,
-            key: RowKey::Node,
-            version: a.table.newest(victim) + 5,
-            body: RowBody::Tombstone,
-        };
-        let Ok(signed) = a.signer.sign(row) else { return };
-        let mut octets = Vec::new();
-        signed.encode(&mut octets);
-        let bytes: Rc<[u8]> = octets.into();
-        for to in (0..self.hosts.len()).filter(|to| *to != host) {
-            self.packet(host, to, Packet::Rows(bytes.clone()));
-            self.packet(host, to, Packet::Rest(bytes.clone()));
-        }
-    }
-
     /// The time of a host's monotonic clock.
     pub(crate) fn local(&self, host: usize) -> Duration {
         Duration::from_micros(self.now + self.hosts[host].offset)
     }
 }
 
-fn encode(table: &RowTable, keys: &[(NodeId, RowKey)]) -> Vec<u8> {
-    let mut out = Vec::new();
-    for (owner, key) in keys {
-        if let Some(row) = table.get(*owner, key) {
-            row.encode(&mut out);
-        }
-    }
-    out
+fn gossip_addr(host: usize) -> SocketAddr {
+    SocketAddr::from(([198, 18, 0, host as u8 + 1], 7946))
 }
 
 fn mac(host: usize, offset: u32) -> Mac {

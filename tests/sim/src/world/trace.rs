@@ -28,11 +28,11 @@ impl World {
             Event::Agent { host, .. } => mix(9 ^ (*host as u64) << 8),
             Event::Packet { from, to, packet } => {
                 let size = match packet {
-                    Packet::Swim(b) | Packet::Rows(b) | Packet::Rest(b) | Packet::Lacks(b, _) => crate::oracle::hash(b),
+                    Packet::Datagram(b) => crate::oracle::hash(b),
                     Packet::Pull(revision) => *revision,
                     Packet::View(d) => d.to ^ d.from << 32,
-                    Packet::Pages(p) => p.len() as u64,
-                    Packet::Compare(s) => s.0.values().fold(0, |a, b| a ^ b),
+                    Packet::Stream(_, m) => crate::oracle::hash(&postcard::to_allocvec(m).unwrap_or_default()),
+                    Packet::Pinged { outcome, .. } => *outcome as u64,
                 };
                 mix(10 ^ (*from as u64) << 8 ^ (*to as u64) << 16) ^ size
             }

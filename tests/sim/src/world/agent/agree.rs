@@ -1,5 +1,8 @@
 //! Whether all is as it should be, once nothing happens any more.
 
+use cluster::rows::grant;
+use model::api::NodeHealth;
+
 use super::*;
 
 impl World {
@@ -14,15 +17,32 @@ impl World {
             if h.removed || !intent.nodes.contains_key(&me) {
                 continue;
             }
-            if let Some(id) = a.table.owners().find(|id| !intent.nodes.contains_key(id)) {
+            if let Some(id) = a.gossip.table().owners().find(|id| !intent.nodes.contains_key(id)) {
                 return Err(format!("host {i} keeps rows of {id}, which was removed"));
             }
-            let root = a.table.root();
+            let root = a.gossip.table().root();
             if *first.get_or_insert(root) != root {
                 return Err(format!("host {i} has other rows than the first"));
             }
+            let facts = a.gossip.facts();
+            let granted = a
+                .gossip
+                .table()
+                .iter()
+                .filter_map(|r| grant::effective(&intent, r.row()));
+            if !granted.eq(facts.rows.values().flat_map(|rows| rows.values().cloned())) {
+                return Err(format!("host {i} publishes other rows than the intent grants"));
+            }
+            if let Some(id) = intent
+                .nodes
+                .keys()
+                .find(|id| facts.health.get(id) != Some(&NodeHealth::Ready))
+            {
+                return Err(format!("host {i} sees {id} as {:?}", facts.health.get(id)));
+            }
             let rows = a
-                .table
+                .gossip
+                .table()
                 .rows_of(me)
                 .filter(|r| matches!(r.row().body, RowBody::Endpoint(_)));
             let (rows, slots) = (rows.count(), intent.tasks_on(me).count());
