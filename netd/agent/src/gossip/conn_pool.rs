@@ -5,15 +5,13 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
+use cluster::gossip::POOL_SIZE;
 use model::{ids::NodeId, intent::Intent};
 use netd_identity::{PeerId, admit_node};
 
-/// Most connections that a node keeps to others. Enough for news to find a way around a few nodes that hang; few enough
-/// that their buffers do not matter.
-pub(super) const KEPT: usize = 8;
 /// One that was not used for so long is closed. The other end waits longer, so that it is this one who closes.
 const IDLE: Duration = Duration::from_secs(60);
-/// None lives longer: in a cluster of more than [`KEPT`] nodes the partners change by that.
+/// None lives longer: in a cluster of more than [`POOL_SIZE`] nodes the partners change by that.
 const LIFE: Duration = Duration::from_secs(300);
 
 /// A connection to a node.
@@ -65,7 +63,7 @@ impl<S> ConnPool<S> {
     /// Keeps a connection for the next time, if it counts and there is room for it.
     pub(super) fn put(&mut self, now: PoolContext<'_>, c: Conn<S>) {
         self.sweep(now);
-        let room = self.0.len() < KEPT || self.0.contains_key(&c.peer.node);
+        let room = self.0.len() < POOL_SIZE || self.0.contains_key(&c.peer.node);
         if room && now.fits(&c) {
             self.0.insert(c.peer.node, (now.time, c));
         }
@@ -183,10 +181,16 @@ mod tests {
         for i in 1..=100 {
             kept.put(at(S, &all), conn(i, S, &open));
         }
-        assert_eq!((kept.nodes().len(), Rc::strong_count(&open) - 1), (KEPT, KEPT));
+        assert_eq!(
+            (kept.nodes().len(), Rc::strong_count(&open) - 1),
+            (POOL_SIZE, POOL_SIZE)
+        );
         // A second one to the same node takes the place of the first.
         kept.put(at(S, &all), conn(1, S, &open));
-        assert_eq!((kept.nodes().len(), Rc::strong_count(&open) - 1), (KEPT, KEPT));
+        assert_eq!(
+            (kept.nodes().len(), Rc::strong_count(&open) - 1),
+            (POOL_SIZE, POOL_SIZE)
+        );
     }
 
     #[test]

@@ -1,12 +1,12 @@
-//! The task that drives `core`: datagrams in and out, timers, pings, comparisons, the disk.
+//! Feeds datagrams, timers and the intent to the gossip core, and performs its actions.
 
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::Duration,
 };
 
 use cluster::{
+    gossip::{GossipAction, GossipEvent, GossipLog, GossipNode},
     membership::PingOutcome,
     seal::{MAX_PACKET, NONCE},
 };
@@ -14,152 +14,172 @@ use model::ids::NodeId;
 use netd_identity::random;
 use tokio::{
     net::UdpSocket,
-    sync::{Semaphore, mpsc},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep_until},
+    time::{Instant, sleep_until},
 };
 
-use super::{GossipShared, core::Datagram, tcp};
+use super::{GossipShared, tcp};
 
-/// A comparison with another node begins this often, less up to a half by chance.
-const SYNC_EVERY: Duration = Duration::from_millis(1500);
-/// Each so-manieth goes to a node that does not seem to live, so that two halves of a cluster find each other again.
-const FAR_EACH: u64 = 4;
-/// Looks at what is expired, missing.
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// What changed is on disk so soon: a daemon that is killed goes on from there, and what it lacks would be withdrawn when
-/// nobody is there to ask.
-const SAVED_IN: Duration = Duration::from_millis(20);
-/// As long as more changes, so long after the last time,
-const SAVED_APART: Duration = Duration::from_millis(250);
-/// and a millisecond longer for so many octets, so that a large table that changes all the time is no load for the disk.
-const SAVED_RATE: usize = 1024;
 /// Datagrams read in one go before anything else is looked at.
 const READ_BURST: usize = 256;
-/// Pause when a burst of news was sent and more wait.
-const PACE: Duration = Duration::from_millis(2);
-/// Comparisons that this node has begun and that are not over.
-const MAX_SYNCS: usize = 4;
-/// Longest sleep; timers are usually much nearer.
-const LONG: Duration = Duration::from_secs(1);
 
 /// Runs until it is aborted.
 pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
     let mut intent = shared.intent.clone();
-    let mut house = interval(HOUSEKEEPING);
-    house.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Before this it is not saved again.
-    let mut rested: Option<Instant> = None;
-    let mut save_at: Option<Instant> = None;
-    let mut sync_at = Instant::now();
-    let mut syncs = 0u64;
-    let syncing = Arc::new(Semaphore::new(MAX_SYNCS));
-    let (pings, mut pinged) = mpsc::channel::<(NodeId, PingOutcome)>(64);
+    let mut certified = shared.tls.replaced();
     // One octet more than may be, so that longer datagrams are seen as such.
     let mut buf = vec![0; MAX_PACKET + 1];
-    let mut intent_open = true;
-    let mut certified = shared.tls.replaced();
-    // Ended with this task.
-    let mut running = JoinSet::new();
+    let mut driver = Driver {
+        shared: shared.clone(),
+        udp,
+        pings: JoinSet::new(),
+        comparisons: JoinSet::new(),
+    };
     loop {
-        let now = shared.now();
-        let (out, more, due, next, unsaved) = {
-            let mut core = shared.lock();
-            let (out, more) = core.outgoing(now);
-            let due = core.due(now);
-            core.publish(&shared.facts);
-            (out, more, due, core.next(), core.is_unsaved())
-        };
-        if unsaved && save_at.is_none() {
-            let soon = Instant::now() + SAVED_IN;
-            save_at = Some(rested.map_or(soon, |rested| soon.max(rested)));
-        }
-        send(&shared, &udp, out).await;
-        if shared.lock().leaving() {
-            shared.left.send_replace(true);
-        }
-        for (node, addr) in due {
-            let (shared, pings) = (shared.clone(), pings.clone());
-            running.spawn(async move {
-                let outcome = tcp::ping(&shared.tls, addr, node).await;
-                let _ = pings.send((node, outcome)).await;
-            });
-        }
-        let wait = next.map_or(LONG, |t| t.saturating_sub(now)).min(LONG);
-        let wait = if more { wait.min(PACE) } else { wait };
-        let timer = Instant::now() + wait;
+        let next_tick = driver.tick().await;
         tokio::select! {
-            got = udp.recv_from(&mut buf) => {
-                let mut got = got;
-                for _ in 0..READ_BURST {
-                    match got {
-                        Ok((len, _)) => take(&shared, buf.get(..len).unwrap_or_default()),
-                        Err(_) => break,
-                    }
-                    got = udp.try_recv_from(&mut buf);
-                }
-                // Time that is due is due also under a flood.
-                shared.lock().tick(shared.now());
-            }
-            () = sleep_until(timer) => shared.lock().tick(shared.now()),
+            got = driver.udp.recv_from(&mut buf) => if let Ok((len, _)) = got {
+                receive(&shared, &buf[..len]);
+            },
+            () = sleep_until(next_tick) => {}
             () = shared.wake.notified() => {}
-            changed = intent.changed(), if intent_open => {
-                intent_open = changed.is_ok();
+            Ok(()) = intent.changed() => {
                 let new = intent.borrow_and_update().clone();
-                shared.lock().on_intent(shared.now(), new);
+                shared.handle(GossipEvent::Intent(new));
                 shared.with_kept(|kept, now| kept.sweep(now));
             }
             Ok(()) = certified.changed() => shared.with_kept(|kept, now| kept.sweep(now)),
-            Some((node, outcome)) = pinged.recv() => shared.lock().pinged(shared.now(), node, outcome),
-            () = sleep_until(sync_at) => {
-                sync_at = Instant::now() + SYNC_EVERY.mul_f64(0.5 + rand::random::<f64>() / 2.0);
-                syncs += 1;
-                while running.try_join_next().is_some() {}
-                let kept = shared.with_kept(|kept, now| {
-                    kept.sweep(now);
-                    kept.nodes()
-                });
-                let partner = shared.lock().partner(syncs.is_multiple_of(FAR_EACH), &kept);
-                if let Some((node, addr)) = partner
-                    && let Ok(permit) = syncing.clone().try_acquire_owned()
-                {
-                    let shared = shared.clone();
-                    running.spawn(async move {
-                        let _permit = permit;
-                        if let Err(e) = tcp::sync(&shared, addr, node).await {
-                            tracing::debug!(%addr, error = %e, "no comparison with another node");
-                        }
-                    });
-                }
+            Some(Ok((node, outcome))) = driver.pings.join_next() => {
+                tracing::debug!(%node, ?outcome, "direct ping");
+                shared.handle(GossipEvent::Pinged { node, outcome });
             }
-            _ = house.tick() => shared.lock().housekeeping(shared.now()),
-            () = sleep_until(save_at.unwrap_or_else(Instant::now)), if save_at.is_some() => {
-                save_at = None;
-                let save = shared.lock().take_save();
-                if let Some(save) = save {
-                    let size = u64::try_from(save.len() / SAVED_RATE).unwrap_or(u64::MAX);
-                    rested = Some(Instant::now() + SAVED_APART + Duration::from_millis(size));
-                    let done = tokio::task::spawn_blocking(move || save.write()).await;
-                    if let Ok(Err(e)) = done {
-                        tracing::warn!(error = %e, "the last view was not kept");
-                    }
+        }
+        // Read before the tick, so that SWIM suspects no member whose answer waits in the socket.
+        for _ in 0..READ_BURST {
+            let Ok((len, _)) = driver.udp.try_recv_from(&mut buf) else {
+                break;
+            };
+            receive(&shared, &buf[..len]);
+        }
+    }
+}
+
+struct Driver {
+    shared: Arc<GossipShared>,
+    udp: UdpSocket,
+    pings: JoinSet<(NodeId, PingOutcome)>,
+    comparisons: JoinSet<()>,
+}
+
+impl Driver {
+    /// Returns the time of the next tick.
+    async fn tick(&mut self) -> Instant {
+        let actions = self.shared.handle(GossipEvent::Tick);
+        let wait = self.shared.lock().next_timer().saturating_sub(self.shared.now());
+        // No await in this loop: an abort must not lose a view that the core counts as saved.
+        let (mut datagrams, mut saving, mut left) = (Vec::new(), None, false);
+        for action in actions {
+            match action {
+                GossipAction::Send { to, plain } => datagrams.push((to, plain)),
+                GossipAction::SaveView(view) => saving = Some(self.shared.disk.save_view(view)),
+                GossipAction::Left => left = true,
+                GossipAction::Ping { node, addr } => {
+                    let tls = self.shared.tls.clone();
+                    self.pings
+                        .spawn(async move { (node, tcp::ping(&tls, addr, node).await) });
                 }
+                GossipAction::ListConnections => self.start_comparison(),
+                // Performed by `start_comparison` and `perform_locked`.
+                GossipAction::Compare { .. }
+                | GossipAction::SaveCounters(_)
+                | GossipAction::DeleteView
+                | GossipAction::Publish(_)
+                | GossipAction::Log(_) => {}
+            }
+        }
+        send(&self.shared, &self.udp, datagrams).await;
+        if left {
+            self.shared.left.send_replace(true);
+        }
+        // Counted from here, so that sending a burst does not use up the pause after it.
+        let next_tick = Instant::now() + wait;
+        if let Some(saving) = saving
+            && let Err(e) = saving.await
+        {
+            tracing::warn!(error = %e, "cannot save the gossip view");
+        }
+        next_tick
+    }
+
+    fn start_comparison(&mut self) {
+        while self.comparisons.try_join_next().is_some() {}
+        let busy = self.comparisons.len();
+        let idle = self.shared.with_kept(|kept, now| {
+            kept.sweep(now);
+            kept.nodes()
+        });
+        for action in self.shared.handle(GossipEvent::Connections { idle: &idle, busy }) {
+            if let GossipAction::Compare { node, addr } = action {
+                let shared = self.shared.clone();
+                self.comparisons.spawn(async move {
+                    if let Err(e) = tcp::sync(&shared, addr, node).await {
+                        tracing::debug!(%addr, error = %e, "cannot compare rows with another node");
+                    }
+                });
             }
         }
     }
 }
 
-fn take(shared: &GossipShared, packet: &[u8]) {
-    let opened = shared.keys.load().open(packet);
-    let mut core = shared.lock();
-    match opened {
-        Ok(plain) => core.on_packet(shared.now(), &plain),
-        Err(e) => {
-            core.refused_packet();
-            drop(core);
-            tracing::debug!(error = %e, "a datagram was refused");
-        }
+impl GossipShared {
+    /// Returns the actions that remain to be performed. Only `Tick`, `Connections` and `SaveNow` leave any.
+    pub(super) fn handle(&self, event: GossipEvent<'_>) -> Vec<GossipAction> {
+        let mut core = self.lock();
+        let actions = core.handle(self.now(), event);
+        self.perform_locked(&core, actions)
     }
+
+    /// Performs the actions that need the core's lock, and returns the others.
+    ///
+    /// The lock keeps other tasks from sending a row before its counter is on disk, and from publishing facts out of order.
+    pub(super) fn perform_locked(&self, _held: &GossipNode, mut actions: Vec<GossipAction>) -> Vec<GossipAction> {
+        actions.retain(|action| {
+            match action {
+                GossipAction::SaveCounters(counters) => {
+                    if let Err(e) = self.disk.save_counters(*counters) {
+                        // Peers hold the higher versions and give them back after a restart.
+                        tracing::warn!(error = %e, "cannot save the gossip counters");
+                    }
+                }
+                GossipAction::DeleteView => self.disk.delete_view(),
+                GossipAction::Publish(facts) => drop(self.facts.send_replace(facts.clone())),
+                GossipAction::Log(entry) => log(entry),
+                _ => return true,
+            }
+            false
+        });
+        actions
+    }
+}
+
+fn log(entry: &GossipLog) {
+    match entry {
+        GossipLog::MemberUp(m) => tracing::info!(node = %m.node, addr = %m.addr, "member up"),
+        GossipLog::MemberSilent(node) => tracing::info!(%node, "member silent, pinging it over TCP"),
+        GossipLog::Rejoined => tracing::warn!("other nodes declared this node dead; rejoining"),
+        GossipLog::RowRefused { owner, error } => tracing::debug!(%owner, %error, "a row was refused"),
+    }
+}
+
+fn receive(shared: &GossipShared, packet: &[u8]) {
+    let opened = shared.keys.load().open(packet);
+    shared.handle(match &opened {
+        Ok(plain) => GossipEvent::Datagram(plain),
+        Err(e) => {
+            tracing::debug!(error = %e, "a datagram was refused");
+            GossipEvent::DatagramRefused
+        }
+    });
 }
 
 /// A socket of both families speaks to IPv4 addresses in their mapped form (RFC 4291 2.5.5.2).
@@ -170,7 +190,7 @@ fn reach(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
     }
 }
 
-async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<Datagram>) {
+async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<(SocketAddr, Vec<u8>)>) {
     for (addr, plain) in out {
         let sealed = random::<NONCE>()
             .ok()
@@ -183,7 +203,7 @@ async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<Datagram>) {
                 }
             }
             Some(Err(e)) => tracing::warn!(error = %e, "a datagram was not sealed"),
-            None => tracing::warn!("the kernel gives no random octets"),
+            None => tracing::warn!("cannot seal a datagram: the kernel returned no random bytes"),
         }
     }
 }

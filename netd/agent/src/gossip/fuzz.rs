@@ -3,6 +3,10 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use cluster::{
+    gossip::{
+        Comparison, Counters, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, Reservation,
+        SavedView, TcpMessage,
+    },
     membership::{Liveness, Member, MemberState},
     rows::{Page, PageRow, RowSigner},
     testing,
@@ -12,13 +16,6 @@ use model::{
     row::{Row, RowBody, RowKey},
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
-use tokio::sync::watch;
-
-use super::{
-    core::Core,
-    disk::{GossipDisk, SavedView},
-    tcp::TcpMessage,
-};
 
 fn pair(n: u8) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&[n; 32]).ok()
@@ -43,33 +40,41 @@ fn intent() -> Intent {
 }
 
 /// Node `n`, which knows the other one.
-fn core(n: u8, last: SavedView) -> Option<Core> {
-    let mut core = Core::new(
-        member(n),
-        RowSigner::new("c1", pair(n)?),
-        GossipDisk::nowhere(),
-        last,
-        Arc::new(intent()),
-        1,
-    );
+fn core(n: u8, last: SavedView) -> Option<GossipNode> {
+    let Member { node: me, addr, .. } = member(n);
+    let options = GossipOptions {
+        me,
+        addr,
+        signer: RowSigner::new("c1", pair(n)?),
+        seed: 1,
+        limits: GossipLimits::default(),
+    };
+    let reservation = Reservation::after(Counters::default(), 0);
+    let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, Arc::new(intent()));
     let other = MemberState {
         member: member(3 - n),
         incarnation: 0,
         liveness: Liveness::Alive,
     };
-    core.take_members(Duration::ZERO, &[other]);
+    let differ = TcpMessage::Differ {
+        members: Some(vec![other]),
+        pages: None,
+    };
+    let _ = core.compare(Duration::ZERO, &mut Comparison::AwaitDiffer, other.member.node, differ);
     Some(core)
 }
 
 /// Goes on for a while: timers, packets, facts.
-fn live(core: &mut Core, now: &mut Duration) -> Vec<Vec<u8>> {
+fn live(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
     *now += Duration::from_millis(150);
-    core.tick(*now);
-    core.housekeeping(*now);
-    let _ = core.due(*now);
-    let (out, _) = core.outgoing(*now);
-    core.publish(&watch::Sender::new(Arc::default()));
-    out.into_iter().map(|(_, bytes)| bytes).collect()
+    let sent = |action| match action {
+        GossipAction::Send { plain, .. } => Some(plain),
+        _ => None,
+    };
+    core.handle(*now, GossipEvent::Tick)
+        .into_iter()
+        .filter_map(sent)
+        .collect()
 }
 
 /// Contents of packets, each behind its length in two octets.
@@ -80,7 +85,7 @@ pub fn packets(mut octets: &[u8]) {
     let mut now = Duration::ZERO;
     while let Some((len, rest)) = octets.split_first_chunk::<2>() {
         let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
-        core.on_packet(now, piece);
+        let _ = core.handle(now, GossipEvent::Datagram(piece));
         live(&mut core, &mut now);
         octets = rest;
     }
@@ -123,27 +128,16 @@ pub fn stream(octets: &[u8]) {
     };
     let mut now = Duration::from_secs(1);
     let _ = core.put(now, key(), RowBody::Tombstone);
-    match m {
-        TcpMessage::Offer { root, members } => {
-            if members != core.digest() || root != core.root() {
-                let _ = (core.members(), core.summary());
-            }
-        }
-        TcpMessage::Answer { members, summary } => {
-            core.take_members(now, &members.unwrap_or_default());
-            if let Some(summary) = summary {
-                let _ = core.pages(&summary);
-            }
-        }
-        TcpMessage::Differ { members, pages } => {
-            core.take_members(now, &members.unwrap_or_default());
-            let _ = core.compare(&pages.unwrap_or_default());
-        }
-        TcpMessage::Rows { rows, want } => {
-            let _ = core.take_rows(now, &rows, NodeId(2));
-            let _ = core.encode(&want);
-        }
-        TcpMessage::Ping | TcpMessage::Pong | TcpMessage::Done => {}
+    use Comparison::*;
+    for mut state in [
+        AwaitOffer,
+        AwaitAnswer,
+        AwaitDiffer,
+        AwaitRows,
+        AwaitWantedRows,
+        AwaitDone,
+    ] {
+        let _ = core.compare(now, &mut state, NodeId(2), m.clone());
     }
     live(&mut core, &mut now);
 }
@@ -165,16 +159,14 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
             hash: 2,
         }],
     };
-    let rows = other.encode(&[(NodeId(2), key.clone())]);
+    let mut rows = Vec::new();
+    other.table().iter().for_each(|row| row.encode(&mut rows));
     let all = [
         TcpMessage::Ping,
-        TcpMessage::Offer {
-            root: other.root(),
-            members: other.digest(),
-        },
+        other.offer().1,
         TcpMessage::Answer {
             members: Some(members.clone()),
-            summary: Some(other.summary()),
+            summary: Some(other.table().summary()),
         },
         TcpMessage::Differ {
             members: Some(members),

@@ -4,11 +4,10 @@
 //! port carries what datagrams may lose: every second or two a node compares members and rows with another one
 //! (anti-entropy), and a death that SWIM reports is confirmed by a direct ping before it counts.
 //!
-//! `core` decides and is driven by `driver`; `link` is the TCP side, on connections of `kept`; `disk` keeps the last view,
-//! so that a restarted daemon begins where it ended and withdraws nothing.
+//! [`cluster::gossip`] decides and `driver` performs. `tcp` carries comparisons and pings, on connections from `conn_pool`.
+//! `disk` saves the last view, so that a restarted daemon withdraws nothing.
 
 mod conn_pool;
-mod core;
 mod disk;
 mod driver;
 pub mod fuzz;
@@ -25,11 +24,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use cluster::{
-    membership::Member,
+    gossip::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
     rows::{Facts, RowError, RowSigner},
     seal::{GossipKey, Keyring, SealError},
 };
-use core::Core;
 use disk::GossipDisk;
 use model::{
     ids::NodeId,
@@ -80,7 +78,7 @@ pub enum GossipError {
         source: std::io::Error,
     },
     /// The state directory cannot be used.
-    #[error("gossip's state {path}: {source}; hint: check node.state_dir in netd's configuration")]
+    #[error("cannot use gossip's state {path}: {source}; hint: check node.state_dir in netd's configuration")]
     Disk {
         /// File.
         path: PathBuf,
@@ -95,34 +93,12 @@ pub enum GossipError {
     Random(#[from] IdentityError),
 }
 
-/// Counters since the start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stats {
-    /// Datagrams taken.
-    pub received: u64,
-    /// Datagrams sent.
-    pub sent: u64,
-    /// Datagrams that did not open, or made no sense.
-    pub refused: u64,
-    /// Rows not taken: forged, malformed, of strangers.
-    pub rows_refused: u64,
-    /// News dropped because a peer's queue was full; anti-entropy brings them.
-    pub news_dropped: u64,
-    /// Comparisons with other nodes that ended well.
-    pub syncs: u64,
-    /// Those that did not.
-    pub syncs_failed: u64,
-    /// Connections made for them; the others went over one that was kept.
-    pub opened: u64,
-    /// Connections by strangers and removed nodes.
-    pub strangers: u64,
-}
-
 type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 
 /// What the tasks share.
 struct GossipShared {
-    core: Mutex<Core>,
+    core: Mutex<GossipNode>,
+    disk: GossipDisk,
     kept: Mutex<Connections>,
     keys: ArcSwap<Keyring>,
     tls: Arc<Tls>,
@@ -136,7 +112,7 @@ struct GossipShared {
 }
 
 impl GossipShared {
-    fn lock(&self) -> MutexGuard<'_, Core> {
+    fn lock(&self) -> MutexGuard<'_, GossipNode> {
         // No code panics while it holds the lock; if one did, the tables would still be whole.
         self.core.lock().unwrap_or_else(|e| e.into_inner())
     }
@@ -170,18 +146,18 @@ pub fn last_facts(
     about: &LockedNode,
     intent: Arc<Intent>,
 ) -> Result<Arc<Facts>, GossipError> {
-    let (disk, last) = GossipDisk::open(state_dir)?;
-    let me = Member {
-        node: about.node,
-        generation: disk.generation(),
+    let (_, reservation, last) = GossipDisk::open(state_dir)?;
+    let options = GossipOptions {
+        me: about.node,
         addr: SocketAddr::from(([0, 0, 0, 0], 0)),
+        // Nothing is sent, so nothing is signed: any key will do.
+        signer: NodeKey::generate()?.signer(&about.cluster)?,
+        seed: 0,
+        limits: GossipLimits::default(),
     };
-    // Nothing is sent, so nothing is signed: any key will do.
-    let signer = NodeKey::generate()?.signer(&about.cluster)?;
-    let mut core = Core::new(me, signer, disk, last, intent, 0);
-    let facts = watch::Sender::default();
-    core.publish(&facts);
-    Ok(facts.borrow().clone())
+    let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, intent);
+    let _ = core.handle(Duration::ZERO, GossipEvent::PublishNow);
+    Ok(core.facts().clone())
 }
 
 /// Handle; clones are the same gossip, which ends with the last one.
@@ -209,17 +185,19 @@ impl Gossip {
         if addr.port() == 0 {
             addr.set_port(listen.port());
         }
-        let (disk, last) = GossipDisk::open(&config.state_dir)?;
-        let me = Member {
-            node: config.me,
-            generation: disk.generation(),
+        let (disk, reservation, last) = GossipDisk::open(&config.state_dir)?;
+        let options = GossipOptions {
+            me: config.me,
             addr,
+            signer: config.signer,
+            seed: u64::from_be_bytes(random()?),
+            limits: GossipLimits::default(),
         };
         let first = intent.borrow().clone();
-        let seed = u64::from_be_bytes(random()?);
-        let core = Core::new(me, config.signer, disk, last, first, seed);
+        let core = GossipNode::new(Duration::ZERO, options, reservation, last, first);
         let shared = Arc::new(GossipShared {
             core: Mutex::new(core),
+            disk,
             kept: Mutex::default(),
             keys: ArcSwap::from_pointee(keys),
             tls: config.tls,
@@ -231,7 +209,7 @@ impl Gossip {
             listen,
             started: Instant::now(),
         });
-        shared.lock().publish(&shared.facts);
+        shared.handle(GossipEvent::PublishNow);
         let tasks = vec![
             tokio::spawn(driver::run(shared.clone(), udp)),
             tokio::spawn(tcp::serve(shared.clone(), tcp)),
@@ -250,7 +228,10 @@ impl Gossip {
     /// Sets one of this node's rows and gives its version; an unchanged one keeps its version. Errors: it is malformed
     /// or too long.
     pub fn put(&self, key: RowKey, body: RowBody) -> Result<u64, RowError> {
-        let version = self.shared.lock().put(self.shared.now(), key, body)?;
+        let mut core = self.shared.lock();
+        let (version, actions) = core.put(self.shared.now(), key, body)?;
+        self.shared.perform_locked(&core, actions);
+        drop(core);
         self.shared.wake.notify_one();
         Ok(version)
     }
@@ -263,7 +244,7 @@ impl Gossip {
 
     /// Keys of this node's rows, also of those kept from before a restart: what no longer exists is to be removed.
     pub fn own(&self) -> Vec<RowKey> {
-        self.shared.lock().own()
+        self.shared.lock().own_keys()
     }
 
     /// What is known, newest.
@@ -281,16 +262,16 @@ impl Gossip {
     /// Meets other nodes by their gossip addresses; these stay known and are tried again while nobody is met. `true`:
     /// one of them answered now.
     pub async fn join(&self, seeds: &[SocketAddr]) -> bool {
-        self.shared.lock().seeds(seeds);
+        self.shared.handle(GossipEvent::Seeds(seeds));
         let mut met = false;
         for seed in seeds.iter().filter(|s| **s != self.shared.listen) {
             match tcp::sync(&self.shared, *seed, None).await {
                 Ok(()) => {
                     met = true;
                     // Whoever waited for this reads the facts next.
-                    self.shared.lock().publish(&self.shared.facts);
+                    self.shared.handle(GossipEvent::PublishNow);
                 }
-                Err(e) => tracing::debug!(%seed, error = %e, "a seed was not met"),
+                Err(e) => tracing::debug!(%seed, error = %e, "cannot reach a gossip seed"),
             }
         }
         met
@@ -298,13 +279,13 @@ impl Gossip {
 
     /// This node is reached at another address from now on.
     pub fn moved(&self, addr: SocketAddr) {
-        self.shared.lock().moved(self.shared.now(), addr);
+        self.shared.handle(GossipEvent::Moved(addr));
         self.shared.wake.notify_one();
     }
 
     /// Tells others that this node goes for good, and forgets the view on disk.
     pub async fn leave(&self) {
-        self.shared.lock().leave(self.shared.now());
+        self.shared.handle(GossipEvent::Leave);
         self.shared.wake.notify_one();
         // Whether it was heard does not matter much: the log says who is a node.
         let mut left = self.shared.left.subscribe();
@@ -313,13 +294,12 @@ impl Gossip {
 
     /// Keeps the view on disk now; it is kept each second anyway.
     pub async fn flush(&self) -> Result<(), GossipError> {
-        let save = self.shared.lock().take_save();
-        match save {
-            Some(save) => tokio::task::spawn_blocking(move || save.write())
-                .await
-                .unwrap_or_else(|e| Err(disk::joined(&e))),
-            None => Ok(()),
+        for action in self.shared.handle(GossipEvent::SaveNow) {
+            if let GossipAction::SaveView(view) = action {
+                self.shared.disk.save_view(view).await?;
+            }
         }
+        Ok(())
     }
 
     /// Keeps the view on disk and frees the port, for all handles. To others this looks as if the daemon had died: they
@@ -334,7 +314,7 @@ impl Gossip {
     }
 
     /// Counters.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> GossipStats {
         self.shared.lock().stats()
     }
 }

@@ -1,16 +1,6 @@
-//! The TCP side: mutual TLS between any two nodes. A ping, or comparisons of members and rows, one after the other:
+//! Mutual TLS between any two nodes. A connection carries one ping, or a series of [`Comparison`]s.
 //!
-//! ```text
-//! A -> B  Offer { root of the rows, digest of the members }
-//! B -> A  Answer { members unless the digests are equal, summary of the rows unless the roots are }
-//! A -> B  Differ { members, pages of what A holds of owners that differ }, each only if B has sent its own
-//! B -> A  Rows that A lacks, keys that B wants; Done, if it was members alone
-//! A -> B  Rows that B wants
-//! B -> A  Done
-//! ```
-//!
-//! In a quiet cluster the first two are all there is, on a connection that is kept ([`kept`](super::kept)). At each
-//! message the log is asked whether the other end still counts; one that is removed is cut off at once.
+//! The peer is checked against the intent at each message, so a removed node is cut off at once.
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -21,13 +11,12 @@ use std::{
 };
 
 use cluster::{
-    membership::{MemberState, PROBE_TIMEOUT, PROBE_TRIES, PingOutcome},
-    rows::{Page, Summary},
+    gossip::{Comparison, GossipEvent, TcpMessage},
+    membership::{PROBE_TIMEOUT, PROBE_TRIES, PingOutcome},
 };
-use model::{ids::NodeId, row::RowKey};
+use model::ids::NodeId;
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
 use netd_rpc::frame;
-use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -42,7 +31,7 @@ use super::{
     conn_pool::{Conn, PoolContext},
 };
 
-/// Octets of a message: members of a large cluster, or [`SYNC_ROWS`](super::core::SYNC_ROWS), or pages.
+/// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
 const MAX: usize = 4 << 20;
 /// Connections of others at once.
 const MAX_CONNECTIONS: usize = 256;
@@ -57,29 +46,6 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const PONG: Duration = Duration::from_secs(1);
 /// When no connection can be accepted, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum TcpMessage {
-    Ping,
-    Pong,
-    Offer {
-        root: u64,
-        members: u64,
-    },
-    Answer {
-        members: Option<Vec<MemberState>>,
-        summary: Option<Summary>,
-    },
-    Differ {
-        members: Option<Vec<MemberState>>,
-        pages: Option<Vec<Page>>,
-    },
-    Rows {
-        rows: Vec<u8>,
-        want: Vec<(NodeId, RowKey)>,
-    },
-    Done,
-}
 
 fn decode(bytes: &[u8]) -> Result<TcpMessage> {
     postcard::from_bytes(bytes).map_err(|e| Error::new(ErrorKind::InvalidData, e))
@@ -100,7 +66,7 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), m: &TcpMessage) -> Result<()>
 }
 
 fn odd() -> Error {
-    Error::new(ErrorKind::InvalidData, "a message out of turn")
+    Error::new(ErrorKind::InvalidData, "the peer sent an unexpected gossip message")
 }
 
 /// Whether a peer counts now, by its certificate and the log.
@@ -128,88 +94,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
         write(self.stream, m).await
     }
 
-    fn take_members(&self, members: &[MemberState]) {
-        self.shared.lock().take_members(self.shared.now(), members);
-        self.shared.wake.notify_one();
+    /// Passes a message to the core and returns its reply.
+    fn step(&self, state: &mut Comparison, message: TcpMessage) -> Result<Option<TcpMessage>> {
+        let changes_state = matches!(
+            message,
+            TcpMessage::Answer { members: Some(_), .. } | TcpMessage::Differ { .. } | TcpMessage::Rows { .. }
+        );
+        let mut core = self.shared.lock();
+        let step = core.compare(self.shared.now(), state, self.peer.node, message);
+        let (reply, actions) = step.map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
+        self.shared.perform_locked(&core, actions);
+        drop(core);
+        if changes_state {
+            self.shared.wake.notify_one();
+        }
+        Ok(reply)
     }
 
-    fn take_rows(&self, rows: &[u8]) -> Result<()> {
-        let taken = self.shared.lock().take_rows(self.shared.now(), rows, self.peer.node);
-        self.shared.wake.notify_one();
-        taken.map_err(|e| Error::new(ErrorKind::InvalidData, e))
-    }
-
-    /// The side that began.
-    async fn compare(&mut self) -> Result<()> {
-        let offer = {
-            let core = self.shared.lock();
-            TcpMessage::Offer {
-                root: core.root(),
-                members: core.digest(),
+    /// Runs either side of a comparison to its end, from the first `message` that this side received.
+    async fn finish(&mut self, mut state: Comparison, mut message: TcpMessage) -> Result<()> {
+        loop {
+            if let Some(reply) = self.step(&mut state, message)? {
+                self.say(&reply).await?;
             }
-        };
-        self.say(&offer).await?;
-        let TcpMessage::Answer { members, summary } = self.hear().await? else {
-            return Err(odd());
-        };
-        if members.is_none() && summary.is_none() {
-            return Ok(());
-        }
-        let differ = {
-            let mut core = self.shared.lock();
-            TcpMessage::Differ {
-                members: members.is_some().then(|| core.members()),
-                pages: summary.map(|s| core.pages(&s)),
+            if state == Comparison::Finished {
+                return Ok(());
             }
-        };
-        if let Some(m) = &members {
-            self.take_members(m);
+            message = self.hear().await?;
         }
-        self.say(&differ).await?;
-        match self.hear().await? {
-            TcpMessage::Rows { rows, want } => {
-                self.take_rows(&rows)?;
-                let rows = self.shared.lock().encode(&want);
-                self.say(&TcpMessage::Rows { rows, want: Vec::new() }).await?;
-            }
-            TcpMessage::Done => return Ok(()),
-            _ => return Err(odd()),
-        }
-        match self.hear().await? {
-            TcpMessage::Done => Ok(()),
-            _ => Err(odd()),
-        }
-    }
-
-    /// The side that answers an offer.
-    async fn compared(&mut self, root: u64, digest: u64) -> Result<()> {
-        let (members, summary) = {
-            let core = self.shared.lock();
-            (
-                (core.digest() != digest).then(|| core.members()),
-                (core.root() != root).then(|| core.summary()),
-            )
-        };
-        let equal = members.is_none() && summary.is_none();
-        self.say(&TcpMessage::Answer { members, summary }).await?;
-        if equal {
-            return Ok(());
-        }
-        let TcpMessage::Differ { members, pages } = self.hear().await? else {
-            return Err(odd());
-        };
-        if let Some(m) = members {
-            self.take_members(&m);
-        }
-        if let Some(pages) = pages {
-            let (rows, want) = self.shared.lock().compare(&pages);
-            self.say(&TcpMessage::Rows { rows, want }).await?;
-            let TcpMessage::Rows { rows, .. } = self.hear().await? else {
-                return Err(odd());
-            };
-            self.take_rows(&rows)?;
-        }
-        self.say(&TcpMessage::Done).await
     }
 }
 
@@ -244,7 +156,7 @@ pub(super) async fn serve(shared: Arc<GossipShared>, tcp: TcpListener) {
 async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>) -> Result<()> {
     tcp.set_nodelay(true)?;
     let stranger = |e: Error| {
-        shared.lock().refused_stranger();
+        shared.handle(GossipEvent::ConnectionRefused);
         e
     };
     // From here on: a certificate that changes during the handshake counts too.
@@ -286,13 +198,13 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
                 write(&mut s, &TcpMessage::Pong).await?;
                 return s.shutdown().await;
             }
-            TcpMessage::Offer { root, members } => {
+            offer @ TcpMessage::Offer { .. } => {
                 let mut talk = Conversation {
                     shared,
                     peer: &peer,
                     stream: &mut s,
                 };
-                talk.compared(root, members).await?;
+                talk.finish(Comparison::AwaitOffer, offer).await?;
             }
             _ => return Err(odd()),
         }
@@ -311,7 +223,7 @@ pub(super) async fn sync(shared: &GossipShared, addr: SocketAddr, node: Option<N
     if let Err(e) = &done {
         shared.tls.note(e);
     }
-    shared.lock().synced(done.is_ok());
+    shared.handle(GossipEvent::Compared { ok: done.is_ok() });
     done
 }
 
@@ -321,7 +233,7 @@ async fn compare(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) 
         match compare_on(shared, conn).await {
             // A host that has fallen silent is not asked twice.
             Err(e) if e.kind() != ErrorKind::TimedOut => {
-                tracing::trace!(%addr, error = %e, "a kept connection is of no use any more");
+                tracing::trace!(%addr, error = %e, "a pooled connection failed; reconnecting");
             }
             done => return done,
         }
@@ -336,7 +248,10 @@ async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>)
         peer: &conn.peer,
         stream: &mut conn.stream,
     };
-    talk.compare().await?;
+    let (state, offer) = shared.lock().offer();
+    talk.say(&offer).await?;
+    let answer = talk.hear().await?;
+    talk.finish(state, answer).await?;
     shared.with_kept(|kept, now| kept.put(now, conn));
     Ok(())
 }
@@ -353,7 +268,7 @@ async fn open(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> 
         let got = peer.node;
         return Err(Error::other(IdentityError::Other { want, got }));
     }
-    shared.lock().opened(addr, peer.node);
+    shared.handle(GossipEvent::Connected { addr, node: peer.node });
     Ok(Conn {
         stream,
         peer,
@@ -462,13 +377,7 @@ mod tests {
         let one = w.start(1).await;
         let (key, c) = &w.nodes[&2];
         let tls = Tls::new(c, key).unwrap();
-        let offer = {
-            let core = one.shared.lock();
-            TcpMessage::Offer {
-                root: core.root(),
-                members: core.digest(),
-            }
-        };
+        let (_, offer) = one.shared.lock().offer();
         let mut all = Vec::new();
         let mut closed = 0;
         for _ in 0..MAX_WAITING + 5 {

@@ -23,7 +23,7 @@ async fn comparisons_go_over_kept_connections() {
         .put(g[1].shared.now(), key("quiet"), endpoint(514, EndpointState::Ready))
         .unwrap();
     tcp::sync(&g[0].shared, g[1].listen(), Some(NodeId(2))).await.unwrap();
-    assert!(g[0].shared.lock().rows_of(NodeId(2)) >= 2);
+    assert!(g[0].shared.lock().table().rows_of(NodeId(2)).count() >= 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,8 @@
 //! What a daemon that is killed goes on from.
 
+use cluster::gossip::{Counters, SavedView};
+
 use super::*;
-use crate::gossip::disk::SavedView;
 
 /// A daemon that is killed soon after it met the others goes on with what it heard from them: what it lacks would be
 /// withdrawn from the kernel if nobody answered.
@@ -25,4 +26,19 @@ async fn what_was_heard_is_on_disk_soon() {
         all += heard.elapsed();
     }
     assert!(all < Duration::from_millis(1500), "five times, {all:?}");
+}
+
+/// On a single thread the driver cannot run between `put` and the check.
+#[tokio::test]
+async fn the_counter_is_on_disk_when_put_returns() {
+    let w = World::new(1);
+    let one = w.start(1).await;
+    let saved = || {
+        let json = std::fs::read(w.dir.join("n1/gossip/counters.json")).unwrap();
+        serde_json::from_slice::<Counters>(&json).unwrap().version
+    };
+    let reserved = saved();
+    let versions = (0..=reserved).map(|i| one.put(RowKey::Node, node_row(1 + i % 2, one.listen())).unwrap());
+    let newest = versions.max().unwrap();
+    assert!(reserved < newest && newest <= saved());
 }
