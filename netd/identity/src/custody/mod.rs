@@ -1,9 +1,6 @@
 //! When the leader takes the next step of a change of the CA or of the gossip keys: what is to be done, from what nodes
 //! have reported. Nothing here has a clock.
 
-#[cfg(test)]
-mod tests;
-
 use std::{collections::BTreeMap, time::Duration};
 
 use model::{api::NodeHealth, ids::NodeId};

@@ -1,5 +1,6 @@
 mod bad_input;
 mod rotation;
+mod rotation_steps;
 
 use std::{
     net::IpAddr,

@@ -1,12 +1,15 @@
 //! Changes of the CA and of gossip keys over a cluster whose nodes hear late, die, come back and are removed, and whose
 //! leader changes at any moment.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
+use model::{NodeId, api::NodeHealth};
 use proptest::prelude::*;
 
-use super::*;
-use crate::ca;
+use crate::{ca, cluster_secrets::ClusterSecrets, custody::*};
 
 const HOUR: u64 = 3_600_000;
 
