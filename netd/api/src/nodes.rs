@@ -188,7 +188,7 @@ pub(crate) async fn role(
         .unwrap_or_default();
     let (done, becomes) = match req.role {
         Role::Manager => (m.promote(id).await, "a manager"),
-        Role::Worker if id == c.me && managers(&c.intent()) > 1 => {
+        Role::Worker if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
             // The leader cannot take itself out: whoever leads next does.
             m.transfer(&c.intent(), None).await?;
             return Ok(not_leader());

@@ -11,7 +11,6 @@ mod ca;
 mod clock_skew;
 mod cluster_secrets;
 mod credentials;
-mod custody;
 mod external_signer;
 mod join_token;
 #[cfg(test)]
@@ -22,9 +21,9 @@ mod vault;
 use model::ids::NodeId;
 
 pub use ca::{CERTIFICATE_LIFE, Csr, Root, Subject, fingerprint};
-pub use cluster_secrets::{CaPhase, ClusterSecrets, GossipPhase};
+pub use cluster::key_rotation::{Holding, RotationStep};
+pub use cluster_secrets::ClusterSecrets;
 pub use credentials::{Credentials, Issued, NodeKey};
-pub use custody::{Holding, NodeCustody, RotationPolicy, RotationStep, ca_waits, gossip_waits, next};
 pub use external_signer::CertificateSigner;
 pub use join_token::{JoinToken, TokenLimiter, read_token};
 pub use tls::{PeerId, Tls, admit_manager, admit_node, binding, connect_pinned, former, manages};

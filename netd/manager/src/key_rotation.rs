@@ -1,8 +1,7 @@
-//! What managers do for the cluster's identity: tokens, the CA, gossip keys, sealed disks.
+//! Changes the cluster's secrets: tokens, the CA, gossip keys and the unlock key.
 //!
-//! The state is in the log. Whoever leads looks at it whenever something has changed, and takes the next step if one is
-//! due ([`identity::next`](crate::identity::next)); a step counts only if nobody was faster, so a change of the leader at
-//! any point does no harm.
+//! The leader proposes the steps that [`cluster::key_rotation`] decides. The log refuses a step if the secrets have changed
+//! meanwhile, so the leader may change at any point.
 
 use std::{
     collections::BTreeMap,
@@ -10,16 +9,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::state::{Command, Secret, State};
+use cluster::{
+    key_rotation::{CaPhase, GossipPhase, KeyHolder, key_holders},
+    state::{Command, Secret, State},
+};
 use model::{
     ApiError, Code, NodeId,
-    api::{CaView, CustodyView, GossipKeysView, NodeHealth, RootView},
+    api::{CaView, CustodyView, GossipKeysView, RootView},
     intent::{Intent, Role},
 };
-use netd_identity::{
-    CaPhase, ClusterSecrets, GossipPhase, IdentityError, NodeCustody, Root, RotationPolicy, UnlockKey, Vault, ca_waits,
-    gossip_waits, next,
-};
+use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
 
 use crate::{Manager, store::Store};
 
@@ -128,7 +127,7 @@ impl Manager {
         }
         Err(ApiError::new(
             Code::Unavailable,
-            "others change the cluster's secrets at the same time",
+            "other requests keep changing the cluster's secrets",
             "the same command again",
         ))
     }
@@ -145,7 +144,7 @@ impl Manager {
             Ok(Some(()))
         })
         .await?;
-        tracing::info!(?role, "the token was changed: the old one is worth nothing");
+        tracing::info!(?role, "rotated the join token: the old one is invalid");
         self.token(role)
     }
 
@@ -155,7 +154,7 @@ impl Manager {
         if given.is_some() && intent.settings.external_ca.is_empty() {
             return Err(ApiError::new(
                 Code::Conflict,
-                "the key of that CA is not given, and no external signer is set that has it",
+                "a CA certificate without its key needs an external signer, and none is set",
                 "netctl cluster update external-ca=url=https://ca.example.net/sign",
             ));
         }
@@ -174,7 +173,7 @@ impl Manager {
         if !intent.settings.autolock {
             return Err(ApiError::new(
                 Code::Conflict,
-                "managers of this cluster do not lock themselves: there is no unlock key",
+                "autolock is off: there is no unlock key",
                 "netctl cluster update autolock=true",
             ));
         }
@@ -201,7 +200,7 @@ impl Manager {
     /// How the CA, the keys and the certificates stand.
     pub fn custody(&self) -> Result<CustodyView, ApiError> {
         let (intent, h) = (self.node.intent(), held(&self.store)?);
-        let seen = self.seen(&intent);
+        let nodes = self.key_holders(&intent);
         let now = self.clock.now_ms(&self.store);
         let (s, ago) = (&h.secrets, |since: u64| now.saturating_sub(since) / 1000);
         let root = |r: &Root| RootView {
@@ -217,7 +216,7 @@ impl Manager {
                     CaPhase::Renew => "renew".to_owned(),
                 }),
                 since_s: s.ca.change.as_ref().map(|c| ago(c.since_ms)),
-                waits_for: ca_waits(s, &seen),
+                waits_for: s.rotation().ca_waits(&nodes),
             },
             gossip: GossipKeysView {
                 keys: s.gossip.keys().iter().map(|k| k.id).collect(),
@@ -226,33 +225,23 @@ impl Manager {
                     GossipPhase::Send => "send".to_owned(),
                 }),
                 age_s: ago(s.gossip.made_ms),
-                waits_for: gossip_waits(s, &seen),
+                waits_for: s.rotation().gossip_waits(&nodes),
             },
             autolock: s.unlock.is_some(),
-            certificates: seen
+            certificates: nodes
                 .iter()
                 .filter_map(|(id, n)| Some((*id, n.holds.as_ref()?.until)))
                 .collect(),
         })
     }
 
-    fn seen(&self, intent: &Intent) -> BTreeMap<NodeId, NodeCustody> {
+    fn key_holders(&self, intent: &Intent) -> BTreeMap<NodeId, KeyHolder> {
         let (facts, reports) = (self.node.facts(), self.hub.snapshot());
-        let seen = intent.nodes.iter().map(|(id, n)| {
-            let health = match facts.health.get(id) {
-                _ if *id == self.node.me => NodeHealth::Ready,
-                // It may be down for tasks alone.
-                Some(NodeHealth::Ready) => NodeHealth::Ready,
-                _ if n.down => NodeHealth::Down,
-                Some(h) => *h,
-                None => NodeHealth::Unknown,
-            };
+        key_holders(intent, self.node.me, &facts.health, |id| {
             // What was reported on a stream that has ended may be true no more.
-            let report = reports.get(id).filter(|r| r.connected);
-            let holds = report.map(|r| r.report.holds.clone());
-            (*id, NodeCustody { health, holds })
-        });
-        seen.collect()
+            let report = reports.get(&id).filter(|r| r.connected);
+            report.map(|r| r.report.holds.clone())
+        })
     }
 
     async fn look_after(&self) -> Result<(), ApiError> {
@@ -270,7 +259,7 @@ impl Manager {
         if vault_differs(&self.node.vault, unlock.as_ref()) {
             let sealed = unlock.is_some();
             self.node.seal(unlock).await?;
-            tracing::info!(sealed, "this manager's keys on disk are as autolock says");
+            tracing::info!(sealed, "applied autolock to this manager's keys on disk");
         }
         if !self.leads() {
             return Ok(());
@@ -282,28 +271,21 @@ impl Manager {
                 false => self.forget_unlock_key().await,
             };
         }
-        let policy = RotationPolicy {
-            gossip_every: Duration::from_millis(settings.gossip_key_rotation_ms),
+        let nodes = match now.secrets.rotation().in_progress() {
+            true => self.key_holders(&intent),
+            false => BTreeMap::new(),
         };
-        let waits = now.secrets.ca.change.is_some() || now.secrets.gossip.phase.is_some();
-        let seen = if waits { self.seen(&intent) } else { BTreeMap::new() };
         let now_ms = self.clock.now_ms(&self.store);
-        let told = intent.trust == now.secrets.trust();
-        let step = next(&now.secrets, now.removed_at, now_ms, &seen, &policy);
-        if step.is_none() && told {
-            return Ok(());
-        }
+        let due = |h: &SecretsSnapshot| h.secrets.rotation().next_step(now_ms, &intent, h.removed_at, &nodes);
+        let Some(step) = due(&now) else { return Ok(()) };
         self.change_secrets(|h| {
             // Another look at what is there now: the step may have been taken meanwhile.
-            let due = next(&h.secrets, h.removed_at, now_ms, &seen, &policy).filter(|s| Some(*s) == step);
-            match due {
-                Some(step) => {
-                    h.secrets.step(step, h.removed_at, now_ms)?;
-                    tracing::info!(?step, "a step of a change of keys");
-                    Ok(Some(()))
-                }
-                None => Ok((!told).then_some(())),
+            if due(h) != Some(step) {
+                return Ok(None);
             }
+            h.secrets.step(step, h.removed_at, now_ms)?;
+            tracing::info!(?step, "proposing a step of key rotation");
+            Ok(Some(()))
         })
         .await?;
         Ok(())
@@ -343,7 +325,7 @@ pub(crate) async fn keep(m: Weak<Manager>) {
             continue;
         }
         if let Err(e) = m.look_after().await {
-            tracing::warn!("the cluster's secrets: {}", e.message);
+            tracing::warn!("cannot update the cluster's secrets: {}", e.message);
         }
         drop(m);
         // A burst of reports is one look.

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::raft_node::Input;
+use cluster::{raft_members, raft_node::Input};
 use model::{ApiError, Code, Intent, NodeId, intent::Node};
 use tokio::sync::watch;
 
@@ -81,7 +81,7 @@ impl Manager {
         if raft.is_some_and(|r| r == self.raft()) {
             return to.ok_or_else(|| ApiError::new(Code::Internal, "the leader cannot succeed itself", ""));
         }
-        if raft.or_else(|| self.heir()).is_none() {
+        if raft.or_else(|| self.successor()).is_none() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "there is no other manager that could lead",
@@ -91,8 +91,8 @@ impl Manager {
         if !self.hand_over(raft, Instant::now() + HAND_OVER).await {
             return Err(ApiError::new(
                 Code::Unavailable,
-                format!("the lead was not taken over within {} s", HAND_OVER.as_secs()),
-                "netctl cluster members\nit tells whether that node is reached and has the whole log",
+                format!("no other manager became leader within {} s", HAND_OVER.as_secs()),
+                "netctl cluster members\nit shows whether that node is reachable and has the whole log",
             ));
         }
         let leader = self.store.status().leader;
@@ -100,7 +100,7 @@ impl Manager {
         node.ok_or_else(|| {
             ApiError::new(
                 Code::Unavailable,
-                "the lead was given away, and nobody is known to have it yet",
+                "this manager stepped down, and the new leader is not known yet",
                 "netctl cluster members",
             )
         })
@@ -112,17 +112,14 @@ impl Manager {
             .ok_or_else(|| {
                 ApiError::new(
                     Code::Conflict,
-                    format!("{node} is no manager with a vote"),
+                    format!("{node} is not a voting manager"),
                     format!("netctl node promote {node}"),
                 )
             })
     }
 
-    /// The voter that is heard and has most of the log.
-    fn heir(&self) -> Option<u64> {
-        let status = self.store.status();
-        let able = status.members.iter().filter(|m| m.voter && m.heard);
-        able.max_by_key(|m| m.matched).map(|m| m.id)
+    fn successor(&self) -> Option<u64> {
+        raft_members::successor(&self.store.status())
     }
 
     /// Hands over to one manager, or to whoever can take it.
@@ -131,7 +128,7 @@ impl Manager {
         loop {
             // Raft gives up after an election timeout, e.g. when the heir was busy writing, or is dead and not missed yet:
             // then one is asked again.
-            if let Some(to) = to.or_else(|| self.heir()) {
+            if let Some(to) = to.or_else(|| self.successor()) {
                 self.store.input(Input::Transfer { to });
             }
             let left = until.saturating_duration_since(Instant::now());
@@ -166,9 +163,9 @@ impl Manager {
 
     /// Hands the lead to whoever can take it, before this manager stops.
     pub async fn step_down(&self) {
-        if self.leads() && self.heir().is_some() {
+        if self.leads() && self.successor().is_some() {
             let done = self.hand_over(None, Instant::now() + IN_PASSING).await;
-            tracing::info!(done, "the lead is handed over");
+            tracing::info!(done, "handing over leadership before stopping");
         }
     }
 }

@@ -24,12 +24,13 @@ pub mod store;
 mod task_trouble;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, OnceLock, Weak},
     time::{Duration, Instant},
 };
 
 use cluster::{
+    raft_members::Members,
     rows::Facts,
     state::{Applied, Command, CommandRefusal},
 };
@@ -91,8 +92,7 @@ pub struct Manager {
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
     secrets: LastRead,
-    /// Ids in Raft that are on their way out: they are not let in again meanwhile.
-    leaving: Mutex<BTreeSet<u64>>,
+    members: Mutex<Members>,
     running: Mutex<JoinSet<()>>,
 }
 
@@ -158,7 +158,7 @@ impl Manager {
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
             secrets: LastRead::default(),
-            leaving: Mutex::default(),
+            members: Mutex::default(),
             running: Mutex::default(),
             node: node.clone(),
             store,

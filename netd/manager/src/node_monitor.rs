@@ -1,30 +1,23 @@
 //! Keeps the board, and moves the slots of nodes that are dead for longer than their grace. The leader alone does that.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::Weak,
     time::{Duration, Instant},
 };
 
 use cluster::{
+    node_monitor::{ExhaustedSlots, HealthView, MonitorAction, NodeMonitor},
     rows::Facts,
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{
-    ApiError, Code, Intent, Name, NodeId,
-    api::NodeHealth,
-    intent::{Availability, Machine, Node, SlotSet},
-};
+use model::{ApiError, Code, Intent, intent::Machine};
 
 use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader};
 
 /// Between two looks at who is dead for how long.
 const OVERSEE: Duration = Duration::from_millis(500);
-/// How long a node that answers again may take to tell a new leader whether it can start tasks.
-const TOLD: Duration = Duration::from_secs(3);
-/// Before slots that no other node may take are tried to be moved again.
-const AGAIN: Duration = Duration::from_secs(30);
 /// Between two rounds: under many changes a round sees all that came by then.
 const ROUNDS_APART: Duration = Duration::from_millis(20);
 
@@ -34,8 +27,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     else {
         return;
     };
-    let mut since: BTreeMap<NodeId, (NodeHealth, Instant)> = BTreeMap::new();
-    let mut relieved = Relieved::new();
+    let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let mut tick = tokio::time::interval(OVERSEE);
     loop {
         tokio::select! {
@@ -49,20 +41,19 @@ pub(crate) async fn run(m: Weak<Manager>) {
         };
         if *leader.borrow_and_update() != Leader::Me {
             // Who leads next begins with what the nodes report to it.
-            since.clear();
-            relieved.clear();
+            monitor = NodeMonitor::default();
             m.with_board(|b| *b = ClusterTasks::default());
             continue;
         }
         let (intent, facts, now) = (m.node.intent(), m.node.facts(), Instant::now());
-        let (mut idle, mut told) = (BTreeSet::new(), BTreeSet::new());
+        let (mut idle, mut reported) = (BTreeSet::new(), BTreeSet::new());
         m.hub.each(|node, report| {
             if report.idle {
                 idle.insert(node);
             }
             // A stream begins with an empty report.
             if report.applied > 0 {
-                told.insert(node);
+                reported.insert(node);
             }
         });
         m.with_board(|board| {
@@ -70,59 +61,47 @@ pub(crate) async fn run(m: Weak<Manager>) {
             board.place(&intent, now);
             m.hub.each(|node, report| board.ended(node, &report.past));
         });
-        let health = |id: NodeId| match id == m.node.me {
-            true => NodeHealth::Ready,
-            false => facts.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
+        let view = HealthView {
+            leader: m.node.me,
+            health: &facts.health,
+            reported: &reported,
+            idle: &idle,
         };
-        let without = without_runner(&intent, &idle, health);
-        if let Err(e) = judge(&m, &intent, health, (&without, &told), &mut since, now).await {
-            tracing::warn!("a node's state cannot be put into the log: {}", e.message);
+        let now = now - started;
+        if let Err(e) = mark_nodes(&m, monitor.handle_health(now, &intent, view)).await {
+            tracing::warn!("cannot mark a node as up or down: {}", e.message);
         }
         if let Err(e) = machines(&m, &intent).await {
-            tracing::warn!("what a node is cannot be put into the log: {}", e.message);
+            tracing::warn!("cannot record a node's machine details: {}", e.message);
         }
         if let Err(e) = names(&m, &intent, &facts).await {
-            tracing::warn!("a node's new name cannot be put into the log: {}", e.message);
+            tracing::warn!("cannot record a node's new hostname: {}", e.message);
         }
-        relieve(&m, &intent, &mut relieved, now).await;
+        move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);
         tokio::time::sleep(ROUNDS_APART).await;
     }
 }
 
-/// Which slots the log was asked to give to other nodes, and when.
-type Relieved = BTreeMap<(Name, NodeId), (SlotSet, Instant)>;
-
 /// Slots whose restarts are used up where they are go elsewhere, if they may.
-async fn relieve(m: &Manager, intent: &Intent, relieved: &mut Relieved, now: Instant) {
-    let told = m.hub.tasks(|_, t| t.exhausted);
-    let used_up = m.with_board(|b| b.used_up(&told));
-    relieved.retain(|key, _| used_up.contains_key(key));
-    for ((service, node), slots) in used_up {
-        let key = (service.clone(), node);
-        let asked = relieved.get(&key);
-        let again = |(before, at): &(SlotSet, Instant)| *before == slots && now.saturating_duration_since(*at) < AGAIN;
-        if asked.is_some_and(again) || intent.nodes.len() < 2 {
-            continue;
-        }
-        let command = Command::Avoid {
-            service: service.clone(),
-            node,
-            slots: slots.clone(),
-        };
-        let why = match m.propose(command).await {
+async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor, now: Duration) {
+    let reported = m.hub.tasks(|_, t| t.exhausted);
+    let used_up = m.with_board(|b| b.used_up(&reported));
+    for due in monitor.handle_exhausted(now, intent, used_up) {
+        let ExhaustedSlots { service, node, .. } = &due;
+        let why = match m.propose(due.command()).await {
             Ok(_) => {
-                tracing::info!(%service, %node, "restarts are used up: tried on other nodes");
+                tracing::info!(%service, %node, "moved tasks that used up their restarts");
                 None
             }
             Err(e) if e.code == Code::Conflict => Some(e.message),
             Err(e) => {
-                tracing::warn!(%service, %node, "restarts are used up, and it cannot be moved: {}", e.message);
+                tracing::warn!(%service, %node, "cannot move tasks that used up their restarts: {}", e.message);
                 continue;
             }
         };
-        m.with_board(|b| b.stays(&service, node, why));
-        relieved.insert(key, (slots, now));
+        m.with_board(|b| b.stays(service, *node, why));
+        monitor.handle_answered(now, due);
     }
 }
 
@@ -136,11 +115,11 @@ impl Manager {
 /// What nodes say of their machines goes into the log when it differs from what is there.
 async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     for (id, r) in m.hub.snapshot() {
-        let (told, node) = (&r.report.machine, intent.nodes.get(&id));
-        if *told != Machine::default() && node.is_some_and(|n| n.machine != *told) {
+        let (reported, node) = (&r.report.machine, intent.nodes.get(&id));
+        if *reported != Machine::default() && node.is_some_and(|n| n.machine != *reported) {
             m.propose(Command::SetMachine {
                 node: id,
-                machine: told.clone(),
+                machine: reported.clone(),
             })
             .await?;
         }
@@ -160,7 +139,7 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
             key: node.key.clone(),
             rpc: node.rpc.clone(),
         };
-        tracing::info!(node = %id, was = node.hostname, name = row.hostname, "a node has another name");
+        tracing::info!(node = %id, was = node.hostname, name = row.hostname, "a node's hostname changed");
         // The command of a node that joins again with its key. If the node was removed meanwhile, it made a new entry.
         if let (_, Applied::Node(made)) = m.propose(Command::AddNode(renamed)).await?
             && made != *id
@@ -171,99 +150,18 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Idle nodes that get no tasks for now: those without a runner, as long as another node has one. If none has, tasks are
-/// placed as ever, and `service ps` says what to start.
-fn without_runner(intent: &Intent, idle: &BTreeSet<NodeId>, health: impl Fn(NodeId) -> NodeHealth) -> BTreeSet<NodeId> {
-    let takes = |(id, node): (&NodeId, &Node)| {
-        node.availability == Availability::Active && !idle.contains(id) && health(*id) == NodeHealth::Ready
-    };
-    match intent.nodes.iter().any(takes) {
-        true => idle.clone(),
-        false => BTreeSet::new(),
-    }
-}
-
 /// Tells the log which nodes may have tasks.
-async fn judge(
-    m: &Manager,
-    intent: &Intent,
-    health: impl Fn(NodeId) -> NodeHealth,
-    (without_runner, told): (&BTreeSet<NodeId>, &BTreeSet<NodeId>),
-    since: &mut BTreeMap<NodeId, (NodeHealth, Instant)>,
-    now: Instant,
-) -> Result<(), ApiError> {
-    since.retain(|id, _| intent.nodes.contains_key(id));
-    for (id, node) in &intent.nodes {
-        let health = health(*id);
-        let at = since.entry(*id).or_insert((health, now));
-        if at.0 != health {
-            tracing::info!(node = %id, ?health, "a node changed");
-            *at = (health, now);
-        }
-        let grace = match health {
-            NodeHealth::Down => intent.settings.node_grace(),
-            NodeHealth::DaemonDown => intent.settings.daemon_grace(),
-            NodeHealth::Unknown => continue,
-            NodeHealth::Ready => Duration::ZERO,
-        };
-        let ready_for = now.saturating_duration_since(at.1);
-        if node.down && health == NodeHealth::Ready && !told.contains(id) && ready_for < TOLD {
-            continue;
-        }
-        let down = health != NodeHealth::Ready || without_runner.contains(id);
-        if node.down != down && now.saturating_duration_since(at.1) >= grace {
-            if without_runner.contains(id) {
-                tracing::warn!(node = %id, "no tasks are placed there: netd-run does not run");
+async fn mark_nodes(m: &Manager, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
+    for action in actions {
+        match action {
+            MonitorAction::LogHealth { node, health } => tracing::info!(%node, ?health, "a node's health changed"),
+            MonitorAction::LogMissingRunner { node } => {
+                tracing::warn!(%node, "the node gets no tasks: netd-run does not run there");
             }
-            m.propose(Command::SetNodeDown { node: *id, down }).await?;
+            MonitorAction::SetDown { node, down } => {
+                m.propose(Command::SetNodeDown { node, down }).await?;
+            }
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use model::intent::Role;
-
-    use super::*;
-
-    #[test]
-    fn nodes_without_a_runner_get_tasks_only_if_no_other_node_has_one() {
-        let mut intent = Intent::default();
-        for id in 1..=3 {
-            let node = Node {
-                hostname: format!("host{id}"),
-                role: Role::Worker,
-                availability: Availability::Active,
-                key: Vec::new(),
-                down: false,
-                rpc: None,
-                raft: None,
-                labels: Default::default(),
-                max_tasks: None,
-                machine: Machine::default(),
-            };
-            intent.nodes.insert(NodeId(id), node);
-        }
-        let all = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let up = |_| NodeHealth::Ready;
-        assert_eq!(without_runner(&intent, &all(&[2, 3]), up), all(&[2, 3]));
-        assert_eq!(
-            without_runner(&intent, &all(&[1, 2, 3]), up),
-            all(&[]),
-            "it has to wait somewhere"
-        );
-        let one_dead = |id| {
-            if id == NodeId(1) {
-                NodeHealth::Down
-            } else {
-                NodeHealth::Ready
-            }
-        };
-        assert_eq!(without_runner(&intent, &all(&[2, 3]), one_dead), all(&[]));
-        if let Some(n) = intent.nodes.get_mut(&NodeId(1)) {
-            n.availability = Availability::Drain;
-        }
-        assert_eq!(without_runner(&intent, &all(&[2, 3]), up), all(&[]), "n1 takes none");
-    }
 }

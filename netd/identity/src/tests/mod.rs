@@ -162,7 +162,7 @@ fn secrets_survive_the_log() {
     let mut s = ClusterSecrets::create("c1").unwrap();
     s.unlock = Some(UnlockKey::create().unwrap());
     s.ca.begin("c1", None, 7).unwrap();
-    s.gossip.receive(3, 8).unwrap();
+    s.step(RotationStep::GossipReceive, 3, 8).unwrap();
     let map = s.to_map().unwrap();
     let get = |n: &str| map.get(n)?.as_deref();
     let again = ClusterSecrets::from_map(get).unwrap();

@@ -4,7 +4,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, PKCS_ECD
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::{ca::Root, custody::RotationStep, tls::former};
+use crate::{RotationStep, ca::Root, tls::former};
 
 /// A certificate for somebody who is a member already.
 fn certify(s: &ClusterSecrets, key: &NodeKey, old: &Credentials) -> Credentials {

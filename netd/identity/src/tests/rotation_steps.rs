@@ -6,18 +6,13 @@ use std::{
     time::Duration,
 };
 
-use model::{NodeId, api::NodeHealth};
+use cluster::key_rotation::{CA_DEADLINE, GOSSIP_DEADLINE, Holding, KeyHolder, RotationStep};
+use model::{Intent, NodeId, api::NodeHealth};
 use proptest::prelude::*;
 
-use crate::{ca, cluster_secrets::ClusterSecrets, custody::*};
+use crate::{ca, cluster_secrets::ClusterSecrets};
 
 const HOUR: u64 = 3_600_000;
-
-fn policy() -> RotationPolicy {
-    RotationPolicy {
-        gossip_every: GOSSIP_EVERY,
-    }
-}
 
 /// A node of the model.
 #[derive(Debug, Clone)]
@@ -81,8 +76,8 @@ impl World {
         self.next += 1;
     }
 
-    fn seen(&self) -> BTreeMap<NodeId, NodeCustody> {
-        let seen = |n: &Node| NodeCustody {
+    fn seen(&self) -> BTreeMap<NodeId, KeyHolder> {
+        let seen = |n: &Node| KeyHolder {
             health: n.health,
             holds: n.said.clone(),
         };
@@ -90,7 +85,12 @@ impl World {
     }
 
     fn due(&self) -> Option<RotationStep> {
-        next(&self.secrets, self.removed_at, self.now_ms, &self.seen(), &policy())
+        let intent = Intent {
+            trust: self.secrets.trust(),
+            ..Intent::default()
+        };
+        let rotation = self.secrets.rotation();
+        rotation.next_step(self.now_ms, &intent, self.removed_at, &self.seen())
     }
 
     /// The leader looks.
@@ -315,7 +315,10 @@ fn a_change_waits_for_the_living_and_not_for_the_dead() {
     for i in 0..2 {
         w.say(i);
     }
-    assert_eq!((w.lead(), ca_waits(&w.secrets, &w.seen())), (None, vec![NodeId(3)]));
+    assert_eq!(
+        (w.lead(), w.secrets.rotation().ca_waits(&w.seen())),
+        (None, vec![NodeId(3)])
+    );
     // A daemon that is away is waited for; a dead host is not.
     w.die(2, NodeHealth::DaemonDown);
     assert_eq!(w.lead(), None);
@@ -391,3 +394,12 @@ fn a_node_that_does_not_answer_holds_gossip_keys_up_for_a_moment_only() {
 
 /// Gossip keys are changed this often when nothing else is set (Swarm's figure).
 const GOSSIP_EVERY: Duration = Duration::from_secs(12 * 3600);
+
+#[test]
+fn the_stored_form_of_a_rotation_in_progress_stays() {
+    let ca = r#"{"root":{"cert":"B","key":"b"},"change":{"phase":"renew","other":{"cert":"A","key":null},"since_ms":7},"number":2,"crosses":["X"],"former":[]}"#;
+    let mut stored = ClusterSecrets::create("c1").unwrap().to_map().unwrap();
+    stored.insert("ca".into(), Some(ca.into()));
+    let read = ClusterSecrets::from_map(|name| stored.get(name)?.as_deref()).unwrap();
+    assert_eq!(read.to_map().unwrap(), stored);
+}
