@@ -1,6 +1,6 @@
 //! The node's side of the stream to a manager.
 
-mod run;
+mod driver;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +10,7 @@ use std::{
 };
 
 use cluster::seal::GossipKey;
+use driver::ClientLoop;
 use model::{
     api::IntentTransfers,
     error::{ApiError, Code},
@@ -20,7 +21,6 @@ use netd_rpc::{
     IntentWatch, LocalManager, MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport},
 };
-use run::ClientLoop;
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
