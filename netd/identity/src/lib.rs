@@ -26,7 +26,7 @@ pub use cluster_secrets::ClusterSecrets;
 pub use credentials::{Credentials, Issued, NodeKey};
 pub use external_signer::CertificateSigner;
 pub use join_token::{JoinToken, TokenLimiter, read_token};
-pub use tls::{PeerId, Tls, admit_manager, admit_node, binding, connect_pinned, former, manages};
+pub use tls::{PeerId, Tls, admit_manager, admit_node, admit_node_at, binding, connect_pinned, former, manages};
 pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
 
 /// What goes wrong with identities.

@@ -54,8 +54,13 @@ pub struct PeerId {
 /// Whether a peer counts as a node of the cluster now, with the rights of a worker at least: it is in the log with this
 /// key, and its certificate has not ended.
 pub fn admit_node(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
+    admit_node_at(intent, peer, SystemTime::now())
+}
+
+/// [`admit_node`] for a caller that supplies the time.
+pub fn admit_node_at(intent: &Intent, peer: &PeerId, now: SystemTime) -> Result<(), IdentityError> {
     known(intent, peer)?;
-    match peer.until > SystemTime::now() {
+    match peer.until > now {
         true => Ok(()),
         false => Err(IdentityError::NotOurs("its certificate has expired")),
     }

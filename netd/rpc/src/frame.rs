@@ -10,10 +10,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::{mpsc, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 
-use crate::{MISSED, beat};
+use crate::{IDLE, MISSED, beat};
 
 /// Largest piece that is allocated before its octets have come.
 const PIECE: usize = 64 << 10;
@@ -69,6 +69,15 @@ fn set_length(frame: &mut [u8]) -> Result<()> {
 pub async fn write<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T) -> Result<()> {
     to.write_all(&encode(message)?).await?;
     to.flush().await
+}
+
+/// Writes an encoded frame. Fails after [`IDLE`], which cuts off a peer that has stopped reading.
+pub async fn send(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<()> {
+    timeout(IDLE, async {
+        to.write_all(frame).await?;
+        to.flush().await
+    })
+    .await?
 }
 
 /// Reads messages in a task of its own, because reading a frame must not be broken off. Ends with the stream, with

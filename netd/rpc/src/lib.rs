@@ -10,6 +10,7 @@
 
 mod addresses;
 pub mod frame;
+mod heartbeat;
 mod intent_watch;
 mod local_manager;
 pub mod message;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use model::intent::Intent;
 
 pub use addresses::NodeAddresses;
+pub use heartbeat::Heartbeat;
 pub use intent_watch::IntentWatch;
 pub use local_manager::{LocalDispatcher, LocalManager};
 

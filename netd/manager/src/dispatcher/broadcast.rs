@@ -37,7 +37,7 @@ pub(super) struct IntentBroadcast {
 }
 
 impl IntentBroadcast {
-    fn new(intent: Arc<Intent>) -> IntentBroadcast {
+    pub(super) fn new(intent: Arc<Intent>) -> IntentBroadcast {
         IntentBroadcast {
             intent,
             keys: OnceLock::new(),

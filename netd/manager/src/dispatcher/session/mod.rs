@@ -1,39 +1,37 @@
-//! The manager's side of one node's stream.
+//! The manager's side of one node's stream: feeds [`machine`] with events and performs its actions.
+//!
+//! No event is read while a write is pending. A slow node therefore skips broadcasts, and nothing piles up for it.
+
+mod machine;
+mod requests;
 
 use std::{
     io::{Error, ErrorKind, Result},
     net::SocketAddr,
     sync::Arc,
-    time::Duration,
+    time::{Instant, SystemTime},
 };
 
+use machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
 use model::{
     error::{ApiError, Code},
     ids::NodeId,
-    intent::{Intent, Role},
+    intent::Intent,
 };
-use netd_identity::{Csr, IdentityError, PeerId, admit_node};
-use netd_rpc::{
-    HANDSHAKE, IDLE, MAX_REQUESTS, MAX_UP, beat, frame,
-    message::{ManagerReply, ManagerRequest, ToManager, ToNode},
-};
+use netd_identity::{IdentityError, PeerId, admit_node};
+use netd_rpc::{HANDSHAKE, MAX_UP, frame, message::ToNode};
+use requests::RunningRequests;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
-    sync::{Notify, Semaphore, mpsc},
-    time::{Instant, interval, sleep_until, timeout},
+    io::{AsyncRead, AsyncWrite},
+    sync::{Notify, mpsc, watch},
+    time::{sleep_until, timeout, timeout_at},
 };
 
-use super::{Dispatcher, backend::Leader, broadcast::IntentBroadcast};
+use super::{Dispatcher, broadcast::IntentBroadcast};
 
-/// How often what all nodes hold is looked at while a node waits for that.
-const HELD_EVERY: Duration = Duration::from_millis(100);
-
-/// How often a manager's node is sent the intent.
-const FOR_MANAGERS: Duration = Duration::from_secs(1);
-
-/// Serves a stream until it ends, from its greeting on (what the node knows, its version). `peer` is who the certificate says it is; none: this process.
+/// Serves a stream until it ends. `revision` and `version` come from the node's hello. `peer` is `None` for this process.
 pub(super) async fn serve<S>(
-    hub: &Dispatcher,
+    dispatcher: &Dispatcher,
     stream: S,
     node: NodeId,
     peer: Option<PeerId>,
@@ -44,327 +42,139 @@ pub(super) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (rd, mut wr) = tokio::io::split(stream);
-    // Before anything is taken from it: a stranger must not end the stream of the node that it poses as.
-    let first = hub.port.intent().borrow().clone();
-    let got = match peer.as_ref().map_or(Ok(()), |p| admit_node(&first, p)) {
+    let (reader, mut writer) = tokio::io::split(stream);
+    let intent = dispatcher.port.intent();
+    // Check before registering: an impostor must not end the stream of the real node.
+    let admitted = peer.as_ref().map_or(Ok(()), |p| admit_node(&intent.borrow(), p));
+    let result = match admitted {
         Err(e) => Err(Error::other(e)),
         Ok(()) => {
-            let (number, out, held) = hub.open(node, version, from);
-            let mut s = NodeSession {
-                hub,
+            let (number, queue, acks_changed) = dispatcher.open(node, version, from);
+            let mut session = NodeSession {
+                machine: SessionMachine::new(Instant::now(), node, peer, revision),
+                dispatcher,
                 node,
-                peer,
-                out,
-                held,
-                sent: Arc::default(),
-                ahead: 0,
-                keys: Arc::new([]),
-                leaving: false,
+                writer: &mut writer,
+                intent: intent.clone(),
+                queue,
+                acks_changed,
+                requests: RunningRequests::new(),
             };
-            let got = s.run(&mut wr, rd, revision).await;
-            hub.close(node, number);
-            got
+            let result = session.run(reader, revision).await;
+            dispatcher.close(node, number);
+            result
         }
     };
-    // A removed node is cut off by the first thing that happens on its stream, whichever that is.
-    let now = hub.port.intent().borrow().clone();
-    hub.retain(&now);
-    if let Err(e) = &got
+    // The stream of a removed node can end before the broadcast that drops its report.
+    let newest = intent.borrow().clone();
+    dispatcher.retain(&newest);
+    if let Err(e) = &result
         && let Some(why) = e.get_ref().and_then(|e| e.downcast_ref::<IdentityError>())
     {
         let refusal = ApiError::new(Code::Forbidden, why.to_string(), "");
-        let _ = timeout(HANDSHAKE, frame::write(&mut wr, &ToNode::Refused(refusal))).await;
+        let _ = timeout(HANDSHAKE, frame::write(&mut writer, &ToNode::Refused(refusal))).await;
     }
-    got
+    result
 }
 
-struct NodeSession<'a> {
-    hub: &'a Dispatcher,
+struct NodeSession<'a, W> {
+    machine: SessionMachine,
+    dispatcher: &'a Dispatcher,
     node: NodeId,
-    peer: Option<PeerId>,
-    out: mpsc::Receiver<ToNode>,
-    /// Somebody holds other rows of this node than before.
-    held: Arc<Notify>,
-    /// What the node knows of the intent.
-    sent: Arc<Intent>,
-    /// Revision that the node knew when it came.
-    ahead: u64,
-    keys: Arc<[cluster::seal::GossipKey]>,
-    /// The node has asked to be taken out.
-    leaving: bool,
+    writer: W,
+    intent: watch::Receiver<Arc<Intent>>,
+    queue: mpsc::Receiver<ToNode>,
+    acks_changed: Arc<Notify>,
+    requests: RunningRequests,
 }
 
-impl NodeSession<'_> {
-    fn admit(&self, intent: &Intent) -> Result<()> {
-        match &self.peer {
-            Some(p) => admit_node(intent, p).map_err(Error::other),
-            None => Ok(()),
-        }
-    }
+impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
+    async fn run(&mut self, reader: impl AsyncRead + Unpin + Send + 'static, revision: u64) -> Result<()> {
+        let newest = self.intent.borrow().revision;
+        let mut leader = self.dispatcher.port.leader();
+        let event = SessionEvent::LeaderChanged(leader.borrow_and_update().clone());
+        self.step(event).await?;
 
-    async fn run(
-        &mut self,
-        wr: &mut (impl AsyncWrite + Unpin),
-        rd: impl AsyncRead + Unpin + Send + 'static,
-        revision: u64,
-    ) -> Result<()> {
-        let intent = self.hub.port.intent();
-        let newest = intent.borrow().revision;
-        let mut leader = self.hub.port.leader();
-        let first = leader.borrow_and_update().clone();
-        self.send_leader(wr, &first).await?;
-        // A node that was let in just now finds itself in what it is told first.
-        let mut rounds = self.hub.rounds();
-        let now = rounds.wait_for(|r| r.intent.revision >= newest).await;
-        let now = now.map_err(Error::other)?.clone();
-        self.admit(&intent.borrow())?;
-        self.send_keys(wr, &now).await?;
-        self.ahead = revision;
-        if now.intent.revision == revision {
-            self.sent = now.intent.clone();
-        } else {
-            if let Some((missed, tip)) = self.hub.missed(revision) {
-                for frame in missed {
-                    send(wr, &frame).await?;
-                }
-                self.sent = tip;
-            }
-            self.send_intent(wr, &now).await?;
-        }
-        let mut messages = frame::read_all(rd, MAX_UP, intent.clone());
-        let mut every = beat(&now.intent);
-        drop(now);
-        let mut ping = interval(every);
-        let mut held = None;
-        // When that is looked at next, and when it was last.
-        let mut look = Some(Instant::now());
-        let mut looked = Instant::now();
-        let mut late = None;
-        let (replies_tx, mut replies) = mpsc::channel::<ToNode>(MAX_REQUESTS);
-        let room = Arc::new(Semaphore::new(MAX_REQUESTS));
-        loop {
-            tokio::select! {
-                m = messages.recv() => {
-                    let m = m.unwrap_or(Err(ErrorKind::UnexpectedEof.into()))?;
-                    // Each message is checked: the node may have been removed since the last one.
-                    let admitted = self.admit(&intent.borrow());
-                    if let Err(e) = admitted {
-                        return self.farewell(wr, &mut replies, e).await;
-                    }
-                    self.take(m, &room, &replies_tx);
-                }
-                changed = rounds.changed() => {
-                    changed.map_err(Error::other)?;
-                    let now = rounds.borrow_and_update().clone();
-                    if every != beat(&now.intent) {
-                        every = beat(&now.intent);
-                        ping = interval(every);
-                    }
-                    let admitted = self.admit(&intent.borrow());
-                    if let Err(e) = admitted {
-                        return self.farewell(wr, &mut replies, e).await;
-                    }
-                    self.send_keys(wr, &now).await?;
-                    if self.may_wait(&now.intent) {
-                        late.get_or_insert_with(|| Instant::now() + FOR_MANAGERS);
-                    } else {
-                        self.send_intent(wr, &now).await?;
-                    }
-                }
-                () = sleep_until(late.unwrap_or_else(Instant::now)), if late.is_some() => {
-                    late = None;
-                    let now = rounds.borrow().clone();
-                    self.send_intent(wr, &now).await?;
-                }
-                changed = leader.changed() => {
-                    changed.map_err(Error::other)?;
-                    let now = leader.borrow_and_update().clone();
-                    self.send_leader(wr, &now).await?;
-                }
-                m = self.out.recv() => match m {
-                    Some(m) => send(wr, &frame::encode(&m)?).await?,
-                    None => return Err(Error::other("the node has opened another stream")),
-                },
-                Some(m) = replies.recv() => {
-                    self.renewed(&m);
-                    send(wr, &frame::encode(&m)?).await?;
-                }
-                () = self.held.notified(), if look.is_none() => look = Some(looked + HELD_EVERY),
-                () = sleep_until(look.unwrap_or_else(Instant::now)), if look.is_some() => {
-                    let (all, newest) = self.hub.held(self.node, &intent.borrow().clone());
-                    looked = Instant::now();
-                    // Who is waited for may die, which no report tells.
-                    look = (newest > all.unwrap_or(0)).then(|| looked + HELD_EVERY);
-                    if let Some(version) = all && all != held {
-                        held = all;
-                        send(wr, &frame::encode(&ToNode::Held { version })?).await?;
-                    }
-                }
-                _ = ping.tick() => {
-                    // Also a certificate that ends meanwhile ends the stream.
-                    let admitted = self.admit(&intent.borrow());
-                    if let Err(e) = admitted {
-                        return self.farewell(wr, &mut replies, e).await;
-                    }
-                    send(wr, &frame::encode(&ToNode::Ping)?).await?;
-                }
-            }
-        }
-    }
+        // A node that has just joined must find itself in the first intent that it gets.
+        let mut broadcasts = self.dispatcher.rounds();
+        let first = broadcasts.wait_for(|b| b.intent.revision >= newest).await;
+        let first = first.map_err(Error::other)?.clone();
+        let event = SessionEvent::Opened(self.with_keys(first), self.dispatcher.missed(revision));
+        self.step(event).await?;
 
-    /// A certificate that the node gets on this very stream counts for it from now on: renewing breaks nothing off.
-    fn renewed(&mut self, m: &ToNode) {
-        if let (
-            Some(peer),
-            ToNode::Reply {
-                reply: Ok(ManagerReply::Certificate(issued)),
-                ..
-            },
-        ) = (&mut self.peer, m)
-            && let Ok(new) = PeerId::of_pem(&issued.certificate)
-            && (new.node, &new.key) == (peer.node, &peer.key)
-        {
-            *peer = new;
-        }
-    }
-
-    /// The node is no member any more. If that is what it asked for, it hears so first.
-    async fn farewell(
-        &self,
-        wr: &mut (impl AsyncWrite + Unpin),
-        replies: &mut mpsc::Receiver<ToNode>,
-        refusal: Error,
-    ) -> Result<()> {
-        while self.leaving
-            && let Ok(Some(m)) = timeout(HANDSHAKE, replies.recv()).await
-        {
-            let left = matches!(
-                m,
-                ToNode::Reply {
-                    reply: Ok(ManagerReply::Left),
-                    ..
+        let mut messages = frame::read_all(reader, MAX_UP, self.intent.clone());
+        while let Some(timer) = self.machine.next_timer() {
+            let event = if self.machine.is_leaving() {
+                match timeout_at(timer.into(), self.requests.finished()).await {
+                    Ok(Some((id, reply))) => SessionEvent::Executed(id, reply),
+                    _ => SessionEvent::Timer,
                 }
-            );
-            send(wr, &frame::encode(&m)?).await?;
-            if left {
-                break;
-            }
-        }
-        Err(refusal)
-    }
-
-    async fn send_keys(&mut self, wr: &mut (impl AsyncWrite + Unpin), now: &IntentBroadcast) -> Result<()> {
-        let keys = now.keys(&*self.hub.port).map_err(Error::other)?;
-        if keys != self.keys {
-            send(wr, &frame::encode(&ToNode::Welcome { keys: keys.to_vec() })?).await?;
-            self.keys = keys;
-        }
-        Ok(())
-    }
-
-    async fn send_leader(&self, wr: &mut (impl AsyncWrite + Unpin), leader: &Leader) -> Result<()> {
-        if let Leader::Other { node, addr } = leader {
-            let hint = ToNode::Leader {
-                node: *node,
-                addr: addr.clone(),
+            } else {
+                tokio::select! {
+                    m = messages.recv() => SessionEvent::Received(m.ok_or(ErrorKind::UnexpectedEof)??),
+                    changed = broadcasts.changed() => {
+                        changed.map_err(Error::other)?;
+                        let broadcast = broadcasts.borrow_and_update().clone();
+                        SessionEvent::Broadcast(self.with_keys(broadcast))
+                    }
+                    changed = leader.changed() => {
+                        changed.map_err(Error::other)?;
+                        SessionEvent::LeaderChanged(leader.borrow_and_update().clone())
+                    }
+                    m = self.queue.recv() => {
+                        SessionEvent::Queued(m.ok_or_else(|| Error::other("the node has opened another stream"))?)
+                    }
+                    Some((id, reply)) = self.requests.finished() => SessionEvent::Executed(id, reply),
+                    () = self.acks_changed.notified(), if self.machine.acks_due().is_none() => SessionEvent::AcksChanged,
+                    () = sleep_until(timer.into()) => SessionEvent::Timer,
+                }
             };
-            send(wr, &frame::encode(&hint)?).await?;
+            self.step(event).await?;
         }
         Ok(())
     }
 
-    /// A manager's node has the log; what comes on this stream is for one that was left out of it, and need not hurry.
-    fn may_wait(&self, now: &Intent) -> bool {
-        let role = |i: &Intent| i.nodes.get(&self.node).map(|n| n.role);
-        role(now) == Some(Role::Manager) && role(&self.sent) == role(now)
+    fn with_keys(&self, broadcast: Arc<IntentBroadcast>) -> IntentUpdate {
+        let keys = broadcast.keys(&*self.dispatcher.port);
+        IntentUpdate { broadcast, keys }
     }
 
-    async fn send_intent(&mut self, wr: &mut (impl AsyncWrite + Unpin), now: &IntentBroadcast) -> Result<()> {
-        let revision = now.intent.revision;
-        if revision <= self.ahead && self.sent.revision == 0 {
-            // The node knows more than this manager, which lags: it gets all of what comes after that.
-            return Ok(());
-        }
-        // A node that came back may have been told of a later round already.
-        if revision > self.sent.revision {
-            let frame = self.hub.step(&self.sent, now)?;
-            send(wr, &frame).await?;
-            self.sent = now.intent.clone();
-        }
-        Ok(())
-    }
-
-    fn take(&mut self, m: ToManager, room: &Arc<Semaphore>, replies: &mpsc::Sender<ToNode>) {
-        match m {
-            ToManager::Report(r) => self.hub.report(self.node, *r),
-            ToManager::Answer { id, answer } => self.hub.answered(self.node, id, answer),
-            ToManager::Request { id, request } => {
-                self.leaving |= matches!(request, ManagerRequest::Leave);
-                let (hub, node) = (self.hub.clone(), self.node);
-                let (replies, permit) = (replies.clone(), room.clone().try_acquire_owned());
-                tokio::spawn(async move {
-                    let reply = match permit {
-                        Ok(_permit) => answer(&hub, node, request).await,
-                        Err(_) => Err(ApiError::new(
-                            Code::Unavailable,
-                            format!("{MAX_REQUESTS} requests of {node} are under way"),
-                            "again in a second",
-                        )),
-                    };
-                    let _ = replies.send(ToNode::Reply { id, reply }).await;
-                });
+    /// Handles an event, and then the events that its actions produce.
+    async fn step(&mut self, event: SessionEvent) -> Result<()> {
+        let mut next = Some(event);
+        while let Some(event) = next.take() {
+            let actions = self.machine.handle(&self.now(), event);
+            for action in actions {
+                next = self.perform(action).await?.or(next);
             }
-            // A second hello changes nothing.
-            ToManager::Hello { .. } | ToManager::Ping | ToManager::Raft { .. } | ToManager::Http => {}
+        }
+        Ok(())
+    }
+
+    fn now(&self) -> SessionNow {
+        SessionNow {
+            time: Instant::now(),
+            wall: SystemTime::now(),
+            intent: self.intent.borrow().clone(),
         }
     }
-}
 
-/// A node that does not read is cut off: what it misses it gets when it comes again.
-async fn send(wr: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<()> {
-    timeout(IDLE, async {
-        wr.write_all(frame).await?;
-        wr.flush().await
-    })
-    .await?
-}
-
-async fn answer(
-    hub: &Dispatcher,
-    node: NodeId,
-    request: ManagerRequest,
-) -> std::result::Result<ManagerReply, ApiError> {
-    let port = &hub.port;
-    match request {
-        ManagerRequest::NeedBlock { vni } => {
-            let number = port.need_block(node, vni).await?;
-            Ok(ManagerReply::Block { number })
+    async fn perform(&mut self, action: SessionAction) -> Result<Option<SessionEvent>> {
+        let (dispatcher, writer) = (self.dispatcher, &mut self.writer);
+        match action {
+            SessionAction::Send(message) => frame::send(writer, &frame::encode(&message)?).await?,
+            SessionAction::SendFrame(bytes) => frame::send(writer, &bytes).await?,
+            SessionAction::SendDelta { from, to } => frame::send(writer, &dispatcher.step(&from, &to)?).await?,
+            SessionAction::StoreReport(report) => dispatcher.report(self.node, *report),
+            SessionAction::DeliverAnswer(id, answer) => dispatcher.answered(self.node, id, answer),
+            SessionAction::Execute(id, request) => self.requests.start(dispatcher, self.node, id, request),
+            SessionAction::CountAcks => {
+                let intent = self.intent.borrow().clone();
+                let (by_all, newest) = dispatcher.held(self.node, &intent);
+                return Ok(Some(SessionEvent::AcksCounted { by_all, newest }));
+            }
+            SessionAction::Close(error) => return Err(error),
         }
-        ManagerRequest::ReleaseBlocks { vni, blocks } => {
-            let blocks = blocks.into_iter().collect();
-            port.release_blocks(node, vni, blocks)
-                .await
-                .map(|()| ManagerReply::Released)
-        }
-        ManagerRequest::Query { path } => {
-            let (status, body) = port.query(node, path).await;
-            Ok(ManagerReply::Query { status, body })
-        }
-        ManagerRequest::Raft { old } => port.raft_id(node, old).await.map(|id| ManagerReply::Raft { id }),
-        ManagerRequest::Leave => port.remove_node(node).await.map(|()| ManagerReply::Left),
-        ManagerRequest::Renew { csr } => {
-            let intent = port.intent().borrow().clone();
-            let csr = Csr::parse(&csr)?;
-            let known = intent.nodes.get(&node).filter(|n| n.key == csr.key());
-            let role = known.map(|n| n.role).ok_or_else(|| {
-                ApiError::new(
-                    Code::Forbidden,
-                    format!("the request is not made with the key that {node} joined with"),
-                    "netctl cluster leave\nthen join again",
-                )
-            })?;
-            Ok(ManagerReply::Certificate(port.certify(csr, node, role).await?))
-        }
+        Ok(None)
     }
 }
