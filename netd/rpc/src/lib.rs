@@ -45,6 +45,6 @@ pub const MAX_UP: usize = 4 << 20;
 pub const MAX_DOWN: usize = 64 << 20;
 
 /// Both sides say something at least this often: the cluster's `dispatcher-heartbeat`.
-pub fn beat(intent: &Intent) -> Duration {
+fn beat(intent: &Intent) -> Duration {
     intent.settings.dispatcher_heartbeat()
 }

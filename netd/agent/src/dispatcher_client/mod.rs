@@ -1,6 +1,9 @@
 //! The node's side of the stream to a manager.
 
+mod dial;
 mod driver;
+mod machine;
+mod pending;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +13,7 @@ use std::{
 };
 
 use cluster::seal::GossipKey;
-use driver::ClientLoop;
+use driver::{ClientInputs, ClientOutputs};
 use model::{
     api::IntentTransfers,
     error::{ApiError, Code},
@@ -21,6 +24,7 @@ use netd_rpc::{
     IntentWatch, LocalManager, MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport},
 };
+use pending::PendingRequest;
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
@@ -49,16 +53,12 @@ pub struct DispatcherClientConfig {
 }
 
 type ClientRequest = (NodeQuery, oneshot::Sender<NodeAnswer>);
-type Waiting = (
-    ManagerRequest,
-    oneshot::Sender<std::result::Result<ManagerReply, ApiError>>,
-);
 
 /// Handle of the stream; clones are the same one. It ends when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct DispatcherClient {
     report: watch::Sender<Option<NodeReport>>,
-    requests: mpsc::Sender<Waiting>,
+    requests: mpsc::Sender<PendingRequest>,
     connected: watch::Receiver<bool>,
     held: watch::Receiver<u64>,
     taken: watch::Receiver<IntentTransfers>,
@@ -95,28 +95,23 @@ impl DispatcherClient {
             anew: Arc::default(),
             also: Arc::default(),
         };
-        let run = ClientLoop {
-            config,
-            reports: report.subscribe(),
-            waiting,
-            asks,
-            connected,
-            held,
-            taken,
-            keys,
+        let inputs = ClientInputs {
+            report: report.subscribe(),
+            requests: waiting,
             preferred: prefer.subscribe(),
-            leader,
-            places: handle.places.subscribe(),
-            anew: handle.anew.clone(),
-            also: handle.also.subscribe(),
-            resync: false,
-            heard: None,
-            hint: None,
-            pending: BTreeMap::new(),
-            count: 0,
+            gossiped: handle.places.subscribe(),
+            discovered: handle.also.subscribe(),
+            address_changed: handle.anew.clone(),
         };
-        drop(report);
-        tokio::spawn(run.forever());
+        let outputs = ClientOutputs {
+            queries: asks,
+            connected,
+            acked: held,
+            transfers: taken,
+            keys,
+            leader,
+        };
+        tokio::spawn(driver::run(config, inputs, outputs));
         (handle, asked)
     }
 
@@ -130,7 +125,7 @@ impl DispatcherClient {
     }
 
     /// Asks for one more address block: its number. The intent that holds it comes by itself.
-    pub async fn need_block(&self, vni: Vni) -> std::result::Result<u32, ApiError> {
+    pub async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
         match self.request(ManagerRequest::NeedBlock { vni }).await? {
             ManagerReply::Block { number } => Ok(number),
             _ => Err(odd()),
@@ -138,7 +133,7 @@ impl DispatcherClient {
     }
 
     /// Gives address blocks back. The intent without them comes by itself.
-    pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> std::result::Result<(), ApiError> {
+    pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> Result<(), ApiError> {
         match self.request(ManagerRequest::ReleaseBlocks { vni, blocks }).await? {
             ManagerReply::Released => Ok(()),
             _ => Err(odd()),
@@ -146,7 +141,7 @@ impl DispatcherClient {
     }
 
     /// Reads a path of a manager's API: HTTP status and JSON.
-    pub async fn query(&self, path: impl Into<String>) -> std::result::Result<(u16, String), ApiError> {
+    pub async fn query(&self, path: impl Into<String>) -> Result<(u16, String), ApiError> {
         match self.request(ManagerRequest::Query { path: path.into() }).await? {
             ManagerReply::Query { status, body } => Ok((status, body)),
             _ => Err(odd()),
@@ -154,7 +149,7 @@ impl DispatcherClient {
     }
 
     /// Asks for a new certificate.
-    pub async fn renew(&self, csr: String) -> std::result::Result<Issued, ApiError> {
+    pub async fn renew(&self, csr: String) -> Result<Issued, ApiError> {
         match self.request(ManagerRequest::Renew { csr }).await? {
             ManagerReply::Certificate(issued) => Ok(issued),
             _ => Err(odd()),
@@ -162,12 +157,12 @@ impl DispatcherClient {
     }
 
     /// Asks to be taken out of the cluster.
-    pub async fn leave(&self) -> std::result::Result<(), ApiError> {
+    pub async fn leave(&self) -> Result<(), ApiError> {
         self.request(ManagerRequest::Leave).await.map(|_| ())
     }
 
     /// Asks for an id in Raft to begin a log under; `old` is the one that the intent gives this node.
-    pub async fn raft_id(&self, old: u64) -> std::result::Result<u64, ApiError> {
+    pub async fn raft_id(&self, old: u64) -> Result<u64, ApiError> {
         match self.request(ManagerRequest::Raft { old }).await? {
             ManagerReply::Raft { id } => Ok(id),
             _ => Err(odd()),
@@ -224,7 +219,7 @@ impl DispatcherClient {
         self.keys.clone()
     }
 
-    async fn request(&self, request: ManagerRequest) -> std::result::Result<ManagerReply, ApiError> {
+    async fn request(&self, request: ManagerRequest) -> Result<ManagerReply, ApiError> {
         let away = |what: &str| {
             ApiError::new(
                 Code::Unavailable,
@@ -247,7 +242,7 @@ impl DispatcherClient {
 fn odd() -> ApiError {
     ApiError::new(
         Code::Internal,
-        "the manager answers another question than was asked",
+        "the manager's reply does not match the request",
         "run the same version of netd on all nodes",
     )
 }
