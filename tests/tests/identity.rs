@@ -121,7 +121,7 @@ fn everything_rotates_and_no_request_is_lost() {
         // Certificates have been renewed under all this.
         for node in [n1, n2, n3] {
             eventually("two renewals by time", SOON, || {
-                Ok(node.netd_log()?.matches("its time has come").count() >= 2)
+                Ok(node.netd_log()?.matches("renewal was due").count() >= 2)
             })?;
         }
         let later = custody(n1)?;

@@ -1,0 +1,97 @@
+//! Exchanges a certificate that peers refuse for a new one. The node proves its identity with its key.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    time::{Duration, SystemTime},
+};
+
+use model::{
+    ApiError,
+    intent::{Intent, Role},
+};
+use netd_identity::{Credentials, IdentityError, Issued, NodeKey, Tls, Vault, binding};
+use netd_rpc::{
+    HANDSHAKE, MAX_JOIN, frame,
+    message::{JoinAnswer, Opening, ReturnRequest},
+};
+use rand::seq::SliceRandom;
+use tokio::{net::TcpStream, time::timeout};
+
+/// Longest wait for a manager while this node starts.
+const REVIVE: Duration = Duration::from_secs(3);
+/// How long a manager may take; the external signer may be slow.
+const ANSWER: Duration = Duration::from_secs(15);
+
+/// Trades in a certificate that has ended, before anything else is begun: without it no other node says what this one has
+/// missed.
+pub async fn revive(held: &mut Credentials, intent: &Intent, key: &NodeKey, vault: &Vault, tls: &Tls) {
+    if tls.not_after() > SystemTime::now() {
+        return;
+    }
+    match timeout(REVIVE, at_any_manager(tls, key, held, intent)).await {
+        Ok(Ok(issued)) => {
+            held.take(issued);
+            match held.save(vault).and_then(|()| tls.replace(held, key)) {
+                Ok(()) => tracing::info!("the certificate had expired and was traded in for a new one"),
+                Err(e) => tracing::warn!("the new certificate cannot be used: {e}"),
+            }
+        }
+        Ok(Err(e)) => tracing::warn!("the certificate has expired, and no manager has replaced it yet: {e:#}"),
+        Err(_) => tracing::warn!("the certificate has expired, and no manager answers yet"),
+    }
+}
+
+/// Trades the certificate in at any manager that answers.
+pub(super) async fn at_any_manager(
+    tls: &Tls,
+    key: &NodeKey,
+    held: &Credentials,
+    intent: &Intent,
+) -> anyhow::Result<Issued> {
+    let others = intent
+        .nodes
+        .iter()
+        .filter(|(id, n)| n.role == Role::Manager && **id != held.node);
+    let known = others.filter_map(|(_, n)| n.rpc.as_ref()?.parse().ok());
+    let first = held.managers.iter().filter_map(|m| m.parse().ok());
+    let all: BTreeSet<SocketAddr> = known.chain(first).collect();
+    let mut all: Vec<SocketAddr> = all.into_iter().collect();
+    all.shuffle(&mut rand::rng());
+    let mut last = anyhow::anyhow!("no other manager's address is known");
+    for addr in all {
+        match trade_in(tls, addr, key, held).await {
+            Ok(issued) => return Ok(issued),
+            Err(e) => last = e.context(addr.to_string()),
+        }
+    }
+    Err(last)
+}
+
+/// Trades the certificate in at one manager.
+pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credentials) -> anyhow::Result<Issued> {
+    let connect = async {
+        let tcp = TcpStream::connect(addr).await?;
+        tcp.set_nodelay(true)?;
+        tls.connect_bare(tcp).await
+    };
+    let (mut stream, manager) = timeout(HANDSHAKE, connect).await??;
+    if manager.role != Role::Manager || manager.cluster != old.cluster {
+        anyhow::bail!(IdentityError::NotOurs("it is not a manager of this cluster"));
+    }
+    let request = Opening::Return(ReturnRequest {
+        certificate: old.certificate.clone(),
+        csr: key.csr("netd")?,
+        proof: key.sign(&binding(stream.get_ref().1)?)?,
+    });
+    let talk = async {
+        frame::write(&mut stream, &request).await?;
+        frame::read::<Result<JoinAnswer, ApiError>>(&mut stream, MAX_JOIN).await
+    };
+    let answer = timeout(ANSWER, talk).await??;
+    let answer = answer.map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
+    if (&answer.cluster, answer.node) != (&old.cluster, old.node) {
+        anyhow::bail!(IdentityError::NotOurs("its reply names another node or cluster"));
+    }
+    Ok(answer.issued)
+}
