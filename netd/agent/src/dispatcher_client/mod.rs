@@ -65,9 +65,9 @@ pub struct DispatcherClient {
     keys: watch::Receiver<Vec<GossipKey>>,
     prefer: watch::Sender<Option<SocketAddr>>,
     leader: watch::Receiver<Option<NodeId>>,
-    places: Arc<watch::Sender<BTreeMap<NodeId, SocketAddr>>>,
-    anew: Arc<Notify>,
-    also: Arc<watch::Sender<Vec<SocketAddr>>>,
+    gossiped: Arc<watch::Sender<BTreeMap<NodeId, SocketAddr>>>,
+    address_changed: Arc<Notify>,
+    discovered: Arc<watch::Sender<Vec<SocketAddr>>>,
 }
 
 impl DispatcherClient {
@@ -91,17 +91,17 @@ impl DispatcherClient {
             keys: keys.subscribe(),
             prefer: prefer.clone(),
             leader: leader.subscribe(),
-            places: Arc::default(),
-            anew: Arc::default(),
-            also: Arc::default(),
+            gossiped: Arc::default(),
+            address_changed: Arc::default(),
+            discovered: Arc::default(),
         };
         let inputs = ClientInputs {
             report: report.subscribe(),
             requests: waiting,
             preferred: prefer.subscribe(),
-            gossiped: handle.places.subscribe(),
-            discovered: handle.also.subscribe(),
-            address_changed: handle.anew.clone(),
+            gossiped: handle.gossiped.subscribe(),
+            discovered: handle.discovered.subscribe(),
+            address_changed: handle.address_changed.clone(),
         };
         let outputs = ClientOutputs {
             queries: asks,
@@ -128,7 +128,7 @@ impl DispatcherClient {
     pub async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
         match self.request(ManagerRequest::NeedBlock { vni }).await? {
             ManagerReply::Block { number } => Ok(number),
-            _ => Err(odd()),
+            _ => Err(wrong_reply()),
         }
     }
 
@@ -136,7 +136,7 @@ impl DispatcherClient {
     pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> Result<(), ApiError> {
         match self.request(ManagerRequest::ReleaseBlocks { vni, blocks }).await? {
             ManagerReply::Released => Ok(()),
-            _ => Err(odd()),
+            _ => Err(wrong_reply()),
         }
     }
 
@@ -144,7 +144,7 @@ impl DispatcherClient {
     pub async fn query(&self, path: impl Into<String>) -> Result<(u16, String), ApiError> {
         match self.request(ManagerRequest::Query { path: path.into() }).await? {
             ManagerReply::Query { status, body } => Ok((status, body)),
-            _ => Err(odd()),
+            _ => Err(wrong_reply()),
         }
     }
 
@@ -152,7 +152,7 @@ impl DispatcherClient {
     pub async fn renew(&self, csr: String) -> Result<Issued, ApiError> {
         match self.request(ManagerRequest::Renew { csr }).await? {
             ManagerReply::Certificate(issued) => Ok(issued),
-            _ => Err(odd()),
+            _ => Err(wrong_reply()),
         }
     }
 
@@ -165,7 +165,7 @@ impl DispatcherClient {
     pub async fn raft_id(&self, old: u64) -> Result<u64, ApiError> {
         match self.request(ManagerRequest::Raft { old }).await? {
             ManagerReply::Raft { id } => Ok(id),
-            _ => Err(odd()),
+            _ => Err(wrong_reply()),
         }
     }
 
@@ -176,22 +176,22 @@ impl DispatcherClient {
 
     /// Managers' addresses as gossip tells them: a manager that has moved is found before the log's word can come. The
     /// stream to one whose address changes begins anew.
-    pub fn managers_at(&self, places: BTreeMap<NodeId, SocketAddr>) {
-        self.places.send_if_modified(|old| {
-            let new = *old != places;
-            *old = places;
+    pub fn managers_at(&self, gossiped: BTreeMap<NodeId, SocketAddr>) {
+        self.gossiped.send_if_modified(|old| {
+            let new = *old != gossiped;
+            *old = gossiped;
             new
         });
     }
 
     /// Addresses where managers may be, beside those that are known.
     pub fn also(&self, found: Vec<SocketAddr>) {
-        self.also.send_replace(found);
+        self.discovered.send_replace(found);
     }
 
     /// This node's own address has changed: what hangs on the old one would only be missed after a while.
     pub fn anew(&self) {
-        self.anew.notify_one();
+        self.address_changed.notify_one();
     }
 
     /// Who leads the managers, as far as the one at the other end knows.
@@ -239,7 +239,7 @@ impl DispatcherClient {
     }
 }
 
-fn odd() -> ApiError {
+fn wrong_reply() -> ApiError {
     ApiError::new(
         Code::Internal,
         "the manager's reply does not match the request",
