@@ -214,13 +214,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_door_has_examples() {
+    fn every_target_has_examples() {
         assert_eq!(example_intent().placements.len(), 1);
         let mut names = std::collections::BTreeSet::new();
-        for door in all() {
-            assert!(!(door.seeds)().is_empty(), "{}", door.name);
-            assert!((door.seeds)().iter().any(|s| !s.is_empty()), "{}", door.name);
-            assert!(names.insert(door.name), "{} twice", door.name);
+        for target in all() {
+            assert!(!(target.seeds)().is_empty(), "{}", target.name);
+            assert!((target.seeds)().iter().any(|s| !s.is_empty()), "{}", target.name);
+            assert!(names.insert(target.name), "{} twice", target.name);
         }
         assert!(netd_manager::backup::open(&netd_manager::backup::example(b"long enough"), b"long enough").is_ok());
     }
