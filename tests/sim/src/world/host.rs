@@ -1,4 +1,4 @@
-//! A host: a manager's thread around the core, power, disk, and the duties of a leader's daemon.
+//! A simulated host: its power, its disk and the thread that runs its Raft node.
 
 use std::{
     collections::{BTreeMap, VecDeque},
