@@ -38,6 +38,38 @@ fn created_scaled_restarted_removed() {
         let refused = n2.netctl("service scale web=1")?;
         ensure!(refused.code == 1 && refused.stderr.contains("hint:"), "{refused:?}");
 
+        for words in [
+            "service ps nobody",
+            "service logs nobody",
+            "task inspect web.9",
+            "node ps nowhere",
+        ] {
+            let (worker, manager) = (n2.netctl(words)?, n1.netctl(words)?);
+            ensure!(
+                worker.code != 0 && worker.code == manager.code,
+                "{worker:?}, {manager:?}"
+            );
+            ensure!(
+                worker.stderr.lines().next() == manager.stderr.lines().next(),
+                "{worker:?}, {manager:?}"
+            );
+        }
+
+        let refused = n1.netctl("service create --replicas 3 -p 8080:80 nginx")?;
+        ensure!(refused.code != 0 && refused.stderr.contains("command"), "{refused:?}");
+        ensure!(
+            inspect_service(n1, "nginx").is_err(),
+            "a service without a command was created"
+        );
+
+        let before = n1.processes("lab-tool serve --port 80")?;
+        n1.netctl("service update web --force")?.ok()?;
+        let after = n1.processes("lab-tool serve --port 80")?;
+        ensure!(
+            after.len() == 1 && after != before,
+            "--force left {after:?} of {before:?}"
+        );
+
         n1.netctl("service scale web=6")?.ok()?;
         running(n1, 6)?;
         n1.netctl("service scale web=2")?.ok()?;
@@ -81,6 +113,10 @@ fn created_scaled_restarted_removed() {
                 let log = n1.netctl("service logs job -q")?.ok()?.stdout;
                 ensure!(log == format!("{said}\n").repeat(3), "{log}");
                 Ok(true)
+            })?;
+            eventually("a worker to list the job as complete", Duration::from_secs(20), || {
+                let list = n2.netctl("service ls")?.ok()?.stdout;
+                Ok(list.lines().any(|l| l.starts_with("job") && l.contains("complete")))
             })?;
             n1.netctl("service rm job")?.ok()?;
         }
