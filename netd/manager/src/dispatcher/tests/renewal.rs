@@ -178,3 +178,20 @@ async fn a_removed_node_says_so() {
         .unwrap();
     assert!(told.contains("is not in the cluster"), "{told}");
 }
+
+#[tokio::test]
+async fn a_certificate_that_cannot_be_stored_is_requested_again_with_pauses() {
+    let m = manager().await;
+    let mut n = keeper(&m, "unwritable").await;
+    let id = Credentials::load(&n.vault).unwrap().unwrap().node;
+    // A folder in the way of the temporary file fails each write.
+    std::fs::create_dir(n.dir.join("identity/credentials.json.new")).unwrap();
+    let start = std::time::Instant::now();
+    m.port.change(|i| i.nodes.get_mut(&id).unwrap().role = Role::Manager);
+    for _ in 0..4 {
+        soon(n.trouble.changed()).await.unwrap();
+        let problem = n.trouble.borrow_and_update().clone().unwrap();
+        assert!(problem.contains("credentials.json"), "{problem}");
+    }
+    assert!(start.elapsed() >= Duration::from_millis(250 + 500 + 1000));
+}
