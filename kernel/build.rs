@@ -1,5 +1,5 @@
-//! Refuses to build with an eBPF object that is not of the sources beside it: `ebpf/netd.bpf.lock` holds the hashes of
-//! both. Whoever only builds netd needs no toolchain for BPF.
+//! Fails the build if the committed eBPF object does not match its sources. `ebpf/netd.bpf.lock` holds the hashes of
+//! both, so building netd needs no BPF toolchain.
 
 use std::{fmt::Write as _, fs, path::Path, process::exit};
 
@@ -15,7 +15,7 @@ fn main() {
     }
 }
 
-/// Compares every hash of the lock; gives that of the object.
+/// Verifies every hash in the lock and returns the object's.
 fn check(root: &Path) -> Result<String, String> {
     for watched in [
         "ebpf/netd.bpf.lock",
@@ -62,7 +62,7 @@ fn compare(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
     }
 }
 
-/// A source that the lock does not know is a change too.
+/// Fails if a source file is missing from the lock.
 fn unknown(root: &Path, dir: &str, known: &[String]) -> Result<(), String> {
     for entry in fs::read_dir(root.join(dir)).map_err(|e| format!("{dir}: {e}"))? {
         let entry = entry.map_err(|e| format!("{dir}: {e}"))?;

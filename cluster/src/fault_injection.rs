@@ -1,22 +1,20 @@
-//! Planted faults, to see whether the simulator finds them. They exist with the feature `mutants` alone, which netd does
-//! not compile with; without it every question is answered at compile time, and the answer is no.
+//! Injected faults that check whether the simulator detects bugs. They need the feature `mutants`, which netd refuses
+//! to compile with. Without it, every check is a constant `false`.
 
 /// Whether planted faults are compiled in.
 pub const PLANTED: bool = cfg!(feature = "mutants");
 
 macro_rules! mutants {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A fault.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mutant {
             $($(#[doc = $doc])+ $name,)+
         }
 
         impl Mutant {
-            /// All there are.
             pub const ALL: &[Mutant] = &[$(Mutant::$name,)+];
 
-            /// What it does wrong.
+            /// Describes the fault.
             pub fn about(self) -> &'static str {
                 match self {
                     $(Mutant::$name => concat!($($doc),+).trim_ascii(),)+
@@ -104,7 +102,7 @@ pub(crate) fn on(m: Mutant) -> bool {
     ON.get() == Some(m)
 }
 
-/// Whether a fault is on: none ever is.
+/// Always `false` without the feature.
 #[cfg(not(feature = "mutants"))]
 pub(crate) const fn on(_: Mutant) -> bool {
     false

@@ -1,8 +1,8 @@
-//! Pure core of the cluster: what was agreed ([`state`], fed by [`raft`], kept by [`log`], all three in a [`manager`]) and what is told
-//! ([`rows`], [`membership`]).
+//! The cluster's pure core: the replicated state machine with Raft and its log, placement, rollouts, and gossip's rows
+//! and membership.
 //!
-//! No clock, no socket, no thread, no ambient randomness: time, entropy and bytes come in as arguments, decisions and
-//! bytes go out. The shells are in netd: `store` drives a [`manager`], `gossip` drives `membership` and `rows`.
+//! It uses no clock, socket, thread or ambient randomness. Time, entropy and bytes come in as arguments; decisions and
+//! bytes go out. netd and the simulator drive it.
 
 pub mod fault_injection;
 pub mod gossip;

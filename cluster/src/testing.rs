@@ -7,7 +7,7 @@ use model::{Intent, Mac, NodeId, NodeRow, Row, RowBody, RowKey, intent, row::Dat
 
 use crate::rows::Facts;
 
-/// Members at these addresses, from node 1 on; what each tells of itself.
+/// Members with these addresses, numbered from 1, and their node rows.
 pub fn members(at: &[&str]) -> (Intent, Facts) {
     let (mut intent, mut facts) = (Intent::default(), Facts::default());
     for (id, at) in (1..).map(NodeId).zip(at) {
@@ -66,6 +66,6 @@ pub fn example_intent() -> Intent {
         "blocks": { "4096": { "256": 1, "257": 2 } },
         "placements": { "web": { "1": [[1, 2]], "2": [[3, 3]] } },
     });
-    // A test says that it reads.
+    // A test checks that this parses.
     serde_json::from_value(json).unwrap_or_default()
 }

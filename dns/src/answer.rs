@@ -1,4 +1,4 @@
-//! From a query to a reply.
+//! Builds the reply to a DNS query.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,27 +9,26 @@ use crate::{
     wire::{self, BadQuery, CLASS_IN, QUESTION_NAME, Query, Reply, Section, Transport, rcode, rtype},
 };
 
-/// What becomes of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryAction {
     /// `out` holds the reply.
     Reply,
-    /// It is to be asked of others ([`crate::foreign`]); `out` is empty.
+    /// Ask an upstream resolver; `out` is empty.
     Forward,
-    /// It is no query, and an answer might start a loop; `out` is empty.
+    /// Not a query, and a reply might start a loop; `out` is empty.
     Drop,
 }
 
-/// Our zone is everything that has no other home, so its SOA stands at the root, as in a root server's own answers
-/// (RFC 2308 2.1). Both names are reserved by RFC 6761. Serial 1, refresh 3600, retry 1200, expire 604800, minimum
-/// [`TTL`].
+/// Our names have no common suffix, so the SOA is at the root, as in a root server's answers (RFC 2308 2.1). Both names
+/// are reserved by RFC 6761. Serial 1, refresh 3600, retry 1200, expire 604800, minimum [`TTL`].
 const SOA: &[u8] = b"\x09localhost\0\x06nobody\x07invalid\0\0\0\0\x01\0\0\x0e\x10\0\0\x04\xb0\0\x09\x3a\x80\0\0\0\x01";
 const ROOT: &[u8] = &[0];
 
-/// Answers a query as `view` sees the cluster. `spin` (a counter or a random number) chooses the order of addresses.
+/// Answers a query with the names visible in `view`. `spin`, a counter or random number, selects the order of
+/// addresses.
 ///
-/// Any input is good: what is malformed gets FORMERR or is dropped. Questions for ANY (RFC 8482), zone transfers and classes other than IN
-/// are refused. Foreign names do not exist where every network of the view is internal.
+/// Accepts any input: malformed messages get FORMERR or are dropped. Refuses ANY (RFC 8482), zone transfers and classes
+/// other than IN. External names do not exist if all networks of the view are internal.
 pub fn answer(
     table: &NameTable,
     view: &View,
@@ -51,9 +50,9 @@ pub fn answer(
         Some(rcode) => Err(rcode),
         None => match find(table, view, &query.name, query.qtype) {
             LookupResult::Foreign if table.forwards(view) => return QueryAction::Forward,
-            // A network that was made a moment ago: whether it lets foreign names in is not known yet.
+            // The table does not know this new network yet, so it may or may not be internal.
             LookupResult::Foreign if !table.knows(view) => Err(rcode::SERVFAIL),
-            // Not REFUSED: some clients take that for silence, and wait.
+            // Not REFUSED: some clients ignore that and wait for a timeout.
             LookupResult::Foreign if query.name.labels().len() > 0 => Ok(LookupResult::Nothing),
             LookupResult::Foreign => Ok(LookupResult::Empty),
             found => Ok(found),
@@ -89,7 +88,8 @@ fn refusal(query: &Query<'_>) -> Option<u8> {
     }
 }
 
-/// Writes the records that were asked for; `false`: the name has none of that type (a SOA says so).
+/// Writes the requested records. Returns `false` if the name has none of that type, in which case the reply carries a
+/// SOA.
 fn write(table: &NameTable, query: &Query<'_>, found: &LookupResult<'_>, spin: u32, reply: &mut Reply<'_, '_>) -> bool {
     let pointer = |reply: &mut Reply<'_, '_>, name: &[u8]| {
         reply.record(Section::Answer, &QUESTION_NAME, rtype::PTR, TTL, &[name]);
@@ -121,7 +121,7 @@ fn write(table: &NameTable, query: &Query<'_>, found: &LookupResult<'_>, spin: u
             let Some(target) = table.wire(*vni, service, Form::Vip) else {
                 return false;
             };
-            // Where the target's name will stand: after the pointer, type, class, TTL, length, priority, weight, port.
+            // Offset of the target name: after pointer, type, class, TTL, length, priority, weight and port.
             let at = reply.len() + 2 + 10 + 6;
             let number = port.to_be_bytes();
             // Priority 0, weight 1: there is one target, the VIP, which balances.
@@ -152,11 +152,11 @@ fn addresses(qtype: u16, a: &Addresses, spin: u32, reply: &mut Reply<'_, '_>) ->
     }
 }
 
-/// Each once: the first one takes turns with `spin`, and each is followed by another one each time, so that what falls
-/// to a task that does not answer is spread over all others.
+/// Yields each item once. `spin` varies both the first item and the step, so that clients of a dead task fall back
+/// evenly on the others.
 fn shuffled<T>(all: &[T], spin: u32) -> impl Iterator<Item = &T> {
     let (n, spin) = (all.len().max(1), spin as usize);
-    // Any step that has no divisor in common with the length meets each place once; n + 1 is one.
+    // A step coprime to the length visits each index once; n + 1 always qualifies.
     let round = (spin / n).wrapping_mul(0x9e37_79b1) >> 7;
     let from = round % n + 1;
     let step = (from..=n + 1).find(|s| coprime(*s, n)).unwrap_or(1);
@@ -170,7 +170,7 @@ fn coprime(mut a: usize, mut b: usize) -> bool {
     a == 1
 }
 
-/// Addresses of the name at `at`, so that the client need not ask again; left out when they do not fit.
+/// Adds the addresses of the name at offset `at` as additional records, if they fit. This saves the client a query.
 fn extra(a: &Addresses, at: usize, reply: &mut Reply<'_, '_>) {
     let Ok(at) = u16::try_from(at) else { return };
     let owner = (0xc000 | at).to_be_bytes();

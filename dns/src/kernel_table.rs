@@ -1,4 +1,4 @@
-//! The names that a program in the kernel answers from (CONTRACTS 8; EBPF, Names in the kernel).
+//! The name table for a DNS responder in the kernel (docs/design/datapaths.md, "Names in the kernel").
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,9 @@ use model::Vni;
 
 use crate::table::{Addresses, Form, NameTable, wire};
 
-/// Key of the kernel's table. The program looks a name up for each network of the asker's view, in the view's order.
+/// The kernel program looks a name up in each network of the client's view, in order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KernelNameKey {
-    /// Network.
     pub network: Vni,
     /// Name in wire form (RFC 1035 3.1), lower case, with the root's octet; at most 141 octets.
     pub name: Vec<u8>,

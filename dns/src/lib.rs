@@ -1,12 +1,16 @@
-//! Pure core: names, views and answers.
+//! DNS core: names, views and answers. Uses no clock, socket or randomness.
 //!
-//! A [`Table`] holds every name of the cluster, built from intent and facts; a [`View`] says which networks an asker may
-//! see. [`answer`] turns a query into a reply, or says that it must be forwarded; [`foreign`] is the part of forwarding
-//! that needs no socket. [`kernel::entries`] yields the same names for the program that answers in the kernel.
+//! A `NameTable` holds every name of the cluster, built from intent and facts. A `View` lists the networks that a
+//! client may see. `answer` replies to a query or asks the caller to forward it. `UpstreamQuery` does the part of
+//! forwarding that needs no socket.
 //!
-//! What is ours, and never forwarded: `X`, `tasks.X`, `<slot>.X` and `_port._proto.X` of a service X, each also with the name
-//! of a network behind it that the service is on; addresses (A, AAAA, SRV) of any other name of one label; reverse names of
-//! addresses in our subnets. Keys of zones (DS, DNSKEY) are always forwarded. Absent here: clocks, sockets, randomness.
+//! These queries are never forwarded:
+//!
+//! - `X`, `tasks.X`, `<slot>.X` and `_port._proto.X` of a service X, also with one of its networks as a suffix;
+//! - A, AAAA and SRV for any other single-label name;
+//! - reverse names of addresses in our subnets.
+//!
+//! Queries for zone keys (DS, DNSKEY) are always forwarded.
 
 mod answer;
 pub mod kernel_table;
@@ -20,8 +24,8 @@ pub use answer::{QueryAction, answer};
 pub use table::{Addresses, NameTable, View};
 pub use wire::{Transport, rcode};
 
-/// Time to live of our answers, seconds. 1, not 0: a name follows a health change within the convergence bound (5 s,
-/// FAULTS P9), and some resolvers take 0 for "ask again for each use, also within one connection attempt".
+/// In seconds. Short, so that a name follows a health change within the 5 s convergence bound. Not 0: some resolvers
+/// would then query again for each use, even within one connection attempt.
 pub const TTL: u32 = 1;
 
 #[cfg(test)]

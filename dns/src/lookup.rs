@@ -1,4 +1,4 @@
-//! Which names are ours, and what they stand for.
+//! Looks a name up, and decides whether it belongs to the cluster.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -11,14 +11,13 @@ use crate::{
     wire::{QName, rtype},
 };
 
-/// What a name is.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LookupResult<'t> {
-    /// Somebody else's: to be forwarded.
+    /// Not a cluster name: forward the query.
     Foreign,
-    /// Ours, and there is no such name.
+    /// NXDOMAIN.
     Nothing,
-    /// Ours; it has no records of its own (a network's name, part of a reverse name).
+    /// The name exists but has no records: a network's name, or part of a reverse name.
     Empty,
     /// A service, its tasks, or one of them.
     Addresses(&'t Addresses),
@@ -29,15 +28,15 @@ pub(crate) enum LookupResult<'t> {
         port: u16,
         addresses: &'t Addresses,
     },
-    /// An address's name.
+    /// A reverse (PTR) name.
     Pointer(&'t Pointer),
     /// `localhost` (RFC 6761 6.3).
     Localhost,
-    /// Address of `localhost`.
+    /// The reverse name of `localhost`.
     LocalhostPointer,
 }
 
-/// The service part of a name: what stands before the network, or the whole name.
+/// A name without its network suffix.
 enum ServicePart<'n> {
     Service(&'n [u8], Form),
     Port(&'n [u8], Proto, &'n [u8]),
@@ -69,9 +68,9 @@ impl<'n> ServicePart<'n> {
     }
 }
 
-/// Finds a name in a view. Ours are the names of services that exist: a network's name alone claims nothing, since it may
-/// be a top-level domain too (`app`, `dev`). A service's name that the view does not show does not exist for the asker,
-/// and is not forwarded either: what others call their services is nobody's business, here or upstream.
+/// Looks a name up in a view. Only names of existing services belong to the cluster. A network's name claims nothing,
+/// since it may also be a top-level domain (`app`, `dev`). A service outside the view gets NXDOMAIN without forwarding,
+/// so its name leaks neither to the client nor upstream.
 pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
     let all: Vec<&[u8]> = name.labels().collect();
     match all.as_slice() {
@@ -97,7 +96,7 @@ pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u
     if let Some(found) = network.and_then(|vni| on_network(table, *vni, &ServicePart::parse(rest)?)) {
         return if seen { found } else { LookupResult::Nothing };
     }
-    // Of one label: no host has such a name, but a top-level domain has other records.
+    // A single label names no public host, but a top-level domain has records of other types.
     match (rest, qtype) {
         ([], rtype::A | rtype::AAAA | rtype::SRV) if seen => LookupResult::Empty,
         ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::Nothing,
@@ -105,8 +104,8 @@ pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u
     }
 }
 
-/// The service part on one network; none: the service is not on it. A port or slot that a service does not have is
-/// said here, so that it is not looked for on the next network.
+/// Looks `part` up in one network. Returns `None` only if the service is not on it, so a missing port or slot ends the
+/// search.
 fn on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Option<LookupResult<'t>> {
     let (service, names) = table.services.get_key_value(part.service())?;
     let on: &ServiceNetworkNames = names.on.get(&vni)?;
@@ -128,7 +127,7 @@ fn on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Opt
     })
 }
 
-/// Reads the numbers of a reverse name, nearest to the root first, as long as they are numbers; at most `most`.
+/// Reads up to `MOST` numeric labels of a reverse name, starting at the root. Stops at the first other label.
 fn numbers<const MOST: usize>(labels: &[&[u8]], read: impl Fn(&[u8]) -> Option<u8>) -> ([u8; MOST], usize) {
     let mut out = [0; MOST];
     let mut n = 0;
@@ -145,7 +144,7 @@ fn reverse4<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> LookupRe
     let Ok(prefix) = Ipv4Net::new(Ipv4Addr::from(octets), 8 * n as u8) else {
         return LookupResult::Foreign;
     };
-    // The loopback's names are everybody's own (RFC 6303 4.2).
+    // Loopback reverse names are always served locally (RFC 6303 4.2).
     let loopback = n > 0 && prefix.addr().is_loopback();
     reverse(table, view, prefix.into(), n == 4, labels.len() == n, loopback)
 }

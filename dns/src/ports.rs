@@ -1,6 +1,6 @@
 //! Names of ports for SRV (`_http._tcp.web`), from IANA's "Service Name and Transport Protocol Port Number Registry".
 
-/// The usual ones; any other port is asked for by its number.
+/// Common ports only. Clients query other ports by number.
 const NAMES: &[(&str, u16)] = &[
     ("amqp", 5672),
     ("amqps", 5671),

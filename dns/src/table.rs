@@ -1,4 +1,4 @@
-//! Every name of the cluster, and who may see which.
+//! The table of all cluster names, and the views that limit what a client sees.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,19 +11,16 @@ use model::{
     EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, Vni, intent::Service, spec::EndpointMode,
 };
 
-/// The networks that a namespace may see. In this order: a short name stands for the first network that has it.
+/// The networks that a namespace may see. A short name resolves in the first one that has it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct View {
-    /// Networks.
     pub networks: Vec<Vni>,
 }
 
 /// Addresses of a name, each family ascending, without duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Addresses {
-    /// IPv4 (A).
     pub v4: Vec<Ipv4Addr>,
-    /// IPv6 (AAAA).
     pub v6: Vec<Ipv6Addr>,
 }
 
@@ -43,14 +40,13 @@ impl Addresses {
 /// A label in lower case.
 pub(crate) type Label = Arc<[u8]>;
 
-/// Every name of the cluster at one moment. A clone shares what is the same in both, and [`Table::follow`] brings the names
-/// of single services up to date.
+/// Every name of the cluster at one moment. Clones share unchanged parts, and `follow` updates single services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NameTable {
     pub(crate) networks: BTreeMap<Label, Vni>,
     pub(crate) by_vni: BTreeMap<Vni, NetworkNames>,
     pub(crate) services: Map<Label, ServiceNames>,
-    /// Names that claim an address, ascending. The first one is its name.
+    /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
     pub(crate) subnets: Vec<IpNet>,
 }
@@ -61,17 +57,16 @@ pub(crate) struct NetworkNames {
     pub(crate) internal: bool,
 }
 
-/// A service's names.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ServiceNames {
     pub(crate) on: BTreeMap<Vni, ServiceNetworkNames>,
-    /// Those that its VIPs have.
+    /// The ports on its VIPs.
     pub(crate) ports: BTreeSet<PortSpec>,
-    /// It has no VIP: its name means its tasks.
+    /// The service has no VIP, so its name resolves to its tasks.
     pub(crate) itself: bool,
-    /// Tasks that are not ready have their names too.
+    /// Names also resolve to tasks that are not ready.
     pub(crate) early: bool,
-    /// Addresses that it claims in [`Table::reverse`], ascending.
+    /// The service's addresses in `NameTable::reverse`, sorted.
     claims: Vec<IpAddr>,
 }
 
@@ -97,13 +92,15 @@ pub(crate) struct ServiceNetworkNames {
     pub(crate) vip: Addresses,
     /// `tasks.web`
     pub(crate) tasks: Addresses,
-    /// Ready tasks that listen nowhere. They are in `tasks` when no other is: else they are still starting.
+    /// Ready tasks that listen on no port. They count as still starting, and appear in `tasks` only if no other task
+    /// does.
     pub(crate) quiet: Addresses,
     /// `<slot>.web`
     pub(crate) slots: BTreeMap<u32, Addresses>,
 }
 
-/// What an address is called. A VIP's name comes first: no endpoint that claims its address takes it over.
+/// The reverse name of an address. VIPs sort first, so an endpoint that claims a VIP's address cannot take over its
+/// name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pointer {
     pub(crate) form: Form,
@@ -127,9 +124,8 @@ fn label(name: &Name) -> Label {
 }
 
 impl NameTable {
-    /// Builds the table from intent and the endpoints of all nodes that are thought alive. Endpoints that are not ready
-    /// have no names, but their addresses have (a reverse lookup in a log should say who it was). Endpoints of services
-    /// or networks that the intent does not hold are passed over.
+    /// Builds the table from the intent and the endpoints of live nodes. Endpoints that are not ready get only reverse
+    /// names, so that logs can identify them. Skips endpoints of unknown services or networks.
     pub fn new<'a>(intent: &Intent, endpoints: impl IntoIterator<Item = &'a EndpointRow>) -> Self {
         let mut out = NameTable::default();
         for (name, network) in &intent.networks {
@@ -152,8 +148,8 @@ impl NameTable {
         out
     }
 
-    /// Brings the names of some services up to date; the networks must be the ones that the table was made with.
-    /// `endpoints`: every endpoint of these services on nodes that are thought alive; others are passed over.
+    /// Updates the names of some services. The networks must be unchanged since the table was built. `endpoints` must
+    /// include all endpoints of these services on live nodes; others are skipped.
     pub fn follow<'a>(
         &mut self,
         intent: &Intent,
@@ -223,7 +219,7 @@ impl NameTable {
         }
         for (service, rows) in of {
             let label = label(service);
-            // Taken out while it is changed: the addresses' names are in the same table.
+            // Removed during the update, because the reverse names borrow the same table.
             let Some(mut names) = self.services.remove(&*label) else {
                 continue;
             };
@@ -255,7 +251,7 @@ impl NameTable {
         names.claims.extend(self.point(row.v4, row.v6, &to));
     }
 
-    /// Claims addresses for a name; which ones.
+    /// Adds reverse entries for a name, and returns the addresses claimed.
     fn point(
         &mut self,
         v4: Option<Ipv4Addr>,
@@ -272,12 +268,11 @@ impl NameTable {
         both.into_iter().flatten()
     }
 
-    /// The name of an address.
     pub(crate) fn pointer(&self, ip: IpAddr) -> Option<&Pointer> {
         self.reverse.get(&ip)?.first()
     }
 
-    /// Whether foreign names are forwarded for a view: some network of it lets its tasks out.
+    /// Whether external names are forwarded: true if any network of the view is not internal.
     pub(crate) fn forwards(&self, view: &View) -> bool {
         view.networks
             .iter()

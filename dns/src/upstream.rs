@@ -1,12 +1,12 @@
-//! Names of others: what forwarding a query takes, apart from sockets and time.
+//! The logic of forwarding a query upstream, without sockets or time.
 //!
-//! A query is asked anew rather than passed on: own id, own EDNS, nothing of the client's but the question. So answers
-//! can be shared between clients, and a client's options (a cookie, its subnet) go nowhere.
+//! The upstream query has its own id and EDNS, and copies only the client's question. So clients can share answers, and
+//! their options (cookie, subnet) do not leak.
 
 use crate::table::Form;
 use crate::wire::{self, Edns, HEADER, OPT_LEN, Query, Reader, Transport, flag, rcode, rtype};
 
-/// Longest time that an answer is kept, seconds: an hour, whatever its owner says.
+/// Maximum time in the cache, in seconds, whatever the record's TTL.
 pub const MAX_TTL: u32 = 3600;
 
 /// A client's query for a foreign name.
@@ -20,17 +20,16 @@ pub struct UpstreamQuery {
     key: UpstreamKey,
 }
 
-/// Two queries with the same key have the same answer: name in lower case, type, class, and whether DNSSEC records or
-/// unchecked data are wanted.
+/// Cache key: lower-case name, type, class, and the DO and CD bits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UpstreamKey(Vec<u8>);
 
 /// An answer from upstream, without its OPT record and what followed that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamAnswer {
-    /// What follows the question.
+    /// The bytes after the question.
     records: Vec<u8>,
-    /// Where TTLs stand in `records`.
+    /// Offsets of the TTLs in `records`.
     ttls: Vec<u16>,
     counts: [u16; 3],
     flags: u16,
@@ -38,15 +37,15 @@ pub struct UpstreamAnswer {
 }
 
 impl UpstreamAnswer {
-    /// How long it may be kept, seconds; 0: not at all.
+    /// Cache lifetime in seconds; 0 means do not cache.
     pub fn ttl(&self) -> u32 {
         self.ttl
     }
-    /// Upstream had more to say than fits a datagram: ask by TCP.
+    /// The answer did not fit a datagram: retry over TCP.
     pub fn truncated(&self) -> bool {
         self.flags & flag::TC != 0
     }
-    /// Whether it names servers of a domain.
+    /// Whether the answer contains NS records.
     pub fn has_ns(&self) -> bool {
         // Before the TTL: type, class.
         let at = |ttl: &u16| usize::from(*ttl).checked_sub(4);
@@ -57,27 +56,26 @@ impl UpstreamAnswer {
             .filter_map(|ttl| self.records.get(at(ttl)?..at(ttl)? + 2));
         types.any(|t| t == octets)
     }
-    /// Octets that it takes in memory, about.
+    /// Approximate memory use, in bytes.
     pub fn size(&self) -> usize {
         self.records.len() + 2 * self.ttls.len() + size_of::<Self>()
     }
 }
 
-/// What a message that came back is.
+/// The verdict on a message from upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpstreamReply {
     /// Not the answer to our query (forged, late, garbage): keep waiting.
     Ignore,
-    /// The server will not or cannot say: ask the next one.
+    /// The server refused or failed: ask the next one.
     NextServer,
-    /// The server may not know EDNS: ask it again with [`Foreign::ask_plain`] (RFC 6891 6.2.2).
+    /// The server may not support EDNS: retry with `ask_plain` (RFC 6891 6.2.2).
     AskPlain,
-    /// The answer.
     Answer(UpstreamAnswer),
 }
 
 impl UpstreamQuery {
-    /// Takes a query that [`crate::answer`] said to forward; none when it is no such query.
+    /// Parses a query that `answer` said to forward. Returns `None` if it is no such query.
     pub fn parse(query: &[u8], transport: Transport) -> Option<Self> {
         let q = Query::parse(query).ok()?;
         let dnssec = q.edns.is_some_and(|e| e.dnssec_ok);
@@ -96,7 +94,7 @@ impl UpstreamQuery {
         })
     }
 
-    /// The question who serves the top-level domain `name`.
+    /// An NS query for the top-level domain `name`.
     pub fn top_level(name: &model::Name) -> Option<Self> {
         let mut query = vec![0; HEADER];
         wire::set_header(&mut query, 0, flag::RD, 0, [1, 0, 0, 0]);
@@ -106,13 +104,13 @@ impl UpstreamQuery {
         Self::parse(&query, Transport::Tcp)
     }
 
-    /// What its answer is kept under.
+    /// The cache key.
     pub fn key(&self) -> &UpstreamKey {
         &self.key
     }
 
-    /// The query to ask upstream, under an id that nobody can guess. It always asks whether the data is authentic (AD, RFC
-    /// 6840 5.7), since the answer is shared with clients that want to know.
+    /// Encodes the upstream query; `id` must be unpredictable. Always sets AD (RFC 6840 5.7), because clients that want
+    /// it may share the answer.
     pub fn ask(&self, id: u16) -> Vec<u8> {
         let mut out = vec![0; HEADER];
         let flags = flag::RD | flag::AD | self.flags & flag::CD;
@@ -122,7 +120,7 @@ impl UpstreamQuery {
         out
     }
 
-    /// The same in the form of RFC 1035, for servers that know no other.
+    /// Encodes the query without EDNS, for servers that support only RFC 1035.
     pub fn ask_plain(&self, id: u16) -> Vec<u8> {
         let mut out = vec![0; HEADER];
         wire::set_header(&mut out, id, flag::RD, 0, [1, 0, 0, 0]);
@@ -139,7 +137,7 @@ impl UpstreamQuery {
         self.edns.is_some_and(|e| e.dnssec_ok)
     }
 
-    /// Judges a message that came from the server that was asked under `id`.
+    /// Classifies a message from the server that was queried under `id`.
     pub fn judge(&self, id: u16, message: &[u8]) -> UpstreamReply {
         let mut r = Reader::new(message, 0);
         let (Some(got), Some(flags)) = (r.u16(), r.u16()) else {
@@ -171,7 +169,8 @@ impl UpstreamQuery {
         UpstreamAnswer::read(message, r, flags, counts).map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
     }
 
-    /// The name in any case, type and class exactly. Length octets are no letters, so the name can be compared whole.
+    /// Compares the name ignoring case, and type and class exactly. Length octets are never letters, so the name can be
+    /// compared whole.
     fn same_question(&self, other: &[u8]) -> bool {
         let split = self.question.len() - 4;
         other.len() == self.question.len()
@@ -181,8 +180,8 @@ impl UpstreamQuery {
             }
     }
 
-    /// Writes the client's reply from an answer that is `age` seconds old. From what is too long for the client's datagram
-    /// extras are dropped first; TC ("ask by TCP") says that something asked for is missing (RFC 2181 9).
+    /// Writes the client's reply from an answer that is `age` seconds old. Drops extra records first if it is too long.
+    /// Sets TC only if requested data is missing (RFC 2181 9).
     pub fn reply(&self, answer: &UpstreamAnswer, age: u32, out: &mut Vec<u8>) {
         let used = HEADER + self.question.len() + self.edns.map_or(0, |_| OPT_LEN);
         let (records, counts) = answer.within(self.limit.saturating_sub(used));
@@ -233,8 +232,8 @@ impl UpstreamQuery {
 }
 
 impl UpstreamAnswer {
-    /// The records that `room` octets hold, and how many of each section: all, else without the additional ones, else the
-    /// answers alone, else as many of these as fit. Names point backwards only, so what is cut off is not missed.
+    /// Returns the records that fit in `room` bytes, and the count of each section. Drops the additional section, then
+    /// the authority section, then single answers. Compression pointers only point backwards, so cutting is safe.
     fn within(&self, room: usize) -> (&[u8], [u16; 3]) {
         let [answers, authorities, additional] = self.counts;
         let whole = [
@@ -275,7 +274,7 @@ impl UpstreamAnswer {
             for _ in 0..count {
                 r.skip_name()?;
                 let (rtype, _class) = (r.u16()?, r.u16()?);
-                // What follows OPT is hints, and may point into it: it is left out.
+                // Drop the records after OPT: they are only hints, and may point into it.
                 if rtype == rtype::OPT {
                     break 'sections;
                 }
@@ -297,7 +296,7 @@ impl UpstreamAnswer {
                 }
             }
         }
-        // Without a SOA nobody says how long "no" holds (RFC 2308 5); what is cut short is not kept.
+        // Do not cache negative answers without a SOA (RFC 2308 5), nor truncated answers.
         let no = flags & 0x0f == u16::from(rcode::NXDOMAIN) || kept[0] == 0;
         let ttl = if no { negative.unwrap_or(0).min(least) } else { least };
         let ttl = if flags & flag::TC != 0 { 0 } else { ttl.min(MAX_TTL) };

@@ -1,6 +1,6 @@
-//! Messages as they are on the wire (RFC 1035 4, RFC 6891): one query parsed, one reply written.
+//! DNS wire format (RFC 1035 4, RFC 6891): parses queries and writes replies.
 
-/// How a message travels: sets how long a reply may be.
+/// Determines the maximum size of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
     /// 512 octets, or what the client says it takes, at most [`UDP_MAX`].
@@ -9,23 +9,17 @@ pub enum Transport {
     Tcp,
 }
 
-/// Longest reply by UDP, and the size that we say we take ourselves, octets (the "DNS flag day 2020" figure, which
-/// crosses every path unfragmented).
+/// Maximum UDP reply and our advertised EDNS size, in bytes. "DNS flag day 2020" chose this value to avoid
+/// fragmentation.
 pub(crate) const UDP_MAX: u16 = 1232;
 
 /// Response codes (RFC 1035 4.1.1, RFC 6891 6.1.3).
 pub mod rcode {
-    /// No error.
     pub const NOERROR: u8 = 0;
-    /// The query is malformed.
     pub const FORMERR: u8 = 1;
-    /// We, or those we asked, could not find out.
     pub const SERVFAIL: u8 = 2;
-    /// There is no such name.
     pub const NXDOMAIN: u8 = 3;
-    /// We do not do that.
     pub const NOTIMP: u8 = 4;
-    /// We will not do that.
     pub const REFUSED: u8 = 5;
     /// The query's version of EDNS is unknown.
     pub const BADVERS: u8 = 16;
@@ -45,7 +39,6 @@ pub(crate) mod rtype {
 }
 
 pub(crate) const CLASS_IN: u16 = 1;
-/// Octets of the header.
 pub(crate) const HEADER: usize = 12;
 /// Octets of an OPT record without options.
 pub(crate) const OPT_LEN: usize = 11;
@@ -65,7 +58,7 @@ pub(crate) mod flag {
     pub(crate) const CD: u16 = 0x0010;
 }
 
-/// Reads along a message; every read is checked.
+/// A bounds-checked cursor over a message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'m> {
     message: &'m [u8],
@@ -94,7 +87,7 @@ impl<'m> Reader<'m> {
     pub(crate) fn done(&self) -> bool {
         self.at >= self.message.len()
     }
-    /// Passes over a name that may end in a pointer.
+    /// Skips a name that may end in a compression pointer.
     pub(crate) fn skip_name(&mut self) -> Option<()> {
         loop {
             match self.u8()? {
@@ -107,7 +100,7 @@ impl<'m> Reader<'m> {
     }
 }
 
-/// A name in wire form, in lower case, with its labels found.
+/// A lower-case name in wire form, with the offsets of its labels.
 #[derive(Clone, Copy)]
 pub(crate) struct QName {
     wire: [u8; NAME_MAX],
@@ -162,12 +155,12 @@ impl QName {
     }
 }
 
-/// What the client says about itself (RFC 6891).
+/// The client's OPT record (RFC 6891).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Edns {
-    /// Longest UDP message that it takes.
+    /// Largest UDP message that the client accepts.
     pub(crate) size: u16,
-    /// Version; we know 0.
+    /// Only version 0 is supported.
     pub(crate) version: u8,
     /// It wants DNSSEC records.
     pub(crate) dnssec_ok: bool,
@@ -179,14 +172,13 @@ pub(crate) struct Query<'q> {
     pub(crate) id: u16,
     pub(crate) flags: u16,
     pub(crate) name: QName,
-    /// The question as the client wrote it, capitals and all: a reply repeats it (0x20).
+    /// The question in its original case, which the reply must echo (0x20 randomisation).
     pub(crate) question: &'q [u8],
     pub(crate) qtype: u16,
     pub(crate) qclass: u16,
     pub(crate) edns: Option<Edns>,
 }
 
-/// Why there is no [`Query`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BadQuery {
     /// Not a query at all: an answer to it could start a loop.
@@ -250,7 +242,7 @@ impl<'q> Query<'q> {
         })
     }
 
-    /// How long a reply may be, octets.
+    /// Maximum size of the reply, in bytes.
     pub(crate) fn limit(&self, transport: Transport) -> usize {
         match transport {
             Transport::Tcp => usize::from(u16::MAX),
@@ -340,13 +332,13 @@ impl<'q, 'o> Reply<'q, 'o> {
         true
     }
 
-    /// Octets written so far: where the next record will begin.
+    /// Offset of the next record.
     pub(crate) fn len(&self) -> usize {
         self.out.len()
     }
 
-    /// Ends the reply. TC is set by UDP alone, when an answer or authority record did not fit: by TCP there is no
-    /// longer message to ask for, the client gets what fits.
+    /// Completes the reply. Sets TC over UDP if an answer or authority record did not fit. Over TCP no longer message
+    /// exists, so the client gets what fits.
     pub(crate) fn finish(mut self, transport: Transport, rcode: u8, authoritative: bool) {
         if let Some(edns) = self.query.edns {
             write_opt(self.out, rcode, edns.dnssec_ok);
@@ -368,7 +360,7 @@ impl<'q, 'o> Reply<'q, 'o> {
         );
     }
 
-    /// Forgets that something did not fit: it was an extra.
+    /// Clears the truncation flag, because the record that did not fit was optional.
     pub(crate) fn not_missed(&mut self) {
         self.full = false;
     }

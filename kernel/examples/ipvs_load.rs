@@ -1,7 +1,7 @@
-//! How long IPVS takes to be programmed: N services of M backends from nothing, then one backend changed at a time, and what
-//! a daemon that starts anew has to read. In a namespace of its own, which is gone afterwards.
+//! Times IPVS programming: creating N services of M backends, changing single backends, and reading everything after a
+//! restart. Runs in a temporary namespace.
 //!
-//! `ipvs_load SERVICES BACKENDS rr|mh|... [4|6]` prints `key=value` lines; the exit status tells whether all went well.
+//! `ipvs_load SERVICES BACKENDS rr|mh|... [4|6]` prints `key=value` lines, and exits non-zero on failure.
 
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
@@ -124,7 +124,7 @@ fn run(load: &Load) -> Result<(), Failure> {
     println!("backends={}", load.services * load.backends);
     println!("scheduler={}", load.scheduler);
 
-    // The scheduler's module is loaded by its first service, which is not what is timed.
+    // The first service loads the scheduler's module. Keep that out of the timing.
     let first = load.key(0)?;
     let mut one = wanted.clone();
     one.services.retain(|key, _| *key == first);
@@ -141,7 +141,7 @@ fn run(load: &Load) -> Result<(), Failure> {
     println!("program_s={:.4}", took.as_secs_f64());
     println!("memory_kib={}", free.saturating_sub(available()?));
 
-    // As by a daemon that starts: all is read, nothing is written.
+    // Like a restarting daemon: read everything, write nothing.
     let begin = Instant::now();
     let seen = Ipvs::open()?.observe()?;
     let read = begin.elapsed();
@@ -195,7 +195,7 @@ fn fine(report: Report) -> Result<(), Failure> {
     }
 }
 
-/// Microseconds; sorts.
+/// The median in microseconds. Sorts `all`.
 fn median(all: &mut [Duration]) -> f64 {
     all.sort_unstable();
     all.get(all.len() / 2).map_or(0.0, |d| d.as_secs_f64() * 1e6)

@@ -1,7 +1,7 @@
-//! The C library's heap, kept near the size of what is in use. On other libraries than glibc nothing is done.
+//! Keeps glibc's heap close to the memory in use. Does nothing with other C libraries.
 
-/// Arenas that threads share. Each has free memory of its own, and by default there are eight a processor: a daemon whose
-/// threads mostly wait would hold far more than it uses.
+/// Each arena keeps its own free memory. With the default of eight per CPU, a mostly idle daemon holds far more than it
+/// uses.
 #[cfg(target_env = "gnu")]
 const ARENAS: libc::c_int = 2;
 
@@ -14,10 +14,10 @@ pub fn share_arenas() {
     }
 }
 
-/// Gives free memory back to the kernel: after a start, which takes many times what running does.
+/// Returns free memory to the kernel. Startup needs many times the memory of normal operation.
 pub fn trim() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: malloc_trim(3) takes a number, and touches memory alone that nobody has.
+    // SAFETY: malloc_trim(3) takes a number and touches only free memory.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -1,7 +1,7 @@
-//! The only home of netlink, bpf(2), setns and `unsafe`.
+//! The only package that uses netlink, bpf(2), setns and `unsafe` in user space.
 //!
-//! Every room here speaks to one kernel interface and keeps no policy: what should exist is decided by the cores
-//! (`overlay`, `mesh`, `dns`), which hand over plain plans.
+//! Each module wraps one kernel interface and holds no policy. The cores (`overlay`, `mesh`, `dns`) decide what should
+//! exist and pass plain plans.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 

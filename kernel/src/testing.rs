@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Test helpers shared within this crate.
 
 use std::{
     io,
@@ -8,10 +8,10 @@ use std::{
 
 use crate::netns;
 
-/// What the names of folders begin with; the process id follows.
+/// Prefix of test directories; the pid follows.
 const PREFIX: &str = "netd-test-";
 
-/// Receives a datagram. Who waits with a time limit may be interrupted by the end of a program that another test runs.
+/// Receives a datagram, retrying if the exit of another test's child process interrupts the wait.
 pub(crate) fn hear(at: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
     loop {
         match at.recv_from(buffer) {

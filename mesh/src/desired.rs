@@ -1,4 +1,4 @@
-//! What the mesh of one node should do: plain data, built by the daemon from intent and facts.
+//! The desired mesh of one node: plain data that the daemon builds from intent and facts.
 
 use std::{
     borrow::Cow,
@@ -8,23 +8,23 @@ use std::{
 
 use model::{EndpointId, Feature, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
-/// The whole mesh, as one node should carry it.
+/// All services that one node should balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredMesh {
     /// This node.
     pub node: MeshNode,
-    /// Addresses of this node that published ports answer on, 127.0.0.1 among them. `::1` (CONTRACTS 4), unspecified,
-    /// multicast and IPv6 link-local addresses are passed over: no key can name their interface.
+    /// Local addresses that published ports answer on, including 127.0.0.1. Ignores `::1` (docs/design/datapaths.md).
+    /// Also ignores unspecified, multicast and IPv6 link-local addresses, because no key can name their interface.
     pub local: BTreeSet<IpAddr>,
-    /// A member cannot translate late (IPVS): what it sends to backends here comes translated.
+    /// Some member uses IPVS, so its packets to local backends arrive already translated.
     pub early: bool,
     /// Services by the index that the log gave them.
     pub services: BTreeMap<u32, MeshService>,
 }
 
 impl DesiredMesh {
-    /// Takes out the published ports of SCTP, where the packet filter has no match for it: one rule of theirs, and it takes
-    /// none of anybody's. What they are.
+    /// Removes the published SCTP ports and returns them as problems. Call it if the packet filter cannot match SCTP,
+    /// because one such rule would fail the whole ruleset.
     pub fn without_sctp(&mut self) -> Vec<MeshProblem> {
         let mut left_out = Vec::new();
         for (index, service) in &mut self.services {
@@ -35,7 +35,7 @@ impl DesiredMesh {
     }
 }
 
-/// Whether published ports can answer on a local address (see [`Wanted::local`]).
+/// Whether published ports can answer on a local address (see [`DesiredMesh::local`]).
 pub(crate) fn publishable(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(a) => !a.is_unspecified() && !a.is_multicast() && !a.is_broadcast(),
@@ -52,11 +52,9 @@ pub(crate) fn publishable(ip: &IpAddr) -> bool {
 /// The node that carries the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MeshNode {
-    /// Id.
     pub id: NodeId,
     /// Its data-path address.
     pub vtep: IpAddr,
-    /// Its data path.
     pub datapath: Datapath,
 }
 
@@ -73,10 +71,10 @@ pub struct MeshService {
     pub ports: BTreeSet<MeshPort>,
     /// Endpoints that are ready or draining.
     pub backends: BTreeMap<BackendId, Backend>,
-    /// Backends at which published ports lead to another port than [`Port::target`]: their tasks were made before a change
-    /// that has not reached them. The others are not named.
+    /// Overrides of [`MeshPort::target`], for backends whose tasks an update has not replaced yet.
     pub others: BTreeMap<BackendId, BTreeMap<MeshPort, u16>>,
-    /// Published ports that nothing listens on at a backend: it gets no new flows by these. Established ones go on.
+    /// Published ports whose target a backend does not listen on. It gets no new flows through them; established ones
+    /// continue.
     pub silent: BTreeMap<BackendId, BTreeSet<MeshPort>>,
 }
 
@@ -126,22 +124,22 @@ pub struct MeshPort {
     pub published: u16,
     /// Port of the backends.
     pub target: u16,
-    /// Protocol.
     pub proto: Proto,
-    /// It leads to this node's own backends, and is the host's where there is none; VIPs do not have it.
+    /// Host mode: the port leads only to local backends, and VIPs do not have it. Without a local backend, the host
+    /// keeps the port.
     pub host: bool,
-    /// Addresses of this node that it answers on; none: all of [`Wanted::local`]. On others it stays the host's.
+    /// Local addresses that it answers on; `None` means all of [`DesiredMesh::local`]. On other addresses the host
+    /// keeps the port.
     pub on: Option<BTreeSet<IpAddr>>,
     /// Index of its mark, from the log; unique in the cluster.
     pub mark: u32,
 }
 
-/// Who a backend is, on every node and over restarts: the balancing hash is taken over this and nothing else.
+/// A backend's identity, stable across nodes and restarts. It is the only input of the backend's balancing hash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendId {
     /// Node that owns the endpoint.
     pub node: NodeId,
-    /// Endpoint.
     pub endpoint: EndpointId,
 }
 
@@ -151,41 +149,31 @@ impl std::fmt::Display for BackendId {
     }
 }
 
-/// A backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backend {
-    /// Network.
     pub vni: Vni,
-    /// IPv4 address.
     pub v4: Option<Ipv4Addr>,
-    /// IPv6 address.
     pub v6: Option<Ipv6Addr>,
     /// MAC, unique in the cluster.
     pub mac: Mac,
-    /// Where it is.
     pub location: BackendLocation,
-    /// Slot, for a task. One on several networks has a backend on each, and published ports lead to its first by id
-    /// that speaks the family.
+    /// The task's slot. A task has one backend per network; published ports use the first by id that has the address
+    /// family.
     pub slot: Option<u32>,
-    /// Whether it takes new flows.
     pub state: BackendState,
-    /// Share of new flows, where the data path knows shares; 1 is usual.
+    /// Share of new flows, if the data path supports weights. Usually 1.
     pub weight: u16,
 }
 
-/// Where a backend is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendLocation {
-    /// On this node.
     Local {
         /// Interface index of the host side of its veth.
         ifindex: u32,
     },
-    /// On another node.
     Remote {
         /// That node's data-path address.
         vtep: IpAddr,
-        /// That node's data path.
         datapath: Datapath,
     },
 }
@@ -193,16 +181,14 @@ pub enum BackendLocation {
 /// Whether a backend takes new flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackendState {
-    /// Yes.
     Active,
-    /// No; established flows go on.
+    /// Takes no new flows; established ones continue.
     Draining,
 }
 
-/// What a plan could not do. The rest of the plan is good; the daemon shows the problem and plans again.
+/// Something that a plan had to leave out. The rest stays valid; the daemon reports the problem and plans again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum MeshProblem {
-    /// A backend has no way to be reached.
     #[error("backend {0} is left out: {1}; try: netctl endpoint inspect {ep}", ep = .0.endpoint)]
     Unreachable(BackendId, &'static str),
     /// Two backends bear one MAC on one network.
@@ -223,7 +209,7 @@ pub enum MeshProblem {
         path = .3.title()
     )]
     UnsupportedPort(u32, u16, Proto, Datapath),
-    /// The packet filter cannot tell a packet's port of SCTP.
+    /// The packet filter cannot match SCTP ports.
     #[error(
         "port {1}/sctp of service #{0} does not answer on this node: its packet filter, iptables, has no match for sctp; hint: it is CONFIG_NETFILTER_XT_MATCH_SCTP, and nf_tables needs none: modprobe xt_sctp"
     )]
@@ -238,19 +224,17 @@ pub enum MeshProblem {
         "{what} is left out: map `{map}` is full ({size} entries); hint: use fewer services, published ports or tasks in this cluster"
     )]
     Full {
-        /// Name of the map.
         map: &'static str,
         /// Its size, entries.
         size: u32,
-        /// What found no place.
+        /// The entry that did not fit.
         what: String,
     },
-    /// A row is shorter than its number of backends asks for.
+    /// A Maglev row is shorter than its number of backends requires.
     #[error(
         "service #{service} is balanced less evenly: its row has {got} cells of {wanted}, map `lut` is nearly full; hint: use fewer services or published ports in this cluster"
     )]
     ShortRow {
-        /// Service.
         service: u32,
         /// Cells it should have.
         wanted: u32,

@@ -1,9 +1,9 @@
-//! Pure core: load-balancing intent lowered to map entries.
+//! Pure core: lowers load-balancing intent to BPF map entries or IPVS services.
 //!
-//! [`Wanted`] says what the mesh of one node should do. A lowering compares it with what the node's data path holds and
-//! yields an ordered plan: [`ebpf`] for the programs' maps (EBPF, Maps), [`ipvs`] for the kernel's own balancer.
+//! [`DesiredMesh`] describes the services of one node. A lowering compares it with the data path's state and returns an
+//! ordered plan (docs/design/datapaths.md).
 //!
-//! Absent here: clocks, sockets, randomness. Equal input gives an equal plan on every node and in every run.
+//! The crate uses no clocks, sockets or randomness. Equal input gives an equal plan on every node.
 
 pub mod desired;
 pub mod lower;

@@ -23,7 +23,7 @@ pub fn row_len(backends: usize) -> u32 {
         .map_or(0, |(_, len)| *len)
 }
 
-/// A backend's place in the hash: what its walk follows from.
+/// The hash values that determine a backend's permutation of the cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seed {
     offset: u64,
@@ -31,8 +31,8 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// The seed of a backend: FNV-1a (64 bit) over the node id (8 octets, little endian) and the endpoint's id, then the
-    /// finaliser of splitmix64 with two constants, because FNV alone leaves the high bits of like names alike.
+    /// 64-bit FNV-1a over the node id (8 bytes, little endian) and the endpoint id, then the splitmix64 finaliser with
+    /// two constants. FNV alone gives similar names similar high bits.
     pub fn new(id: &BackendId) -> Self {
         let node = id.node.0.to_le_bytes();
         let h = node

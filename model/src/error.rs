@@ -105,7 +105,7 @@ impl From<crate::ids::BadValue> for ApiError {
     }
 }
 
-/// An error with its causes: the operator reads one line.
+/// Formats an error and its causes on one line.
 pub fn chain(e: &dyn std::error::Error) -> String {
     let mut out = e.to_string();
     let mut cause = e.source();

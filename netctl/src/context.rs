@@ -14,11 +14,10 @@ use crate::output::{self, Filter, Format, Output};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Common options")]
 pub(crate) struct Common {
-    /// Which netd: the path of its Unix socket, or ssh://[user@]host[:port][/path] for one on another host, where netctl
-    /// must be in PATH.
+    /// Path of netd's Unix socket, or ssh://[user@]host[:port][/path] for a remote host that has netctl in its PATH.
     #[arg(long, global = true, env = SOCKET_ENV, default_value = DEFAULT_SOCKET, value_name = "PATH|ssh://HOST")]
     pub(crate) socket: Target,
-    /// How to print: table, wide (more columns), json (what netd answered) or name (names alone).
+    /// Output format: table, wide (more columns), json (netd's response) or name (names only).
     #[arg(
         short,
         long,
@@ -29,7 +28,7 @@ pub(crate) struct Common {
         hide_possible_values = true
     )]
     pub(crate) output: Format,
-    /// Print names alone; the same as -o name.
+    /// Print only names; same as -o name.
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
 }
@@ -37,10 +36,10 @@ pub(crate) struct Common {
 /// Options of verbs that change something.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WaitArgs {
-    /// Do not wait until it is true everywhere.
+    /// Return without waiting for the nodes to apply the change.
     #[arg(short, long)]
     pub(crate) detach: bool,
-    /// How long to wait.
+    /// How long to wait for the change to take effect.
     #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Duration,
 }
@@ -53,12 +52,11 @@ pub(crate) struct ListArgs {
     pub(crate) filter: Vec<Filter>,
 }
 
-/// Said beside an answer that no leader has confirmed.
+/// Warns that no leader has confirmed the response.
 fn stale(why: &str) {
     output::stderr(&format!("note: what is shown may be old: {why}\n"));
 }
 
-/// What a verb works with.
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) out: Output,
@@ -74,7 +72,7 @@ impl Context {
     }
 }
 
-/// A time of at most a year.
+/// Parses a duration of at most a year.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let ms = units::parse_time(text).ok_or_else(|| format!("{text:?} is not a time; use {}", units::TIME_EXAMPLES))?;
     match ms <= 365 * 24 * 3_600_000 {

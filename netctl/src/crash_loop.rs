@@ -1,4 +1,4 @@
-//! Whether new tasks last: a command that runs for two seconds and ends was ready for a moment, and is a failure.
+//! Checks that new tasks stay up. A task that is ready briefly and then exits counts as failed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,10 +9,10 @@ use model::{
 };
 use tokio::time::Instant;
 
-/// Most failures that are named.
+/// Maximum number of failures to list.
 const NAMED: usize = 3;
 
-/// What is remembered of a service's tasks while a verb waits for them.
+/// The history of a service's tasks while a command waits for them.
 #[derive(Debug, Default)]
 pub(crate) struct WatchedTasks {
     tasks: BTreeMap<(NodeId, EndpointId), TaskHistory>,
@@ -22,25 +22,25 @@ pub(crate) struct WatchedTasks {
 #[derive(Debug)]
 struct TaskHistory {
     restarts: u32,
-    /// Since when it is seen ready.
+    /// When the task was first seen ready.
     ready: Option<Instant>,
-    /// It ran for long enough before anybody asked.
+    /// The task had already run long enough when the wait began.
     old: bool,
 }
 
-/// What is to be said of them.
+/// Whether the tasks stay up.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stability {
-    /// All that are ready were watched.
+    /// All ready tasks survived the monitoring period.
     Stable,
-    /// For so long they are still to be watched.
+    /// The remaining monitoring time.
     Watching(Duration),
-    /// They do not: why.
+    /// The reason for the failure.
     Crashing(String),
 }
 
 impl WatchedTasks {
-    /// Takes one look at a service.
+    /// Records one poll of a service.
     pub(crate) fn look(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
         let spec = &service.service.spec;
         let time = spec.update.monitor(false).whole;
@@ -75,7 +75,7 @@ impl WatchedTasks {
                 let since = *known.ready.get_or_insert(now);
                 left = left.max(time.saturating_sub(now.saturating_duration_since(since)));
             } else if t.state != TaskState::Complete {
-                // Whoever is to be ready, and is not, is waited for by others.
+                // Waiting for readiness is the caller's job.
                 known.ready = None;
             }
         }
@@ -97,7 +97,7 @@ impl WatchedTasks {
     }
 }
 
-/// How a task ended; one that runs again has forgotten it, and its last end in the slot has not.
+/// Describes how a task exited. For a restarted task, uses the last exit in its slot's history.
 fn why(t: &TaskView, tasks: &[TaskView]) -> String {
     let ended = |o: &&TaskView| !o.desired && o.id == t.id && o.state.is_failure() && !o.message.is_empty();
     match t.state.is_failure() {
@@ -176,7 +176,7 @@ mod tests {
         let mut w = WatchedTasks::default();
         tasks[0].state = TaskState::Failed;
         assert!(matches!(w.look(now, &service, &tasks), Stability::Watching(_)));
-        // A job that has ended well, and one that has not and is not tried again.
+        // One job succeeded; the other failed and is not retried.
         tasks[0].state = TaskState::Complete;
         assert_eq!(w.look(after(5, now), &service, &tasks), Stability::Stable);
         service.service.spec.restart.condition = Condition::None;

@@ -14,7 +14,6 @@ use model::{
 
 use crate::output::{Format, Output, Table};
 
-/// A table in its two widths.
 pub(crate) fn show(table: &Table) -> String {
     let text = |format| {
         let out = Output {

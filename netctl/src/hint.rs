@@ -1,14 +1,14 @@
-//! What to type next: makes whole commands of the hints of errors.
+//! Turns the hints of errors into complete commands.
 //!
-//! A line of a hint is a command, a flag for what was typed (`--subnet 10.1.0.0/16`), a word to type in place of another
-//! one (`@2 instead of n2`), or advice. Only what parses as a command is shown behind `try:`.
+//! Each line of a hint is a command, a flag to add (`--subnet 10.1.0.0/16`), a substitution (`@2 instead of n2`), or
+//! advice. Only lines that parse as a command appear after `try:`.
 
 use clap::Parser;
 use model::{PortSpec, hint::is_command};
 
 use crate::{commands::Cli, shell_words::quoted};
 
-/// The lines of a hint as they are shown. `typed` are the words behind `netctl`.
+/// Renders a hint. `typed` holds the arguments after `netctl`.
 pub(crate) fn show(hint: &str, typed: &[String]) -> String {
     let mut text = String::new();
     let mut flagged = Flagged::new(typed);
@@ -30,7 +30,7 @@ pub(crate) fn show(hint: &str, typed: &[String]) -> String {
     text
 }
 
-/// What was typed, with the flags of a hint: different ones belong together, one that comes again is another choice.
+/// The typed command plus a hint's flags. Different flags combine; a repeated flag starts an alternative.
 struct Flagged<'a> {
     typed: &'a [String],
     words: Vec<String>,
@@ -69,7 +69,7 @@ impl<'a> Flagged<'a> {
     }
 }
 
-/// Reads words as netctl's own.
+/// Parses `words` as a netctl command line.
 pub(crate) fn parse(words: &[String]) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once("netctl").chain(words.iter().map(String::as_str)))
 }
@@ -78,7 +78,7 @@ fn parses(words: &[String]) -> bool {
     parse(words).is_ok()
 }
 
-/// What was typed, with `new` where `old` stood: as a word of its own, or as the value of a flag.
+/// The typed command with `old` replaced by `new`, as an argument or as a flag's value.
 fn instead(new: &str, old: &str, typed: &[String]) -> Option<Vec<String>> {
     let own = typed.iter().position(|w| w == "--").unwrap_or(typed.len());
     let port = |w: &str| w.parse::<PortSpec>().ok().map(|p| (p.published, p.proto));
@@ -101,7 +101,7 @@ fn instead(new: &str, old: &str, typed: &[String]) -> Option<Vec<String>> {
     None
 }
 
-/// What was typed, with one more flag, or with the value that the flag should have.
+/// The typed command with a flag added, or with its value replaced.
 fn with_flag(line: &str, typed: &[String]) -> Option<Vec<String>> {
     let (flag, value) = match line.split_once(' ') {
         Some((flag, value)) => (flag, Some(value.trim())),

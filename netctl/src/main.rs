@@ -30,7 +30,6 @@ use model::{ApiError, Code};
 use commands::Cli;
 use shell_words::{quoted, typed};
 
-/// What a verb comes to.
 type Run = Result<(), ApiError>;
 
 fn main() -> ExitCode {
@@ -46,7 +45,7 @@ fn main() -> ExitCode {
     let outcome = match runtime {
         Ok(runtime) => {
             let outcome = runtime.block_on(commands::run(cli));
-            // Standard input may still be waited for.
+            // A read of standard input may still be blocked.
             runtime.shutdown_background();
             outcome
         }
@@ -61,7 +60,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What was meant by words that are not netctl's; else says what is wrong with them.
+/// Tries to translate a command line that clap rejected. Otherwise prints the error.
 fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
     let typed = typed();
     let meant = match e.exit_code() {
@@ -79,9 +78,9 @@ fn understood(e: &clap::Error) -> Result<Cli, ExitCode> {
     hint::parse(&words).map_err(|e| usage(&e))
 }
 
-/// Help on standard output, a slip on standard error, with the command that was probably meant.
+/// Prints help to standard output, or a usage error with a suggested command to standard error.
 fn usage(e: &clap::Error) -> ExitCode {
-    // Where it cannot be printed nobody reads it.
+    // There is nowhere to report a failure to print.
     let _ = e.print();
     if let Some(meant) = meant(e, typed().into_iter()) {
         output::stderr(&format!("try: netctl {meant}\n"));
@@ -90,14 +89,14 @@ fn usage(e: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2))
 }
 
-/// The words that were typed, with the unknown noun or verb replaced by the nearest known one.
+/// The typed command, with the unknown noun or verb replaced by the closest known one.
 fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String> {
     let ContextValue::String(wrong) = e.get(ContextKind::InvalidSubcommand)? else {
         return None;
     };
     let known = match e.get(ContextKind::SuggestedSubcommand)? {
         ContextValue::String(one) => one.clone(),
-        // Sorted by likeness, the best last.
+        // Sorted by similarity, best last.
         ContextValue::Strings(all) => all.last()?.clone(),
         _ => return None,
     };
@@ -107,14 +106,14 @@ fn meant(e: &clap::Error, words: impl Iterator<Item = String>) -> Option<String>
     hint::parse(&words).is_ok().then(|| quoted(&words))
 }
 
-/// `error: what, why`, then what to type. `typed` are the words behind `netctl`.
+/// Formats an error and its hint. `typed` holds the arguments after `netctl`.
 fn explain(e: &ApiError, typed: &[String]) -> String {
     if e.message.is_empty() {
-        // What was printed says it all; the exit code is for scripts.
+        // The output already explains it; only the exit code is needed.
         return String::new();
     }
     let mut text = format!("error: {}\n{}", e.message, hint::show(&e.hint, typed));
-    // What the user can put right needs no look into the log.
+    // Point to netd's log only for errors that the user cannot fix.
     if e.code == Code::Internal && !e.request_id.is_empty() {
         text.push_str(&format!("request {} in netd's log\n", e.request_id));
     }

@@ -12,26 +12,25 @@ use console::Term;
 use model::{ApiError, Code, NodeId};
 use serde::Serialize;
 
-/// How to print.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns.
+    /// A table.
     #[default]
     Table,
-    /// More columns.
+    /// A table with more columns.
     Wide,
-    /// What netd answered.
+    /// netd's response as JSON.
     Json,
-    /// Names alone.
+    /// Names only.
     Name,
 }
 
-/// Where and how answers are printed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) format: Format,
     pub(crate) color: bool,
-    /// Columns of the terminal that tables have to fit into; none: they are as wide as their cells.
+    /// Terminal width that tables must fit; `None` means unlimited.
     pub(crate) width: Option<usize>,
 }
 
@@ -50,12 +49,11 @@ impl Output {
         }
     }
 
-    /// Prints a list.
     pub(crate) fn table(&self, table: &Table, filters: &[Filter]) -> Result<(), ApiError> {
         stdout(&table.render(*self, filters)?)
     }
 
-    /// Prints what a verb did: a sentence, the name of the thing, or the answer as it came.
+    /// Prints a command's result as a sentence, a name or JSON, depending on the format.
     pub(crate) fn done(&self, sentence: &str, name: &str, answer: &impl Serialize) -> Result<(), ApiError> {
         match self.format {
             Format::Json => self.json(answer),
@@ -104,22 +102,18 @@ pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Writes to standard error; there is nobody to tell when that fails.
+/// Writes to standard error, ignoring failures.
 pub(crate) fn stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// How a cell should strike the eye.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Tone {
-    /// Like any other.
     #[default]
     Plain,
-    /// As it should be.
     Good,
-    /// On its way, or not in use.
+    /// In progress, or not in use.
     Warn,
-    /// Broken.
     Bad,
 }
 
@@ -143,7 +137,6 @@ pub(crate) fn paint(text: &str, tone: Tone, color: bool) -> String {
     }
 }
 
-/// A cell.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cell {
     text: String,
@@ -159,17 +152,17 @@ impl Cell {
     }
 }
 
-/// An empty cell is shown as a dash, so that columns can be cut by blanks.
+/// An empty cell shows a dash, so that scripts can split columns on whitespace.
 pub(crate) fn cell(text: impl ToString) -> Cell {
     Cell::toned(text, Tone::Plain)
 }
 
-/// A cell for what may be unknown.
+/// A cell for an optional value.
 pub(crate) fn maybe<T: ToString>(value: Option<T>) -> Cell {
     cell(value.map(|v| v.to_string()).unwrap_or_default())
 }
 
-/// A column: its heading, in lower case also its key for `--filter`; whether only `-o wide` shows it.
+/// A table column. Its heading in lower case is its key for `--filter`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Column {
     head: &'static str,
@@ -193,7 +186,6 @@ struct Row {
     json: serde_json::Value,
 }
 
-/// A list of things.
 #[derive(Debug)]
 pub(crate) struct Table {
     columns: &'static [Column],
@@ -218,7 +210,6 @@ impl Table {
         });
     }
 
-    /// The text of the list.
     pub(crate) fn render(&self, out: Output, filters: &[Filter]) -> Result<String, ApiError> {
         let wanted: Vec<(usize, &str)> = filters
             .iter()
@@ -276,7 +267,7 @@ impl Table {
             let mut line = String::new();
             let mut blanks = 0;
             for ((text, tone), width) in cells.into_iter().zip(&widths) {
-                // What is not there is neither good nor bad.
+                // An empty cell gets no colour.
                 let (text, tone) = if text.is_empty() {
                     ("-", Tone::Plain)
                 } else {
@@ -321,7 +312,7 @@ impl FromStr for Filter {
     }
 }
 
-/// Whether a cell is the value, or a list that holds it. `n2` is also the node `@2`, as scripts write it.
+/// Whether a cell equals `value`, or is a list that contains it. `n2` also matches the node `@2`, for scripts.
 fn fits(cell: Option<&Cell>, value: &str) -> bool {
     let id = NodeId::from_str(value).map(|id| id.to_string());
     holds(cell, value) || id.is_ok_and(|id| holds(cell, &id))

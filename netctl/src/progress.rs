@@ -1,4 +1,4 @@
-//! Progress on standard error, of what takes longer than a moment: a spinner on a terminal, changed lines anywhere else.
+//! Progress of slow commands on standard error: a spinner on a terminal, otherwise a line for each change.
 
 use std::{
     io::{self, IsTerminal},
@@ -11,10 +11,10 @@ use tokio::task::JoinHandle;
 
 use crate::output::{self, Format, Output};
 
-/// What is done sooner needs no word.
+/// Commands that finish sooner show no progress.
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// What is going on, for the user's eyes. Cleared when dropped.
+/// A progress line, cleared when dropped.
 pub(crate) struct Progress {
     shown: Arc<Mutex<Shown>>,
     begins: Option<JoinHandle<()>>,
@@ -57,7 +57,7 @@ impl Progress {
         Progress { shown, begins }
     }
 
-    /// Shows what is waited for; off a terminal only when it changed.
+    /// Shows the current status. Without a terminal, prints it only when it changes.
     pub(crate) fn say(&mut self, text: &str) {
         let mut shown = lock(&self.shown);
         if shown.last != text {

@@ -1,26 +1,26 @@
-//! What users of Docker Swarm type, in words of netctl.
+//! Translates Docker Swarm commands to netctl.
 //!
-//! Looked at only when clap refuses a command, so nothing that netctl knows changes its meaning. What means the same is
-//! carried out; what comes near is told.
+//! Runs only after clap rejects a command, so valid commands keep their meaning. Exact equivalents are executed;
+//! approximate ones are only suggested.
 
 use clap::error::{ContextKind, ContextValue};
 use model::{ApiError, Code};
 
 use crate::{hint::parse, shell_words::quoted};
 
-/// What to do with words that netctl does not take.
+/// The translation of a rejected command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Translation {
-    /// They mean the same as these.
+    /// An exact equivalent.
     Same(Vec<String>),
-    /// These come near; why they are not the same.
+    /// An approximate equivalent, and how it differs.
     Near(Vec<String>, &'static str),
     /// Netctl has nothing like it.
     Nothing(String, &'static str),
 }
 
 impl Translation {
-    /// The refusal to show, where there is nothing to carry out.
+    /// Returns the command to run, or the error to show.
     pub(crate) fn refusal(self) -> Result<Vec<String>, ApiError> {
         match self {
             Translation::Same(words) => Ok(words),
@@ -32,7 +32,7 @@ impl Translation {
     }
 }
 
-/// Phrases at the beginning of a command and what they are here; the first that fits counts.
+/// Command prefixes and their netctl equivalents. The first match wins.
 const PHRASES: &[(&str, &str)] = &[
     ("swarm join-token", "cluster token"),
     ("swarm update --autolock=true", "cluster update autolock=true"),
@@ -70,7 +70,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("version", "--version"),
 ];
 
-/// Phrases that could mean several things here, or less: only told.
+/// Prefixes with an ambiguous or partial equivalent, which is only suggested.
 const NEAR: &[(&str, &str, &str)] = &[
     (
         "inspect",
@@ -94,7 +94,7 @@ const NEAR: &[(&str, &str, &str)] = &[
 const NO_FILES: &str =
     "tasks are commands of the hosts and see their files: there are no images, volumes, secrets or configs";
 
-/// Words for what netctl does not have, why, and what to do.
+/// Unsupported commands, each with a reason and advice.
 const ABSENT: &[(&str, &str, &str)] = &[
     (
         "stack",
@@ -127,13 +127,13 @@ const ABSENT: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// What becomes of a flag of `docker service create | update` or `docker swarm`.
+/// The translation of a flag of `docker service create | update` or `docker swarm`.
 enum Flag {
-    /// It has this name here.
+    /// The flag's name in netctl.
     Is(&'static str),
-    /// It says what is so anyway; with a value or without.
+    /// Redundant in netctl. The field says whether it takes a value.
     Drop(bool),
-    /// There is none; with a value or without, and why.
+    /// Unsupported. The fields say whether it takes a value, and why it is unsupported.
     None(bool, &'static str),
 }
 
@@ -206,10 +206,10 @@ const NETWORK_FLAGS: &[(&str, Flag)] = &[
     ("--scope", Flag::Drop(true)),
 ];
 
-/// How many slips one command may have.
+/// Maximum number of corrections to one command.
 const MOST: usize = 16;
 
-/// What was meant by words that netctl refused with `e`.
+/// Translates a command that clap rejected with `e`.
 pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
     let (mut words, mut why, mut at) = (typed.to_vec(), None, wrong(e));
     for _ in 0..MOST {
@@ -228,7 +228,7 @@ pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
                     Some(why) => Translation::Near(words, why),
                 });
             }
-            // Help and the version are answers.
+            // clap reports help and version as errors, but they are valid commands.
             Err(e) if e.exit_code() == 0 => return Some(Translation::Same(words)),
             Err(e) => at = wrong(&e),
         }
@@ -236,7 +236,7 @@ pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
     None
 }
 
-/// The word that clap stumbled over.
+/// The argument that clap rejected.
 fn wrong(e: &clap::Error) -> Option<String> {
     let kinds = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     kinds.iter().find_map(|kind| match e.get(*kind) {
@@ -246,7 +246,7 @@ fn wrong(e: &clap::Error) -> Option<String> {
 }
 
 enum Step {
-    /// Nearer to what netctl takes; why it is not the same.
+    /// A rewritten command, and how its meaning differs, if it does.
     To(Vec<String>, Option<&'static str>),
     Nothing(String, &'static str),
 }
@@ -290,7 +290,7 @@ fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
         let mut next = words.to_vec();
         let length = |value: bool| if value && name == word { 2 } else { 1 };
         let why = match flag {
-            // The value takes part by its place.
+            // The value becomes a positional argument.
             Flag::Is("") if name == word => {
                 next.remove(at);
                 None
@@ -311,7 +311,7 @@ fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
         };
         return Some(Step::To(next, why));
     }
-    // A word that has no place is the beginning of the command.
+    // An unexpected positional argument starts the task's command.
     let at = words.iter().take(own).position(|w| Some(w.as_str()) == wrong)?;
     if !service || at < 3 || own < words.len() || wrong?.starts_with('-') {
         return None;
@@ -321,7 +321,7 @@ fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
     Some(Step::To(next, Some("the command of a service goes after --")))
 }
 
-/// Flags of services that are more than another name.
+/// Translates service flags that need more than renaming.
 fn service_flag(words: &[String]) -> Option<Step> {
     let own = words.iter().position(|w| w == "--").unwrap_or(words.len());
     let value = |flag: &str| {

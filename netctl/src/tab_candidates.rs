@@ -1,6 +1,6 @@
-//! What the Tab key offers: verbs, flags, and the names that there are.
+//! Shell completion of commands, flags and object names.
 //!
-//! The shell asks this program itself, by [`ASKED`] in its environment; names come from the netd that `NETD_SOCKET` names.
+//! The shell runs netctl with [`ASKED`] set. Names come from the netd at `NETD_SOCKET`.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::{
     context::Context,
 };
 
-/// Nobody waits longer for a key.
+/// Timeout for fetching names, short because the user is typing.
 const LIMIT: Duration = Duration::from_secs(1);
-/// Nouns, where their things are listed, and what a thing is called there.
+/// Noun, API path of its list, and JSON field of an item's name.
 const NOUNS: &[(&str, &str, &str)] = &[
     ("service", "/v1/services", "name"),
     ("node", "/v1/nodes", "hostname"),
@@ -24,15 +24,15 @@ const NOUNS: &[(&str, &str, &str)] = &[
     ("endpoint", "/v1/endpoints", "id"),
     ("task", "/v1/tasks", "id"),
 ];
-/// Verbs that take a name which is not there yet.
+/// Verbs that take a new name.
 const NEW: &[&str] = &["create", "add"];
 
-/// Answers a shell that asks, and ends; returns where none does.
+/// Prints completions and exits if the shell requested them; otherwise returns.
 pub(crate) fn answer() {
     CompleteEnv::with_factory(command).var(ASKED).complete();
 }
 
-/// netctl's verbs, with names for their words.
+/// The command tree, with name completion on its arguments.
 fn command() -> Command {
     NOUNS.iter().fold(Cli::command(), |command, (noun, ..)| {
         command.mut_subcommand(noun, |n| {
@@ -62,7 +62,7 @@ fn with_names(arg: Arg, noun: &'static str, new: bool) -> Arg {
     }))
 }
 
-/// What netd lists; `None`: it does not answer.
+/// Fetches names from netd. Returns `None` if it does not answer.
 fn names(noun: &str) -> Option<Vec<String>> {
     let (_, path, key) = NOUNS.iter().find(|(n, ..)| *n == noun)?;
     let context = Context::new(&Cli::try_parse_from(["netctl", "status"]).ok()?.common);

@@ -1,4 +1,4 @@
-//! Times as people read and write them: RFC 3339, in UTC.
+//! Parses and formats times: RFC 3339, in UTC.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,7 +7,7 @@ use crate::context::duration;
 const DAY_S: i64 = 24 * 3600;
 /// Days of 400 years, after which the calendar repeats itself.
 const ERA: i64 = 146_097;
-/// Days from 0000-03-01 to 1970-01-01. Years are counted from March on: the day that some have more is their last one.
+/// Days from 0000-03-01 to 1970-01-01. Years start in March, so that the leap day comes last.
 const EPOCH: i64 = 719_468;
 
 /// ms since 1970 by this machine's clock.
@@ -25,10 +25,10 @@ pub(crate) fn rfc3339(at_ms: u64) -> String {
     let s = i64::try_from(at_ms / 1000).unwrap_or(i64::MAX);
     let (days, of_day) = (s.div_euclid(DAY_S) + EPOCH, s.rem_euclid(DAY_S));
     let (era, day) = (days.div_euclid(ERA), days.rem_euclid(ERA));
-    // Each fourth year has a day more, each hundredth has not, the last one of an era has.
+    // Every fourth year is a leap year, except every hundredth, except the last of an era.
     let year = (day - day / 1460 + day / 36_524 - day / (ERA - 1)) / 365;
     let of_year = day - (365 * year + year / 4 - year / 100);
-    // Months from March on have 153 days in five.
+    // From March on, every five months have 153 days.
     let month = (5 * of_year + 2) / 153;
     let of_month = of_year - (153 * month + 2) / 5 + 1;
     let (year, month) = match month < 10 {
@@ -42,7 +42,8 @@ pub(crate) fn rfc3339(at_ms: u64) -> String {
     )
 }
 
-/// `10m`: so long before `now_ms`; `2026-11-28`, `2026-11-28T19:03:11Z`, `2026-11-28T20:03:11.5+01:00`: then.
+/// Parses a duration before `now_ms` (`10m`) or an absolute time (`2026-11-28`, `2026-11-28T19:03:11Z`,
+/// `2026-11-28T20:03:11.5+01:00`).
 pub(crate) fn since(text: &str, now_ms: u64) -> Result<u64, String> {
     if text.contains('-') {
         return moment(text).ok_or_else(|| {
@@ -112,7 +113,7 @@ fn leap(year: i64) -> bool {
     year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
 }
 
-/// So many digits.
+/// Parses exactly `digits` digits.
 fn number(text: &str, digits: usize) -> Option<i64> {
     let ok = text.len() == digits && text.bytes().all(|b| b.is_ascii_digit());
     ok.then(|| text.parse().ok()).flatten()

@@ -1,7 +1,7 @@
-//! Waiting until a change is true: on every living node, and, for a service, at its tasks.
+//! Waits until a change has taken effect on every live node and in a service's tasks.
 //!
-//! What counts as true is decided by [`judge`] and [`judge_service`], which only look at answers; [`everywhere`] and
-//! [`service_ready`] ask until they are content or the time is over.
+//! [`judge`] and [`judge_service`] evaluate responses without I/O. [`everywhere`] and [`service_ready`] poll until done
+//! or timed out.
 
 use std::time::Duration;
 
@@ -22,28 +22,25 @@ use crate::{
     progress::Progress,
 };
 
-/// First and longest pause between two questions.
+/// Initial and maximum poll interval.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
-/// When a task that runs listens on all of its ports at the latest.
+/// A running task is expected to listen on all its ports within this time.
 const LISTENS_WITHIN: Duration = Duration::from_secs(60);
 
-/// How far the nodes are.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodesProgress {
-    /// Every living node has it.
+    /// Every live node has applied the revision.
     pub(crate) done: bool,
-    /// Living nodes that have it.
+    /// Live nodes that have applied it.
     pub(crate) have: usize,
-    /// Living nodes.
     pub(crate) living: usize,
-    /// Living nodes that lag, each with what it says.
+    /// Live nodes that lag, each with its message.
     pub(crate) lag: Vec<String>,
     /// Dead nodes: named, not waited for.
     pub(crate) dead: Vec<String>,
 }
 
-/// Reads a convergence answer.
 pub(crate) fn nodes_progress(c: &Convergence) -> NodesProgress {
     let label = |n: &NodeProgress| format!("{} ({})", n.id, n.hostname);
     let living: Vec<&NodeProgress> = c.nodes.iter().filter(|n| n.living).collect();
@@ -68,22 +65,21 @@ pub(crate) fn nodes_progress(c: &Convergence) -> NodesProgress {
     }
 }
 
-/// How far a service is.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ServiceProgress {
-    /// As many endpoints take new flows as were asked for, and nothing runs that should not.
+    /// The requested number of endpoints accept new connections, and no unwanted task runs.
     pub(crate) done: bool,
     /// Endpoints that take new flows.
     pub(crate) ready: usize,
-    /// Wanted ones: replicas, or, without a command, those attached.
+    /// The replica count, or the number of attached endpoints for a service without a command.
     pub(crate) wanted: usize,
     /// Why it is not done, a line each.
     pub(crate) lag: Vec<String>,
-    /// All that is missing is somebody who listens, and that is not to be expected any more.
+    /// Only a listener is missing, and it is too late to expect one.
     pub(crate) hopeless: bool,
 }
 
-/// Reads a service and its tasks; without tasks its endpoints alone decide what is ready.
+/// If there are no tasks, the endpoints alone determine readiness.
 pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
     let unit = |b: &BackendView| b.unit(&service.name);
     let mut endpoints: Vec<_> = service.backends.iter().map(unit).collect();
@@ -94,13 +90,13 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
         .iter()
         .filter(|e| {
             let mut own = service.backends.iter().filter(|b| unit(b) == **e);
-            // An endpoint may be ready while its command dies again and again.
+            // An endpoint may be ready while its command is crash-looping.
             let fails = |t: &TaskView| t.desired && t.state != TaskState::Running && (t.node, &t.id) == (e.0, &e.1);
             own.all(|b| b.in_use) && !tasks.iter().any(fails)
         })
         .count();
     let managed = !service.service.spec.command.is_empty();
-    // What has ended well and is not to be started again is as it should be.
+    // A task that succeeded and will not restart counts as done.
     let ended = |t: &&TaskView| t.desired && t.state == TaskState::Complete;
     let wanted = if managed {
         let asked = match service.service.spec.mode {
@@ -122,7 +118,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
             lag.push(format!("{} on {} is not stopped yet", t.id, t.hostname));
         }
     }
-    // Placed by the log, no longer wanted, and still there: it drains.
+    // A backend that is no longer desired but still exists is draining.
     let desired = |b: &BackendView| tasks.iter().any(|t| t.desired && (t.node, t.id.clone()) == unit(b));
     let has_task = |b: &BackendView| tasks.iter().any(|t| t.id == unit(b).1);
     let drains: Vec<&BackendView> = service.backends.iter().filter(|b| has_task(b) && !desired(b)).collect();
@@ -139,7 +135,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
         }
     }
     let silence = service.silence().filter(|_| ready >= wanted && lag.is_empty());
-    // A task that has run for so long listens where it ever will.
+    // A task that has run this long will open no further ports.
     let late = |t: &&TaskView| t.desired && t.state == TaskState::Running && t.since_s >= LISTENS_WITHIN.as_secs();
     let hopeless = silence.is_some() && tasks.iter().any(|t| late(&t));
     lag.extend(silence);
@@ -167,12 +163,12 @@ pub(crate) fn task_summary(t: &TaskView) -> String {
     }
 }
 
-/// Time left, and pauses that grow.
+/// A deadline with polling backoff.
 pub(crate) struct Poller {
     begin: Instant,
     end: Instant,
     pause: Duration,
-    /// Ctrl-C ends the waiting, not the change: that is told instead of dying in silence.
+    /// Catches Ctrl-C, to tell the user that the change continues without the wait.
     interrupt: Option<Signal>,
 }
 
@@ -187,13 +183,13 @@ impl Poller {
         }
     }
 
-    /// Something has happened: there is time again.
+    /// Restarts the timeout after progress.
     pub(crate) fn extend(&mut self, timeout: Duration) {
         self.end = Instant::now() + timeout;
         self.pause = PAUSE.0;
     }
 
-    /// There is so much time at least.
+    /// Ensures that at least `least` remains.
     pub(crate) fn grant(&mut self, least: Duration) {
         self.end = self.end.max(Instant::now() + least);
     }
@@ -204,7 +200,7 @@ impl Poller {
         Duration::from_millis(u64::try_from(tenths).unwrap_or_default() * 100)
     }
 
-    /// Sleeps; `false`: the time or the user's patience is over.
+    /// Sleeps until the next poll. Returns `false` on timeout or Ctrl-C.
     pub(crate) async fn wait(&mut self) -> bool {
         if Instant::now() >= self.end {
             return false;
@@ -257,7 +253,7 @@ pub(crate) async fn everywhere(
                     "netctl status",
                 )
             }
-            // The change stands; a leader that changes or a daemon that restarts is waited for.
+            // The change is committed, so retry through a leader change or daemon restart.
             Err(e) if e.retryable => {
                 progress.say(&format!("revision {revision}: {}", e.message));
                 not_converged(
@@ -276,10 +272,10 @@ pub(crate) async fn everywhere(
     }
 }
 
-/// Waits until a service has what was asked for.
+/// Waits until a service has all its requested backends.
 ///
 /// # Errors
-/// [`Code::NotConverged`] when nothing of it is ready in time, [`Code::Degraded`] when less than all is.
+/// [`Code::NotConverged`] if none is ready in time, [`Code::Degraded`] if only some are.
 pub(crate) async fn service_ready(
     cx: &Context,
     args: &WaitArgs,
@@ -289,10 +285,10 @@ pub(crate) async fn service_ready(
     ready(cx, args, name, progress, None).await
 }
 
-/// The same, and new tasks have lasted for as long as the service's updates watch them.
+/// Like [`service_ready`], but new tasks must also survive the service's update monitoring period.
 ///
 /// # Errors
-/// As [`service_ready`]; [`Code::NotConverged`] when tasks end that were ready.
+/// Also [`Code::NotConverged`] if ready tasks exit.
 pub(crate) async fn service_steady(
     cx: &Context,
     args: &WaitArgs,
@@ -317,7 +313,7 @@ async fn ready(
         });
         let late = match seen {
             Ok((_, Stability::Crashing(why))) => {
-                // A job is restarted too, unless it is said to be one.
+                // A task that exits with 0 restarts too, unless its restart condition says otherwise.
                 let hint = match why.contains("exit status 0,") {
                     true => format!("netctl service update {name} --restart-condition on-failure"),
                     false => format!("netctl service logs {name}"),
@@ -355,27 +351,22 @@ async fn ready(
     }
 }
 
-/// Where a rollout is to lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RolloutTarget {
-    /// To what was asked for.
     Update,
-    /// Back.
     Rollback,
 }
 
-/// How far a rollout is.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RolloutProgress {
-    /// Whether it is over, and well.
+    /// The rollout completed successfully.
     pub(crate) done: bool,
-    /// It will not get there: why.
+    /// Why the rollout will not complete.
     pub(crate) failed: Option<String>,
-    /// What to show meanwhile.
+    /// The progress line.
     pub(crate) line: String,
 }
 
-/// Reads how far a service's rollout is.
 pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> RolloutProgress {
     let name = &view.name;
     let verdict = |done, failed, line| RolloutProgress { done, failed, line };
@@ -397,7 +388,7 @@ pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> Rollou
         (RolloutState::Completed, _) | (RolloutState::RollbackCompleted, RolloutTarget::Rollback) => {
             verdict(true, None, String::new())
         }
-        // A paused rollback that an update went on from: it led to what that asked for.
+        // An update resumed a paused rollback, which ended at the requested spec.
         (RolloutState::RollbackCompleted, RolloutTarget::Update) if r.message.is_empty() => {
             verdict(true, None, String::new())
         }
@@ -416,10 +407,10 @@ pub(crate) fn rollout_progress(view: &ServiceView, aim: RolloutTarget) -> Rollou
     }
 }
 
-/// Waits until a rollout is over. As long as it gets on, there is time.
+/// Waits until a rollout ends. The timeout restarts on progress.
 ///
 /// # Errors
-/// [`Code::NotConverged`] with the reason when it was paused or rolled back, or does not get on.
+/// [`Code::NotConverged`] with the reason if it pauses, rolls back or stalls.
 pub(crate) async fn rolled_out(
     cx: &Context,
     args: &WaitArgs,
@@ -438,7 +429,7 @@ pub(crate) async fn rolled_out(
                     return Err(not_converged(why, &format!("netctl service ps {name}")));
                 }
                 if v.done {
-                    // What failed and was let pass is told all the same.
+                    // Report tolerated failures too.
                     if let Some(r) = view
                         .service
                         .rollout

@@ -7,7 +7,6 @@ use model::{
 
 use crate::output::{Cell, Tone};
 
-/// A node's health in words.
 pub(crate) fn health_cell(health: NodeHealth) -> Cell {
     match health {
         NodeHealth::Ready => Cell::toned("ready", Tone::Good),
@@ -24,7 +23,6 @@ pub(crate) fn role_word(role: Role) -> &'static str {
     }
 }
 
-/// A life stage in a word.
 pub(crate) fn state_word(state: TaskState) -> &'static str {
     match state {
         TaskState::New => "new",

@@ -1,9 +1,9 @@
-//! So many nodes that join a cluster at once and then keep their streams: the load of `cargo xtask bench joins`, and those
-//! who are told of placements in `bench placement` (`--tell-slots`).
+//! Simulates many nodes that join at once and keep their streams open. Used by `cargo xtask bench joins` and, with
+//! `--tell-slots`, by `bench placement`.
 //!
-//! Each has its own key, certificate and connections, and runs what a daemon runs to join, to follow the intent and to
-//! report ([`netd::rpc::join`], [`netd::rpc::Uplink`]). None has a kernel, gossip or a disk. When all know of all, one
-//! JSON object is written to standard output; the streams stay open until the process is killed.
+//! Each node has its own key, certificate and connections, and runs the daemon's code to join, follow the intent and
+//! report. None uses the kernel, gossip or a disk. Prints one JSON object once every node knows all others. The streams
+//! stay open until the process is killed.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
@@ -28,44 +28,43 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 use nix::sys::time::TimeValLike;
 use tokio::sync::{mpsc, watch};
 
-/// Where these nodes would be managers: nobody asks.
+/// Placeholder for these nodes' manager address; never dialled.
 const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-/// Before a node tries again, as `[cluster] join` does.
+/// Retry delay, as with `[cluster] join`.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Nodes that join at once and keep their streams.
+/// Join many simulated nodes at once and keep their streams open.
 #[derive(Parser)]
 struct Args {
-    /// A worker's token.
+    /// Join token for workers.
     #[arg(long)]
     token: JoinToken,
-    /// A manager's address; of several each node takes the next.
+    /// Address of a manager; with several, the nodes use them in turn.
     #[arg(long, required = true)]
     at: Vec<SocketAddr>,
-    /// How many.
+    /// Number of nodes to join.
     #[arg(long, default_value_t = 1000)]
     nodes: u32,
-    /// Nodes that the cluster has already.
+    /// Number of nodes already in the cluster.
     #[arg(long, default_value_t = 3)]
     others: u32,
-    /// When all have not come by then, it has failed, seconds.
+    /// Fail unless all nodes have joined within this many seconds.
     #[arg(long, default_value_t = 120)]
     seconds: u64,
-    /// Also write an object each time that a node hears of slots placed on it: `new_slots`, and when that was (`at_us`,
-    /// microseconds since 1970).
+    /// Also print an object whenever a node learns of slots placed on it: `new_slots`, and the time `at_us`
+    /// (microseconds since 1970).
     #[arg(long)]
     tell_slots: bool,
 }
 
-/// What one node tells.
+/// One node's timings, measured from the start.
 struct JoinEvent {
-    /// Its certificate was there and its stream greeted, since the start.
+    /// Until it had its certificate and an open stream.
     joined: Duration,
-    /// It knew of all.
+    /// Until it knew all nodes.
     complete: Duration,
 }
 
-/// What all nodes share.
 struct Shared {
     args: Args,
     start: Instant,
@@ -73,7 +72,7 @@ struct Shared {
     tries: AtomicU64,
     /// Streams that ended.
     broken: AtomicU64,
-    /// Increments of the intent that were taken.
+    /// Intent increments received.
     increments: AtomicU64,
 }
 
@@ -143,13 +142,13 @@ async fn all(args: Args) -> anyhow::Result<()> {
     std::future::pending().await
 }
 
-/// The value below which so many of a hundred are; `sorted` is.
+/// Returns a percentile of `sorted`.
 fn quantile(sorted: &[Duration], percent: usize) -> Duration {
     let at = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(at).copied().unwrap_or_default()
 }
 
-/// The life of a node; ends only when it has failed.
+/// Runs one node. Returns only on failure.
 async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Result<JoinEvent>>) -> anyhow::Result<()> {
     let key = NodeKey::generate()?;
     let at = &shared.args.at;
@@ -163,7 +162,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
     );
     let known = IntentWatch::new(intent);
     let mut intent = known.watch();
-    // What managers ask is not answered; nobody asks.
+    // Managers send no requests in this benchmark.
     let (uplink, _asked) = DispatcherClient::start(DispatcherClientConfig {
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -214,7 +213,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
     }
 }
 
-/// Tries until a manager lets it in, as `[cluster] join` does; a refusal for good is the end.
+/// Retries until a manager admits the node, as `[cluster] join` does. Stops at a permanent refusal.
 async fn let_in(n: u32, shared: &Shared, at: SocketAddr, key: &NodeKey) -> anyhow::Result<Joined> {
     let hostname = format!("joiner{n}");
     let offer = JoinOffer {

@@ -1,10 +1,10 @@
-//! The reconciler's passes over many services, alone: no cluster, no log, no gossip. Intent and facts are made here, the
-//! kernel's data path is that of a daemon ([`netd::reconcile::Kernel`]), in the calling namespace.
+//! Benchmarks reconciler passes over many services, without cluster, log or gossip. Generates intent and facts, and
+//! programs the daemon's real data path in the calling namespace.
 //!
-//! `passes FOLDER VTEP SERVICES BACKENDS rr|maglev|...` programs so many services of so many backends, which are on other
-//! nodes, and changes one backend of some of them, one at a time, which `NETD_PASSES=again` leaves out; `FOLDER` is its state,
-//! kept for a next run, which finds all of it in the kernel. Each service publishes a port. `key=value` lines; the exit status
-//! tells whether all went well.
+//! `passes FOLDER VTEP SERVICES BACKENDS rr|maglev|...` programs the services, each with remote backends and a
+//! published port. It then changes single backends one at a time, unless `NETD_PASSES=again` is set. `FOLDER` keeps the
+//! state for a later run, which finds everything already in the kernel. Prints `key=value` lines; the exit status
+//! reports success.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
@@ -149,7 +149,7 @@ impl Load {
         for i in 0..CHANGES {
             let service = i * (self.services / CHANGES).max(1) % self.services;
             for state in [EndpointState::Draining, EndpointState::Ready] {
-                // As gossip does: those of the last pass are still in use.
+                // Clone as gossip does: the previous pass still holds the old facts.
                 let mut next = Facts::clone(&facts);
                 self.set(&mut next, service, state)?;
                 facts = Arc::new(next);
@@ -174,7 +174,7 @@ impl Load {
         (NodeId(2 + u64::from(n % NODES)), n / NODES)
     }
 
-    /// Address blocks of each node: one more than its backends need would do no harm either.
+    /// Address blocks per node. A spare one does no harm.
     fn blocks(&self) -> u32 {
         (self.services * self.backends).div_ceil(NODES).div_ceil(BLOCK)
     }
@@ -333,7 +333,7 @@ fn addresses(vtep: IpAddr) -> NodeAddresses {
     }
 }
 
-/// Milliseconds; sorts.
+/// In milliseconds. Sorts `all`.
 fn median(all: &mut [Duration]) -> f64 {
     all.sort_unstable();
     all.get(all.len() / 2).map_or(0.0, |d| d.as_secs_f64() * 1e3)

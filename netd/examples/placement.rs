@@ -1,9 +1,8 @@
-//! Three managers in one process, each with a log of its own in a real directory, synced as always; what they say to each
-//! other goes through channels, encoded as on the wire. They place services on nodes that exist in the log alone.
+//! Benchmarks placement with three managers in one process. Each syncs a real log to disk, and they exchange encoded
+//! messages over channels. The nodes exist only in the log.
 //!
-//! `placement DIR NODES TASKS SERVICES` prints one JSON object: seconds until the whole placement is committed and applied
-//! on all three, what their logs grew by, what the process holds, and the seconds in which a dead node's slots were
-//! placed anew. `cargo xtask bench placement` runs it.
+//! `placement DIR NODES TASKS SERVICES` prints one JSON object: seconds until all three have applied the placement, log
+//! growth, memory use, and seconds to replace a dead node's slots. `cargo xtask bench placement` runs it.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::{
@@ -28,16 +27,16 @@ use tokio::task::JoinSet;
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const KEY: [u8; 32] = [7; 32];
-/// Values of the label that half of many services ask for.
+/// Number of values of the zone label, which half of the services use.
 const ZONES: u64 = 5;
-/// Proposals under way.
+/// Proposals in flight.
 const AT_ONCE: usize = 64;
-/// An election takes so long at most.
+/// Timeout for an election.
 const ELECTED: Duration = Duration::from_secs(10);
-/// All is done by then, or something waits for ever.
+/// Overall timeout, to detect a hang.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// The others, as soon as they are there.
+/// The managers' stores, each set once it has started.
 type Stores = Arc<[OnceLock<Store>; 3]>;
 
 struct Managers(Stores);
@@ -101,7 +100,7 @@ impl Managers {
             for step in [ConfStep::Learner, ConfStep::Voter] {
                 let change = ConfChange { steps: vec![(step, n)] };
                 let until = Instant::now() + Duration::from_secs(20);
-                // A learner that has not all of the log yet gets no vote.
+                // A learner becomes a voter only after catching up.
                 while let Err(e) = m.leader().await?.change(change.clone(), false).await {
                     if Instant::now() > until {
                         return Err(e.into());
@@ -117,7 +116,7 @@ impl Managers {
         self.0.iter().filter_map(OnceLock::get)
     }
 
-    /// Who leads; after a change of the lead it may be nobody for a moment.
+    /// Returns the leader, waiting through an election.
     async fn leader(&self) -> Result<&Store> {
         let until = Instant::now() + ELECTED;
         loop {
@@ -178,7 +177,7 @@ fn octets(dir: &Path) -> std::io::Result<u64> {
     Ok(sum)
 }
 
-/// Memory of this process, octets.
+/// Resident memory of this process, in bytes.
 fn resident() -> Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:"));
@@ -266,7 +265,7 @@ async fn run(dir: PathBuf, nodes: u64, tasks: u32, services: u32) -> Result<Stri
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    // Changes of the lead are told: they belong to the time that was measured.
+    // Log leader changes, because they affect the measured time.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [dir, nodes, tasks, services] = args.as_slice() else {

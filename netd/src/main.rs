@@ -12,13 +12,13 @@ use netd_config::{Config, ConfigError, LogFormat};
 use netd_lifecycle::{Daemon, Plugins};
 use tokio::signal::unix::{SignalKind, signal};
 
-// Faults that the simulator plants have no place here.
+// The daemon must never contain the simulator's injected faults.
 const _: () = assert!(
     !cluster::fault_injection::PLANTED,
     "build netd without the feature `mutants` of cluster"
 );
 
-/// The networking daemon of a node: overlay, names, published ports, placement.
+/// The networking daemon of a cluster node: overlay networks, DNS, published ports and task placement.
 #[derive(Parser)]
 #[command(
     version,
@@ -26,10 +26,10 @@ const _: () = assert!(
     after_help = "Every setting of the file can be given as NETD_<SECTION>__<KEY>, e.g. NETD_DATAPATH__PORT=4790.\nSIGTERM stops the daemon and leaves the data path standing."
 )]
 struct Args {
-    /// Settings (TOML). Without it: defaults and the environment.
+    /// Configuration file (TOML). Without it, netd uses the environment and its defaults.
     #[arg(long, value_name = "FILE", env = "NETD_CONFIG")]
     config: Option<PathBuf>,
-    /// Check the settings and exit.
+    /// Validate the configuration and exit.
     #[arg(long)]
     check: bool,
 }
@@ -83,12 +83,12 @@ fn run(args: Args) -> anyhow::Result<()> {
         .build()
         .context("the async runtime cannot start")?;
     runtime.block_on(serve(config))?;
-    // Blocking calls into the kernel that still run are cut: the next start finds what they left and goes on.
+    // Abandon blocking kernel calls that are still running. The next start reconciles what they left.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     Ok(())
 }
 
-/// Keys are in this process's memory: no core file of it, and no other user's debugger.
+/// Disables core dumps and other users' debuggers, because this process holds keys.
 fn keep_secrets_in() -> anyhow::Result<()> {
     use nix::sys::{
         prctl,
@@ -98,7 +98,7 @@ fn keep_secrets_in() -> anyhow::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0).context("switching core files off")
 }
 
-/// A manager has a socket open for each node, and systemd's soft limit is 1024 files.
+/// Raises the limit of open files. A manager has a socket for each node, and systemd's soft limit is 1024.
 fn open_many() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised =

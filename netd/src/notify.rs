@@ -5,12 +5,11 @@ use std::os::{
     unix::net::{SocketAddr, UnixDatagram},
 };
 
-/// Tells that the first plan is applied.
+/// Signals that the first plan is applied.
 pub(crate) fn ready() {
     send("READY=1");
 }
 
-/// Tells that netd is stopping.
 pub(crate) fn stopping() {
     send("STOPPING=1");
 }

@@ -1,4 +1,4 @@
-//! What the view asks for: addresses, networks, endpoints and nodes; nothing of the kernel yet.
+//! The desired overlay in the view's terms: addresses, networks, endpoints and nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +9,10 @@ use std::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{EndpointId, Mac, NodeId, Vni};
 
-/// A node's overlay as it should be. The default is that of a node in no cluster: nothing.
+/// A node's desired overlay. The default is empty, as for a node in no cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DesiredOverlay {
-    /// This node; `None`: in no cluster, and what exists of ours is removed.
+    /// `None` if this node is in no cluster, which removes all of netd's objects.
     pub node: Option<OverlayNode>,
     /// Networks that this node takes part in, or must know to protect.
     pub networks: BTreeMap<Vni, OverlayNetwork>,
@@ -23,7 +23,7 @@ pub struct DesiredOverlay {
 }
 
 impl DesiredOverlay {
-    /// The part of it that a kernel without IPv6 can hold: asked for more, it would refuse the endpoints as a whole.
+    /// Strips IPv6, for a kernel that lacks it and would otherwise refuse whole endpoints.
     pub fn without_ipv6(&self) -> DesiredOverlay {
         let mut out = self.clone();
         for network in out.networks.values_mut() {
@@ -41,13 +41,13 @@ impl DesiredOverlay {
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayNode {
-    /// Data-path address. Of either family in the routed shape, IPv4 in the other.
+    /// Data-path address: either family with IPVS, IPv4 with eBPF.
     pub vtep: IpAddr,
-    /// Address of this host that is the source of what it sends into networks by IPv4; none: it has none.
+    /// The host's IPv4 source address for traffic into networks, if it has one.
     pub own4: Option<Ipv4Addr>,
     /// UDP port of VXLAN; IANA's is 4789.
     pub vxlan_port: u16,
-    /// Largest inner IP packet, octets: the underlay's MTU less 50, on an IPv6 underlay 70.
+    /// Largest inner IP packet in bytes: the underlay's MTU less 50, or less 70 over IPv6.
     pub mtu: u16,
     /// Its MAC on every network, and that of every task's gateway.
     pub mac: Mac,
@@ -55,7 +55,7 @@ pub struct OverlayNode {
     pub hairpin4: Ipv4Addr,
     /// The same for IPv6.
     pub hairpin6: Ipv6Addr,
-    /// Devices of the host that packets for tasks may come by: they forward.
+    /// Host devices that may receive packets for tasks. netd enables forwarding on them.
     pub uplinks: BTreeSet<String>,
     /// Addresses of this host whose packets leave by another routing table than `main` (policy rules for two uplinks), with
     /// that table.
@@ -66,16 +66,13 @@ pub struct OverlayNode {
     pub flags: u32,
 }
 
-/// A network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayNetwork {
-    /// IPv4 subnet.
     pub subnet: Ipv4Net,
-    /// IPv6 subnet.
     pub subnet6: Option<Ipv6Net>,
     /// Nothing leaves it.
     pub internal: bool,
-    /// MTU asked for, octets; what is more than the node's is cut.
+    /// Requested MTU in bytes, capped at the node's.
     pub mtu: Option<u16>,
     /// Virtual addresses in it.
     pub vips: BTreeSet<IpAddr>,
@@ -93,18 +90,15 @@ impl OverlayNetwork {
 /// An endpoint of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayEndpoint {
-    /// Network.
     pub vni: Vni,
-    /// Where its namespace is found.
+    /// Path of its namespace.
     pub netns: PathBuf,
-    /// Interface in it. Of several in one namespace the first (`eth0` before `eth1` before `eth10`) that has a family has
-    /// its default route.
+    /// The interface's name. The first one in a namespace (`eth0`, `eth1`, `eth10`) with an address family gets that
+    /// family's default route.
     pub interface: String,
     /// MAC, unique in the cluster.
     pub mac: Mac,
-    /// IPv4 address.
     pub v4: Option<Ipv4Addr>,
-    /// IPv6 address.
     pub v6: Option<Ipv6Addr>,
     /// Further addresses that it may use.
     pub extra: BTreeSet<IpAddr>,
@@ -126,7 +120,7 @@ impl OverlayEndpoint {
 /// Another member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteNode {
-    /// Where VXLAN is sent to; of the family of [`Node::vtep`].
+    /// Its data-path address, in the family of [`OverlayNode::vtep`].
     pub vtep: IpAddr,
     /// Its MAC on every network.
     pub mac: Mac,

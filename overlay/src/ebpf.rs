@@ -1,4 +1,4 @@
-//! From the view's wishes to kernel objects.
+//! Derives the kernel objects of the eBPF data path from the desired overlay.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,13 +17,13 @@ use crate::{
 
 /// `RT_TABLE_MAIN`.
 pub(crate) const MAIN: u32 = 254;
-/// MTU of the VXLAN device, octets. What does not fit the underlay is answered by the programs; the device itself must
-/// never be what drops a packet (its largest is 65,535 less headers).
+/// MTU of the VXLAN device in bytes, near its maximum of 65,535 less headers. The device must never drop a packet; the
+/// programs answer oversized ones.
 const VXLAN_MTU: u32 = 65_000;
 /// Below this a device has no IPv6 (RFC 8200 5).
 pub(crate) const IPV6_MIN_MTU: u32 = 1280;
 
-/// What the kernel can do, as far as it changes what is wanted.
+/// The kernel features that affect the wanted objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Abilities {
     /// It has IPv6 (`/proc/sys/net/ipv6` exists).
@@ -50,7 +50,7 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
             let of = desired.networks.values().filter(move |n| internal_too || !n.internal);
             ranges(of.flat_map(OverlayNetwork::subnets))
         };
-        // This shape's tunnel is IPv4.
+        // The eBPF data path tunnels over IPv4 only.
         let vtep = match node.vtep {
             IpAddr::V4(a) => Some(a),
             IpAddr::V6(_) => None,
@@ -67,7 +67,7 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
     out
 }
 
-/// The tasks' side of every endpoint that can be had; `near` adds the other side.
+/// Adds the task's side of every valid endpoint. `near` adds the other side.
 pub(crate) fn tasks(
     out: &mut WantedObjects,
     desired: &DesiredOverlay,
@@ -110,7 +110,7 @@ pub(crate) fn tasks(
     }
 }
 
-/// Largest IP packet of a network's tasks on this node, octets.
+/// The MTU of a network's tasks on this node, in bytes.
 pub(crate) fn mtu_of(network: &OverlayNetwork, node: &OverlayNode) -> u32 {
     u32::from(network.mtu.map_or(node.mtu, |m| m.min(node.mtu)))
 }
@@ -130,7 +130,7 @@ pub(crate) fn set(space: &mut WantedNamespace, family: &str, device: &str, key: 
     space.sysctls.insert(format!("net/{family}/conf/{device}/{key}"), value);
 }
 
-/// What the node needs before it has a single task: published ports answer already.
+/// The host's objects. They exist even without tasks, so that published ports answer.
 fn host(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
     let link = Link {
         kind: LinkKind::Vxlan { port: node.vxlan_port },
@@ -139,7 +139,7 @@ fn host(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
         mtu: VXLAN_MTU,
     };
     space.links.insert(names::VXLAN.to_owned(), link);
-    // A published port on the node's own addresses (CONTRACTS, A published port on the node itself): on lo alone.
+    // Only on lo; see "A published port on the node itself" in docs/design/contracts.md.
     set(space, "ipv4", "lo", "accept_local", Sysctl::is("1"));
     set(space, "ipv4", "lo", "route_localnet", Sysctl::is("1"));
     // The programs ask the routing tables where a reply goes, and bpf_ipv4_fib_lookup() and bpf_ipv6_fib_lookup() of
@@ -153,15 +153,15 @@ fn host(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
     forward(space, node, abilities);
 }
 
-/// Makes a router of the host as far as it must be one.
+/// Enables forwarding, on as few devices as possible.
 pub(crate) fn forward(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
     for uplink in &node.uplinks {
         set(space, "ipv4", uplink, "forwarding", Sysctl::is("1"));
         if abilities.ipv6 && abilities.force_forwarding {
             set(space, "ipv6", uplink, "force_forwarding", Sysctl::is("1"));
         } else if abilities.ipv6 {
-            // A router ignores advertisements, and the host would lose its default route; 2 means: all the same. A 0 is
-            // the operator's will.
+            // A router ignores advertisements and would lose its default route; 2 accepts them anyway. Keep an
+            // operator's 0.
             set(
                 space,
                 "ipv6",
@@ -203,7 +203,7 @@ fn host_side(
     lead_to(space, node, id, ep, mtu);
 }
 
-/// An endpoint's near device, and what leads to it.
+/// Adds an endpoint's near veth, and the routes and neighbours that lead to it.
 pub(crate) fn lead_to(
     space: &mut WantedNamespace,
     node: &OverlayNode,
@@ -255,7 +255,7 @@ fn task_side(
             mtu,
         },
     );
-    // A new address stands beside the old one for a moment; without this it would go together with it.
+    // A new address is briefly secondary to the old one, and would otherwise be deleted with it.
     set(space, "ipv4", name, "promote_secondaries", Sysctl::is("1"));
     if ipv6 && mtu >= IPV6_MIN_MTU {
         set(space, "ipv6", name, "accept_ra", Sysctl::is("0"));
@@ -303,7 +303,7 @@ fn task_side(
     }
 }
 
-/// The prefix of everything of an address' family.
+/// The /0 prefix of the address's family.
 pub(crate) fn default_of(address: IpAddr) -> IpNet {
     match address {
         IpAddr::V4(_) => IpNet::V4(ipnet::Ipv4Net::default()),
@@ -311,7 +311,7 @@ pub(crate) fn default_of(address: IpAddr) -> IpNet {
     }
 }
 
-/// What earlier endpoints hold: of two that want the same thing the first by id has it.
+/// Resources that earlier endpoints hold. In a conflict, the lower id wins.
 #[derive(Default)]
 struct ClaimedResources {
     names: BTreeSet<String>,

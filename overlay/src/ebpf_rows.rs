@@ -18,24 +18,18 @@ use crate::{
     objects::ObservedObjects,
 };
 
-/// What the maps of the overlay should hold. An endpoint appears once its device exists.
+/// The wanted contents of the overlay's maps. An endpoint appears once its device exists.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OverlayRows {
     /// Map `config`; `object` is filled in by whoever attaches the programs. `None`: no VXLAN device yet.
     pub config: Option<NodeCfg>,
-    /// Map `members`.
     pub members: BTreeMap<u32, MemberVal>,
-    /// Map `routes`.
     pub routes: BTreeMap<RouteKey, RouteVal>,
-    /// Map `pools`.
     pub pools: BTreeMap<PoolKey, u32>,
-    /// Map `ep_by_mac`.
     pub ep_by_mac: BTreeMap<EpMacKey, EpMacVal>,
-    /// Map `ep_by_addr`.
     pub ep_by_addr: BTreeMap<EpAddrKey, EpAddrVal>,
     /// Map `ep_config`, by interface index: also the devices that `from_ep` belongs on.
     pub ep_config: BTreeMap<u32, EpCfg>,
-    /// Map `ep_extra`.
     pub ep_extra: BTreeMap<EpExtraKey, u32>,
 }
 
@@ -81,8 +75,8 @@ pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
     (route_key(vni, IpNet::from(vip)), value)
 }
 
-/// The rows for `desired`, with the indices of the devices that exist. None for a node whose data-path address is IPv6, and
-/// none about others with such a one: the programs know IPv4 alone.
+/// The rows for `desired`, using the ifindexes of existing devices. The programs tunnel over IPv4 only, so nodes with
+/// an IPv6 data-path address get no rows and appear in none.
 pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
     let mut out = OverlayRows::default();
     let Some(node) = &desired.node else { return out };
@@ -99,7 +93,8 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
         hairpin6: Addr::v6(node.hairpin6.octets()),
         object: [0; 2],
     });
-    // Later inserts win: the subnet is told first, blocks and single addresses are other keys, VIPs are never in blocks.
+    // Later inserts win, so the subnet comes first. Blocks and single addresses have other keys, and VIPs are never in
+    // blocks.
     for (vni, network) in &desired.networks {
         for subnet in network.subnets() {
             out.pools.insert(

@@ -1,19 +1,14 @@
-//! Pure core: what of a node's overlay should exist in the kernel, and the steps that lead there.
+//! Pure core: decides which overlay objects a node's kernel should have, and plans the steps to get there.
 //!
-//! ```text
-//! Desired (from the view) --want()--> Wanted (kernel objects) --\
-//!                                                                plan() -> Plan (steps in order) -> kernel::overlay
-//!                        Observed (read from the kernel) -------/
-//! Desired + Observed --rows()--> Rows (entries of the eBPF maps)
-//! ```
+//! 1. `want` turns a [`DesiredOverlay`] into [`WantedObjects`]. Each data path has its own version.
+//! 2. `plan` compares them with [`ObservedObjects`] and returns ordered steps, which `kernel` executes.
+//! 3. `rows` derives the eBPF map entries from the desired and observed state.
 //!
-//! There are two shapes of the overlay: [`want`] makes the one that the eBPF programs work on, [`routed::want`] the one
-//! that the kernel routes by itself (for IPVS). Both are lists of the same kinds of objects, and one plan leads from
-//! either to the other.
+//! Both data paths use the same kinds of objects, so one plan converts either into the other. After a plan is applied,
+//! the next one is empty. The crate uses no kernel interface or clock, and keeps no state.
 //!
-//! Nothing here touches the kernel, asks the clock or keeps state. `plan` after its steps were carried out is empty, and
-//! a test says so. Objects without netd's mark (an alias `netd:...`, route protocol 110, an own nftables table) are never
-//! in a plan: one that stands in the way is a [`Conflict`].
+//! Plans touch only objects with netd's mark: an alias `netd:...`, route protocol 110, or its nftables table. A foreign
+//! object in the way is a [`Conflict`].
 
 mod desired;
 mod ebpf;

@@ -1,4 +1,4 @@
-//! Names and marks of netd's objects in the kernel (DESIGN, Names of things in the kernel).
+//! Names and marks of netd's kernel objects (docs/design/datapaths.md, "Names of things in the kernel").
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -9,19 +9,19 @@ use model::{EndpointId, Mac, Vni};
 
 /// The external VXLAN device.
 pub const VXLAN: &str = "nx0";
-/// What the name of each endpoint's host side begins with; the packet filter knows tasks' devices by it.
+/// Prefix of the endpoints' host side veths. The packet filter recognises tasks' devices by it.
 pub const VETH_PREFIX: &str = "nv";
-/// What every alias of ours begins with.
+/// Prefix of netd's aliases.
 pub const MARK: &str = "netd:";
 /// Alias of [`VXLAN`].
 pub const VXLAN_ALIAS: &str = "netd:vxlan:nx0";
-/// A task's IPv4 gateway: link-local (RFC 3927), so no network's.
+/// A task's IPv4 gateway. It is link-local (RFC 3927), so it is in no network's subnet.
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// A task's IPv6 gateway.
 pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Priority of the rules of tasks with several networks: before `main` (32766), after `local` (0).
 pub const RULE_PRIORITY: u32 = 1100;
-/// Tables of tasks with several networks: this and the VNI (24 bits).
+/// Base of the routing tables in tasks with several networks. The low 24 bits hold the VNI.
 const TABLE: u32 = 0x6e00_0000;
 
 /// The gateway of an address' family.
@@ -38,8 +38,9 @@ pub fn table(vni: Vni) -> u32 {
     TABLE | vni.get()
 }
 
-/// Host side device of an endpoint: `nv` and ten hexadecimal digits (FNV-1a of the id, folded to 40 bits), 12 of the 15
-/// octets that a name may have. Two of 16,384 endpoints share a name once in 8,000 nodes; then the second is refused.
+/// The name of an endpoint's host side veth: `nv` and ten hexadecimal digits (FNV-1a of the id, folded to 40 bits).
+/// That uses 12 of 15 allowed bytes. With 16,384 endpoints, one node in 8,000 has a collision and refuses the second
+/// endpoint.
 pub fn veth(id: &EndpointId) -> String {
     // FNV-1a, 64 bits (draft-eastlake-fnv): fixed for ever, unlike the standard library's hashes.
     let hash = id.as_str().bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
@@ -58,7 +59,7 @@ pub fn endpoint_of(alias: &str) -> Option<EndpointId> {
     alias.strip_prefix(MARK)?.strip_prefix("ep:")?.parse().ok()
 }
 
-/// What the file name of each sandbox begins with; its VNI follows.
+/// Prefix of a sandbox's file name; the VNI follows.
 const SANDBOX: &str = "net-";
 
 /// Where a network's sandbox is found, in the folder of the sandboxes.
@@ -66,7 +67,7 @@ pub fn sandbox(folder: &Path, vni: Vni) -> PathBuf {
     folder.join(format!("{SANDBOX}{vni}"))
 }
 
-/// The network whose sandbox a file is by its name.
+/// Parses the VNI from a sandbox's file name.
 pub fn sandbox_of(path: &Path) -> Option<Vni> {
     let number = path.file_name()?.to_str()?.strip_prefix(SANDBOX)?;
     let vni = Vni::try_from(number.parse::<u32>().ok()?).ok()?;
@@ -78,7 +79,7 @@ pub fn sandbox_alias(vni: Vni) -> String {
     format!("{MARK}net:{vni}")
 }
 
-/// Whether an alias is one of those.
+/// Whether `alias` comes from [`sandbox_alias`].
 pub(crate) fn is_sandbox(alias: &str) -> bool {
     alias.strip_prefix(MARK).is_some_and(|rest| rest.starts_with("net:"))
 }
@@ -99,7 +100,7 @@ pub fn tunnel_alias(vni: Vni) -> String {
     format!("{MARK}vxlan:{vni}")
 }
 
-/// What the names of the host's ends of the veths to sandboxes begin with.
+/// Prefix of the host's veths to sandboxes.
 pub const HOST_PREFIX: &str = "nvh";
 
 /// The host's end of the veth between it and a sandbox.
@@ -107,7 +108,7 @@ pub fn host_end(vni: Vni) -> String {
     format!("{HOST_PREFIX}{vni}")
 }
 
-/// The sandbox's end of it.
+/// The sandbox's end of its veth to the host.
 pub const SANDBOX_END: &str = "nvup";
 
 /// The link-local address that belongs to a MAC (RFC 4291 2.5.6, modified EUI-64).
@@ -126,7 +127,6 @@ pub fn link_local(mac: Mac) -> Ipv6Addr {
     )
 }
 
-/// Whether an alias is ours.
 pub fn is_ours(alias: Option<&str>) -> bool {
     alias.is_some_and(|a| a.starts_with(MARK))
 }

@@ -1,6 +1,6 @@
-//! Kernel objects as data: wanted ones and seen ones, in the same words, so that a difference is a set operation.
+//! Wanted and observed kernel objects. They share types, so a diff is a set operation.
 //!
-//! Devices are named, not numbered: an index is known only once a device exists.
+//! Devices are identified by name, because they get an index only once they exist.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::tc_filter::{Classifier, FilterHook, MaskedMark};
 pub enum Ns {
     /// The one that netd runs in.
     Host,
-    /// A network's, by path: the routed shape keeps a network's VXLAN device and its tasks' devices in it.
+    /// A network's namespace, by path. With IPVS it holds the network's VXLAN device and its tasks' veths.
     Sandbox(PathBuf),
     /// A task's, by path.
     Task(PathBuf),
@@ -37,17 +37,14 @@ impl fmt::Display for Ns {
 /// A device as it should be. Devices that netd adds to but does not make (`lo`, uplinks) are not listed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// What it is.
     pub kind: LinkKind,
     /// The owner's mark.
     pub alias: String,
-    /// MAC.
     pub mac: Mac,
-    /// Octets.
+    /// In bytes.
     pub mtu: u32,
 }
 
-/// What a device is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkKind {
     /// External VXLAN.
@@ -71,10 +68,9 @@ pub enum LinkKind {
     },
 }
 
-/// What tells the VXLAN device of a network from another.
+/// The identity of a network's VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Network.
     pub vni: Vni,
     /// UDP port.
     pub port: u16,
@@ -87,28 +83,24 @@ pub struct Tunnel {
 pub struct RouteKey {
     /// Table; 254: main.
     pub table: u32,
-    /// Destination.
     pub to: IpNet,
 }
 
 /// What a route does with a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RouteKind {
-    /// Sends it on.
     #[default]
     Unicast,
-    /// Takes it in, as if its destination were an address of the namespace. The device is `lo`.
+    /// Delivers locally. The device is `lo`.
     Local,
-    /// Answers that there is no way. The device is `lo`.
+    /// Answers "unreachable". The device is `lo`.
     Unreachable,
 }
 
-/// The rest of a route.
+/// A route without its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// What it does.
     pub kind: RouteKind,
-    /// Device.
     pub link: String,
     /// Gateway, always on the link; an IPv6 one serves both families.
     pub via: Option<IpAddr>,
@@ -138,38 +130,33 @@ impl Route {
     }
 }
 
-/// A policy rule: packets that match look into a table.
+/// A policy rule: matching packets use `table`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// Place among the rules.
     pub priority: u32,
-    /// Source; a prefix of no bits: any of the family.
+    /// Source prefix; length 0 matches the whole family.
     pub from: IpNet,
-    /// Mark.
     pub mark: Option<MaskedMark>,
     /// Only packets of the namespace itself (`iif lo`).
     pub own: bool,
-    /// Table.
     pub table: u32,
 }
 
 /// A setting below `/proc/sys`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sysctl {
-    /// Value.
     pub value: &'static str,
-    /// Only where it is this now; `None`: always.
+    /// Write only if this is the current value; `None` always writes.
     pub only_from: Option<&'static str>,
 }
 
 impl Sysctl {
-    /// The value, whatever it is now.
+    /// Sets `value` unconditionally.
     pub const fn is(value: &'static str) -> Self {
         Sysctl { value, only_from: None }
     }
 }
 
-/// What a namespace should hold.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedNamespace {
     /// Devices by name.
@@ -178,9 +165,7 @@ pub struct WantedNamespace {
     pub addresses: BTreeSet<(String, IpNet)>,
     /// Permanent neighbours (device, address) -> MAC.
     pub neighbours: BTreeMap<(String, IpAddr), Mac>,
-    /// Routes.
     pub routes: BTreeMap<RouteKey, Route>,
-    /// Rules.
     pub rules: BTreeSet<Rule>,
     /// Entries of VXLAN devices: where frames to a MAC are sent, (device, MAC) -> outer destination.
     pub fdb: BTreeMap<(String, Mac), IpAddr>,
@@ -193,15 +178,15 @@ pub struct WantedNamespace {
 /// A range of addresses of one family, both ends included.
 pub type Range = (IpAddr, IpAddr);
 
-/// What the packet filter (`table inet netd`) knows.
+/// The parameters of the packet filter (`table inet netd`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
     /// Addresses of all networks.
     pub pools: BTreeSet<Range>,
     /// Those of networks that may reach the outside.
     pub outside: BTreeSet<Range>,
-    /// Data-path address and UDP port of this node's VXLAN: its packets are not tracked. Tracking them tells nobody
-    /// anything and costs about a twentieth of what a connection through the mesh costs.
+    /// Data-path address and UDP port of this node's VXLAN, which is exempt from conntrack. Tracking it is useless and
+    /// would cost about 5 % per mesh connection.
     pub tunnel: Option<(Ipv4Addr, u16)>,
 }
 
@@ -228,14 +213,13 @@ fn follows(a: IpAddr, b: IpAddr) -> bool {
     }
 }
 
-/// All that should exist.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedObjects {
     /// The host's namespace.
     pub host: WantedNamespace,
     /// Networks' namespaces.
     pub sandboxes: BTreeMap<PathBuf, Sandbox>,
-    /// Folder of the sandboxes: one of ours in it that is not wanted is removed. `None`: nobody looks.
+    /// The directory to sweep for netd's unwanted sandboxes. `None` skips the sweep.
     pub sandbox_folder: Option<PathBuf>,
     /// Tasks' namespaces.
     pub tasks: BTreeMap<PathBuf, WantedNamespace>,
@@ -243,7 +227,7 @@ pub struct WantedObjects {
     pub filter: Option<Filter>,
     /// `table inet netd` belongs to another plan: it is neither read nor changed.
     pub filter_elsewhere: bool,
-    /// Endpoints that cannot be had, and why (two with one name, ...).
+    /// Refused endpoints with the reason, such as a name collision.
     pub refused: BTreeMap<EndpointId, String>,
 }
 
@@ -252,50 +236,44 @@ pub struct WantedObjects {
 pub struct Sandbox {
     /// The owner's mark: the alias of its `lo`.
     pub alias: String,
-    /// What it should hold.
     pub space: WantedNamespace,
 }
 
 /// Where the other end of a veth lies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum PeerIn {
-    /// Nobody looked: an index alone tells (it does among the host's devices).
+    /// Not queried. Among the host's devices, the index is enough.
     #[default]
     Unasked,
-    /// There.
     Known(Ns),
-    /// In none of those where it should be.
+    /// In none of the expected namespaces.
     Elsewhere,
 }
 
 /// A device as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedLink {
-    /// Index.
     pub index: u32,
-    /// Alias.
     pub alias: Option<String>,
     /// `veth`, `vxlan`, ...
     pub kind: Option<String>,
     /// UDP port, of a VXLAN device in external mode that does not learn.
     pub vxlan_port: Option<u16>,
-    /// What a VXLAN device of one network is, if it does not learn and its outer packets are another namespace's.
+    /// Set for a network's VXLAN device that does not learn and has its socket in another namespace.
     pub tunnel: Option<Tunnel>,
     /// Index of a veth's peer in the peer's namespace.
     pub peer: Option<u32>,
     /// That namespace.
     pub peer_in: PeerIn,
-    /// MAC.
     pub mac: Option<Mac>,
-    /// Octets.
+    /// In bytes.
     pub mtu: u32,
-    /// Up.
     pub up: bool,
     /// The kernel makes IPv6 addresses for it.
     pub generates_addresses: bool,
 }
 
-/// What a namespace holds. Of addresses, neighbours, routes and rules only those that bear netd's mark.
+/// A namespace's contents. Includes addresses, neighbours, routes and rules only if they have netd's mark.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedNamespace {
     /// All devices by name.
@@ -314,16 +292,14 @@ pub struct ObservedNamespace {
     pub clsact: BTreeSet<String>,
     /// Filters of netd's priorities at devices with our alias; `None`: one that netd does not make.
     pub classifiers: BTreeMap<FilterPosition, Option<Classifier>>,
-    /// Settings that are wanted, as they are; absent: the kernel does not have the key (yet).
+    /// Current values of the wanted sysctls. Keys that the kernel lacks are absent.
     pub sysctls: BTreeMap<String, String>,
 }
 
 /// Where a filter stands in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FilterPosition {
-    /// Device.
     pub link: String,
-    /// Its direction.
     pub hook: FilterHook,
     /// Priority among the device's filters.
     pub priority: u16,
@@ -338,43 +314,39 @@ pub struct FilterPosition {
     reason = "there is one a network, and nearly all are the large one"
 )]
 pub enum ObservedSandbox {
-    /// Nothing.
     Absent,
     /// Something that does not bear netd's mark.
     Foreign,
-    /// Ours.
     Ours(ObservedNamespace),
 }
 
-/// A VXLAN device of ours in a namespace that no path leads to any more: it keeps its network's place in the kernel.
+/// A netd VXLAN device in a namespace that no longer has a path. It blocks a new device for its network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stray {
     /// Number of the namespace in the host's.
     pub nsid: i32,
-    /// Device.
     pub name: String,
 }
 
-/// What exists.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedObjects {
     /// The host's namespace.
     pub host: ObservedNamespace,
-    /// Networks' namespaces by path: the wanted ones, and those of ours in the folder. Absent here: it could not be read,
-    /// or nobody looked; what leads to it stays.
+    /// The wanted sandboxes and netd's leftover ones, by path. One that was not read is absent, and the plan keeps the
+    /// objects that lead to it.
     pub sandboxes: BTreeMap<PathBuf, ObservedSandbox>,
-    /// VXLAN devices to be found again.
     pub strays: BTreeSet<Stray>,
-    /// Tasks' namespaces by path; `None`: it is gone; absent: it could not be read, and what leads to it stays.
+    /// Tasks' namespaces by path; `None` if gone. An unreadable one is absent, and the plan keeps the objects that lead
+    /// to it.
     pub tasks: BTreeMap<PathBuf, Option<ObservedNamespace>>,
     /// `None` if the table is absent or differs from the wanted one.
     pub filter: Option<Filter>,
-    /// Something is there that bears the filter's name.
+    /// A table of that name exists, whatever its contents.
     pub filter_present: bool,
 }
 
 impl ObservedObjects {
-    /// What a namespace holds, if it could be read.
+    /// A namespace's contents, if it could be read.
     pub fn space(&self, ns: &Ns) -> Option<&ObservedNamespace> {
         match ns {
             Ns::Host => Some(&self.host),

@@ -10,235 +10,166 @@ use crate::{
     tc_filter::Classifier,
 };
 
-/// Changes to a device; what is `None` or `false` stays as it is.
+/// Changes to a device. Fields that are `None` or `false` stay unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LinkUpdate {
-    /// New MAC.
     pub mac: Option<Mac>,
-    /// New MTU, octets.
+    /// In bytes.
     pub mtu: Option<u32>,
-    /// New alias.
     pub alias: Option<String>,
     /// Keeps the kernel from making IPv6 addresses.
     pub no_generated_addresses: bool,
-    /// Brings it up.
     pub up: bool,
 }
 
-/// One change. Each may be repeated: what is there is accepted, what is gone is gone.
+/// One idempotent change of the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OverlayStep {
     /// Makes the external VXLAN device in the host's namespace.
     CreateVxlan {
-        /// Name.
         name: String,
         /// UDP port.
         port: u16,
-        /// MAC.
         mac: Mac,
-        /// Octets.
+        /// In bytes.
         mtu: u32,
-        /// Mark.
+        /// The owner mark.
         alias: String,
     },
     /// Makes a network's namespace, with its mark.
     CreateSandbox {
-        /// Where its file is.
         path: PathBuf,
         /// Mark: the alias of its `lo`.
         alias: String,
     },
-    /// Takes a network's namespace away.
     RemoveSandbox {
-        /// Where its file is.
         path: PathBuf,
     },
     /// Makes a network's VXLAN device in the host's namespace and moves it into the sandbox.
     CreateTunnel {
-        /// The sandbox.
         sandbox: PathBuf,
-        /// Name.
         name: String,
-        /// What it is.
         tunnel: Tunnel,
-        /// MAC.
         mac: Mac,
-        /// Octets.
+        /// In bytes.
         mtu: u32,
-        /// Mark.
+        /// The owner mark.
         alias: String,
     },
-    /// Removes a VXLAN device of ours that no path leads to.
+    /// Removes a netd VXLAN device from a namespace that has no path.
     DeleteStray(Stray),
     /// Makes a veth over two namespaces.
     CreateVeth {
-        /// Where the near side is, and the step is carried out.
+        /// The near side's namespace, where the step runs.
         ns: Ns,
         /// Near side.
         name: String,
         /// MAC of the near side.
         mac: Mac,
-        /// Octets, both sides.
+        /// In bytes, for both sides.
         mtu: u32,
         /// Mark of the near side.
         alias: String,
-        /// Where the far side is.
+        /// The far side's namespace.
         far: Ns,
         /// Far side.
         peer: String,
         /// MAC of the far side.
         peer_mac: Mac,
     },
-    /// Changes a device.
     ChangeLink {
-        /// Where.
         ns: Ns,
-        /// Device.
         name: String,
-        /// What.
         change: LinkUpdate,
     },
-    /// Removes a device, with all that hangs on it.
+    /// Removes a device and everything attached to it.
     DeleteLink {
-        /// Where.
         ns: Ns,
-        /// Device.
         name: String,
     },
-    /// Writes a setting.
     SetSysctl {
-        /// Where.
         ns: Ns,
         /// Path below `/proc/sys`.
         key: String,
-        /// Value.
         value: String,
     },
     /// Gives a device an address without a prefix route.
     AddAddress {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// Address and prefix.
         net: IpNet,
     },
-    /// Takes an address away.
     DeleteAddress {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// Address and prefix.
         net: IpNet,
     },
     /// Sets a permanent neighbour.
     SetNeighbour {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// Address.
         address: IpAddr,
-        /// MAC.
         mac: Mac,
     },
-    /// Removes a neighbour.
     DeleteNeighbour {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// Address.
         address: IpAddr,
     },
-    /// Says where a VXLAN device sends the frames to a MAC, in the place of what it held.
+    /// Adds or replaces a VXLAN FDB entry.
     SetFdb {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// MAC.
         mac: Mac,
         /// Outer destination.
         to: IpAddr,
     },
-    /// Removes such an entry.
     DeleteFdb {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// MAC.
         mac: Mac,
         /// Outer destination.
         to: IpAddr,
     },
-    /// Gives a device its hooks for filters.
     AddClsact {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
     },
-    /// Adds a filter.
     AddClassifier {
-        /// Where.
         ns: Ns,
-        /// Device.
         link: String,
-        /// Filter.
         classifier: Classifier,
     },
-    /// Removes a filter.
     DeleteClassifier {
-        /// Where.
         ns: Ns,
-        /// Which.
         place: FilterPosition,
     },
-    /// Adds a route.
     AddRoute {
-        /// Where.
         ns: Ns,
-        /// Key.
         key: RouteKey,
-        /// Rest.
         route: Route,
-        /// In the place of our own older one; else a route with the same key (somebody else's) is an error.
+        /// Replace netd's older route. If false, an existing route with this key is foreign and an error.
         replace: bool,
     },
-    /// Removes a route.
     DeleteRoute {
-        /// Where.
         ns: Ns,
-        /// Key.
         key: RouteKey,
-        /// Rest.
         route: Route,
     },
-    /// Adds a rule.
     AddRule {
-        /// Where.
         ns: Ns,
-        /// Rule.
         rule: Rule,
     },
-    /// Removes a rule.
     DeleteRule {
-        /// Where.
         ns: Ns,
-        /// Rule.
         rule: Rule,
     },
-    /// Makes the packet filter what it should be, in one transaction.
+    /// Updates the packet filter in one transaction.
     SetFilter(Filter),
-    /// Removes the packet filter.
     RemoveFilter,
 }
 
 impl OverlayStep {
-    /// Where it happens.
     pub fn ns(&self) -> &Ns {
         match self {
             OverlayStep::CreateVxlan { .. }
@@ -268,7 +199,7 @@ impl OverlayStep {
         }
     }
 
-    /// The device of [`Step::ns`] that it is about, where it needs one.
+    /// The device that the step needs in its namespace, if any.
     pub fn link(&self) -> Option<&str> {
         match self {
             OverlayStep::CreateVxlan { name, .. }

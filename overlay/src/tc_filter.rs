@@ -1,4 +1,4 @@
-//! Filters at devices (tc's clsact hooks) as data. A filter has no name: it is what it matches and does, at a priority.
+//! tc filters on clsact hooks, as data. A filter is identified by its priority, match and action.
 
 use std::fmt;
 
@@ -7,30 +7,26 @@ use model::{Mac, Vni};
 
 use crate::names;
 
-/// First of the priorities that are netd's; the other filters of a device are somebody else's. `n` and 0.
+/// The start of netd's priority range (ASCII `n`, then 0). Filters outside the range are foreign.
 pub const FIRST_PRIORITY: u16 = 0x6e00;
-/// Last of them.
 pub const LAST_PRIORITY: u16 = 0x6eff;
 
 /// Direction of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterHook {
-    /// What it received.
     Ingress,
-    /// What it is about to send.
     Egress,
 }
 
 /// A mark on packets, under a mask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MaskedMark {
-    /// Value.
     pub value: u32,
     /// Bits that are compared.
     pub mask: u32,
 }
 
-/// What a filter looks at. All that is given must match.
+/// A filter's conditions. All that are given must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Match {
     /// The frame (tc's `flower`); nothing given: every frame.
@@ -48,39 +44,37 @@ pub enum Match {
     Mark(MaskedMark),
 }
 
-/// What becomes of a packet that matches. All but [`Verdict::Recall`] are the last word.
+/// The action on a matching packet. All except [`FilterAction::Recall`] end the classification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterAction {
-    /// Goes on.
     Pass,
-    /// Ends here.
     Drop,
     /// Gets a mark and goes on.
     SetMark(u32),
-    /// Gets a destination MAC and no mark, and goes on. (With a mark a tunnel looks its outer route up for each packet.)
+    /// Sets the destination MAC, clears the mark and passes. With a mark, the tunnel would look up its outer route for
+    /// each packet.
     SetDestination(Mac),
-    /// Its connection is kept with a mark, also one that is known already (tc's `ct`), and it goes on with a mark of its own.
+    /// Commits the connection with a mark, even a known one (tc's `ct`). Then marks the packet and passes.
     Keep {
-        /// The connection's.
+        /// The connection's mark.
         connection: u32,
-        /// The packet's.
+        /// The packet's mark.
         packet: u32,
     },
-    /// Its connection is looked up, and kept; it gets that one's mark, 0 when it is new, and the next filter looks at it.
+    /// Commits the connection and copies its mark, 0 if new, to the packet. Continues with the next filter.
     Recall,
-    /// Leaves at once by a network's VXLAN device, with this source MAC: no route, no packet filter, no IPVS sees it.
+    /// Redirects to a network's VXLAN device with this source MAC, bypassing routes, the packet filter and IPVS.
     Redirect {
-        /// The network.
         tunnel: Vni,
         /// Source MAC.
         source: Mac,
     },
-    /// Leaves at once by the veth to the host, to this MAC.
+    /// Redirects to the host's veth with this destination MAC.
     ToHost(Mac),
 }
 
 impl FilterAction {
-    /// The other device that it needs.
+    /// The device that the action redirects to.
     pub fn device(&self) -> Option<String> {
         match self {
             FilterAction::Redirect { tunnel, .. } => Some(names::tunnel(*tunnel)),
@@ -90,16 +84,14 @@ impl FilterAction {
     }
 }
 
-/// A filter.
+/// A tc filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Classifier {
-    /// Where.
     pub hook: FilterHook,
-    /// Lower comes first; within [`FIRST_PRIORITY`] and [`LAST_PRIORITY`]. Filters of one priority look at one protocol.
+    /// Lower runs first; from [`FIRST_PRIORITY`] to [`LAST_PRIORITY`]. All filters of one priority must match the same
+    /// protocol.
     pub priority: u16,
-    /// What it looks at.
     pub on: Match,
-    /// What it does.
     pub verdict: FilterAction,
 }
 

@@ -1,4 +1,4 @@
-//! Files of the host that a task sees in another form.
+//! A task's own versions of `/etc/resolv.conf` and `/etc/hosts`.
 
 use std::{
     fs, io,
@@ -9,10 +9,9 @@ use std::{
 
 use kernel::netns::ProcessError;
 
-/// The host's file.
 const HOSTS: &str = "/etc/hosts";
 
-/// Where they lie.
+/// The paths of a task's files on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Files {
     /// Its `/etc/resolv.conf`.
@@ -21,12 +20,11 @@ pub(crate) struct Files {
     pub(crate) hosts: Option<PathBuf>,
 }
 
-/// What a task is called, and where it is.
+/// A task's host name and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Own {
     /// Its own host name, if it has one.
     pub(crate) hostname: Option<String>,
-    /// Its addresses.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
@@ -47,14 +45,14 @@ impl Files {
         Ok(Files { hosts, ..self })
     }
 
-    /// Brings the hosts file of a task that runs up to date with the host's.
+    /// Updates a running task's hosts file from the host's.
     pub(crate) fn follow(&self, own: &Own) {
         if let Err(e) = self.put_hosts(own) {
             tracing::warn!(error = %e, "cannot bring {:?} up to date", self.hosts);
         }
     }
 
-    /// Whether the task has a hosts file of its own.
+    /// Writes the hosts file. Returns whether the task has its own.
     fn put_hosts(&self, own: &Own) -> io::Result<bool> {
         let (Some(path), Some(name), Ok(host)) = (&self.hosts, &own.hostname, fs::read(HOSTS)) else {
             return Ok(false);
@@ -64,7 +62,7 @@ impl Files {
     }
 }
 
-/// Writes a file in place: tasks that run see it through a bind mount, whoever they run as.
+/// Writes in place, because running tasks see the file through a bind mount. Any user may read it.
 pub(crate) fn put(path: &Path, text: &str) -> io::Result<()> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());

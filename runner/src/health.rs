@@ -1,4 +1,4 @@
-//! Asks a task how it is: by HTTP or a connection inside its network namespace, or by a command in all its namespaces.
+//! Runs health probes: HTTP or TCP inside the task's network namespace, or a command in all its namespaces.
 
 use std::{
     ffi::OsString,
@@ -30,33 +30,33 @@ use crate::{
     task::TaskOrder,
 };
 
-/// Health commands at once; each keeps a thread busy. The others queue, and the time that they wait is not theirs.
+/// Maximum concurrent health commands; each occupies a thread. Time in the queue does not count towards the timeout.
 const COMMANDS: usize = 64;
-/// What of a command's output is told, octets.
+/// Bytes of a command's output to report.
 const TOLD: usize = 200;
-/// Longest status line of an HTTP answer that is read, octets.
+/// Maximum length of an HTTP status line, in bytes.
 const STATUS_LINE: usize = 1024;
-/// Between two looks at what a command says.
+/// Poll interval for a command's output.
 const LISTEN: Duration = Duration::from_millis(10);
-/// After SIGKILL, until a command is given up.
+/// How long to wait for a command after SIGKILL.
 const KILLED: Duration = Duration::from_secs(2);
 
-/// Whom to ask.
+/// The target of a probe.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckedTask {
     /// Its network namespace.
     pub(crate) netns: PathBuf,
-    /// Its addresses, the one to try first in front.
+    /// In the order to try.
     pub(crate) addresses: Vec<IpAddr>,
     /// Its process: pid and start time.
     pub(crate) leader: Option<(u32, u64)>,
-    /// For its environment.
+    /// Provides the command's environment.
     pub(crate) order: Option<TaskOrder>,
-    /// Where a pipe for a command's output may be made.
+    /// Path of the FIFO for a command's output.
     pub(crate) output: PathBuf,
 }
 
-/// Asks, with a bound on commands at once.
+/// Runs probes, limiting concurrent commands.
 #[derive(Debug, Clone)]
 pub(crate) struct Checker {
     commands: Arc<Semaphore>,
@@ -71,7 +71,7 @@ impl Default for Checker {
 }
 
 impl Checker {
-    /// Well, or how it failed.
+    /// Runs one probe. The error describes the failure.
     pub(crate) async fn ask(&self, health: &Health, at: CheckedTask) -> Result<(), String> {
         let limit = Duration::from_millis(health.timeout_ms);
         let late = || format!("no answer within {} s", limit.as_secs_f64());
@@ -96,8 +96,7 @@ impl Checker {
     }
 }
 
-/// A connection to the first of a task's addresses that takes one. The socket is made in the task's namespace; the rest
-/// is the same from anywhere.
+/// Connects to the first of the task's addresses that accepts. Only creating the socket needs the task's namespace.
 async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
     let mut last = "it has no address".to_owned();
     for ip in &at.addresses {
@@ -107,7 +106,7 @@ async fn connect(at: &CheckedTask, port: u16) -> Result<TcpStream, String> {
         let to = SocketAddr::new(*ip, port);
         match socket.connect(to).await {
             Ok(stream) => return Ok(stream),
-            // The address that is tried first is the one that is told: the other is seldom listened on.
+            // Report the first address's error; tasks rarely listen on the others.
             Err(e) if last == "it has no address" => last = format!("{to}: {e}"),
             Err(_) => {}
         }
@@ -165,7 +164,7 @@ fn status(answer: &[u8]) -> Option<u16> {
         .filter(|c| *c >= 100)
 }
 
-/// Runs a command beside the task; what hangs is killed with all of its process group.
+/// Runs a command in the task's namespaces. Kills its process group on timeout.
 fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), String> {
     let (Some((pid, start)), Some(order)) = (at.leader, &at.order) else {
         return Err("its process is not known".into());
@@ -200,7 +199,7 @@ fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), St
             break false;
         }
     };
-    // Also what it left in the background: that is not to pile up. Before it is reaped, its number is its own.
+    // Also kill background children, so that they do not pile up. The pid cannot be reused before it is reaped.
     process.signal(Signal::SIGKILL).map_err(|e| why(&e))?;
     process.ended(KILLED).map_err(|e| why(&e))?;
     let status = process.reap();
@@ -218,7 +217,7 @@ fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), St
     }
 }
 
-/// What a command says: a pipe with a name, so that it fills no disk; the end of it is kept.
+/// Captures the tail of a command's output through a FIFO, so that it cannot fill the disk.
 struct CommandOutput {
     pipe: File,
     kept: Vec<u8>,
@@ -231,7 +230,7 @@ impl CommandOutput {
             _ => {}
         }
         mkfifo(path, Mode::S_IRUSR | Mode::S_IWUSR)?;
-        // Also for writing: so it neither waits for a writer nor ends with one (fifo(7), Linux).
+        // Open read-write, so that it neither waits for a writer nor sees EOF when one closes (fifo(7), Linux).
         let pipe = fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -240,10 +239,10 @@ impl CommandOutput {
         Ok(CommandOutput { pipe, kept: Vec::new() })
     }
 
-    /// Takes what there is.
+    /// Reads the available output.
     fn listen(&mut self) {
         let mut buffer = [0; 4096];
-        // A pipe holds 64 KiB: who writes faster than is read is not waited for.
+        // Stop after a pipe's capacity, 64 KiB, so that a fast writer cannot hold us here.
         for _ in 0..16 {
             match self.pipe.read(&mut buffer) {
                 Ok(n) if n > 0 => self.kept.extend_from_slice(buffer.get(..n).unwrap_or_default()),

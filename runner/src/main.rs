@@ -1,11 +1,9 @@
-//! `netd-run`: the orchestrator that ships with netd. It knows netd by its Unix socket alone: it watches what should run
-//! on this node, asks for an endpoint for each task, runs the command in the endpoint's namespace, and reports.
+//! `netd-run`: the orchestrator that ships with netd. It uses only netd's Unix socket. It watches this node's
+//! assignments, attaches an endpoint for each task, runs the command there, and reports.
 //!
-//! [`task`] decides (pure); [`supervisor`] carries out: [`netd`] asks the socket, [`process`] starts, finds and ends
-//! processes, [`health`] asks how they are, [`record`] remembers them over a restart, [`report`] tells netd, [`logs`]
-//! bounds their output.
+//! A pure state machine decides for each task, and the supervisor executes its actions.
 //!
-//! Tasks outlive this program and netd: a restart of either finds them and goes on.
+//! Tasks outlive both netd-run and netd, which adopt them after a restart.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 
 mod files;
@@ -27,10 +25,10 @@ use model::client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-/// Run the tasks that netd's cluster places on this node.
+/// Run the tasks that the netd cluster places on this node.
 ///
-/// Each task is a process in a network namespace of its own that netd makes and attaches. Tasks go on when netd-run or
-/// netd stops; a restarted netd-run finds them again.
+/// Each task is a process in its own network namespace, which netd creates and attaches. Tasks keep running when
+/// netd-run or netd stops, and a restarted netd-run adopts them.
 #[derive(Debug, Parser)]
 #[command(
     name = "netd-run",
@@ -38,10 +36,10 @@ use tracing_subscriber::EnvFilter;
     after_help = "Example:\n  netd-run --log-dir /var/log/netd-run --state-dir /run/netd-run\n\nLog level: RUST_LOG, e.g. RUST_LOG=debug."
 )]
 struct Cli {
-    /// Unix socket of netd.
+    /// Path of netd's Unix socket.
     #[arg(long, env = SOCKET_ENV, default_value = DEFAULT_SOCKET, value_name = "PATH")]
     socket: PathBuf,
-    /// Folder for the output of tasks, a file each.
+    /// Directory for task output, one file per task.
     #[arg(
         long,
         env = "NETD_RUN_LOG_DIR",
@@ -49,7 +47,7 @@ struct Cli {
         value_name = "DIR"
     )]
     log_dir: PathBuf,
-    /// Folder for what must survive a restart of netd-run (not of the machine): which process is which task.
+    /// Directory for task records; it must survive a restart of netd-run, but not a reboot.
     #[arg(
         long,
         env = "NETD_RUN_STATE_DIR",
@@ -57,7 +55,7 @@ struct Cli {
         value_name = "DIR"
     )]
     state_dir: PathBuf,
-    /// At SIGTERM, drain and stop the tasks too.
+    /// On SIGTERM, drain and stop the tasks instead of leaving them running.
     #[arg(long)]
     stop_tasks: bool,
 }
@@ -101,7 +99,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         tracing::info!("stopping the tasks");
         tokio::select! {
             () = supervisor.stop_tasks() => {}
-            // Whoever asks twice is in a hurry.
+            // A second signal exits without waiting.
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }

@@ -1,4 +1,4 @@
-//! What the supervisor's loop is told, and who tells it without being asked: netd's watch, and the ends of processes.
+//! The supervisor's messages, and the watchers that report assignments and process exits.
 
 use std::{
     io,
@@ -18,28 +18,27 @@ use tokio::{
 
 use crate::task::TaskEvent;
 
-/// What is told to the loop.
 pub(crate) enum SupervisorMessage {
-    /// A line of the watch.
+    /// The full set of assignments from netd.
     Assignments(Box<Assignments>),
-    /// netd is away.
+    /// netd is unreachable.
     Away(String),
     /// Answer to an attach.
     Attached(EndpointId, Result<Box<EndpointView>, String>),
     /// Answer to a start.
     Started(EndpointId, Result<Process, ProcessError>),
-    /// A task's leader has ended.
+    /// A task's main process has exited.
     Ended(EndpointId),
-    /// Anything that concerns the machine alone.
+    /// An event that goes straight to the task's state machine.
     Task(EndpointId, TaskEvent),
 }
 
-/// Whom the loop no longer hears, nobody hears: the program ends.
+/// Ignores a closed channel, which means that the program is exiting.
 pub(crate) async fn send(sender: &mpsc::Sender<SupervisorMessage>, message: SupervisorMessage) {
     let _ = sender.send(message).await;
 }
 
-/// A descriptor that tokio tells when it is readable.
+/// Registers a descriptor with tokio for read readiness.
 #[expect(
     deprecated,
     reason = "its successor is an unsafe function that asks for what an OwnedFd promises: one open descriptor for life"
@@ -72,13 +71,13 @@ pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sen
 /// A node in no cluster.
 const NOWHERE: NodeId = NodeId(0);
 
-/// Hands on what should run here. No resume: a line is the whole set, and the revision alone does not tell a cluster that
-/// was made anew.
+/// Forwards this node's assignments. Never resumes by revision: each line is the full set, and a recreated cluster
+/// could repeat a revision.
 pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
     let open = || netd.watch::<Assignments>("/v1/watch?resource=assignments", |_| None);
     let mut watch = open();
-    // Earlier versions of netd also send this line while they stop, when they accept no new connection any more. So it
-    // ends the tasks only if a second connection gets it too.
+    // Older netd releases also send "no cluster" during shutdown, when they accept no new connections. So stop the
+    // tasks only if a second connection confirms it.
     let mut left = false;
     loop {
         let message = match watch.next().await {

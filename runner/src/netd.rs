@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Requests on their way at once; the others queue, so that a thousand tasks are no storm.
+/// Maximum concurrent requests, so that a thousand tasks do not flood netd.
 const AT_ONCE: usize = 16;
 
 /// Longest time that netd may take to drain: acknowledgements and the service's drain timeout, a day at most.
@@ -21,14 +21,14 @@ const DRAIN: Duration = Duration::from_secs(25 * 3600);
 /// How long a drain is tried while netd is away: a restart of it takes less.
 const DRAIN_RETRY: Duration = Duration::from_secs(10);
 
-/// netd, with a bound on what is asked at once.
+/// A netd client with limited concurrency.
 #[derive(Debug, Clone)]
 pub(crate) struct Netd {
     client: Client,
     room: Arc<Semaphore>,
 }
 
-/// Requests about one endpoint go out one after the other: a slow attach must not overtake the detach after it.
+/// Serialises the requests for one endpoint, so that a slow attach cannot land after its detach.
 pub(crate) type Turn = Arc<Mutex<()>>;
 
 impl Netd {
@@ -39,7 +39,7 @@ impl Netd {
         }
     }
 
-    /// The endpoint, made or found.
+    /// Creates the endpoint, or returns the existing one.
     pub(crate) async fn attach(
         &self,
         turn: Turn,
@@ -51,7 +51,6 @@ impl Netd {
         self.client.put(&format!("/v1/endpoints/{id}"), body).await
     }
 
-    /// Takes the endpoint away.
     pub(crate) async fn detach(&self, turn: Turn, id: &EndpointId) -> Result<(), ApiError> {
         let _turn = turn.lock().await;
         let _room = self.room.acquire().await;
@@ -64,10 +63,10 @@ impl Netd {
         }
     }
 
-    /// Returns when no node sends new flows to it and its flows have ended, or netd has waited long enough. It never
-    /// keeps a task from being stopped: a refusal is only told.
+    /// Waits until the endpoint is drained or netd times out. Only logs a failure, so that the task can always be
+    /// stopped.
     pub(crate) async fn drain(&self, turn: Turn, id: &EndpointId, timeout_ms: u64) {
-        // After the attach that is on its way, but in nobody's way: it may take long.
+        // Wait for a pending attach, but release the lock: a drain may take long.
         drop(turn.lock().await);
         let client = self.client.clone().with_timeout(DRAIN);
         let path = format!("/v1/endpoints/{id}/drain");

@@ -1,4 +1,4 @@
-//! Processes of tasks: started, found again, looked for in their namespace, ended.
+//! Starts, finds and kills the processes of tasks.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -24,10 +24,10 @@ use crate::{
 /// Where commands are looked for when the service's environment has no PATH.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Names a process for as long as the machine runs, and tells one boot from another.
+/// Identifies a process despite pid reuse and reboots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessMarks {
-    /// Process id; also of its session.
+    /// Also the session id.
     pub(crate) pid: u32,
     /// Start time, clock ticks since boot.
     pub(crate) start: u64,
@@ -35,7 +35,6 @@ pub(crate) struct ProcessMarks {
     pub(crate) boot: String,
 }
 
-/// This boot of the machine.
 pub(crate) fn boot_id() -> io::Result<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|t| t.trim().to_owned())
 }
@@ -73,7 +72,7 @@ pub(crate) fn start(order: &TaskOrder, netns: &Path, files: &Files, log: &Path) 
     spawn.start(&netns)
 }
 
-/// An error with its causes on one line, what to try at its end.
+/// Formats an error and its causes on one line, with the hint last.
 pub(crate) fn why(e: &dyn std::error::Error) -> String {
     let (mut whats, mut hints) = (Vec::new(), String::new());
     let mut next = Some(e);
@@ -87,8 +86,8 @@ pub(crate) fn why(e: &dyn std::error::Error) -> String {
     whats.join(": ") + &hints
 }
 
-/// Finds the process of an earlier life: by its marks, else as the session leader in the namespace that bears the task's
-/// name (a life that ended between start and record).
+/// Finds a process started by a previous netd-run. Uses `marks`, or else looks for the task's session leader in the
+/// namespace, in case netd-run died before recording it.
 pub(crate) fn find(marks: Option<&ProcessMarks>, netns: &Path, id: &EndpointId) -> Option<Process> {
     if let Some(m) = marks {
         if boot_id().ok().as_ref() != Some(&m.boot) {
@@ -120,8 +119,8 @@ pub(crate) struct Member {
     start: u64,
 }
 
-/// Living processes in a namespace that belong to a task: of its session, or with its name in their environment. Others,
-/// such as an administrator's shell in the namespace, are none of ours.
+/// The task's live processes in a namespace: those in its session, or with its id in their environment. Excludes
+/// others, such as an administrator's shell.
 pub(crate) fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Vec<Member> {
     let Ok(list) = fs::read_dir("/proc") else {
         return Vec::new();
@@ -133,7 +132,7 @@ pub(crate) fn members(netns: NetnsId, id: &EndpointId, session: Option<u32>) -> 
 }
 
 fn member(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Option<Member> {
-    // Most processes are elsewhere: that is told by one system call.
+    // One system call rules out most processes.
     let link = fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
     if link.as_os_str().as_bytes() != format!("net:[{}]", netns.inode).as_bytes() {
         return None;
@@ -158,7 +157,7 @@ fn member(pid: u32, netns: NetnsId, id: &EndpointId, session: Option<u32>) -> Op
 pub(crate) fn kill_all(members: &[Member]) {
     for m in members {
         if let Ok(pid) = i32::try_from(m.pid) {
-            // It may have ended meanwhile; whoever is still there is met at the next look.
+            // It may have exited already. The next check finds any survivors.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }
@@ -176,7 +175,7 @@ impl Stat {
         Stat::parse(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "too few fields"))
     }
 
-    /// Fields 3, 6 and 22 of proc(5). The name before them, in brackets, may hold anything, brackets too.
+    /// Parses fields 3, 6 and 22 of proc(5). The name before them may contain anything, including parentheses.
     fn parse(text: &[u8]) -> Option<Stat> {
         let after = text.iter().rposition(|b| *b == b')')? + 1;
         let rest = std::str::from_utf8(text.get(after..)?).ok()?;
@@ -192,7 +191,7 @@ impl Stat {
     }
 }
 
-/// How a process ended. An unknown end counts as a bad one: to start once too often is better than not to.
+/// An unknown exit status counts as a failure: a needless restart is better than a missing one.
 pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
     let Some(status) = status else {
         let how = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();

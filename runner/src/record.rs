@@ -1,4 +1,4 @@
-//! What must survive a restart: a file a task in the state folder.
+//! Task records that survive a restart of netd-run, one file per task.
 
 use std::{
     fs, io,
@@ -19,38 +19,38 @@ use crate::{
     task::TaskOrder,
 };
 
-/// Largest record that is read, octets; commands and environments are at most a request's 1 MiB.
+/// In bytes. Command and environment together fit in a 1 MiB request.
 const MAX: u64 = 4 << 20;
 
-/// How long the lock of another one is waited for.
+/// How long to wait for another netd-run to release the lock.
 const LOCK: Duration = Duration::from_secs(2);
 
 /// A task as it was last known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskRecord {
-    /// What it runs for.
+    /// The assignment that it runs.
     pub(crate) order: TaskOrder,
     /// Namespace that netd gave it.
     pub(crate) netns: PathBuf,
     /// Text of its `/etc/resolv.conf`.
     pub(crate) resolv_conf: String,
-    /// Its process; none: it was about to be started.
+    /// `None` if the process was about to start.
     pub(crate) process: Option<ProcessMarks>,
     /// Restarts so far.
     pub(crate) restarts: u32,
-    /// Those that count for the restart policy.
+    /// Restarts that count towards the restart policy.
     #[serde(default)]
     pub(crate) recent: u32,
     /// Its addresses, for health checks.
     #[serde(default)]
     pub(crate) addresses: Vec<IpAddr>,
-    /// Its health, as last told.
+    /// The last reported health.
     #[serde(default)]
     pub(crate) health: Option<bool>,
     /// When it began to run, seconds since 1970; 0: not known.
     #[serde(default)]
     pub(crate) since: u64,
-    /// It is not started again here: what was told last.
+    /// The final status, if the task will not restart here.
     #[serde(default)]
     pub(crate) done: Option<TaskStatus>,
 }
@@ -64,7 +64,7 @@ pub(crate) struct RecordStore {
 }
 
 impl RecordStore {
-    /// Opens the folder, made when missing, for this process alone.
+    /// Opens or creates the directory, and locks it.
     pub(crate) fn open(folder: &Path) -> anyhow::Result<Self> {
         // Environments of tasks may hold secrets.
         fs::DirBuilder::new()
@@ -105,7 +105,7 @@ impl RecordStore {
         self.folder.join(format!("{id}.resolv.conf"))
     }
 
-    /// Where the files lie that a task sees in place of the host's.
+    /// The paths of a task's own `resolv.conf` and `hosts`.
     pub(crate) fn files(&self, id: &EndpointId) -> Files {
         Files {
             resolv_conf: self.resolv_conf(id),
@@ -118,7 +118,7 @@ impl RecordStore {
         self.folder.join(format!("{id}.health"))
     }
 
-    /// Every record. One that cannot be read is told and left where it is: its task is met again in its namespace.
+    /// Loads all records. Logs and skips an unreadable one; its task is found again through its namespace.
     pub(crate) fn load(&self) -> anyhow::Result<Vec<TaskRecord>> {
         let list = fs::read_dir(&self.folder).with_context(|| format!("cannot read {}", self.folder.display()))?;
         let mut records = Vec::new();
@@ -137,7 +137,7 @@ impl RecordStore {
         Ok(records)
     }
 
-    /// Keeps a record: whole or not at all, also over a crash.
+    /// Writes a record atomically.
     pub(crate) fn save(&self, record: &TaskRecord) -> io::Result<()> {
         let text = serde_json::to_vec(record)?;
         let id = &record.order.task.id;
@@ -157,7 +157,7 @@ impl RecordStore {
         files::put(&self.resolv_conf(id), text)
     }
 
-    /// Drops what is kept of a task.
+    /// Deletes a task's record and files.
     pub(crate) fn forget(&self, id: &EndpointId) {
         let files = self.files(id);
         let all = [self.path(id), files.resolv_conf, self.health_output(id)];
@@ -171,7 +171,7 @@ impl RecordStore {
     }
 }
 
-/// Waits a little: one that was killed holds its lock until the kernel has taken it apart.
+/// Retries briefly, because a killed netd-run holds its lock until the kernel has torn it down.
 fn lock(mut file: fs::File) -> nix::Result<Flock<fs::File>> {
     let end = Instant::now() + LOCK;
     loop {

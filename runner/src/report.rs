@@ -1,4 +1,4 @@
-//! What becomes of tasks is told to netd, in order, for as long as it takes.
+//! Sends task reports to netd in order, retrying until they arrive.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 type Waiting = BTreeMap<EndpointId, VecDeque<TaskStatus>>;
 
-/// A queue of reports a task; each task's are told in order, the newest always at last.
+/// One ordered queue of reports per task. The newest report is never dropped.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     waiting: Arc<Mutex<Waiting>>,
@@ -26,7 +26,6 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Adds a report.
     pub(crate) fn push(&self, id: EndpointId, status: TaskStatus) {
         self.with(|w| {
             let queue = w.entry(id).or_default();
@@ -38,7 +37,7 @@ impl Reports {
         self.more.notify_one();
     }
 
-    /// Tells netd, for ever.
+    /// Sends reports forever.
     pub(crate) async fn run(self, netd: Client) {
         loop {
             let Some((id, status)) = self.first() else {
@@ -62,7 +61,7 @@ impl Reports {
         }
     }
 
-    /// Waits until all is told.
+    /// Waits until all reports are sent.
     pub(crate) async fn flushed(&self) {
         loop {
             let told = self.told.notified();
@@ -80,7 +79,7 @@ impl Reports {
     fn drop_told(&self, id: &EndpointId, status: &TaskStatus) {
         self.with(|w| {
             if let Some(queue) = w.get_mut(id) {
-                // While it was told, the queue may have overflowed: then another one stands in front.
+                // The queue may have overflowed during the send, dropping this report already.
                 if queue.front() == Some(status) {
                     queue.pop_front();
                 }
@@ -92,7 +91,7 @@ impl Reports {
     }
 
     fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
-        // A queue is whole at any moment: a panic elsewhere does not spoil it.
+        // A panic under the lock would leave the queues consistent.
         f(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

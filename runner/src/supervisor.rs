@@ -1,4 +1,4 @@
-//! Carries out what the tasks' machines say: asks netd, starts and ends processes, and feeds back what happened.
+//! Executes the actions of the tasks' state machines, and feeds the results back as events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,24 +34,24 @@ use crate::{
     task::{Leftover, Task, TaskAction, TaskEvent, TaskOrder},
 };
 
-/// Messages that wait to be taken in; who sends more waits.
+/// Capacity of the message queue. Senders wait when it is full.
 const QUEUE: usize = 1024;
 
-/// Pause between two looks for what a leader left behind: the kernel tells the end of a process, not of a group.
+/// Poll interval for a task's leftover processes. The kernel signals the exit of a process, but not of a group.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Pause between two looks at the size of the logs, at what tasks have left, and at the host's `/etc/hosts`.
+/// Interval of log rotation, log sweeping and `/etc/hosts` updates.
 const TEND: Duration = Duration::from_secs(30);
 
-/// How long the last reports may take when tasks were stopped with us.
+/// Timeout for the final reports after stopping the tasks.
 const FLUSH: Duration = Duration::from_secs(2);
 
-/// A task and what belongs to it outside its machine.
+/// A task's state machine and its resources.
 struct TaskSlot {
     task: Task,
     turn: Turn,
     netns: PathBuf,
-    /// Of `netns`, when something was started in it: for finding what is left.
+    /// The identity of `netns` when a process was started there, to find leftovers.
     netns_id: Option<NetnsId>,
     resolv_conf: String,
     order: Option<TaskOrder>,
@@ -60,7 +60,7 @@ struct TaskSlot {
     addresses: Vec<IpAddr>,
     health: Option<bool>,
     done: Option<TaskStatus>,
-    /// The state that was told last, of which restart, and since when.
+    /// The last reported state, its restart count, and when it began.
     since: (TaskState, u32, u64),
     process: Option<Process>,
     session: Option<u32>,
@@ -130,12 +130,12 @@ pub(crate) struct Supervisor {
     sender: mpsc::Sender<SupervisorMessage>,
     inbox: mpsc::Receiver<SupervisorMessage>,
     started: Instant,
-    /// netd was away: at its next line it is told everything again.
+    /// netd was unreachable, so resend all reports when it returns.
     away: bool,
 }
 
 impl Supervisor {
-    /// A supervisor that goes on with what an earlier life left.
+    /// Creates a supervisor and adopts the tasks of the previous run.
     pub(crate) fn new(client: Client, store: RecordStore, logs: Logs) -> anyhow::Result<Self> {
         let (sender, inbox) = mpsc::channel(QUEUE);
         let boot = process::boot_id().context("cannot read the machine's boot id from /proc")?;
@@ -186,7 +186,7 @@ impl Supervisor {
                 self.tick();
                 continue;
             };
-            // What netd wants meanwhile is no longer our concern.
+            // Ignore new assignments during shutdown.
             if !matches!(message, SupervisorMessage::Assignments(_)) {
                 self.take(message);
             }
@@ -201,7 +201,7 @@ impl Supervisor {
         }
     }
 
-    /// The next message; `None`: a timer has run out. Nothing is lost when this is dropped.
+    /// Returns the next message, or `None` when a timer fires. Cancel-safe.
     async fn next(&mut self) -> Option<SupervisorMessage> {
         let timer = self
             .slots
@@ -239,7 +239,7 @@ impl Supervisor {
         tokio::task::spawn_blocking(move || logs.tend(&living));
     }
 
-    /// What tasks see of the host's files follows these.
+    /// Updates the tasks' copies of host files.
     fn tend_files(&self) {
         let running = self.slots.iter().filter(|(_, s)| s.process.is_some());
         let all: Vec<_> = running.map(|(id, s)| (self.store.files(id), s.own())).collect();
@@ -266,7 +266,7 @@ impl Supervisor {
         }
     }
 
-    /// The whole set of what should run here.
+    /// Applies the full set of assignments.
     fn assigned(&mut self, a: Assignments) {
         tracing::info!(revision = a.revision, node = %a.node, tasks = a.tasks.len(), "assignments");
         let node: NodeId = a.node;
@@ -283,7 +283,7 @@ impl Supervisor {
             .filter(|id| !wanted.contains_key(*id))
             .cloned()
             .collect();
-        // Those that are new have told nothing yet.
+        // New tasks have no reports to resend.
         let told: Vec<EndpointId> = match std::mem::replace(&mut self.away, false) {
             true => self.slots.keys().cloned().collect(),
             false => Vec::new(),
@@ -334,7 +334,7 @@ impl Supervisor {
         self.feed(id, TaskEvent::Started { pid });
     }
 
-    /// The leader has ended: its group may live on.
+    /// Handles the exit of a task's main process. Its group may live on.
     fn ended(&mut self, id: &EndpointId) {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
@@ -368,7 +368,7 @@ impl Supervisor {
         }
     }
 
-    /// Takes over what an earlier life left.
+    /// Adopts a task from the previous run.
     fn adopt(&mut self, record: TaskRecord) {
         let id = record.order.task.id.clone();
         let found = process::find(record.process.as_ref(), &record.netns, &id);
@@ -405,7 +405,7 @@ impl Supervisor {
             }
             None => {
                 tracing::info!("{id}: ended while netd-run was away");
-                // What its leader left behind would be in the way of the next one.
+                // Leftover processes would interfere with the restart.
                 if let Some(netns) = slot.netns_id {
                     process::kill_all(&process::members(netns, &id, slot.session));
                 }
@@ -446,7 +446,7 @@ impl Supervisor {
         }
     }
 
-    /// Lets a task's machine decide, and does what it says.
+    /// Feeds an event to a task's state machine and executes its actions.
     fn feed(&mut self, id: &EndpointId, event: TaskEvent) {
         let now = self.now();
         let Some(slot) = self.slots.get_mut(id) else {
@@ -573,7 +573,7 @@ impl Supervisor {
         slot.session = None;
         let (netns, text, own) = (slot.netns.clone(), slot.resolv_conf.clone(), slot.own());
         let (store, logs, sender) = (self.store.clone(), self.logs.clone(), self.sender.clone());
-        // Before it runs: a life that ends between the two looks for it in its namespace.
+        // Save first, so that after a crash the next run searches the namespace for the process.
         self.save(&id, None);
         tokio::spawn(async move {
             let (name, log) = (id.clone(), logs.path(&id));
@@ -585,7 +585,7 @@ impl Supervisor {
             });
             let answer = match started.await {
                 Ok(answer) => SupervisorMessage::Started(id, answer),
-                // The blocking pool ends with the program alone.
+                // The blocking pool only shuts down at exit.
                 Err(e) => SupervisorMessage::Task(id, TaskEvent::NotStarted(e.to_string())),
             };
             send(&sender, answer).await;

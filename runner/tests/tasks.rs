@@ -1,4 +1,4 @@
-//! netd-run with real processes in real namespaces, against a socket that plays netd. Needs root.
+//! Tests netd-run with real processes and namespaces against a mock netd. Needs root.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -15,7 +15,7 @@ use nix::sys::{
 };
 use support::{Node, alive};
 
-/// Says that it runs, then runs until it is asked to end.
+/// A script that reports its start, then runs until SIGTERM.
 const SERVE: &str = "sleep 1000 & trap 'echo term > $FIFO; kill $! 2>/dev/null; exit 0' TERM; \
      echo run $NETD_TASK $$ > $FIFO; wait";
 
@@ -69,7 +69,7 @@ async fn who_does_not_listen_is_killed_with_all_its_children() {
     assert!(node.inside("web.1").len() >= 3);
     node.want(&[]);
     node.report("web.1", TaskState::Shutdown).await;
-    // The played netd looks for processes before it takes the namespace away.
+    // The mock checks for remaining processes before it deletes the namespace.
     assert_eq!(node.asked().last().unwrap(), "delete web.1");
 }
 
@@ -82,7 +82,7 @@ async fn a_crash_is_met_with_pauses_that_grow() {
     for _ in 0..4 {
         node.line().await;
     }
-    // 0.1 + 0.2 + 0.4 s lie between the first and the fourth.
+    // The delays between the first and fourth start are 0.1 + 0.2 + 0.4 s.
     assert!(begun.elapsed() >= Duration::from_millis(700));
     let messages: Vec<String> = node
         .until("three failures", |s| {
@@ -99,7 +99,7 @@ async fn a_crash_is_met_with_pauses_that_grow() {
             "exit status 3, next try in 0.4 s"
         ]
     );
-    // What a crashed leader left is gone before the next one starts.
+    // A crashed task's children are killed before the restart.
     assert!(node.inside("web.1").len() <= 3, "{:?}", node.inside("web.1"));
     assert_eq!(node.asked(), ["put web.1"], "the endpoint stays");
 }
@@ -332,7 +332,7 @@ async fn two_on_one_state_folder_are_refused() {
     assert!(text.contains("another netd-run"), "{text}");
 }
 
-/// A health check by a command, asked often.
+/// A command health check with a short interval.
 fn check(words: &[&str], timeout_ms: u64) -> Health {
     Health {
         interval_ms: 100,
@@ -368,7 +368,7 @@ async fn a_health_command_that_hangs_is_killed_and_so_is_what_it_started() {
     task.health = Some(check(&["sh", "-c", "yes & sleep 1000"], 200));
     node.want(&[task]);
     node.line().await;
-    // Its output has no end either: it fills nothing.
+    // Its endless output must not fill the disk.
     let failed = node.report("web.1", TaskState::Failed).await;
     assert!(
         failed.message.contains("did not end within 0.2 s"),
@@ -406,7 +406,7 @@ async fn http_and_connections_are_asked_for_inside_the_namespace() {
         task.health = Some(Health {
             interval_ms: 200,
             retries: 3,
-            // Four interpreters begin at once.
+            // Allow for four interpreters starting at once.
             start_period_ms: 5_000,
             ..Health::of(probe)
         });
@@ -462,7 +462,7 @@ async fn what_has_ended_for_good_stays_ended_over_a_restart_of_netd_run() {
     assert_eq!(node.until("used up", gone).await, (TaskState::Failed, 1));
     node.report("job.1", TaskState::Complete).await;
     assert_eq!(node.asked(), [""; 0], "nothing is begun anew");
-    // Until there is something else to do.
+    // A new generation runs the job again.
     job.generation = 2;
     node.want(&[job, used_up]);
     assert_eq!(node.line().await, "done");

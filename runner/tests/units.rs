@@ -1,4 +1,4 @@
-//! The unit files that are shipped for systemd.
+//! Tests of the shipped systemd unit files.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::{fs, path::Path, process::Command};

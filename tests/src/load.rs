@@ -1,4 +1,4 @@
-//! Clients of a published port that must not notice a change, and releases that tell who answers.
+//! Background clients that must not notice a change, and servers that report their release.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,12 +11,12 @@ use lab::{Host, Process};
 /// Requests a second of short connections.
 const RATE: &str = "500";
 
-/// What the tasks run: the lab's server under a name that tells the release.
+/// The tasks' command: the lab's server, named after the release.
 pub fn command(host: &Host, release: &str) -> String {
     format!("{} serve --port 80 --one-thread --task {release}", host.tool())
 }
 
-/// Clients with short and with long connections, for some seconds at least, and until what happens under them is over.
+/// Clients with short and long connections. They run for a minimum time, then until stopped.
 pub struct Load {
     /// None: long connections alone.
     short: Option<Process>,
@@ -26,16 +26,12 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts them; they have connected once when this returns.
-    ///
-    /// # Errors
-    ///
-    /// When they cannot be run, or nothing answers them.
+    /// Starts the clients and returns after they have connected once.
     pub fn start(client: &Host, name: &str, to: &str, seconds: u32) -> anyhow::Result<Load> {
         let length = seconds.to_string();
         let over = client.folder().join(format!("{name}.over"));
         let until = over.display().to_string();
-        // A connection that has ended keeps its port for a minute: by default there are fewer than are made in one.
+        // A closed connection holds its port for a minute, which would exhaust the default range.
         let ports = "echo 1024 65535 > /proc/sys/net/ipv4/ip_local_port_range";
         client.run(&["sh", "-c", ports])?.ok()?;
         let mut short = client.spawn(
@@ -62,11 +58,7 @@ impl Load {
         })
     }
 
-    /// As [`Load::start`], with long connections alone.
-    ///
-    /// # Errors
-    ///
-    /// As [`Load::start`].
+    /// Like [`Load::start`], with only long connections.
     pub fn start_long(client: &Host, name: &str, to: &str, seconds: u32) -> anyhow::Result<Load> {
         let over = client.folder().join(format!("{name}.over"));
         let (seconds, until) = (seconds.to_string(), over.display().to_string());
@@ -94,17 +86,14 @@ impl Load {
         })
     }
 
-    /// Whether it still runs: what is to happen under it must happen before it ends, at the latest after ten times its time.
+    /// Whether the load still runs. It ends by itself after ten times its duration, so the change under test must
+    /// finish earlier.
     pub fn runs(&mut self) -> bool {
         let short = self.short.as_mut();
         short.is_none_or(|s| s.ended().is_none()) && self.long.ended().is_none()
     }
 
-    /// Ends them, not before their time: nothing has failed.
-    ///
-    /// # Errors
-    ///
-    /// When something has.
+    /// Stops the clients after their minimum time, and checks that nothing failed.
     pub fn unharmed(mut self, what: &str) -> anyhow::Result<()> {
         fs::write(&self.over, "").context("ending the load")?;
         let short: Option<Tally> = self.short.as_mut().map(report).transpose()?;
@@ -129,18 +118,14 @@ impl Load {
     }
 }
 
-/// What a client printed last.
+/// Parses a client's final report.
 fn report<T: serde::de::DeserializeOwned>(process: &mut Process) -> anyhow::Result<T> {
     let done = process.wait(Duration::from_secs(90))?.ok()?;
     let line = done.stdout.lines().last().unwrap_or_default();
     serde_json::from_str(line).with_context(|| format!("not a report: {}", done.all()))
 }
 
-/// Which releases answer.
-///
-/// # Errors
-///
-/// When a request is not answered.
+/// The releases that answer. Fails on an unanswered request.
 pub fn releases(client: &Host, to: &str) -> anyhow::Result<Vec<String>> {
     let seen = crate::all_answered(client, None, &format!("--to {to} -n 60"))?;
     let mut names: Vec<String> = seen

@@ -1,4 +1,4 @@
-//! Managers, and writes whose acknowledgements the client keeps a record of.
+//! Helpers for stories about managers, including writers that record each acknowledgement.
 #![allow(clippy::disallowed_methods, reason = "acknowledgements are timed")]
 
 use std::collections::BTreeSet;
@@ -17,11 +17,7 @@ use model::api::{MemberView, QuorumView, STALE_HEADER, ServiceView, Vote};
 /// Longest wait for anything that managers do among themselves.
 pub const SETTLED: Duration = Duration::from_secs(30);
 
-/// A cluster of all nodes whose first `managers` are managers with a vote.
-///
-/// # Errors
-///
-/// When a step fails.
+/// Forms a cluster of all nodes, with the first `managers` as voters.
 pub fn form(lab: &Lab, managers: usize) -> anyhow::Result<()> {
     lab.form_cluster()?;
     let more: Vec<&str> = lab.nodes().iter().take(managers).skip(1).map(Host::name).collect();
@@ -33,31 +29,17 @@ pub fn form(lab: &Lab, managers: usize) -> anyhow::Result<()> {
     all_reached(lab.host("n1")?, managers)
 }
 
-/// What a host tells of the members.
-///
-/// # Errors
-///
-/// When netctl fails.
 pub fn members(host: &Host) -> anyhow::Result<Vec<MemberView>> {
     host.netctl("cluster members -o json")?.json()
 }
 
-/// What a manager tells of the majority.
-///
-/// # Errors
-///
-/// When netd does not answer.
 pub fn quorum(host: &Host) -> anyhow::Result<QuorumView> {
     let answer = http(&host.socket(), "GET", "/v1/cluster/quorum", None, "")?;
     ensure!(answer.0 == 200, "{answer:?}");
     Ok(serde_json::from_str(&answer.1)?)
 }
 
-/// Waits until a manager reaches so many voters, itself counted, and knows a leader.
-///
-/// # Errors
-///
-/// When the time is over.
+/// Waits until a manager knows a leader and reaches `voters` voters, including itself.
 pub fn all_reached(host: &Host, voters: usize) -> anyhow::Result<()> {
     eventually(&format!("{} to reach {voters} voters", host.name()), SETTLED, || {
         let q = quorum(host)?;
@@ -71,11 +53,7 @@ pub fn all_reached(host: &Host, voters: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The host that leads, as another one sees it.
-///
-/// # Errors
-///
-/// When nobody does within [`SETTLED`].
+/// The leader as `seen_by` sees it. Waits up to [`SETTLED`].
 pub fn leader<'a>(lab: &'a Lab, seen_by: &Host) -> anyhow::Result<&'a Host> {
     let (name, _) = until("a leader", SETTLED, || {
         Ok(members(seen_by)?.into_iter().find(|m| m.leader).map(|m| m.hostname))
@@ -83,21 +61,13 @@ pub fn leader<'a>(lab: &'a Lab, seen_by: &Host) -> anyhow::Result<&'a Host> {
     lab.host(&name)
 }
 
-/// Names of the nodes that vote, as a host sees them.
-///
-/// # Errors
-///
-/// When netctl fails.
+/// The voters' names, as a host sees them.
 pub fn voters(host: &Host) -> anyhow::Result<BTreeSet<String>> {
     let all = members(host)?.into_iter().filter(|m| m.vote == Some(Vote::Voter));
     Ok(all.map(|m| m.hostname).collect())
 }
 
-/// One request on a socket: status and body.
-///
-/// # Errors
-///
-/// When no whole answer comes within 5 s.
+/// Sends one request on a socket and returns status and body. Times out after 5 s.
 pub fn http(
     socket: &Path,
     method: &str,
@@ -108,11 +78,7 @@ pub fn http(
     http_within(Duration::from_secs(5), socket, method, path, request, body)
 }
 
-/// As [`http`], with a limit of its own.
-///
-/// # Errors
-///
-/// When no whole answer comes in time.
+/// Like [`http`], with a custom timeout.
 pub fn http_within(
     limit: Duration,
     socket: &Path,
@@ -149,11 +115,8 @@ fn exchange(
     Ok((head.to_owned(), body.to_owned()))
 }
 
-/// What a manager answers holds all that was acknowledged before, whether it leads or not.
-///
-/// # Errors
-///
-/// When it says that it may not.
+/// Reads from any manager, with all earlier acknowledged writes included. Fails if the answer is marked as possibly
+/// stale.
 pub fn fresh(host: &Host, path: &str) -> anyhow::Result<String> {
     let (head, body) = exchange(Duration::from_secs(5), &host.socket(), "GET", path, None, "")?;
     let whole = head.starts_with("HTTP/1.1 200 ") && !head.contains(STALE_HEADER);
@@ -169,8 +132,8 @@ struct Record {
     odd: Vec<String>,
 }
 
-/// Clients that create one object after the other, each with the next manager when one does not answer, under the same id
-/// until it is acknowledged.
+/// Clients that create objects in sequence. Each retries under the same request id with the next manager until it is
+/// acknowledged.
 pub struct Writers {
     record: Arc<Mutex<Record>>,
     stop: Arc<AtomicBool>,
@@ -228,11 +191,7 @@ impl Writers {
         }
     }
 
-    /// Waits for the next acknowledgement after a moment; answers how long after it that came.
-    ///
-    /// # Errors
-    ///
-    /// When none comes within [`SETTLED`].
+    /// The time from `moment` to the next acknowledgement. Waits up to [`SETTLED`].
     pub fn next_after(&self, moment: Instant) -> anyhow::Result<Duration> {
         let (took, _) = until("an acknowledged write", SETTLED, || {
             let record = self.record.lock().map_err(|_| anyhow::anyhow!("a client panicked"))?;
@@ -250,11 +209,8 @@ impl Writers {
         Ok(took)
     }
 
-    /// Ends the clients, and looks for everything that was acknowledged. Answers how much that was.
-    ///
-    /// # Errors
-    ///
-    /// When something is lost, or nothing was written.
+    /// Stops the clients, checks that every acknowledged write exists, and returns their number. Fails if there were
+    /// none.
     pub fn none_lost(self, host: &Host) -> anyhow::Result<usize> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -263,7 +219,7 @@ impl Writers {
         let record = self.record.lock().map_err(|_| anyhow::anyhow!("a client panicked"))?;
         ensure!(record.odd.is_empty(), "answers that make no sense: {:?}", record.odd);
         ensure!(!record.acknowledged.is_empty(), "nothing was written");
-        // A manager that has just begun may not know yet whether it holds all, and says so: it is asked again.
+        // A manager that has just started may mark its answer as possibly stale, so retry.
         let (there, _) = until("a list of all that there is", SETTLED, || {
             Ok(Some(serde_json::from_str::<Vec<ServiceView>>(&fresh(
                 host,

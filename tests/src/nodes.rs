@@ -32,28 +32,16 @@ pub fn no_problems(node: &Host, limit: Duration) -> anyhow::Result<()> {
 }
 
 /// `netctl status` of a host.
-///
-/// # Errors
-///
-/// When netctl fails.
 pub fn status(host: &Host) -> anyhow::Result<Status> {
     host.netctl("status -o json")?.json()
 }
 
-/// A counter of a host's data path; 0 when it is not told.
-///
-/// # Errors
-///
-/// When netctl fails.
+/// A counter of a host's data path; 0 if it is not reported.
 pub fn counter(host: &Host, name: &str) -> anyhow::Result<u64> {
     Ok(status(host)?.counters.get(name).copied().unwrap_or(0))
 }
 
-/// Waits until a counter has grown by at least `by`.
-///
-/// # Errors
-///
-/// When it has not after 10 s.
+/// Waits up to 10 s for a counter to grow by at least `by`.
 pub fn grows(host: &Host, name: &str, before: u64, by: u64) -> anyhow::Result<()> {
     eventually(
         &format!("{name} on {} to grow by {by}", host.name()),
@@ -67,12 +55,8 @@ pub fn grows(host: &Host, name: &str, before: u64, by: u64) -> anyhow::Result<()
     Ok(())
 }
 
-/// The device of the tunnel on a host that is in one network, and the words that run `ip` where it is: by IPVS in the
+/// The tunnel device of a host with one network, and the `ip` command for its namespace. With IPVS that is the
 /// network's sandbox.
-///
-/// # Errors
-///
-/// When there is none.
 pub fn tunnel(host: &Host) -> anyhow::Result<(String, String)> {
     if !by_ipvs() {
         return Ok(("nx0".to_owned(), "ip".to_owned()));
@@ -84,12 +68,8 @@ pub fn tunnel(host: &Host) -> anyhow::Result<(String, String)> {
     Ok((format!("nx{vni}"), ip))
 }
 
-/// What of tasks and endpoints a host has: namespaces that netd made for them, and their veths' outer ends. By IPVS those
-/// ends are in the sandboxes of the networks, which stay for as long as there are networks.
-///
-/// # Errors
-///
-/// When the host cannot be looked at.
+/// The task namespaces that netd created on a host, and the number of outer veth ends. With IPVS those ends are in
+/// sandboxes, which last as long as their networks.
 pub fn attached(host: &Host) -> anyhow::Result<(Vec<String>, usize)> {
     let all = host.run(&["find", "/run/netd/netns", "-mindepth", "1"])?.stdout;
     let all: Vec<&str> = all.lines().collect();

@@ -28,11 +28,7 @@ pub fn start_web(host: &Host, network: &str, replicas: usize) -> anyhow::Result<
     host.run(&argv)?.ok()
 }
 
-/// Creates [`SERVICE`] with tasks that answer on port 80, and waits until they run and every node leads to them.
-///
-/// # Errors
-///
-/// When netd refuses, or it is not so in time.
+/// Creates [`SERVICE`] with tasks on port 80, and waits until they run and every node forwards to them.
 pub fn create_web(lab: &Lab, network: &str, replicas: usize) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     start_web(n1, network, replicas)?;
@@ -40,12 +36,8 @@ pub fn create_web(lab: &Lab, network: &str, replicas: usize) -> anyhow::Result<(
     known(lab, SERVICE, u32::try_from(replicas)?)
 }
 
-/// Waits until every node that is in a cluster sees `count` ready tasks of a service. Commands wait for what the log
-/// says, and for the tasks as the node that is asked sees them; the other nodes are told of endpoints a moment later.
-///
-/// # Errors
-///
-/// When the time is over.
+/// Waits until every member sees `count` ready tasks of a service. netctl waits only for the log and its own node;
+/// other nodes learn of endpoints slightly later.
 pub fn known(lab: &Lab, service: &str, count: u32) -> anyhow::Result<()> {
     let member = |n: &&Host| status(n).is_ok_and(|s| s.me.is_some());
     for node in lab.nodes().iter().filter(member) {
@@ -60,10 +52,6 @@ pub fn known(lab: &Lab, service: &str, count: u32) -> anyhow::Result<()> {
 }
 
 /// Waits until exactly `count` tasks of [`SERVICE`] are wanted and all run.
-///
-/// # Errors
-///
-/// When the time is over.
 pub fn running(host: &Host, count: usize) -> anyhow::Result<()> {
     eventually(&format!("{count} running tasks"), Duration::from_secs(40), || {
         let wanted = desired_tasks(host)?;

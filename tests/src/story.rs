@@ -7,11 +7,8 @@ use std::sync::OnceLock;
 use anyhow::{Context, ensure};
 use lab::{DaemonOptions, Lab, Options};
 
-/// Runs a story in a fresh lab of `nodes` nodes and a client; no daemon runs yet.
-///
-/// # Panics
-///
-/// When a step falls short, with the logs.
+/// Runs a story in a fresh lab with `nodes` nodes and a client, before any daemon starts. Panics with the logs if it
+/// fails.
 pub fn in_lab(name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
     let options = Options {
         nodes,
@@ -20,11 +17,7 @@ pub fn in_lab(name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Result<
     in_lab_with(name, options, story);
 }
 
-/// As [`in_lab`], with other options.
-///
-/// # Panics
-///
-/// As [`in_lab`].
+/// Like [`in_lab`], with other options.
 pub fn in_lab_with(name: &str, options: Options, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
     let made = programs().and_then(|bin_dir| {
         Lab::new(
@@ -43,11 +36,7 @@ pub fn in_lab_with(name: &str, options: Options, story: impl FnOnce(&Lab) -> any
     }
 }
 
-/// As [`in_lab`], with a cluster of all nodes.
-///
-/// # Panics
-///
-/// As [`in_lab`].
+/// Like [`in_lab`], with a cluster of all nodes.
 pub fn in_cluster(name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Result<()>) {
     in_lab(name, nodes, |lab| {
         lab.form_cluster().context("forming the cluster")?;
@@ -55,12 +44,12 @@ pub fn in_cluster(name: &str, nodes: u8, story: impl FnOnce(&Lab) -> anyhow::Res
     });
 }
 
-/// Whether the lab's nodes balance by IPVS. The few rows that one data path alone can do are listed in ARCHITECTURE.md.
+/// Whether the lab's nodes use IPVS. docs/design/datapaths.md lists the differences.
 pub fn by_ipvs() -> bool {
     std::env::var("NETD_LAB_DATAPATH").is_ok_and(|mode| mode == "ipvs")
 }
 
-/// Connections a second that a story asks for, as a word: a tenth of `n` where the CPUs are emulated.
+/// The rate `n` as a command argument, divided by ten on emulated CPUs.
 pub fn rate(n: u32) -> String {
     let emulated = std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel"));
     (if emulated { n / 10 } else { n }).to_string()
@@ -95,7 +84,7 @@ fn programs() -> anyhow::Result<PathBuf> {
 fn build() -> anyhow::Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    // What cargo told this test of its own package would make it build `ring`, and all above it, again each time.
+    // Cargo's package variables for this test would rebuild `ring` and its dependents each time.
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy().into_owned();
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {

@@ -7,20 +7,12 @@ use anyhow::{bail, ensure};
 use lab::traffic::{Tally, Transfer};
 use lab::{Host, Output, Process, eventually};
 
-/// `lab-tool tally` on a host, or in a namespace of it.
-///
-/// # Errors
-///
-/// When it cannot be run.
+/// Runs `lab-tool tally` on a host, or in one of its namespaces.
 pub fn tally(host: &Host, netns: Option<&str>, words: &str) -> anyhow::Result<Tally> {
     host.sh_in(netns, &format!("lab-tool tally {words}"))?.json()
 }
 
-/// As [`tally`], where every try must be answered.
-///
-/// # Errors
-///
-/// When one is not.
+/// Like [`tally`], but fails unless every attempt is answered.
 pub fn all_answered(host: &Host, netns: Option<&str>, words: &str) -> anyhow::Result<Tally> {
     let seen = tally(host, netns, words)?;
     if seen.errors() > 0 || seen.tried == 0 {
@@ -33,11 +25,7 @@ pub fn all_answered(host: &Host, netns: Option<&str>, words: &str) -> anyhow::Re
     Ok(seen)
 }
 
-/// As [`all_answered`], where the backends must have seen the client's own address.
-///
-/// # Errors
-///
-/// When a try was not answered, or an address was changed on the way.
+/// Like [`all_answered`], but the backends must also see the client's own address.
 pub fn address_kept(host: &Host, netns: Option<&str>, words: &str) -> anyhow::Result<Tally> {
     let seen = all_answered(host, netns, words)?;
     ensure!(
@@ -54,12 +42,8 @@ fn port_range(first: u16, count: u16) -> String {
     )
 }
 
-/// Gives what is sent from now on from a host, or a namespace of it, the next `count` ports, which nobody in this story has used:
-/// of two connections that a client has at one time by one port to one backend, IPVS keeps the later one. A story has 40,000.
-///
-/// # Errors
-///
-/// When there are none left, or the range cannot be set.
+/// Gives a host or namespace the next `count` unused ephemeral ports, out of 40,000 per story. If two connections share
+/// a client port and backend, IPVS keeps only the later one.
 pub fn ports_apart(host: &Host, netns: Option<&str>, count: u16) -> anyhow::Result<()> {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let first = NEXT.fetch_add(count, Ordering::Relaxed);

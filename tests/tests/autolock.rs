@@ -1,5 +1,5 @@
-//! Autolock with several managers: each is locked by itself, one key opens all, and the others go on without the one that
-//! waits for it.
+//! Autolock with several managers: each locks separately, one key unlocks all, and the others continue while one is
+//! locked.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ fn managers_are_locked_and_opened_one_by_one() {
         create_web(lab, "app", 3)?;
         leads.netctl("service publish 80")?.ok()?;
 
-        // Asked for at one, done at all.
+        // Enabling it on one manager affects all.
         one.netctl("cluster update autolock=true")?.ok()?;
         let first = key(leads)?;
         for m in &managers {

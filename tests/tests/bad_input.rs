@@ -1,4 +1,4 @@
-//! What bad input gets: a clear error with `try:`, the right exit code, and nothing half-made.
+//! Bad input must give a clear error with `try:`, the right exit code, and no partial change.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn errors_say_what_why_and_what_to_try() {
 
         n1.init_cluster()?;
         let token = n1.join_token()?;
-        // One sign of the secret; both are in the alphabet of base32.
+        // Change one character of the secret, keeping it valid base32.
         let mut wrong = token.clone();
         let at = wrong.len() - 4;
         let sign = if wrong.as_bytes().get(at) == Some(&b'a') {
@@ -150,7 +150,7 @@ fn errors_say_what_why_and_what_to_try() {
                     .ok()?;
             }
             for port in [2377, 7946] {
-                // Refused or cut off; that it hangs up and lives is what counts.
+                // Either a refusal or a reset is fine, as long as the daemon survives.
                 lab.client()?.run(&[
                     "lab-tool",
                     "tally",
@@ -202,13 +202,13 @@ fn check(host: &Host, (words, code, named): &Case<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Types what the refusals say, as it stands there: that is no mistake of its own, and does not lead back.
+/// Runs each error's suggested command verbatim. It must be valid and must not lead to the same error.
 fn as_told(host: &Host, cases: &[Case<'_>]) -> anyhow::Result<()> {
     let mut told = 0;
     for (words, ..) in cases {
         let refused = host.netctl(words)?;
         for line in refused.stderr.lines().filter_map(|l| l.strip_prefix("try: netctl ")) {
-            // Whoever leaves ends the story; a word in capitals is for people to fill in.
+            // Skip commands that leave the cluster, and those with a placeholder in capitals.
             let filled = |word: &str| word.chars().any(|c| !c.is_ascii_uppercase());
             if line.starts_with("cluster leave") || !line.split(' ').all(filled) {
                 continue;

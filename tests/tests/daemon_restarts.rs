@@ -8,7 +8,7 @@ use model::api::{TaskState, TaskView};
 use tests::load::{Load, command};
 use tests::{SERVICE, create_app_network, desired_tasks, in_cluster, known, list_nodes};
 
-/// Longest wait for daemons that were started again to be of one mind.
+/// Timeout for restarted daemons to agree.
 const BACK: Duration = Duration::from_secs(30);
 
 /// Waits until a host sees the tasks as they were: the same processes on the same nodes, with the same addresses, and
@@ -64,8 +64,7 @@ enum Step {
 }
 use Step::{EndNetd, EndRunner, StartNetd, StartRunner};
 
-/// What is done on each node before its tasks are looked at. Both daemons are restarted alone and together, and each comes
-/// back first once.
+/// The steps on each node before its tasks are checked. Both daemons restart separately and together, in both orders.
 const STEPS: [&[&[Step]]; 3] = [
     &[&[EndNetd, StartNetd], &[EndRunner, StartRunner]],
     &[&[EndNetd, EndRunner, StartRunner, StartNetd]],

@@ -1,7 +1,7 @@
-//! From one data path to the other and back: nothing of the one before is left, whoever is killed when, and who did not ask
-//! for a change is not cut.
+//! Switches between the data paths. Nothing of the old one may remain, even if netd is killed midway. A node that
+//! requested no switch keeps its traffic.
 //!
-//! Needs a kernel that has both: `cargo xtask test --lane kernel61 --e2e`.
+//! Needs a kernel with both: `cargo xtask test --lane kernel61 --e2e`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use model::api::NodeView;
 use model::row::Datapath;
 use tests::{SERVICE, address_kept, all_answered, create_app_network, create_web, in_lab, inspect_service, status};
 
-/// For what is so a moment later.
+/// Timeout for convergence.
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
@@ -34,7 +34,7 @@ fn a_node_changes_its_data_path() {
     });
 }
 
-/// A drained node: there, back, and there again with netd killed in the middle.
+/// Switches a drained node back and forth, then again with netd killed midway.
 fn drained(lab: &Lab) -> anyhow::Result<()> {
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
     n1.netctl("node drain n2")?.ok()?;
@@ -68,7 +68,7 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
     for (mode, wanted, seen) in [("ebpf", Datapath::Ebpf, &ebpf), ("ipvs", Datapath::Ipvs, &ipvs)] {
         for part in 2..6 {
             n2.kill_netd()?;
-            // At first one way, then the other: what was begun is finished, or taken back.
+            // Alternate the mode, so that an interrupted switch is either finished or undone.
             n2.use_data_path(if part % 2 == 0 { "ebpf" } else { "ipvs" })?;
             n2.begin_netd()?;
             std::thread::sleep(took * part / 6);
@@ -82,7 +82,7 @@ fn drained(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Who asks for it under tasks gets it: they go on, with their addresses.
+/// An explicit switch works with running tasks, which keep their addresses.
 fn under_tasks(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     let tasks = n1.processes("lab-tool serve --port 80")?;
@@ -94,7 +94,7 @@ fn under_tasks(lab: &Lab) -> anyhow::Result<()> {
     address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
     restart(n1, "ebpf", Datapath::Ebpf)?;
     answered(lab, n1)?;
-    // The other one is still of IPVS: asked there, and answered here.
+    // The other node still uses IPVS, and forwards to the task here.
     address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
     let links = KernelObjects::of(n1)?.links;
     ensure!(
@@ -162,7 +162,7 @@ fn answered(lab: &Lab, host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a data path leaves on a host, as its tools tell it; without what another object of the same kind would have otherwise.
+/// A data path's objects on a host as standard tools list them, without details that vary between instances.
 #[derive(Debug, PartialEq, Eq)]
 struct KernelObjects {
     links: String,

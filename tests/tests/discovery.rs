@@ -1,4 +1,4 @@
-//! Managers are found: in registries that really run, in files, by names, by each other.
+//! Manager discovery through real registries, files, DNS names and peers.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
 use tests::{in_lab_with, list_nodes, status, without_addresses};
 
-/// For what becomes so by itself; how long it took is printed where that is of interest.
+/// Timeout for convergence.
 const SOON: Duration = Duration::from_secs(20);
 
 const ZK_CLASSES: &str = "/usr/share/java/zookeeper.jar";
 
-/// What `netctl discover` finds; nothing is no error here.
+/// The results of `netctl discover`, which may be empty.
 fn found(host: &Host, url: &str) -> anyhow::Result<Vec<String>> {
     let out = host.netctl(&format!("discover {url} -q"))?;
     if out.code == 1 && out.all().contains("knows no managers") {
@@ -83,7 +83,7 @@ fn managers_are_found_and_nodes_join_by_themselves() {
         let [etcd, zk] = registries(lab)?;
         let (at1, at3) = (vec![n1.at(2377)], vec![n3.at(2377)]);
 
-        // A manager is announced where it was told to, and found there by who joins.
+        // A manager announces itself in the configured registry, and a joining node finds it there.
         ensure!(found(n2, &etcd)?.is_empty(), "nobody is announced yet");
         let refused = n2.netctl(&format!("cluster join NETD1-a-b --discover {etcd}"))?;
         ensure!(refused.code == 1 || refused.code == 2, "{}", refused.all());
@@ -102,7 +102,7 @@ fn managers_are_found_and_nodes_join_by_themselves() {
         );
         n1.start_netd()?;
         finds(n2, &etcd, &at1, SOON)?;
-        // So is its new address.
+        // Its new address is announced too.
         n1.run(&[
             "sh",
             "-c",
@@ -111,7 +111,7 @@ fn managers_are_found_and_nodes_join_by_themselves() {
         .ok()?;
         let moved = vec!["198.18.0.211:2377".to_owned()];
         finds(n2, &etcd, &moved, SOON)?;
-        // n2 looks for it there too, should neither have had the time to write down where the other is.
+        // n2 also uses the registry, in case neither node has saved the other's address yet.
         n1.sees_ready(2, Duration::from_secs(40))?;
 
         // The same with ZooKeeper, in a cluster of its own; it is taken away at leave.
@@ -228,7 +228,7 @@ fn a_node_joins_at_its_first_boot() {
         })?;
         let me = status(n3)?.me;
 
-        // It is there: nothing happens at the next start.
+        // The node has joined, so the next start changes nothing.
         n3.kill_netd()?;
         n3.start_netd()?;
         n1.sees_ready(2, Duration::from_secs(20))?;
@@ -241,7 +241,7 @@ fn a_node_joins_at_its_first_boot() {
         let nodes = list_nodes(n1)?;
         ensure!(nodes.len() == 2, "{nodes:?}");
 
-        // The token of another cluster: said, and left alone.
+        // Another cluster's token is reported and ignored.
         n2.start_netd()?;
         std::fs::write(&file, n2.join_token()?)?;
         n3.kill_netd()?;

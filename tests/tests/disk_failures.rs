@@ -32,7 +32,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
             Ok((rollout.state, web.stuck.unwrap_or_default()))
         };
 
-        // 1. Full: nothing is changed, all is shown, and it is said.
+        // 1. A full disk: writes are refused with the reason, and reads still work.
         let at = n1.socket();
         let full = fill(&at)?;
         ensure!(full.contains("disk") && full.contains("full"), "{full}");
@@ -45,7 +45,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         ensure!(seen.networks.iter().any(|n| n.name.as_str() == "kept"), "reads go on");
         let members = n1.netctl("cluster members")?.ok()?;
         ensure!(members.stderr.contains("full"), "{}", members.stderr);
-        // What goes on by itself is told where it is looked for.
+        // The stalled update must report why.
         eventually("the update to be held up, and said to be", SETTLED * 2, || {
             let (state, why) = change()?;
             ensure!(state == RolloutState::Updating, "{state:?}");
@@ -53,7 +53,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         })?;
         let listed = n1.netctl("service ls")?.ok()?.stdout;
         ensure!(listed.contains("the update is held up"), "{listed}");
-        // Room again: nothing needs to be started.
+        // Writes resume once there is room, without a restart.
         n1.sh(&format!("mount -o remount,size=200m {raft}"))?.ok()?;
         eventually("changes to be taken again", SETTLED, || {
             Ok(n1.netctl("network create after --detach")?.success())
@@ -93,7 +93,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
     });
 }
 
-/// Makes and removes large services until the disk is full: what netd says then.
+/// Creates and removes large services until the disk is full, and returns netd's error.
 fn fill(at: &Path) -> anyhow::Result<String> {
     let body = format!("{{\"env\":{{\"A\":\"{}\"}}}}", "x".repeat(700_000));
     for _ in 0..60 {
@@ -122,7 +122,7 @@ fn traced(pid: u32) -> anyhow::Result<()> {
 
 #[test]
 fn the_log_has_a_folder_of_its_own() {
-    // Without addresses in the configuration its section [cluster] is this story's to write.
+    // Without configured addresses, this story can write the [cluster] section itself.
     let options = Options {
         nodes: 1,
         daemon: DaemonOptions {
@@ -152,7 +152,7 @@ fn the_log_has_a_folder_of_its_own() {
         n1.start_netd()?;
         kept()?;
 
-        // Another folder is set, and the log is not there: no new one is begun, and it is said where it is.
+        // The configured directory has no log. netd must name the old location and not start a new log.
         n1.stop_netd()?;
         set(&other)?;
         let why = match n1.start_netd() {
@@ -168,7 +168,7 @@ fn the_log_has_a_folder_of_its_own() {
             ensure!(why.contains(part), "{part} is not in: {why}");
         }
         ensure!(!other.exists(), "nothing was made there");
-        // As was said.
+        // Follow the error's advice.
         std::fs::rename(&fast, &other)?;
         n1.start_netd()?;
         kept()?;

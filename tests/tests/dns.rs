@@ -34,7 +34,7 @@ fn services_tasks_unknown_and_foreign_names() {
             Ok(resolve(n1, "t1", "tasks.web A")? == task_addresses(n1)?)
         })?;
 
-        // A change is seen, both ways.
+        // DNS follows scaling up and down.
         n1.netctl("service scale web=4")?.ok()?;
         running(n1, 4)?;
         eventually("four addresses", Duration::from_secs(10), || {
@@ -46,7 +46,7 @@ fn services_tasks_unknown_and_foreign_names() {
             Ok(resolve(n1, "t1", "tasks.web A")?.len() == 1)
         })?;
 
-        // Ours and unknown; ours and of another kind; not ours.
+        // An unknown cluster name, a cluster name with another record type, and an external name.
         ensure!(rcode(n1, "nosuchservice A")? == "NXDOMAIN", "an unknown name of ours");
         ensure!(rcode(n1, "+tcp nosuchservice A")? == "NXDOMAIN", "over TCP too");
         let none = dig(n1, "t1", "web TXT")?.stdout;
@@ -71,7 +71,7 @@ fn services_tasks_unknown_and_foreign_names() {
         a_namespace_made_by_hand(n1)?;
         the_hosts_search_and_the_tasks_own_name(n1)?;
 
-        // The resolver is away: our names do not care, foreign ones fail in time.
+        // Without the upstream resolver, cluster names still resolve and external ones fail in time.
         lab.switch().sh("ip addr del 198.18.0.1/24 dev br0")?.ok()?;
         ensure!(
             resolve(n1, "t1", "web A")? == set([vip.v4]),
@@ -88,7 +88,7 @@ fn services_tasks_unknown_and_foreign_names() {
     });
 }
 
-/// A network may be called like a top-level domain: of that only the names of its services are hidden.
+/// A network named like a top-level domain shadows only its services' names.
 fn public_names_below_a_networks(n1: &Host) -> anyhow::Result<()> {
     let made = n1.netctl("network create dev")?.ok()?.stdout;
     ensure!(made.contains("warning: .dev is a top-level domain too"), "{made}");
@@ -103,7 +103,7 @@ fn public_names_below_a_networks(n1: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `ip netns add` leaves the loopback down; what cannot be named is told.
+/// `ip netns add` leaves the loopback down. netd must report a namespace where it cannot serve names.
 fn a_namespace_made_by_hand(n1: &Host) -> anyhow::Result<()> {
     n1.sh("ip netns add t9")?.ok()?;
     n1.netctl("endpoint add t9 --netns /run/netns/t9 --network app")?.ok()?;

@@ -60,7 +60,7 @@ fn every_certificate_comes_from_a_signer_outside() {
             ensure!(is_outside(node)?, "{} holds a certificate of another CA", node.name());
         }
 
-        // The leader dies: another one asks the signer for whoever comes.
+        // After the leader dies, its successor calls the signer for new nodes.
         let leads = leader(lab, n4)?;
         leads.kill_netd()?;
         let other = lab.nodes().iter().take(3).find(|n| n.name() != leads.name());
@@ -73,7 +73,7 @@ fn every_certificate_comes_from_a_signer_outside() {
         leads.start_netd()?;
         all_reached(other, 3)?;
 
-        // Without the signer nobody comes in, which is said; who is in goes on.
+        // Without the signer, joins fail with the reason; members keep working.
         signer.kill();
         n5.netctl("cluster leave")?.ok()?;
         let refused = n5.join(other, &other.join_token()?)?;

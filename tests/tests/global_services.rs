@@ -55,7 +55,7 @@ fn updated_start_first_it_loses_nothing() {
             seen.keys().eq(before.keys()) && seen.values().all(|g| !before.values().any(|b| b == g)),
             "a new one on each node: {before:?} {seen:?}"
         );
-        // What stood beside another one is no more, on any node.
+        // No extra task from the update remains on any node.
         for node in lab.nodes() {
             eventually("one process on the node", Duration::from_secs(40), || {
                 Ok(node.processes("lab-tool serve --port 80")?.len() == 1)
@@ -65,7 +65,7 @@ fn updated_start_first_it_loses_nothing() {
         let beside = |t: &&TaskView| t.slot > 1_000_000_000;
         ensure!(story.iter().any(|t| beside(&t)), "one was started first: {story:?}");
 
-        // A release that fails goes back by itself.
+        // A failing release is rolled back automatically.
         let told = n1.netctl(&format!(
             "service update {SERVICE} --update-failure-action rollback -- /bin/false"
         ))?;
@@ -94,8 +94,7 @@ fn join(by: &Host, node: &Host, flags: &str) -> anyhow::Result<()> {
     node.start_runner()
 }
 
-/// Waits until each of the first `count` nodes has its task and no other node has one; the nodes that had one before
-/// have the very same.
+/// Waits until exactly the nodes in `names` have a task. Those in `same` must have kept their process.
 fn on_each(lab: &Lab, seen_by: &Host, names: &[&str], same: &BTreeMap<String, String>) -> anyhow::Result<()> {
     let want: BTreeSet<&str> = names.iter().copied().collect();
     eventually(&format!("a task on each of {want:?}"), Duration::from_secs(40), || {
@@ -159,11 +158,11 @@ fn nodes_join_and_change_their_roles() {
         by.netctl("node promote n5")?.ok()?;
         all_reached(by, 3)?;
         let five = processes(lab, &["n1", "n2", "n3", "n4", "n5"])?;
-        // By itself: it is told that it was done, although it is no manager any more.
+        // A manager that demotes itself must still get the success reply.
         let told = by.netctl(&format!("node demote {}", by.name()))?.ok()?;
         ensure!(told.stdout.contains("is a worker"), "{told:?}");
         on_each(lab, n5, &["n1", "n2", "n3", "n4", "n5"], &five)?;
-        // Updated by those who lead now, on every node.
+        // The new managers update the service on every node.
         n5.netctl(&format!(
             "service update {SERVICE} --update-monitor 500ms -- {}",
             command(n1, "two")

@@ -1,5 +1,5 @@
-//! Tokens, certificates, the CA and gossip keys change under traffic; who is removed is out; a locked manager goes on
-//! forwarding; a node that was away for longer than its certificate lives comes back with its tasks.
+//! Rotates tokens, certificates, the CA and gossip keys under traffic. Also covers removed nodes, locked managers, and
+//! nodes that return with an expired certificate.
 
 #![allow(clippy::disallowed_methods, reason = "what is promised in seconds is measured")]
 
@@ -14,7 +14,7 @@ use model::api::{NodeHealth, TokenAnswer};
 use tests::{all_answered, create_web, custody, in_cluster, in_lab, list_nodes, running, start_steady, status, tally};
 
 const SOON: Duration = Duration::from_secs(40);
-/// How long a refusal may take that is asked for at once: TLS, and a busy machine.
+/// Timeout for an immediate refusal, allowing for TLS and a busy machine.
 const REFUSAL: Duration = Duration::from_secs(5);
 
 fn begin_cluster(lab: &Lab, joined: usize, init: &str) -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ fn begin_cluster(lab: &Lab, joined: usize, init: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Requests to a published port, from outside, until it is asked.
+/// External requests to a published port, until stopped.
 struct Load {
     process: Process,
     through: String,
@@ -145,7 +145,7 @@ fn everything_rotates_and_no_request_is_lost() {
     });
 }
 
-/// A token that was changed is worth nothing at once; nobody is told a secret who has not proved the CA.
+/// A rotated token is invalid at once. A node sends its secret only after verifying the CA.
 fn tokens(n1: &Host, n4: &Host) -> anyhow::Result<()> {
     let old = n1.join_token()?;
     let new: TokenAnswer = n1.netctl("cluster token worker --rotate -o json")?.json()?;
@@ -159,7 +159,7 @@ fn tokens(n1: &Host, n4: &Host) -> anyhow::Result<()> {
     ensure!(new.token != old && n1.join_token()? == new.token, "a new token");
     let manager: TokenAnswer = n1.netctl("cluster token manager -o json")?.json()?;
     ensure!(manager.token != new.token, "each role has its own");
-    // The pin of another cluster: nothing is sent, and it is said.
+    // With another cluster's CA pin, the node sends nothing and reports the mismatch.
     let mut other = new.token.clone();
     let sign = if other.as_bytes().get(10) == Some(&b'a') {
         "b"
@@ -186,7 +186,7 @@ fn signal(host: &Host, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A node that is removed while it stands still, and then goes on as if nothing were.
+/// A node is removed while it is paused, and then resumes.
 fn removed(lab: &Lab, n1: &Host, n4: &Host) -> anyhow::Result<()> {
     let keys = custody(n1)?.gossip.keys;
     signal(n4, "-STOP")?;
@@ -304,7 +304,7 @@ fn a_locked_manager_goes_on_forwarding() {
                 "netctl {line}: {out:?}"
             );
         }
-        // What stands goes on, names too.
+        // Forwarding and DNS continue.
         all_answered(client, None, &format!("--to {} -n 50", n1.at(80)))?;
         let dig = ["dig", "+short", "+time=1", "+tries=2", "@127.0.0.11", "web"];
         eventually("names to be answered", SOON, || {
@@ -324,7 +324,7 @@ fn a_locked_manager_goes_on_forwarding() {
             wrong.code == 1 && wrong.stderr.contains("does not open this manager"),
             "{wrong:?}"
         );
-        // A view that is older than what the kernel holds takes nothing away: nobody can tell whether it is right.
+        // A view older than the kernel's state must remove nothing, because it cannot be verified.
         n1.kill_netd()?;
         forget_services(n1)?;
         n1.start_netd()?;
@@ -360,7 +360,7 @@ fn a_locked_manager_goes_on_forwarding() {
         let seen = tally(client, None, &format!("--to {} -n 20", n1.at(80)))?;
         ensure!(seen.errors() == 0, "{seen}");
 
-        // A key that is lost: there is a way out, and it is said what it costs.
+        // After a lost key, netd names the way to recover and its cost.
         n1.netctl("cluster update autolock=true")?.ok()?;
         n1.kill_netd()?;
         n1.start_netd()?;
@@ -380,7 +380,7 @@ fn a_locked_manager_goes_on_forwarding() {
 fn forget_services(host: &Host) -> anyhow::Result<()> {
     let path = host.folder().join("state/intent.json");
     let mut view: serde_json::Value = serde_json::from_str(&fs::read_to_string(&path)?)?;
-    // What has changed since, the service perhaps.
+    // The saved changes may include the service.
     let _ = fs::remove_file(host.folder().join("state/intent-changes.json"));
     for part in ["services", "placements"] {
         view[part] = serde_json::json!({});
@@ -433,7 +433,7 @@ fn several_managers_keep_the_secrets_together() {
         n1.netctl("service publish 80")?.ok()?;
         let load = Load::begin(lab, n4, 55)?;
 
-        // A token is changed through one manager, and worth nothing at any other.
+        // A token rotated through one manager is invalid at all others.
         let old = n1.join_token()?;
         n2.netctl("cluster token worker --rotate")?.ok()?;
         for manager in &managers {
@@ -447,7 +447,7 @@ fn several_managers_keep_the_secrets_together() {
             );
         }
 
-        // The leader dies while the CA is changed: the next one goes on, and the dead one trades in when it returns.
+        // The leader dies during a CA rotation. Its successor continues, and it renews its certificate when it returns.
         let before = custody(n2)?.ca.signs.fingerprint;
         n2.netctl("cluster ca rotate --detach")?.ok()?;
         let leader = tests::managers::leader(lab, n4)?;
@@ -497,7 +497,7 @@ fn several_managers_keep_the_secrets_together() {
     });
 }
 
-/// No secret lies on the disk or in the log as it is, whatever form it may be written in.
+/// Checks that no secret is on disk or in the log unencrypted, in any encoding.
 fn canaries(host: &Host, texts: &[&str]) -> anyhow::Result<()> {
     let mut needles: Vec<(String, Vec<u8>)> = vec![("a private key".into(), b"PRIVATE KEY".to_vec())];
     for text in texts {

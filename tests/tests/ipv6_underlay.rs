@@ -1,5 +1,5 @@
-//! An underlay of IPv6: hosts that have no IPv4 address at all, and hosts that are apart because their addresses are of two
-//! families. By IPVS; on the other data path it is refused by name. And hosts that have no IPv6.
+//! Underlay families: IPv6-only hosts, hosts separated by different families, and hosts without IPv6. An IPv6 underlay
+//! needs IPVS; eBPF must refuse it with a clear error.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ fn nodes_have_ipv6_addresses_alone() {
     });
 }
 
-/// eBPF sends to IPv4 alone: said at init, whatever names the address, and at the start of a node whose data path was changed.
+/// eBPF tunnels over IPv4 only. netd must say so at init, however the address is given, and at startup after a switch.
 fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     n1.start_netd()?;
@@ -77,7 +77,7 @@ fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A cluster of all nodes, without a word about addresses.
+/// Forms a cluster of all nodes without configuring addresses.
 fn form(lab: &Lab) -> anyhow::Result<()> {
     let (n1, others) = lab.nodes().split_first().context("no node")?;
     for node in lab.nodes() {
@@ -119,7 +119,7 @@ fn plain_traffic(lab: &Lab) -> anyhow::Result<()> {
                 eventually(&format!("{netns} to reach {to}"), Duration::from_secs(10), || {
                     Ok(node.in_netns(&netns, &["ping", "-c1", "-W1", to])?.success())
                 })?;
-                // Whole, and in pieces.
+                // Unfragmented and fragmented.
                 for octets in ["1382", "4000"] {
                     let argv = ["ping", "-c2", "-i0.1", "-W2", "-s", octets, to];
                     node.in_netns(&netns, &argv)?.ok()?;
@@ -137,7 +137,7 @@ fn plain_traffic(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// VIPs of both families, both protocols, from a task; and many octets.
+/// VIPs from a task: both families, both protocols, and a bulk transfer.
 fn virtual_addresses(n1: &Host) -> anyhow::Result<()> {
     let vip = vip_of(n1, SERVICE)?;
     let v6 = vip.v6.context("web has no IPv6 VIP")?;
@@ -170,7 +170,7 @@ fn published(lab: &Lab) -> anyhow::Result<()> {
         all_answered(node, None, "--to 127.0.0.1:80 -n 30")?;
         all_answered(n1, Some("t-n1"), &format!("--to {} -n 30", node.at(80)))?;
     }
-    // What a node without IPv4 cannot have is no hole: the client has no way there.
+    // The client has no IPv4 route to such a node, so nothing is silently lost.
     ensure!(
         tally(client, None, &format!("--to {}:80 -n 1 --timeout-ms 500", n1.v4()))?.errors() == 1,
         "nobody has that address"
@@ -178,7 +178,7 @@ fn published(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A task that is led back to itself by its own service's VIP, in both families: one of them the host has no address of.
+/// Hairpin through the task's own VIP in both families, although the host has an address in only one.
 fn to_itself(n1: &Host) -> anyhow::Result<()> {
     n1.netctl("service create solo --network app")?.ok()?;
     n1.attach("s1", "app", Some("solo"))?;
@@ -230,7 +230,7 @@ fn managers(lab: &Lab) -> anyhow::Result<()> {
         let at = seen.and_then(|m| m.addr.clone());
         ensure!(at == Some(format!("[{}]:7946", node.v6())), "{}: {at:?}", node.name());
     }
-    // It comes back, and has nothing to write: what it had is what it should have.
+    // After a restart it has nothing to write to the kernel.
     let (device, ip) = tunnel(n1)?;
     let index = || anyhow::Ok(n1.sh(&format!("{ip} -o link show {device}"))?.ok()?.stdout);
     let before = index()?;
@@ -270,7 +270,7 @@ fn nodes_of_two_families_are_apart_and_say_so() {
         }
         n1.netctl(&format!("cluster init --advertise-addr {}", n1.v6()))?.ok()?;
         let token = n1.join_token()?;
-        // Who joins by an IPv6 address takes one of its own, where it has both.
+        // A dual-stack node that joins through an IPv6 address picks its own IPv6 address.
         n2.netctl(&format!("cluster join {token} {}", n1.at_v6(2377)))?.ok()?;
         n3.netctl(&format!("cluster join {token} {}", n1.at(2377)))?.ok()?;
         for node in lab.nodes() {
@@ -292,13 +292,13 @@ fn nodes_of_two_families_are_apart_and_say_so() {
         eventually("n1 to reach n2's task", Duration::from_secs(20), || {
             Ok(n1.in_netns("t1", &["ping", "-c1", "-W1", &t2.v4])?.success())
         })?;
-        // Not a silence: the task is told that there is no way.
+        // The task gets "unreachable" instead of a timeout.
         let said = n1.in_netns("t1", &["ping", "-c1", "-W2", &t3.v4])?;
         ensure!(
             !said.success() && said.all().to_lowercase().contains("unreachable"),
             "{said:?}"
         );
-        // Nor a share of the flows: what is not reached is no backend here.
+        // An unreachable task is not a backend here, so it gets no flows.
         let vip = vip_of(n1, "web")?.v4;
         eventually("the VIP to answer", Duration::from_secs(20), || {
             Ok(tally(n1, Some("t1"), &format!("--to {vip}:80 -n 1 --timeout-ms 500"))?.errors() == 0)

@@ -1,6 +1,6 @@
-//! What the IPVS data path alone has: virtual servers and rules that an operator can look at, and what others do to them.
+//! IPVS only: inspecting virtual servers and rules, and repairing them after foreign changes.
 //!
-//! Where a host has no IPVS it is refused by name. The stories of the mesh hold on both data paths and stand in their files.
+//! On a host without IPVS, checks the error instead. Other files have the mesh stories for both data paths.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use tests::{
     tally,
 };
 
-/// Within which a foreign flush is repaired.
+/// Time limit for repairing a foreign flush.
 const REPAIRED: Duration = Duration::from_secs(1);
-/// How long a kernel whose programs start slowly may take for it: User-Mode Linux, about 50 ms a program.
+/// The limit in User-Mode Linux, where each program takes about 50 ms to start.
 const REPAIRED_SLOWLY: Duration = Duration::from_secs(8);
 
 #[test]
@@ -41,7 +41,8 @@ fn servers_are_to_be_seen_and_what_others_do_is_mended() {
     });
 }
 
-/// `datapath.mode = "ipvs"` on a kernel without: not taken for another, and it says what is missing and what to do.
+/// On a kernel without IPVS, `datapath.mode = "ipvs"` must not fall back. The error names the missing feature and the
+/// fix.
 fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     if shell(n1, "test -e /proc/net/ip_vs || modprobe -n ip_vs")?.success() {
@@ -63,7 +64,7 @@ fn shell(host: &Host, script: &str) -> anyhow::Result<Output> {
     host.run(&["sh", "-c", script])
 }
 
-/// What an operator looks at.
+/// The state that an operator would inspect.
 fn seen(host: &Host, when: &str) -> anyhow::Result<String> {
     let folder = "/run/netd/netns";
     let script = format!(
@@ -79,8 +80,8 @@ fn n_lines(text: &str) -> String {
     text.lines().map(|l| format!("    {l}\n")).collect()
 }
 
-/// What is on the wire between the node that a client asked and the node of the backend that answered: the client's address
-/// both ways, and the reply goes to the asked node.
+/// Captures the tunnel between the ingress node and the backend's node. Both directions must carry the client's
+/// address, and replies must return to the ingress node.
 fn captured(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let home = homes(n1)?.into_iter().find(|h| h != n1.name());
@@ -100,7 +101,7 @@ fn captured(lab: &Lab) -> anyhow::Result<()> {
     address_kept(client, None, &format!("--to {} -n 20", n1.at(80)))?;
     let address = client.v4().to_string();
     let replied = format!("80 > {address}.");
-    // tcpdump tells a packet a little after it passed.
+    // tcpdump prints a packet shortly after it passes.
     capture.line(&replied, Duration::from_secs(10))?;
     capture.kill();
     let seen = capture.output();
@@ -132,7 +133,7 @@ fn captured(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The tunnel of a host's network with virtual servers, and the words that lead into its sandbox.
+/// The tunnel of a network with virtual servers, and the command prefix that enters its sandbox.
 fn network(host: &Host) -> anyhow::Result<(String, String)> {
     let folder = "/run/netd/netns";
     let script =
@@ -160,7 +161,7 @@ fn weights(host: &Host) -> anyhow::Result<Vec<u32>> {
         .collect())
 }
 
-/// A backend that leaves weighs nothing on every node while its flow goes on, and is gone with it.
+/// A draining backend has weight 0 on every node until its flow ends, and is then removed.
 fn drained_everywhere(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     n1.netctl("service update web --drain-timeout 20s")?.ok()?;
@@ -210,7 +211,7 @@ fn ports_come_back(client: &Host, node: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Others flush everything: repaired, and what others have is left alone.
+/// netd repairs a foreign flush and leaves foreign rules alone.
 fn flushed(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let to = n1.at(80);
@@ -251,7 +252,7 @@ fn flushed(lab: &Lab) -> anyhow::Result<()> {
 /// A full table of connections: status names it, and all is well again when there is room.
 fn full_table(n1: &Host, client: &Host) -> anyhow::Result<()> {
     let max = "/proc/sys/net/netfilter/nf_conntrack_max";
-    // One number for all namespaces, which the first one alone may change: that of this test, in a guest of its own.
+    // The limit is global, and only the initial namespace may change it. This test runs there, in its own guest.
     let before = std::fs::read_to_string(max)?;
     let set = |to: &str| std::fs::write(max, to).with_context(|| format!("writing {max}"));
     set("10")?;

@@ -1,4 +1,4 @@
-//! A cluster is made, joined, looked at and left.
+//! Creates, joins, inspects and leaves a cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,7 +44,7 @@ fn init_join_restart_leave() {
             "one leader: {members:?}"
         );
 
-        // What the log holds is on the disk: a manager that was killed comes back as itself.
+        // The log is on disk, so a killed manager returns with its identity.
         n1.netctl("network create app --subnet 10.77.0.0/16")?.ok()?;
         let before = status(n1)?;
         n1.kill_netd()?;

@@ -23,7 +23,7 @@ fn leaders_die_under_writes() {
         let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
         let (n1, n5, client) = (lab.host("n1")?, lab.host("n5")?, lab.client()?);
 
-        // Who manages is told, with what the cluster bears.
+        // The status lists the managers and how many failures the cluster tolerates.
         let q = quorum(n1)?;
         ensure!((q.voters, q.quorum, q.tolerated) == (3, 2, 1), "{q:?}");
         eventually("a worker to tell too", SETTLED, || {
@@ -32,13 +32,13 @@ fn leaders_die_under_writes() {
             ensure!(rtt == 2 && seen.iter().filter(|m| m.leader).count() == 1, "{seen:?}");
             Ok(true)
         })?;
-        // A worker is told where changes are made, a follower makes them.
+        // A worker refuses changes and names the managers; a follower accepts them.
         let refused = n5.netctl("network create x")?;
         ensure!(refused.code == 1 && refused.stderr.contains("n1"), "{}", refused.stderr);
         let leads = leader(lab, n1)?;
         let follower = hosts.iter().find(|h| h.name() != leads.name()).context("no follower")?;
         follower.netctl("network create app --subnet 10.77.0.0/16")?.ok()?;
-        // What was acknowledged by one of them is seen on each of them.
+        // A write that one manager acknowledged is visible on all.
         for n in 0..6 {
             let by = hosts[n % hosts.len()];
             by.netctl(&format!("network create seen{n} --subnet 10.78.{n}.0/24 --detach"))?
@@ -116,7 +116,7 @@ fn all_are_killed_at_once_and_one_loses_its_disk() {
         })?;
         writers.none_lost(wiped)?;
 
-        // 3. A bit flips in a log: told, laid aside, and fetched anew.
+        // 3. A bit flips in a log. netd reports it, sets the log aside and fetches it again.
         wiped.kill_netd()?;
         flip(&wiped.folder().join("state/raft"))?;
         wiped.start_netd()?;
@@ -148,7 +148,7 @@ fn all_are_killed_at_once_and_one_loses_its_disk() {
     });
 }
 
-/// Flips a bit early in what was written to a log: at its very end it would be a write that had not ended.
+/// Flips a bit early in a log. At the end it would look like a torn write.
 fn flip(dir: &std::path::Path) -> anyhow::Result<()> {
     let mut files: Vec<_> = std::fs::read_dir(dir)?.flatten().map(|e| e.path()).collect();
     files.retain(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with("log-")));
@@ -207,7 +207,7 @@ fn roles_change_under_writes() {
             all_reached(host, 3)?;
         }
 
-        // 3. What would break the quorum is refused, and says how it is done all the same.
+        // 3. A change that would break the quorum is refused, with a hint on how to force it.
         n3.kill_netd()?;
         let alive: Vec<&lab::Host> = vec![n1, n2];
         eventually("n3 to be missed", SETTLED, || Ok(quorum(n1)?.reachable == 2))?;
@@ -243,7 +243,7 @@ fn roles_change_under_writes() {
         n2.netctl("cluster leave")?.ok()?;
         ensure!(status(n2)?.me.is_none(), "n2 is out");
         ensure!(quorum(n1)?.voters == 1, "one is left");
-        // Who leaves does not wait until the others have heard it.
+        // A leaving node does not wait until the others know.
         eventually("n4 to see n1 as the only manager", SETTLED, || {
             let nodes = list_nodes(n4)?;
             let managers = nodes.iter().filter(|n| n.role == Role::Manager);

@@ -50,10 +50,10 @@ fn every_node_answers_everybody() {
 
         by_one_port(lab)?;
 
-        // Two clients' ends that collide at a backend (the same port, to two nodes): CONTRACTS, On the wire.
-        // (At one time: IPVS has no other port for the later one. One after the other: `by_one_port`.)
+        // Two connections from the same port through two nodes collide at a backend (docs/design/contracts.md, "On the
+        // wire"). IPVS cannot handle them concurrently; `by_one_port` tests them in sequence.
         let (mut both, often) = (Vec::new(), rate(400));
-        // (IPVS knows one of them: a difference.)
+        // IPVS keeps only one of them.
         for node in ["n2", "n3"].into_iter().filter(|_| !by_ipvs()) {
             let to = lab.host(node)?.at(80);
             let words = format!("--to {to} --rate {often} --duration 5");
@@ -95,7 +95,7 @@ fn every_node_answers_everybody() {
         let seen: Tally = load.report(Duration::from_secs(30))?;
         ensure!(seen.errors() == 0, "drained without a loss: {seen}");
 
-        // No backend: refused at once, not a silence. Then unpublished: closed.
+        // Without a backend, connections are refused at once. After unpublishing, the port is closed.
         n1.netctl("service scale web=0")?.ok()?;
         eventually("a refusal", Duration::from_secs(10), || {
             Ok(
@@ -117,15 +117,14 @@ fn every_node_answers_everybody() {
     });
 }
 
-/// Two backends, each with a third at least: of 200 a fair choice misses that once in a million runs.
-/// A client uses the same ports through one node after the other: at their backends, which are the same through each node,
-/// they are one flow, and the reply goes to the node that was asked last.
+/// A client reuses the same ports through one node after another. Every node picks the same backend, which sees one
+/// flow. The reply must go to the latest ingress node.
 fn by_one_port(lab: &Lab) -> anyhow::Result<()> {
     let client = lab.client()?;
     let nodes: Vec<_> = lab.nodes().iter().collect();
     for node in &nodes {
         for to in [node.at(80), format!("[{}]:80", node.v6())] {
-            // Of TCP the client's own end remembers a port towards each node for a minute.
+            // For TCP, the client holds each port towards each node for a minute.
             address_kept(client, None, &format!("--to {to} -n 20 --ports 20000-20019"))?;
         }
     }

@@ -1,4 +1,4 @@
-//! Addresses are attributes: how they are found, who holds the ports, and what happens when they change.
+//! Node addresses: detection, port conflicts, and changes at run time.
 
 #![allow(clippy::disallowed_methods, reason = "a gap is timed")]
 
@@ -15,7 +15,7 @@ use tests::{
 /// Longest time without an answer from a node that has moved.
 const GAP: Duration = Duration::from_secs(3);
 
-/// A cluster of all nodes, without a word about addresses.
+/// Forms a cluster of all nodes without configuring addresses.
 fn form(lab: &Lab) -> anyhow::Result<()> {
     for node in lab.nodes() {
         node.start_netd()?;
@@ -47,8 +47,8 @@ fn change(host: &Host, old: &str, new: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// 200 datagrams a second for so many seconds, each with a limit of 2 s: none is sent twice, so one that is lost stays
-/// lost, and one that is late is not.
+/// Sends 200 datagrams per second, each with a 2 s timeout. Nothing is resent, which separates lost datagrams from late
+/// ones.
 fn datagrams(host: &Host, name: &str, to: &str, seconds: &str) -> anyhow::Result<Process> {
     start_tally(
         host,
@@ -71,8 +71,7 @@ fn known_at(observer: &Host, name: &str, address: &str) -> anyhow::Result<Durati
     )
 }
 
-/// Makes a network. All nodes are asked which subnets they route: one that has lost its manager may take seconds to try
-/// again.
+/// Creates a network. That queries every node's routes, and a node that lost its manager may take seconds to reconnect.
 fn made(by: &Host, network: &str) -> anyhow::Result<()> {
     let line = format!("network create {network} --timeout 20s");
     eventually(network, Duration::from_secs(20), || {
@@ -95,7 +94,7 @@ fn nodes_move_under_traffic() {
             Ok(tally(lab.client()?, None, &format!("--udp --to {to} -n 5 --timeout-ms 200"))?.errors() == 0)
         })?;
 
-        // Flows that are there when it happens: a task of n2 that speaks to n3 by a VIP, and a client's stream to n2.
+        // Flows that span the change: a task on n2 to n3 through a VIP, and a client's stream to n2.
         n1.netctl("service create east --network app")?.ok()?;
         n1.netctl("service publish web 80")?.ok()?;
         backend(n3, "e3", "east")?;
@@ -128,7 +127,7 @@ fn nodes_move_under_traffic() {
         let mut talk = n2.spawn("talk", &talk)?;
         let mut stream = start_fetch(lab.client()?, "stream", &to, 24_000_000, 4_000_000)?;
 
-        // 1. The backend's node gets another address; nothing restarts, nobody is told.
+        // 1. The backend's node gets another address, without a restart or a command.
         let mut load = datagrams(lab.client()?, "move-n2", &to, "6")?;
         let start = Instant::now();
         change(n2, &n2.v4().to_string(), "198.18.0.212")?;
@@ -159,7 +158,7 @@ fn nodes_move_under_traffic() {
             node.sees_ready(3, Duration::from_secs(20))?;
         }
         no_problems(n2, Duration::from_secs(20))?;
-        // And it takes intent as before.
+        // It still receives the intent.
         made(n1, "later")?;
 
         // 2. The only manager moves: the workers find it again, the log knows it, a token leads to it.
@@ -227,7 +226,7 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
         ] {
             ensure!(said.contains(part), "{part} is not in: {said}");
         }
-        // The tunnels of eBPF nodes are over IPv4; by IPVS an address that is not here is that of a translator.
+        // eBPF tunnels over IPv4 only. With IPVS, a non-local address is taken for a NAT address.
         let far = (!by_ipvs()).then_some(("--advertise-addr fd00::1", "sends to IPv4 alone"));
         let bad = [
             ("--advertise-addr eth9", "no device of this host"),
@@ -281,14 +280,14 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
         )?
         .ok()?;
 
-        // The others come by the ports that were chosen, with ports of their own.
+        // The others join through the chosen ports, and use different ones themselves.
         let token = n1.join_token()?;
         n2.serve("gossip", &["lab-tool", "serve", "--port", "7946"])?;
         let refused = n2.netctl(&format!("cluster join {token} {}", n1.at(12377)))?;
         ensure!(refused.all().contains("--gossip-port 17946"), "{}", refused.all());
         n2.netctl(&format!("cluster join {token} {} --gossip-port 7947", n1.at(12377)))?
             .ok()?;
-        // The cluster's data path port is learnt when joining; who cannot have it is not left behind in the log.
+        // A node learns the data path port when it joins. If that port is taken, the node must not remain in the log.
         n3.sh("ip link add vx0 type vxlan id 256 dstport 14789 dev eth0")?
             .ok()?;
         let refused = n3.netctl(&format!("cluster join {token} {}", n1.at(12377)))?;
@@ -328,7 +327,7 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
         ping(n1, "t1")?;
         ping(n2, "t2")?;
 
-        // What was chosen survives a restart.
+        // The chosen ports survive a restart.
         for node in [n1, n2] {
             node.kill_netd()?;
             node.start_netd()?;
@@ -453,7 +452,7 @@ fn managers_move_and_keep_their_quorum() {
             let members: Vec<MemberView> = seen_by.netctl("cluster members -o json")?.json()?;
             anyhow::Ok(members.iter().any(|m| m.leader && m.hostname == name))
         };
-        // The leader first, then a follower: whoever they are by then, each of the three moves.
+        // Move the leader first, then the followers, until all three have moved.
         let mut order = [n1, n2, n3];
         let leader = order.iter().position(|h| leads(n1, h.name()).unwrap_or(false));
         order.swap(0, leader.context("nobody leads")?);
@@ -467,7 +466,7 @@ fn managers_move_and_keep_their_quorum() {
                 Duration::from_secs(20),
                 || {
                     let made = other.netctl(&format!("network create net{i} --timeout 10s"))?;
-                    // A try whose answer came too late has made it.
+                    // An earlier attempt may have succeeded after its timeout.
                     let made_before = made.all().contains("exists already");
                     ensure!(made.success() || made_before, "{}", made.all());
                     Ok(true)
@@ -480,7 +479,7 @@ fn managers_move_and_keep_their_quorum() {
                 host.name(),
                 i == 0
             );
-            // The log knows where it is, and so does a token; it takes part again.
+            // The log and new tokens have its address, and it is a member again.
             eventually(
                 &format!("{} to be a manager at {new}", host.name()),
                 Duration::from_secs(20),
@@ -528,7 +527,7 @@ fn nodes_are_never_inside_a_network() {
         );
         ensure!(tests::status(n2)?.me.is_none(), "nothing is half-made");
 
-        // Nor is a network made around one, also while that node is away.
+        // A network may not contain a node's address, even while that node is away.
         n1.sh("ip route add 10.88.9.9/32 dev eth0")?.ok()?;
         n2.netctl(&format!("{join} 10.88.9.9"))?.ok()?;
         n1.sees_ready(2, Duration::from_secs(20))?;

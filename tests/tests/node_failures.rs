@@ -1,4 +1,4 @@
-//! What dies: a daemon, a node, the ingress daemon under a transfer.
+//! Failures of a daemon, of a node, and of the ingress daemon during a transfer.
 #![allow(
     clippy::disallowed_methods,
     reason = "a death is timed against the clock of the load"

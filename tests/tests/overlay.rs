@@ -63,7 +63,7 @@ fn attached_namespaces_talk_and_strangers_do_not() {
 
         others(&[n1, n2], &format!("{}:9000", t2.v4))?;
 
-        // Another network is another world.
+        // Networks are isolated from each other.
         ensure!(
             !n2.in_netns("stranger", &["ping", "-c", "1", "-W", "1", &t2.v4])?
                 .success(),
@@ -75,8 +75,8 @@ fn attached_namespaces_talk_and_strangers_do_not() {
             "app -> other is closed"
         );
 
-        // VXLAN (RFC 7348) from a host that is no member; a source that the task was not given.
-        // (IPVS mode tells no counters: that the kernel drops these is shown by its own tests, `fabric::tests::routed`.)
+        // Send VXLAN (RFC 7348) from a non-member, and a forged source from a task. IPVS has no drop counters; the
+        // routed tests in `kernel` cover it.
         let told = !by_ipvs();
         let before = counter(n2, "drop_vxlan_from_stranger")?;
         send_vxlan(client, n2, 10)?;
@@ -90,14 +90,14 @@ fn attached_namespaces_talk_and_strangers_do_not() {
             grows(n1, "drop_task_source_not_its_own", before, 3)?;
         }
 
-        // A route of ours does not lead the underlay to a task.
+        // netd's routes must not make tasks reachable from the underlay.
         ensure!(
             !client.sh(&format!("ping -c 1 -W 1 {}", t2.v4))?.success(),
             "tasks are not on the underlay"
         );
 
-        // What the node's own IPsec policies say holds for the tunnel too, from one second to the next: here that nothing
-        // may leave. Programs that send past the host's stack must not send past them.
+        // The node's IPsec policies apply to the tunnel at once; this one blocks it. The BPF programs must not bypass
+        // them.
         let policy = format!("src {}/32 dst {}/32 proto udp dport 4789 dir out", n1.v4(), n2.v4());
         n1.sh(&format!("ip xfrm policy add {policy} action block"))?.ok()?;
         let reached = || Ok(n1.in_netns("t1", &["ping", "-c", "1", "-W", "1", &t2.v4])?.success());
@@ -108,7 +108,7 @@ fn attached_namespaces_talk_and_strangers_do_not() {
         eventually("the tunnel without the policy", Duration::from_secs(10), reached)?;
         all_answered(n1, Some("t1"), &format!("--to {}:9000 -n 50", t2.v4))?;
 
-        // Gone means gone: the address answers nobody, and adding again works.
+        // A removed endpoint stops answering, and can be added again.
         n2.netctl("endpoint rm t2")?.ok()?;
         eventually("t2 to be gone", Duration::from_secs(10), || {
             Ok(!n1.in_netns("t1", &["ping", "-c", "1", "-W", "1", &t2.v4])?.success())
@@ -118,8 +118,8 @@ fn attached_namespaces_talk_and_strangers_do_not() {
     });
 }
 
-/// The packet filters of other programs, and a reload of them all: a task of the first node reaches the outside, and gets a
-/// stream from one of the second node, within a second or two.
+/// Loads and reloads foreign firewalls. Within a second or two, a task must reach the outside and a task on the other
+/// node.
 fn others(nodes: &[&Host; 2], to: &str) -> anyhow::Result<()> {
     let outside = format!("--to {OUTSIDE_V4}:8000 -n 3 --timeout-ms 200");
     for kind in [HostKind::Docker, HostKind::Firewalld, HostKind::Ufw] {
@@ -138,7 +138,7 @@ fn others(nodes: &[&Host; 2], to: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// /sys shows the namespace that it was mounted in: `ip` asks the one that is meant.
+/// Uses `ip`, because /sys shows the namespace in which it was mounted.
 fn mtu(host: &lab::Host) -> anyhow::Result<u32> {
     let out = host.sh("ip -n t1 -o link show eth0")?.ok()?.stdout;
     let mtu = out

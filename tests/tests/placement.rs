@@ -18,7 +18,7 @@ fn tasks_go_where_they_may() {
         let n1 = lab.host("n1")?;
         let tool = n1.tool();
 
-        // Nodes tell what they are.
+        // Nodes report their machines' properties.
         eventually("machines in the log", Duration::from_secs(20), || {
             let nodes = list_nodes(n1)?;
             Ok(nodes
@@ -26,7 +26,7 @@ fn tasks_go_where_they_may() {
                 .all(|n| n.machine.os == "linux" && n.machine.capacity.memory > 0))
         })?;
 
-        // What has no place says why, exits 3, and has its place as soon as there is one.
+        // An unplaceable service reports why and exits 3. It is placed as soon as a node fits.
         let web = "--constraint node.labels.zone==a --reserve-memory 1M --reserve-cpu 0.1";
         let create = format!("service create web --replicas 2 {web} --timeout 5s -- {tool} serve --port 80");
         let preview = n1.netctl(&create.replace("--timeout", "--dry-run --timeout"))?;
@@ -59,7 +59,7 @@ fn tasks_go_where_they_may() {
         let free = n2.free.context("n2 has told its capacity")?;
         ensure!(free.memory + (2 << 20) == n2.machine.capacity.memory, "{n2:?}");
 
-        // A label that goes moves them.
+        // Removing a label moves the tasks.
         n1.netctl("node label n3 zone=a")?.ok()?;
         n1.netctl("node label n2 zone-")?.ok()?;
         eventually(
@@ -90,7 +90,7 @@ fn tasks_go_where_they_may() {
             Ok(s.wanted)
         };
         ensure!(agent()? == 3);
-        // With its agent n3 has as many as it may have: what has no other place would go on on n2.
+        // The agent task puts n3 at its limit, so tasks with no other place would stay on n2.
         n1.netctl("node update n3 --max-tasks 0")?.ok()?;
         n1.netctl("node drain n2")?.ok()?;
         ensure!(agent()? == 2 && homes(n1)? == names(["n3"]), "n2 is drained");
@@ -99,7 +99,7 @@ fn tasks_go_where_they_may() {
         n1.netctl("node activate n2")?.ok()?;
         eventually("an agent on each node", Duration::from_secs(20), || Ok(agent()? == 3))?;
 
-        // What cannot be meant is refused.
+        // Invalid flags are refused.
         for (flags, word) in [
             ("--constraint node.zone==a", "nothing that a node has"),
             ("--constraint node.role", "neither == nor !="),

@@ -1,4 +1,4 @@
-//! Published ports that the log chooses, of single nodes, of single addresses; names that mean the tasks.
+//! Automatic, host-mode and single-address published ports, and names that resolve to tasks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use anyhow::{Context, ensure};
 use lab::{Host, eventually};
 use tests::{SERVICE, address_kept, create_app_network, create_web, in_cluster, inspect_service, tally};
 
-/// What the `try`s of a client at a node say.
+/// Checks that a client's connections are refused.
 fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
-    // A client's kernel passes a refusal by ICMPv6 on when it has sent once more, after a second.
+    // The client's kernel reports an ICMPv6 refusal only after one retransmission, a second later.
     let seen = tally(client, None, &format!("--to {to} -n 3 --timeout-ms 2500"))?;
     let by_filter = std::env::var_os("NETD_LAB_HOST").is_some() && seen.failed.contains_key("unreachable");
     ensure!(
@@ -25,7 +25,7 @@ fn chosen_by_the_log_and_kept() {
         let (n1, n3, client) = (lab.host("n1")?, lab.host("n3")?, lab.client()?);
         create_app_network(n1)?;
         create_web(lab, "app", 2)?;
-        // A process of one host is in the way of the second number.
+        // A process on one host holds the second automatic port.
         n3.serve("held", &["lab-tool", "serve", "--port", "30001"])?;
         eventually("the other process to listen", Duration::from_secs(5), || {
             Ok(n3.sh("ss -Hltn sport = :30001")?.stdout.contains("30001"))
@@ -57,7 +57,7 @@ fn chosen_by_the_log_and_kept() {
             .netctl(&format!("service create api --network app --publish auto:80 {serve}"))?
             .ok()?;
         ensure!(made.stdout.contains(":30003 -> 80"), "{made:?}");
-        // It is refused to others by its holder's name, and goes by its number.
+        // Other services are refused with the holder's name. The port is unpublished by its number.
         let e = n1.netctl("service publish api 30000:80")?;
         ensure!(
             e.code != 0 && e.stderr.contains("published by the service web"),
@@ -150,7 +150,7 @@ fn of_one_address_or_device() {
         for to in [n1.at(82), n1.at_v6(82), n2.at(82)] {
             refused(client, &to)?;
         }
-        // On the other address it is somebody else's; who holds it is told.
+        // Another service may have the port on the other address. A conflict names the holder.
         let serve = format!("-- {} serve --port 80", n1.tool());
         n1.netctl(&format!(
             "service create api --network app --publish {}:82:80 {serve}",

@@ -1,4 +1,4 @@
-//! A majority is lost, or all managers are: a new beginning from one survivor, from a backup.
+//! Recovery from a lost majority through one survivor, and from losing all managers through a backup.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn a_survivor_goes_on_alone() {
 
         n2.kill_netd()?;
         n3.kill_netd()?;
-        // Nothing can be changed, which is said with the way out; what is known is shown, as what it is.
+        // Writes fail with a recovery hint. Reads work, marked as possibly stale.
         let refused = n1.netctl("service scale web=3")?;
         ensure!(
             refused.code == 1 && refused.stderr.contains("1 of 3") && refused.stderr.contains("--force-new"),
@@ -65,7 +65,7 @@ fn a_survivor_goes_on_alone() {
         address_kept(lab.client()?, None, &format!("--to {} -n 20", n4.at(80)))?;
         n1.netctl("service scale web=3 --detach")?.ok()?;
 
-        // Those that were given up come back, together, and find that they are workers: no second cluster.
+        // The abandoned managers return together and become workers, not a second cluster.
         n2.start_netd()?;
         n3.start_netd()?;
         n1.sees_ready(4, SETTLED)?;
@@ -108,7 +108,7 @@ fn a_backup_brings_a_cluster_back() {
         let octets = std::fs::read(&file)?;
         ensure!(!octets.windows(3).any(|w| w == b"web"), "nothing of it can be read");
 
-        // Not here, not with another key, not damaged, not while the cluster lives.
+        // Restore is refused on this node, with a wrong key, from a damaged file, and while the cluster lives.
         let refused = n1.netctl(&format!("cluster restore {file} --key-file {key}"))?;
         ensure!(refused.stderr.contains("in cluster"), "{}", refused.stderr);
         let refused = n4.netctl(&format!("cluster restore {file} --key-file {file}"))?;
@@ -125,7 +125,7 @@ fn a_backup_brings_a_cluster_back() {
         ensure!(refused.stderr.contains("lives"), "{}", refused.stderr);
         ensure!(status(n4)?.me.is_none(), "nothing is half-made");
 
-        // What was written after the backup is lost, and told to nobody as kept.
+        // Writes after the backup are lost, and no node may still show them.
         n1.netctl("network create late")?.ok()?;
         n1.kill_netd()?;
         std::fs::remove_dir_all(n1.folder().join("state"))?;

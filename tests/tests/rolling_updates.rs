@@ -42,7 +42,7 @@ fn update_under_load(name: &str, order: &str) {
         ensure!(releases(client, &to)? == ["two"], "the second release answers, alone");
         running(n1, 6)?;
 
-        // Back by hand.
+        // A manual rollback.
         n1.netctl(&format!("service rollback {SERVICE}"))?.ok()?;
         ensure!(releases(client, &to)? == ["one"], "the first one is back");
         Ok(())
@@ -88,7 +88,7 @@ fn a_release_that_fails_goes_back_by_itself() {
             "{twice:?}"
         );
 
-        // One that pauses: it stays where it is, and an update goes on from there.
+        // A paused update keeps its state, and the next update continues from there.
         let told = n1.netctl(&format!(
             "service update {SERVICE} --update-failure-action pause -- /bin/false"
         ))?;
@@ -140,7 +140,7 @@ fn health_checks_and_restarts_go_by_the_rules_of_updates() {
         ensure!(load.runs(), "the load ended too early: nothing is proved");
         load.unharmed("health checks and restarts")?;
 
-        // Ready for two seconds each time. Whom such a task has just taken, it takes along: no load now.
+        // Each task dies after two seconds and takes its connections with it, so run no load here.
         let dies = format!("timeout 2 {}", command(n1, "dies"));
         let told = n1.netctl(&format!("service update {SERVICE} --update-monitor 5s -- {dies}"))?;
         ensure!(told.code == 3 && told.stderr.contains("was rolled back"), "{told:?}");
@@ -176,7 +176,7 @@ fn a_drained_node_loses_nothing() {
             "none is placed there"
         );
 
-        // With no other node that takes them, they go on where they are, and it is told.
+        // If no other node can take the tasks, they keep running and netd reports it.
         n1.netctl("node drain n3")?.ok()?;
         let told = n1.netctl("node drain n1 --timeout 5s")?;
         ensure!(told.code == 3 && told.stderr.contains("n1 has 6 tasks"), "{told:?}");
@@ -246,8 +246,7 @@ fn everything_can_be_changed_in_the_middle() {
     });
 }
 
-/// One node has all tasks: those that the change has not reached and those of the new port are side by side there, also
-/// while the last one drains.
+/// All tasks are on one node, so the old and new target ports coexist there until the last old task has drained.
 #[test]
 fn a_changed_target_on_one_node_cuts_nothing() {
     in_cluster("roll-target1", 1, |lab| {
@@ -260,7 +259,7 @@ fn a_changed_target_on_one_node_cuts_nothing() {
         );
         n1.netctl(&line)?.ok()?;
         running(n1, 2)?;
-        // What was established is at stake; that new ones are answered by the right release is asked between.
+        // The load watches established connections. Separate checks verify which release answers new ones.
         let mut loads = Vec::new();
         for (name, to) in [("target", n1.at(80)), ("target6", n1.at_v6(80))] {
             ensure!(releases(client, &to)? == ["one"], "the first release answers");
@@ -319,7 +318,7 @@ fn a_changed_target_loses_nothing() {
         ensure!(load.runs(), "the load ended before the updates did: nothing is proved");
         load.unharmed("a changed target")?;
 
-        // A target that nobody listens on is a release that fails: those that serve go on.
+        // A target without a listener fails the release, and the old tasks keep serving.
         let told = n1.netctl(&format!(
             "service update {SERVICE} --update-order start-first --publish-rm 80:7070 --publish-add 80:1 --timeout 3s"
         ))?;

@@ -105,7 +105,7 @@ fn created_scaled_restarted_removed() {
         })?;
         n1.netctl("service rm bad")?.ok()?;
 
-        // Two services that had one name after the other have said nothing together.
+        // A service does not inherit the logs of an earlier one with the same name.
         for said in ["old", "new"] {
             let flags = "--network app --global --restart-condition on-failure --detach";
             n1.netctl(&format!("service create job {flags} -- echo {said}"))?.ok()?;
@@ -121,7 +121,7 @@ fn created_scaled_restarted_removed() {
             n1.netctl("service rm job")?.ok()?;
         }
 
-        // The command comes back when the processes are gone, and they go at once: nobody is waited for.
+        // The command returns once the processes are gone. They stop at once, without draining.
         let removed = n1.netctl(&format!("service rm {SERVICE}"))?.ok()?;
         for node in lab.nodes() {
             let left = node.processes("lab-tool serve --port 80")?;
@@ -140,7 +140,7 @@ fn created_scaled_restarted_removed() {
     });
 }
 
-/// Where netd-run does not run, nothing is started: other nodes do it, and the node is named.
+/// Tasks avoid a node without netd-run, and netd names that node.
 fn without_runner(lab: &Lab) -> anyhow::Result<()> {
     let (n1, n3) = (lab.host("n1")?, lab.host("n3")?);
     n3.stop_runner()?;

@@ -23,7 +23,7 @@ fn settings_are_changed_live_on_all_nodes() {
         n1.configure("")?;
         lab.form_cluster()?;
 
-        // Wrong keys and values say what there is.
+        // Errors for wrong keys and values list the valid ones.
         for (words, code, parts) in [
             (
                 "node-grase=3s",
@@ -97,7 +97,7 @@ fn settings_are_changed_live_on_all_nodes() {
         // A death takes more than a second to be seen: with the default grace of 10 s it would be more than this.
         ensure!(took < Duration::from_secs(11), "{took:?}");
         running(n1, 3)?;
-        // One state of each slot is kept when one is asked for.
+        // With a history limit of one, each slot keeps one state.
         ensure!(tests::tasks(n1)?.len() > 3, "where they were is told");
         n1.netctl("cluster update task-history-limit=1")?.ok()?;
         eventually("the history to be forgotten", Duration::from_secs(20), || {

@@ -1,4 +1,4 @@
-//! Tasks on several networks: reachable through published ports and on each network, answered where they were asked.
+//! Tasks on several networks are reachable through published ports and on each network, and reply through the same one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use tests::{
     SERVICE, address_kept, all_answered, attached, in_cluster, inspect_service, known, resolve, running, tasks, vip_of,
 };
 
-/// A published service on two networks is what Swarm's users could not have: moby issue 24637.
 #[test]
 fn a_published_service_on_two_networks() {
     in_cluster("networks", 3, |lab| {
@@ -60,7 +59,7 @@ fn a_published_service_on_two_networks() {
                 }
             }
         }
-        // By its name, on each network the VIP of that network; a task on both has them in its own order.
+        // The name resolves to each network's own VIP. A task on both gets them in the order of its networks.
         let web = inspect_service(n1, SERVICE)?;
         let vip = |net: &str| -> anyhow::Result<Vip> {
             let net: Name = net.parse()?;
@@ -110,7 +109,7 @@ fn a_published_service_on_two_networks() {
             ensure!(rules.matches("from ").count() >= 2 + 2, "ip {family} rule: {rules}");
         }
 
-        // netd and netd-run begin anew: the same endpoints, the same process.
+        // After netd and netd-run restart, the endpoints and the process are the same.
         let before: Vec<EndpointView> = host.netctl("endpoint ls -o json")?.json()?;
         let processes = host.processes("lab-tool serve --port 80")?;
         host.kill_netd()?;
@@ -136,7 +135,7 @@ fn a_published_service_on_two_networks() {
             address_kept(client, None, &format!("--to {to} -n 100"))?;
         }
 
-        // A part of a task is not taken away alone.
+        // One endpoint of a task cannot be removed separately.
         let refused = host.netctl(&format!("endpoint rm {id}.back"))?;
         ensure!(
             refused.code == 1 && refused.stderr.contains("belongs to"),

@@ -1,4 +1,5 @@
-//! Whatever an older release wrote opens, whole: `tests/formats` holds what each wrote, and what it said of it.
+//! State written by older releases must open without loss. `tests/formats` holds each release's files and netctl's
+//! output for them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use lab::{Host, eventually};
 use serde_json::Value;
 use tests::in_lab;
 
-/// What is asked of netctl, and what of the answer must not change.
+/// A netctl command, and the parts of its output that must not change.
 type Asked = (&'static str, &'static [&'static str]);
 const CLUSTER: &[Asked] = &[
     ("cluster inspect -o json", &["/id", "/settings"]),
@@ -23,7 +24,7 @@ const CLUSTER: &[Asked] = &[
     ("service inspect db -o json", &["/spec", "/vips", "/ports"]),
     ("cluster token worker -o json", &["/token"]),
 ];
-/// What a node that restores a backup has not.
+/// Node state that a restored backup lacks.
 const NODE: &[Asked] = &[
     ("node inspect n1 -o json", &["/id", "/labels", "/role"]),
     ("endpoint inspect own -o json", &["/id", "/v4", "/v6", "/network"]),
@@ -39,7 +40,7 @@ fn formats() -> anyhow::Result<Vec<PathBuf>> {
     Ok(all?)
 }
 
-/// A log is mostly room for more: packed, a format is some kilobytes.
+/// A log is mostly preallocated space, so an archive takes only a few kilobytes.
 fn tar(words: &str, archive: &Path, folder: &Path) -> anyhow::Result<()> {
     let mut tar = Command::new("tar");
     tar.arg(words).arg(archive).arg("-C").arg(folder);
@@ -51,13 +52,13 @@ fn tar(words: &str, archive: &Path, folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `None`: it is not told.
+/// Returns `None` if the output lacks `part`.
 fn told(host: &Host, asked: &str, part: &str) -> anyhow::Result<Option<Value>> {
     let said: Value = host.netctl(asked)?.json()?;
     Ok(said.pointer(part).cloned())
 }
 
-/// What was told of it then is told now; there may be more.
+/// Whether `now` contains everything in `then`.
 fn holds(now: &Value, then: &Value) -> bool {
     match (now, then) {
         (Value::Object(now), Value::Object(then)) => {
@@ -87,7 +88,7 @@ fn what_an_older_release_wrote_opens_whole() {
         in_lab("formats", 1, |lab| {
             let n1 = lab.host("n1")?;
             tar("-xzf", &format.join("state.tar.gz"), n1.folder())?;
-            // On a host it stays where it is; each lab has another folder.
+            // The log's path differs for each lab, unlike on a real host.
             let log = n1.folder().join("state/raft");
             fs::write(n1.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
             n1.make_netns("own")?;
@@ -128,7 +129,7 @@ fn write() {
         let n1 = lab.host("n1")?;
         n1.start_netd()?;
         for line in [
-            // What is opened years later must not have expired; a snapshot lies below the log.
+            // The certificates must still be valid years later, and the log must have a snapshot.
             "cluster init --advertise-addr eth0 --set cert-expiry=87600h --set snapshot-interval=10",
             "network create app --subnet 10.77.0.0/16 --ipv6",
             "network create back --internal",

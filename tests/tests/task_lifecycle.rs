@@ -12,7 +12,7 @@ use lab::{Host, Lab, eventually, until};
 use model::api::{TaskState, TaskView};
 use tests::{SERVICE, in_cluster, inspect_service, start_fetch, tally, tasks, tasks_of};
 
-/// For what is so a moment later.
+/// Timeout for convergence.
 const SOON: Duration = Duration::from_secs(20);
 
 fn ready(host: &Host, service: &str) -> anyhow::Result<u32> {
@@ -74,7 +74,7 @@ fn health_restarts_logs_and_long_connections() {
         let fit = |slot: u32| lab.folder().join(format!("fit-{slot}"));
         create(lab, n1)?;
 
-        // They run and listen, and are not fit for anybody yet.
+        // They run and listen, but are not healthy yet.
         eventually("both to be asked for their health", Duration::from_secs(20), || {
             let told = tasks(n1)?;
             Ok(told.len() == 2 && told.iter().all(|t| t.message.contains("not fit") && t.health.is_none()))
@@ -87,7 +87,7 @@ fn health_restarts_logs_and_long_connections() {
         becomes(n1, SERVICE, 2, Duration::from_secs(20))?;
         println!("fit -> in use: {} ms", begin.elapsed().as_millis());
         let at = format!("--to {} -n 40", n1.at(80));
-        // What a node sees is in its kernel a moment later; and fit is not yet: it listens.
+        // The kernel lags the view slightly, and a healthy task may not listen yet.
         eventually("both to answer, by host names of their own", SOON, || {
             let seen = tally(client, None, &at)?;
             ensure!(
@@ -97,7 +97,7 @@ fn health_restarts_logs_and_long_connections() {
             Ok(true)
         })?;
 
-        // A port that nobody listens on is told, and everything else goes on.
+        // A port without a listener is reported; the others keep working.
         let told = n1.netctl(&format!("service publish {SERVICE} 8443:443 --timeout 1s"))?;
         ensure!(
             told.code == 5 && told.stderr.contains("nothing listens on 443/tcp"),
@@ -119,7 +119,7 @@ fn health_restarts_logs_and_long_connections() {
         })?;
         fs::write(fit(1), "")?;
         becomes(n1, SERVICE, 2, Duration::from_secs(20))?;
-        // Its node tells managers of it on another way than all nodes of the endpoint.
+        // Task reports reach the managers separately from the endpoint's gossip.
         eventually("the story of the unhealthy one", SOON, || {
             let history = tasks(n1)?;
             let failed = history.iter().find(|t| !t.desired && t.state == TaskState::Failed);
@@ -156,7 +156,7 @@ fn health_restarts_logs_and_long_connections() {
     });
 }
 
-/// What tasks say on all nodes, from any node.
+/// Any node can read the logs of tasks on all nodes.
 fn logs(n1: &Host, n2: &Host) -> anyhow::Result<()> {
     for node in [n1, n2] {
         let said = node.netctl("service logs web")?.ok()?.stdout;
@@ -168,7 +168,7 @@ fn logs(n1: &Host, n2: &Host) -> anyhow::Result<()> {
             ensure!(said.contains(line), "from {}: {line:?} is not in: {said}", node.name());
         }
     }
-    // It is fit by a file: that it listens is said a moment later.
+    // Its health depends on a file, so it may log that it listens slightly later.
     eventually("the last line of web.1", SOON, || {
         let last = n2.netctl("task logs web.1 --tail 1 -q")?.ok()?.stdout;
         ensure!(last == "ready: web-1/web.1 on port 80\n", "{last:?}");
@@ -185,7 +185,7 @@ fn logs(n1: &Host, n2: &Host) -> anyhow::Result<()> {
     follow.kill();
     becomes(n1, SERVICE, 2, Duration::from_secs(30))?;
 
-    // Each line has its time, and what was said since then is found by it.
+    // Each line has a timestamp, which can select the later lines.
     let (stamped, _) = until("the second start of web.2 to be told", SOON, || {
         let said = n1.netctl("task logs web.2 --timestamps -q")?.ok()?.stdout;
         let ready = said.matches("ready: web-2/web.2 on port 80\n").count();
@@ -228,8 +228,7 @@ fn lists(n1: &Host, n2: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Connections through a published port while their task leaves: they go on until they end, or until the service's
-/// patience does.
+/// Connections to a draining task continue until they end or the service's drain timeout passes.
 fn connections(lab: &Lab, n1: &Host, client: &Host) -> anyhow::Result<()> {
     let to = n1.at(80);
     let mut under_way = Vec::new();
@@ -283,11 +282,11 @@ fn connections(lab: &Lab, n1: &Host, client: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Jobs end well and stay ended; what fails on one node again and again is tried on another one.
+/// Completed jobs are not restarted. A task that keeps failing on one node moves to another.
 fn restarts(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
     n1.netctl("service create job --network app --restart-condition on-failure -- true")?
         .ok()?;
-    // The command waits until it runs; that it has ended is told a moment later.
+    // The command waits only until the job runs; its completion is reported later.
     eventually("the job to be complete", Duration::from_secs(10), || {
         Ok(tasks_of(n1, "job")?.iter().all(|t| t.state == TaskState::Complete))
     })?;
@@ -327,7 +326,7 @@ fn restarts(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
         },
     )?;
     n1.netctl("service rm picky")?.ok()?;
-    // It is well on one node alone: it gets there by itself, wherever it began.
+    // It succeeds on only one node, and must end up there.
     fs::write(lab.folder().join("good-n2"), "")?;
     n1.run(&line)?.ok()?;
     eventually("the task to run where it can", Duration::from_secs(30), || {

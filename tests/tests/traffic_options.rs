@@ -1,5 +1,5 @@
-//! What an operator says of a service's traffic: whom tasks see, who may come, how long a flow is remembered. By eBPF it is
-//! refused with the node that cannot do it.
+//! A service's traffic options: source address, allow lists and idle timeouts. With eBPF they are refused, naming the
+//! node.
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab};
@@ -25,7 +25,7 @@ fn kept_out(client: &Host, to: &str, words: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What nobody is asked for: the node itself, and a task on the network, by each way.
+/// Allow lists do not apply to the node itself or to tasks on the network.
 fn those_inside(n1: &Host) -> anyhow::Result<()> {
     for to in [n1.at(80), n1.at_v6(80), "127.0.0.1:80".to_owned()] {
         all_answered(n1, None, &format!("--to {to} -n 10"))?;
@@ -62,7 +62,7 @@ fn who_may_come(lab: &Lab) -> anyhow::Result<()> {
     those_inside(n1)
 }
 
-/// Through each node its own address, over both families; who may come is asked of the client all the same.
+/// With masquerading, tasks see the ingress node's address in both families. Allow lists still match the client's.
 fn whom_tasks_see(lab: &Lab) -> anyhow::Result<()> {
     let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
     update(n1, "--source-ip masquerade")?;
@@ -80,7 +80,7 @@ fn whom_tasks_see(lab: &Lab) -> anyhow::Result<()> {
         masked(node, node.at(80), "", node.v4().into())?;
         masked(node, node.at_v6(80), "", node.v6().into())?;
     }
-    // Flows that a filter remembers go on as they began: by UDP through a node that was not asked by it.
+    // Tracked flows keep their old translation, so use a node that has seen no UDP yet.
     masked(n2, n2.at(80), "--udp", n2.v4().into())?;
     masked(n2, n2.at_v6(80), "--udp", n2.v6().into())?;
     kept_out(n2, &n1.at(80), "")?;
@@ -94,7 +94,7 @@ fn whom_tasks_see(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What `netctl network inspect` points at is there, and the flows in it bear what was asked for.
+/// The places that `netctl network inspect` names exist, and their flows have the configured timeout.
 fn how_long(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     update(n1, "--idle-timeout tcp=15m,tcp-fin=40s,udp=30s")?;
@@ -103,7 +103,7 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     let kept = place.kept.context("nor how long flows are remembered")?;
     ensure!((kept.tcp_s, kept.tcp_fin_s, kept.udp_s) == (900, 40, 30), "{kept:?}");
     let namespace = place.namespace.context("nor in which namespace")?;
-    // Another service of the network, which says nothing, keeps its flows as it was promised.
+    // Another service on the network without a setting keeps the default timeout.
     n1.netctl("service create quiet --network app")?.ok()?;
     let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
     let kept = told.here.and_then(|p| p.kept).context("nothing")?;
@@ -115,8 +115,8 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
         .sh(&format!("nsenter --net={namespace} cat /proc/net/ip_vs_conn"))?
         .ok()?
         .stdout;
-    // Pro FromIP FPrt ToIP TPrt DestIP DPrt State Expires (net/netfilter/ipvs/ip_vs_conn.c); those that were asked for
-    // by UDP before were asked for under the longer one.
+    // Pro FromIP FPrt ToIP TPrt DestIP DPrt State Expires (net/netfilter/ipvs/ip_vs_conn.c). Earlier UDP flows still
+    // have the longer timeout.
     let expires = flows.lines().map(str::split_whitespace).filter_map(|mut words| {
         let protocol = words.next()?;
         let seconds = words.nth(7)?.parse::<u32>().ok()?;
@@ -125,7 +125,7 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     let fresh = expires.filter(|s| (20..=30).contains(s)).count();
     ensure!(fresh >= 8, "{fresh} of 10 flows end in 30 s: {flows}");
 
-    // The commands that it names show it, as far as their programs are installed here.
+    // Run the suggested commands, if their programs are installed.
     let rules = place
         .look
         .iter()
@@ -138,14 +138,14 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The third protocol: known to be listened on, published, balanced with the client's address kept, guarded, drained.
+/// SCTP: listener detection, publishing, balancing with the client's address, allow lists and draining.
 fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let serve = format!("-- {} serve --port 3868 --sctp", n1.tool());
     n1.netctl(&format!("service create aaa --network app --replicas 2 {serve}"))?
         .ok()?;
     tests::known(lab, "aaa", 2)?;
-    // Its tasks listen on it: nobody needs to be named.
+    // Its tasks listen on this port, so the command needs no service name.
     let said = n1.netctl("service publish 3868/sctp")?.ok()?.all();
     ensure!(said.contains(":3868/sctp on 3 nodes -> aaa (2/2 healthy)"), "{said}");
     for node in lab.nodes() {
@@ -160,7 +160,7 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
         Some("t1"),
         &format!("--to {vip}:3868 -n 10 --sctp --timeout-ms 3000"),
     )?;
-    // The published port by TCP is somebody else's, or nobody's.
+    // The same port number is not published for TCP.
     let seen = tally(client, None, &format!("--to {} -n 3", n1.at(3868)))?;
     ensure!(seen.ok() == 0, "{seen}");
     n1.netctl(&format!("service update aaa {STRANGERS}"))?.ok()?;

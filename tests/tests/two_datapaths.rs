@@ -1,7 +1,8 @@
-//! Nodes of both data paths in one cluster: n1 and n2 are of eBPF, n3 balances by IPVS, and whoever asks where is answered
-//! by tasks of all three, who see the client's own address.
+//! Both data paths in one cluster: n1 and n2 use eBPF, n3 uses IPVS. Every client must reach tasks on all three and
+//! keep its address.
 //!
-//! Needs a kernel that has both: `cargo xtask test --lane kernel61 --e2e`. Elsewhere netd on n3 says what is missing.
+//! Needs a kernel with both: `cargo xtask test --lane kernel61 --e2e`. On others, netd on n3 reports the missing
+//! feature.
 
 use std::time::Duration;
 
@@ -21,10 +22,9 @@ const MODES: [(&str, &str, Datapath); 3] = [
     ("n3", "ipvs", Datapath::Ipvs),
 ];
 
-/// What goes one way has ports of its own, as many: a client's port that was used on another way to the same backend is not
-/// answered by IPVS for a while.
+/// Client ports per path. For a while, IPVS does not answer a port that reached the same backend over another path.
 const PORTS: u16 = 250;
-/// The same for a load.
+/// Client ports per load.
 const LOAD: u16 = 2000;
 
 #[test]
@@ -65,7 +65,7 @@ fn nodes_of_both_data_paths_carry_each_others_traffic() {
             let problems = status(node)?.problems;
             ensure!(problems.is_empty(), "{}: {problems:?}", node.name());
         }
-        // Each way was taken: what this story is about did not happen in another one.
+        // The counters prove that the traffic took each intended path.
         for name in [
             "service_translated_early",
             "overlay_return_translated",
@@ -79,7 +79,7 @@ fn nodes_of_both_data_paths_carry_each_others_traffic() {
 
 type Tasks<'a> = [(&'a Host, String, Attached)];
 
-/// Nobody balances, each to each: both families and protocols, and octets that come as they were sent.
+/// Direct traffic between all tasks: both families and protocols, with payload checks.
 fn between_tasks(tasks: &Tasks<'_>) -> anyhow::Result<()> {
     for (node, name, _) in tasks {
         node.serve_in_netns(name, &format!("serve-{name}"), &["lab-tool", "serve", "--port", "7000"])?;
@@ -151,7 +151,7 @@ fn published(lab: &Lab, tasks: &Tasks<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// More tasks take part, and those that go leave without a loss, through a node of each data path.
+/// Scales up and down without loss, through a node of each data path.
 fn scaled_under_load(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client, often) = (lab.host("n1")?, lab.client()?, rate(100));
     for through in ["n1", "n3"] {

@@ -40,7 +40,7 @@ fn workers_go_on_without_managers() {
         let refused = n2.netctl("network create x")?;
         ensure!(refused.code == 1, "a worker changes nothing: {}", refused.stdout);
 
-        // 2. It reboots in that state: nothing of it is in the kernel, its last view is on the disk.
+        // 2. A worker reboots meanwhile: its kernel is empty, and its last view is on disk.
         reboot(n2)?;
         n2.start_netd()?;
         n2.start_runner()?;
@@ -70,7 +70,7 @@ fn workers_go_on_without_managers() {
 
         // 4. The manager returns, and they catch up.
         n1.start_netd()?;
-        // All nodes are asked which subnets they route: some may take seconds to try the manager again.
+        // This queries every node's routes, and some may take seconds to reconnect.
         eventually("a network", SETTLED, || {
             n1.netctl("network create later --subnet 10.78.0.0/16")?
                 .ok()
@@ -82,7 +82,7 @@ fn workers_go_on_without_managers() {
                 Ok(seen.converged == Some(true) && seen.networks.iter().any(|n| n.name.as_str() == "later"))
             })?;
         }
-        // The one that had its last view got what had changed, the one that had lost it got all.
+        // The node with a saved view got a delta; the other got the whole intent.
         let (kept, lost) = (status(n2)?.taken, status(n3)?.taken);
         ensure!(kept.whole == 0 && kept.increments > 0, "n2: {kept:?}");
         ensure!(lost.whole == 1, "n3: {lost:?}");
@@ -97,7 +97,7 @@ fn workers_go_on_without_managers() {
     });
 }
 
-/// `web` is answered in a namespace, at once: what is attached can ask.
+/// Checks that `web` resolves in a namespace right after it is attached.
 fn names(host: &Host, netns: &str) -> anyhow::Result<()> {
     let dig = ["dig", "+short", "+tries=2", "+time=2", "@127.0.0.11", "web", "A"];
     let answer = host.in_netns(netns, &dig)?.ok()?;
@@ -115,7 +115,7 @@ fn vip(host: &Host) -> anyhow::Result<String> {
     Ok(format!("{}:80", vip.v4))
 }
 
-/// What netd holds in a host's kernel: links, and pins or sandboxes.
+/// netd's objects in a host's kernel: links, and pins or sandboxes.
 fn held(host: &Host) -> anyhow::Result<BTreeSet<String>> {
     let links = host.sh("ls /sys/class/net")?.ok()?.stdout;
     let folder = if by_ipvs() {
@@ -131,7 +131,7 @@ fn held(host: &Host) -> anyhow::Result<BTreeSet<String>> {
         .collect())
 }
 
-/// Ends everything on a host, and takes out of its kernel and /run what a reboot takes.
+/// Simulates a reboot: kills all processes and clears the kernel's state and /run.
 fn reboot(host: &Host) -> anyhow::Result<()> {
     host.power_cut()?;
     for line in [

@@ -1,4 +1,4 @@
-//! Building what is shown, tested and measured.
+//! Builds the binaries for the demo, tests and benchmarks.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,9 +8,9 @@ use anyhow::{Context, bail};
 /// A package and the programs that it brings.
 pub(crate) type Programs = (&'static str, &'static [&'static str]);
 
-/// What makes hosts and talks in them.
+/// The lab's own programs.
 pub(crate) const LAB: &[Programs] = &[("lab", &["lab-anchor", "lab-tool"])];
-/// That, and what is shown in them.
+/// The lab's programs and netd's.
 pub(crate) const ALL: &[Programs] = &[
     ("lab", &["lab-anchor", "lab-tool"]),
     ("netd", &["netd"]),
@@ -18,12 +18,10 @@ pub(crate) const ALL: &[Programs] = &[
     ("runner", &["netd-run"]),
 ];
 
-/// Which profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
     /// Unoptimised, with debug assertions.
     Debug,
-    /// What is shipped.
     Release,
 }
 
@@ -33,11 +31,7 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."))
 }
 
-/// The file of this program, to run it once more. cargo may have built it anew meanwhile, from the same sources.
-///
-/// # Errors
-///
-/// When the kernel does not tell it.
+/// The path of this program, to run it again. cargo may have rebuilt it meanwhile from the same sources.
 pub(crate) fn this() -> anyhow::Result<PathBuf> {
     let file = std::env::current_exe().context("asking for this program's path")?;
     let text = file.to_string_lossy();
@@ -48,8 +42,8 @@ pub(crate) fn this() -> anyhow::Result<PathBuf> {
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
-    // What cargo tells this program of its own package is not for the build: build scripts that look at it (ring's) would
-    // run again, and much would be built anew, whenever one goes from `cargo` to `cargo xtask` and back.
+    // Remove cargo's package variables. Build scripts such as ring's watch them, and would rebuild on each switch
+    // between `cargo` and `cargo xtask`.
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy();
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
@@ -59,20 +53,12 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// Builds programs; answers the folder that they are in.
-///
-/// # Errors
-///
-/// When the build fails: cargo has said why.
+/// Builds programs and returns their directory.
 pub(crate) fn programs(profile: Profile, wanted: &[Programs]) -> anyhow::Result<PathBuf> {
     programs_with(profile, wanted, &[])
 }
 
-/// As [`programs`], with features.
-///
-/// # Errors
-///
-/// As there.
+/// Like [`programs`], with features.
 pub(crate) fn programs_with(profile: Profile, wanted: &[Programs], features: &[&str]) -> anyhow::Result<PathBuf> {
     match features {
         [] => built(profile, wanted, &[]),
@@ -80,11 +66,7 @@ pub(crate) fn programs_with(profile: Profile, wanted: &[Programs], features: &[&
     }
 }
 
-/// As [`programs`], with examples of the packages, which lie in the folder `examples` below the programs.
-///
-/// # Errors
-///
-/// As there.
+/// Like [`programs`], and also builds examples into the subdirectory `examples`.
 pub(crate) fn programs_and_examples(
     profile: Profile,
     wanted: &[Programs],
@@ -120,11 +102,7 @@ fn built(profile: Profile, wanted: &[Programs], more: &[&str]) -> anyhow::Result
     Ok(dir)
 }
 
-/// The target folder, which settings and environment may have moved.
-///
-/// # Errors
-///
-/// When cargo does not tell it.
+/// Cargo's target directory, which settings or the environment may have moved.
 pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     let out = cargo()
         .args(["metadata", "--format-version=1", "--no-deps", "--offline"])

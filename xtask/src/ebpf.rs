@@ -19,9 +19,9 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 
 const TARGET: &str = "bpfel-unknown-none";
-/// What apt-get is asked for when a tool is missing.
+/// Debian packages to install if a tool is missing.
 const PACKAGES: [&str; 4] = ["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf", "llvm-22"];
-/// Their parts that are run, and the folder that holds `core` for BPF.
+/// The required tools, and the directory with `core` for BPF.
 const NEEDED: [&str; 5] = [
     "/usr/bin/rustc",
     "/usr/bin/cargo",
@@ -30,10 +30,7 @@ const NEEDED: [&str; 5] = [
     "/usr/lib/rustlib/bpfel-unknown-none",
 ];
 
-/// Builds the object and its lock; with `check` only says whether the committed ones are current.
-///
-/// # Errors
-/// A tool is missing and cannot be installed, the build fails, or (`check`) what is committed is not what was built.
+/// Builds the object and its lock. With `check`, only fails if the committed ones are stale.
 pub(crate) fn run(check: bool) -> anyhow::Result<()> {
     let root = root()?;
     toolchain()?;
@@ -118,8 +115,8 @@ fn toolchain() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Flags that give every source file the same name on every machine. Of several prefixes that fit rustc takes the last;
-/// the folder of downloaded sources bears the name of wherever they came from.
+/// Flags that make source paths equal on every machine. rustc uses the last matching prefix. The directory of
+/// downloaded sources is named after their registry.
 fn remapped(root: &Path, cargo_home: &Path) -> String {
     let mut flags = format!(
         "--remap-path-prefix={}=/netd --remap-path-prefix={}=/cargo",
@@ -142,7 +139,7 @@ fn compile(root: &Path) -> anyhow::Result<PathBuf> {
     let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
     let cargo_home = std::env::var_os("CARGO_HOME").map_or_else(|| home.join(".cargo"), PathBuf::from);
     let deps = target.join(TARGET).join("release/deps");
-    // One bitcode file is looked for below: none of an older build may be found instead.
+    // Remove old bitcode, because the search below expects one file.
     if let Ok(files) = fs::read_dir(&deps) {
         for f in files
             .flatten()
@@ -215,7 +212,7 @@ fn lower(bitcode: &Path) -> anyhow::Result<Vec<u8>> {
             .arg(&object)
             .arg(bitcode)
     })?;
-    // Without line numbers: a comment or a line break more in the sources is not another object.
+    // Strip line numbers, so that comments and line breaks do not change the object.
     tool("/usr/bin/llvm-objcopy-22", |c| {
         c.args([
             "--strip-debug",

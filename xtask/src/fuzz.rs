@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: changed octets at every door (`fuzz/`).
+//! `cargo xtask fuzz`: runs the fuzz targets of `tests/fuzz`.
 
 use std::{path::PathBuf, process::Command};
 
@@ -6,31 +6,30 @@ use anyhow::{Context, bail};
 
 use crate::build::{self, Profile};
 
-/// What makes the compiler count which edges are taken and which values are compared: libFuzzer is guided by that. All of
-/// it is the stable compiler's; only the address sanitizer would need another one, and there is no unsafe code behind the
-/// doors.
+/// Compiler flags for libFuzzer's edge and comparison coverage. All work on stable. Only the address sanitizer would
+/// need nightly, and the targets reach no unsafe code.
 const COVERAGE: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 -Cdebug-assertions -Coverflow-checks";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Seconds in all.
+    /// Total run time in seconds.
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// Only this door.
+    /// Run only this target.
     #[arg(long, alias = "door")]
     target: Option<String>,
     /// The same seed makes the same inputs.
     #[arg(long, conflicts_with = "guided")]
     seed: Option<u64>,
-    /// Brings this file's octets to the door, and nothing else.
+    /// Run the target once on this file.
     #[arg(long, requires = "target", conflicts_with = "guided")]
     replay: Option<PathBuf>,
-    /// Names the doors.
+    /// List the targets.
     #[arg(long)]
     list: bool,
-    /// Have libFuzzer do it, guided by coverage. Built on its own the first time, which takes minutes.
+    /// Use libFuzzer with coverage guidance. Its first build takes minutes.
     #[arg(long)]
     guided: bool,
 }
@@ -57,10 +56,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     well(&mut command)
 }
 
-/// libFuzzer's corpus and what it finds are in `<target>/fuzz/<door>`.
+/// libFuzzer's corpus and findings go to `fuzz/<name>` in cargo's target directory.
 fn guided(args: &Args) -> anyhow::Result<()> {
     let folder = build::target_dir()?.join("fuzz");
-    // Names the doors and writes the examples: what counts edges can be linked with libFuzzer alone.
+    // An uninstrumented build lists the targets and writes the examples. Instrumented code links only with libFuzzer.
     let plain = build::programs(Profile::Debug, &[("fuzz", &["fuzz"])])?.join("fuzz");
     let build = [
         "build",
@@ -74,7 +73,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
         "guided",
     ];
     let mut cargo = build::cargo();
-    // A target is named so that build scripts and macros are built without.
+    // An explicit `--target` keeps the coverage flags out of build scripts and macros.
     let host = "x86_64-unknown-linux-gnu";
     cargo
         .args(build)

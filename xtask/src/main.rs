@@ -32,11 +32,11 @@ enum Verb {
     Demo(demo::Args),
     /// Unit, property and end-to-end tests.
     Test(test::Args),
-    /// Figures beside those of other ways to do the same.
+    /// Benchmark netd against alternatives.
     Bench(bench::Args),
     /// Managers, agents and clients in one thread, with faults by seed and an oracle.
     Sim(sim::Args),
-    /// Changed octets at every door that takes them from a wire or a disk.
+    /// Fuzz every reader of bytes from a wire or a disk.
     Fuzz(fuzz::Args),
     /// Build the eBPF object, or check that it is what the sources say.
     Ebpf {

@@ -1,7 +1,6 @@
-//! The Debian packages that the demo, the tests and the benchmarks use: one list, in one place.
+//! The Debian packages that the demo, tests and benchmarks use, and their installation.
 //!
-//! netd itself needs none of them: it runs no program but the tasks it is asked to run. The packages that build the
-//! eBPF object are `ebpf.rs`'s own matter, because nobody else needs them.
+//! netd itself needs none of them. `cargo xtask ebpf` keeps its own list for the BPF toolchain.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,9 +12,9 @@ use anyhow::{Context, bail};
 pub(crate) struct Package {
     /// Debian's name.
     name: &'static str,
-    /// A program that it brings, or the whole path of another file of it.
+    /// A program in the package, or the absolute path of another of its files.
     program: &'static str,
-    /// Who needs it.
+    /// Why it is needed.
     purpose: &'static str,
 }
 
@@ -94,9 +93,9 @@ const ETCD_CLIENT: Package = Package {
     purpose: "asking the contender of bench raft how it is",
 };
 
-/// What bench raft compares with.
+/// The contender of `bench raft`.
 pub(crate) const ETCD: &[Package] = &[ETCD_SERVER, ETCD_CLIENT];
-/// What bench gossip compares with.
+/// The contender of `bench gossip`.
 pub(crate) const SERF: &[Package] = &[SERF_PACKAGE];
 const QEMU: Package = Package {
     name: "qemu-system-x86",
@@ -136,9 +135,9 @@ const TCPDUMP: Package = Package {
     purpose: "seeing a reply's way",
 };
 
-/// What a lab needs.
+/// Packages for a lab.
 pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
-/// What the demo and the end-to-end tests need.
+/// Packages for the demo and the end-to-end tests.
 pub(crate) const ALL: &[Package] = &[
     IPROUTE2,
     UTIL_LINUX,
@@ -154,21 +153,17 @@ pub(crate) const ALL: &[Package] = &[
     PYTHON,
     IPTABLES,
 ];
-/// What the lane on another kernel needs beside what runs in it.
+/// Extra packages for the stock kernel lanes.
 pub(crate) const KERNEL61: &[Package] = &[
     QEMU, BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX,
 ];
-/// What the lane with IPVS needs beside what runs in it.
+/// Extra packages for the IPVS lane.
 pub(crate) const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
 
 /// Folders that hold programs even where a person's PATH leaves them out.
 const MORE: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-/// Installs what is missing with apt-get.
-///
-/// # Errors
-///
-/// Names what is missing where there is no apt-get, no root, or no such package.
+/// Installs missing packages with apt-get, which needs root. On failure, the error names them.
 pub(crate) fn ensure(wanted: &[Package]) -> anyhow::Result<()> {
     let missing: Vec<&Package> = wanted.iter().filter(|p| find(p.program).is_none()).collect();
     if missing.is_empty() {
@@ -204,12 +199,8 @@ pub(crate) fn ensure(wanted: &[Package]) -> anyhow::Result<()> {
 pub(crate) struct Apt(Vec<String>);
 
 impl Apt {
-    /// The lists of a suite (`bullseye-security`), fetched into a folder of their own from where this machine has the suite
-    /// of that kind (`-security`) of its own release from. What it installs does not change.
-    ///
-    /// # Errors
-    ///
-    /// There is no apt-get, this machine has no such suite, or the mirror has not.
+    /// Fetches the package lists of another suite, such as `bullseye-security`, into `dir`. Uses this machine's mirror
+    /// for the same kind of suite (`-security`). The machine's own sources stay unchanged.
     pub(crate) fn of(suite: &str, dir: &Path) -> anyhow::Result<Apt> {
         let out = Command::new("apt-get")
             .args([
@@ -240,31 +231,23 @@ impl Apt {
         Ok(apt)
     }
 
-    /// For commands of apt that read them.
+    /// Options that make apt use these lists.
     pub(crate) fn options(&self) -> &[String] {
         &self.0
     }
 
-    /// Fetches a package into a folder without installing it.
-    ///
-    /// # Errors
-    ///
-    /// There is no apt-get, no such package, or no way to its mirror.
+    /// Downloads a package into `dir` without installing it.
     pub(crate) fn download(&self, name: &str, dir: &Path) -> anyhow::Result<()> {
         self.run_with_lists("download", &[name], Some(dir))
             .with_context(|| format!("fetching {name}"))
     }
 
-    /// Fetches the lists of packages.
-    ///
-    /// # Errors
-    ///
-    /// There is no apt-get, or no way to its mirrors.
+    /// Fetches the package lists.
     pub(crate) fn update(&self) -> anyhow::Result<()> {
         self.run("update", &[], None)
     }
 
-    /// Runs apt-get. The lists of packages may be absent or old: only then is it worth the time to fetch them.
+    /// Runs apt-get, and updates the package lists only if it needs to, since that is slow.
     fn run_with_lists(&self, verb: &str, names: &[&str], dir: Option<&Path>) -> anyhow::Result<()> {
         if self.run(verb, names, dir).is_err() {
             self.update()?;
@@ -277,7 +260,7 @@ impl Apt {
         let out = Command::new("apt-get")
             .args(&self.0)
             .args(["-qq", "-y", "--no-install-recommends"])
-            // Whoever owns this machine decides what goes from it.
+            // Never remove packages from the user's machine.
             .arg("--no-remove")
             // Somebody else may be installing: wait for the lock rather than fail.
             .args(["-o", "DPkg::Lock::Timeout=300", verb])
@@ -296,18 +279,14 @@ impl Apt {
     }
 }
 
-/// Where lines of a mirror and a release's name have the suite of another release from.
+/// Picks the mirror for `suite` from lines that each hold a mirror and a release name.
 fn mirror<'a>(lines: &'a str, suite: &str) -> Option<&'a str> {
     let kind = |name: &str| name.split_once('-').map(|(_, kind)| kind.to_owned());
     let mut all = lines.lines().filter_map(|line| line.split_once(' '));
     all.find(|(_, name)| kind(name) == kind(suite)).map(|(from, _)| from)
 }
 
-/// The file of a program.
-///
-/// # Errors
-///
-/// It is in none of the usual folders.
+/// Finds a program in PATH or the sbin directories.
 pub(crate) fn program(name: &str) -> anyhow::Result<PathBuf> {
     find(name).with_context(|| format!("there is no {name} in PATH"))
 }

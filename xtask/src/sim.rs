@@ -17,16 +17,16 @@ pub(crate) struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// This seed alone, and say what happens.
+    /// Run only this seed and print its events.
     #[arg(long)]
     seed: Option<u64>,
-    /// Run a script that a failing run printed, and say what happens.
+    /// Run a script that a failing run printed, and print its events.
     #[arg(long)]
     replay: Option<PathBuf>,
     /// Plant faults in the cores, one after the other, and show that each is found.
     #[arg(long)]
     mutants: bool,
-    /// All that a change must pass: as `cargo xtask test` does it.
+    /// Run the same checks as `cargo xtask test`.
     #[arg(long, exclusive = true)]
     check: bool,
 }
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     well(&mut command, "the simulation")
 }
 
-/// [`check`] in a process of its own that leaves the CPUs to others.
+/// Runs [`check`] in a separate low-priority process.
 pub(crate) fn check_beside() -> anyhow::Result<()> {
     let this = build::this()?;
     let mut nice = Command::new("nice");
@@ -59,7 +59,7 @@ pub(crate) fn check_beside() -> anyhow::Result<()> {
     well(&mut nice, "the simulation")
 }
 
-/// What a change must pass: the same seeds as always, others for three minutes (at least 300), and every planted fault.
+/// The required checks: the fixed seeds, other seeds for three minutes (at least 300), and every planted fault.
 fn check() -> anyhow::Result<()> {
     const MUTANTS_SEEDS: u64 = 2000;
     let mut mutants = simulator(true)?;

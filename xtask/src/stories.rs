@@ -1,7 +1,7 @@
-//! The end-to-end tests: one program a story, two programs at a time.
+//! Runs the end-to-end tests: one program per story, two programs at a time.
 //!
-//! A story mostly waits: for a death to be confirmed, a grace to end, a certificate to grow old. Within a program one
-//! lab at a time. Those that time something closely run alone, when the others are through.
+//! Stories mostly wait, for example for a death or an expiry. Each program runs one lab at a time. Timing-sensitive
+//! stories run alone, after the others.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -10,18 +10,14 @@ use std::time::Instant;
 
 use crate::test_programs::{Sums, TestProgram};
 
-/// At a time.
+/// Programs that run concurrently.
 const WORKERS: usize = 2;
 /// These run alone.
 const ALONE: &[&str] = &["node_failures", "mesh"];
-/// Hundreds of connections a second for minutes: one after the other, from the beginning.
+/// These make hundreds of connections per second for minutes, so they start first and run in sequence.
 const LOADED: &[&str] = &["rolling_updates", "global_services"];
 
-/// Runs them all, or the tests whose name contains `filter`. Answers whether all passed.
-///
-/// # Errors
-///
-/// One could not be run.
+/// Runs all tests, or those whose name contains `filter`. Returns whether all passed.
 pub(crate) fn run(
     stories: Vec<TestProgram>,
     filter: Option<&str>,
@@ -47,12 +43,12 @@ pub(crate) fn run(
 struct Run<'a> {
     filter: Option<&'a str>,
     programs: &'a Path,
-    /// What they came to, and whether all is well.
+    /// Each program's totals, and whether all passed.
     done: Mutex<(Vec<Sums>, bool)>,
 }
 
 impl Run<'_> {
-    /// `in_turn` by the first of the workers, then what is left of `others` by all of them.
+    /// The first worker runs `in_turn` first. All workers share `others`.
     fn all(&self, in_turn: VecDeque<TestProgram>, others: VecDeque<TestProgram>, workers: usize) -> anyhow::Result<()> {
         let others = Mutex::new(others);
         let next = || others.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
@@ -83,7 +79,7 @@ impl Run<'_> {
         let show = &mut |line: &str| lines.push(line.to_owned());
         let (well, sums) = story.run(self.filter, &["--test-threads=1"], self.programs, show)?;
         let mut done = self.done.lock().unwrap_or_else(|e| e.into_inner());
-        // All at once: of two that run at a time each is to be read as one.
+        // Print in one block, so that concurrent programs do not interleave.
         for line in lines.iter().filter(|l| !l.trim().is_empty()) {
             println!("{line}");
         }

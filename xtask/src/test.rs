@@ -1,4 +1,4 @@
-//! `cargo xtask test`.
+//! `cargo xtask test`: runs the unit tests, simulation, end-to-end stories and kernel lanes.
 
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Only unit and property tests (some of them need root too) and the simulation.
     #[arg(long)]
     unit: bool,
-    /// Instead of them, a lane's tests on another kernel than this machine's.
+    /// Run a lane's tests on another kernel instead.
     #[arg(long, value_enum)]
     lane: Option<Lane>,
     /// Lane ipvs: guests at once; default: as many as there are CPUs.
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         broken.push("examples in docs");
     }
     let simulate = !args.e2e && filter.is_none();
-    // Most stories wait most of the time: the simulation takes what they leave.
+    // Stories mostly wait, so the simulation uses the idle CPU time.
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let simulation = simulate.then(|| scope.spawn(crate::sim::check_beside));
         if !args.unit {

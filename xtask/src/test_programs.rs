@@ -1,7 +1,7 @@
-//! Test programs: built all at once, then run one by one, here or in a guest.
+//! Builds all test programs at once, then runs them one by one, here or in a guest.
 //!
-//! cargo chooses the features of what is depended on for each command anew, and builds much again where they differ: one
-//! command builds what `cargo xtask test` needs, and none is asked again while tests run.
+//! cargo resolves features per command and rebuilds when they differ. So one command builds everything, and cargo is
+//! not called while tests run.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,6 @@ use anyhow::{Context, ensure};
 
 use crate::build;
 
-/// A program of tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TestProgram {
     /// The folder of its package, which it is run in.
@@ -21,7 +20,7 @@ pub(crate) struct TestProgram {
     pub(crate) path: PathBuf,
 }
 
-/// What the tests of one program came to.
+/// A test program's totals.
 #[derive(Debug)]
 pub(crate) struct Sums {
     pub(crate) name: String,
@@ -31,7 +30,7 @@ pub(crate) struct Sums {
 }
 
 impl TestProgram {
-    /// How it is called in a table.
+    /// Its label in a table.
     pub(crate) fn title(&self) -> String {
         let package = self.folder.file_name().unwrap_or_default().to_string_lossy();
         if self.name == package {
@@ -40,11 +39,7 @@ impl TestProgram {
         format!("{package}: {}", self.name)
     }
 
-    /// Those of `all` that have tests whose whole name, `program::test`, contains the filter.
-    ///
-    /// # Errors
-    ///
-    /// When one cannot be run.
+    /// The programs that have a test whose full name, `program::test`, contains the filter.
     pub(crate) fn chosen(all: Vec<TestProgram>, filter: Option<&str>) -> anyhow::Result<Vec<TestProgram>> {
         let Some(filter) = filter else { return Ok(all) };
         let mut chosen = Vec::new();
@@ -56,12 +51,8 @@ impl TestProgram {
         Ok(chosen)
     }
 
-    /// Runs its tests, or those whose name contains the filter, and hands on what it says. Answers whether all passed, and
-    /// how many did; `None` where it came to no end.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be run.
+    /// Runs the tests that match the filter and forwards their output. Returns whether all passed, and the totals if
+    /// the program finished.
     pub(crate) fn run(
         &self,
         filter: Option<&str>,
@@ -107,11 +98,7 @@ impl TestProgram {
         Ok((status.success() && sums.is_some(), sums))
     }
 
-    /// The whole names of its tests for which `keep` holds.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be run.
+    /// The full names of its tests that satisfy `keep`.
     pub(crate) fn list(&self, keep: impl Fn(&str) -> bool) -> anyhow::Result<Vec<String>> {
         let out = Command::new(&self.path)
             .args(["--list", "--format", "terse"])
@@ -127,29 +114,17 @@ impl TestProgram {
     }
 }
 
-/// Builds the test programs that `what` (words for `cargo test`) names.
-///
-/// # Errors
-///
-/// When the build fails, or makes none.
+/// Builds the test programs that the `cargo test` arguments `what` select. Fails if there are none.
 pub(crate) fn build(what: &[&str]) -> anyhow::Result<Vec<TestProgram>> {
     built("test", &[&["--no-run"], what].concat())
 }
 
-/// Builds every test program of the workspace, and the programs that they test.
-///
-/// # Errors
-///
-/// When the build fails.
+/// Builds every test program of the workspace, and the binaries under test.
 pub(crate) fn everything() -> anyhow::Result<Vec<TestProgram>> {
     built("build", &["--workspace", "--bins", "--tests"])
 }
 
-/// Compiles and runs the examples in the docs. Answers whether all did.
-///
-/// # Errors
-///
-/// When cargo cannot be run.
+/// Runs the doctests and returns whether all passed.
 pub(crate) fn examples() -> anyhow::Result<bool> {
     let status = build::cargo()
         .args(["test", "--quiet", "--locked", "--workspace", "--doc"])
@@ -178,11 +153,7 @@ fn built(verb: &str, words: &[&str]) -> anyhow::Result<Vec<TestProgram>> {
     Ok(programs)
 }
 
-/// The unit tests of a crate.
-///
-/// # Errors
-///
-/// They are not among `all`.
+/// Finds a crate's unit tests among `all`.
 pub(crate) fn of(krate: &str, all: Vec<TestProgram>) -> anyhow::Result<TestProgram> {
     all.into_iter()
         .find(|p| p.name == krate)

@@ -1,11 +1,11 @@
-//! What a person sees: progress for what takes time, and tables.
+//! Terminal output: progress, colours and tables.
 
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Runs `work` under a line that shows that it goes on: a spinner on a terminal, two plain lines elsewhere.
+/// Runs `work` with a spinner on a terminal, or between two plain lines elsewhere.
 pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     let bar = stderr().is_terminal().then(|| {

@@ -23,12 +23,11 @@ use crate::{
     rows::{Diff, Page, RowError, Summary},
 };
 
-/// Most connections that a node keeps to others. Enough for news to find a way around a few nodes that hang; few enough
-/// that their buffers do not matter.
+/// Pool size. Large enough to route around a few hung nodes, small enough that the buffers do not matter.
 pub const POOL_SIZE: usize = 8;
-/// Comparisons that this node has begun and that are not over.
+/// Maximum outgoing comparisons in flight.
 const MAX_SYNCS: usize = 4;
-/// Octets of rows in one message of a comparison.
+/// Maximum bytes of rows in one message of a comparison.
 const SYNC_ROWS: usize = 512 << 10;
 
 /// Sent with postcard, so the order of variants and fields must stay.
@@ -163,7 +162,7 @@ impl GossipNode {
             .iter()
             .filter(|(n, _)| **n != self.me && !living.contains_key(n));
         let known = known.map(|(n, a)| (Some(*n), *a));
-        // A seed that lives is near: were it asked as a seed, all nodes would ask the same few managers.
+        // Treat a live seed as a normal member, or all nodes would contact the same few managers.
         let lives = |who: &Option<NodeId>| who.is_some_and(|n| living.contains_key(&n));
         let seeds = self.seeds.iter().filter(|(_, who)| !lives(who));
         let seeds = seeds.map(|(a, _)| (None, *a));
@@ -184,7 +183,7 @@ impl GossipNode {
             .pages(theirs, self.limits.page_rows, usize::try_from(turn).unwrap_or(0))
     }
 
-    /// Rows that the other one lacks, encoded, and keys that we lack.
+    /// Returns the encoded rows that the peer lacks, and the keys that we lack.
     fn difference(&self, pages: &[Page]) -> TcpMessage {
         let Diff { send, mut want } = self.table.compare(pages);
         want.truncate(self.limits.page_rows);
@@ -192,7 +191,7 @@ impl GossipNode {
         TcpMessage::Rows { rows, want }
     }
 
-    /// Rows by key, encoded, as many as one message takes.
+    /// Encodes as many of these rows as fit in one message.
     fn encode(&self, keys: &[(NodeId, RowKey)]) -> Vec<u8> {
         let mut out = Vec::new();
         for (owner, key) in keys {

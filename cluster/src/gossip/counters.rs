@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Versions reserved on disk at a time: one write for so many changes of rows.
+/// Row versions reserved by one disk write.
 pub(super) const RESERVE: u64 = 4096;
 
 /// Stored as JSON, so the field names must stay.

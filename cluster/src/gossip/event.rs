@@ -99,22 +99,21 @@ pub enum GossipLog {
 /// Counters since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GossipStats {
-    /// Datagrams taken.
+    /// Datagrams accepted.
     pub received: u64,
     /// Datagrams sent.
     pub sent: u64,
-    /// Datagrams that did not open, or made no sense.
+    /// Datagrams that failed to decrypt or parse.
     pub refused: u64,
-    /// Rows not taken: forged, malformed, of strangers.
+    /// Rows rejected as forged, malformed or from non-members.
     pub rows_refused: u64,
-    /// News dropped because a peer's queue was full; anti-entropy brings them.
+    /// Updates dropped because a peer's queue was full. Comparisons deliver them later.
     pub news_dropped: u64,
-    /// Comparisons with other nodes that ended well.
+    /// Successful comparisons.
     pub syncs: u64,
-    /// Those that did not.
     pub syncs_failed: u64,
-    /// Connections made for them; the others went over one that was kept.
+    /// Comparisons that needed a new connection.
     pub opened: u64,
-    /// Connections by strangers and removed nodes.
+    /// Connections from unknown or removed nodes.
     pub strangers: u64,
 }

@@ -26,7 +26,7 @@ impl GossipNode {
                 self.dirty.insert(gone);
             }
             self.health.nodes(|id| ids.contains(&id), ids.iter().copied());
-            // Those that SWIM has met before the intent told of them.
+            // Nodes that SWIM met before the intent listed them.
             let met = self.membership.living().map(|m| m.node);
             for node in met.filter(|n| new.contains(n)).collect::<Vec<_>>() {
                 self.health.up(node);
@@ -37,7 +37,7 @@ impl GossipNode {
             self.membership
                 .refuse(now, move |id| id <= highest && !ids.contains(&id));
         }
-        // Rows of the disk wait for the first intent.
+        // Rows loaded from disk wait for the first intent.
         if self.intent.revision > 0 {
             for row in std::mem::take(&mut self.pending) {
                 self.merge(now, row, None);
@@ -47,7 +47,7 @@ impl GossipNode {
         self.health_dirty = true;
     }
 
-    /// Owners of rows that a newer intent may grant, or refuse, where the one before did not ([`grant`]).
+    /// The owners whose rows the new intent may accept or reject differently ([`grant`]).
     fn owners_to_recheck(&self, now: &Intent) -> Vec<NodeId> {
         let before = &self.intent;
         if before.nodes != now.nodes || before.networks != now.networks || before.blocks != now.blocks {

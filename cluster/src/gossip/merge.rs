@@ -11,13 +11,13 @@ use rand::seq::IteratorRandom;
 use super::{GossipAction, GossipLog, GossipNode};
 use crate::rows::{RowError, RowRejected, SignedRow, decode_all};
 
-/// With so many living members or fewer, news go from their owner to all of them at once.
+/// Up to this many live members, the owner sends a changed row directly to all.
 const ALL_AT_ONCE: usize = 32;
-/// With more, the owner tells so many, ...
+/// Fan-out of a row's owner in a larger cluster.
 const FIRST_FAN: usize = 8;
-/// ... and each that hears it for the first time so many more.
+/// Fan-out of each node that receives a change for the first time.
 const FAN: usize = 6;
-/// Rows of nodes that the intent does not know yet; they are looked at again when it changes.
+/// Maximum rows held for nodes that the intent does not list yet. They are retried when it changes.
 const MAX_PENDING: usize = 4096;
 
 impl GossipNode {
@@ -84,7 +84,7 @@ impl GossipNode {
         }
     }
 
-    /// A peer gave back a row of ours that is newer than what our disk held. What we want now must win.
+    /// Republishes a row after a peer returned a higher version than our disk held. Our current content must win.
     fn reassert(&mut self, now: Duration, key: RowKey) {
         if let Some(body) = self.own.get(&key).cloned() {
             // The same body was signed before, so it can be signed again.
@@ -100,7 +100,7 @@ impl GossipNode {
         }
     }
 
-    /// Queues news for living members: for all when they are few and the row is ours, else for some.
+    /// Queues a changed row: for all live members if they are few and the row is ours, otherwise for `fan` of them.
     fn spread(&mut self, owner: NodeId, key: &RowKey, size: usize, fan: usize) {
         let living = self.membership.living().map(|m| m.node);
         let living: Vec<NodeId> = living.filter(|n| *n != owner && *n != self.me).collect();

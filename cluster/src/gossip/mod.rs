@@ -41,7 +41,7 @@ use crate::{
     rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all},
 };
 
-/// Before this much time has passed nobody is missed.
+/// No node counts as missing this soon after startup.
 const START_GRACE: Duration = Duration::from_secs(2);
 
 /// Bounds on queues and messages. The simulator lowers them, so that a small cluster reaches them.
@@ -92,13 +92,13 @@ pub struct GossipNode {
     health: HealthTracker,
     deltas: Deltas,
     intent: Arc<Intent>,
-    /// Highest node id that the intent has ever held here: below it, an unknown id is a removed node.
+    /// The highest node id seen in any intent. A lower unknown id belongs to a removed node.
     highest: NodeId,
     /// Last known gossip addresses.
     addrs: BTreeMap<NodeId, SocketAddr>,
-    /// Addresses to meet others at, and who was met there last.
+    /// Seed addresses, each with the node that last answered there.
     seeds: BTreeMap<SocketAddr, Option<NodeId>>,
-    /// What this node wants its own rows to say.
+    /// The desired content of this node's own rows.
     own: BTreeMap<RowKey, RowBody>,
     pending: Vec<SignedRow>,
     dirty: BTreeSet<NodeId>,
@@ -162,7 +162,7 @@ impl GossipNode {
         };
         node.on_intent(now, intent);
         node.membership.apply(now, &last.members);
-        // Those that were there last time may not have noticed that we were away: come with the new generation.
+        // Former peers may not have noticed the restart, so announce the new generation to them.
         for m in last.members.iter().filter(|m| m.member.node != me.node) {
             node.membership.announce(now, m.member);
         }

@@ -10,9 +10,8 @@ use crate::membership::MemberState;
 /// The last view.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SavedView {
-    /// Members that SWIM held for alive.
+    /// Members that SWIM considered alive.
     pub members: Vec<MemberState>,
-    /// Health of nodes.
     pub health: BTreeMap<NodeId, NodeHealth>,
     /// Encoded rows, tombstones included.
     pub rows: Vec<u8>,

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use rand::{RngExt, rngs::StdRng};
 
-/// A comparison with another node begins this often, less up to a half by chance.
+/// Interval between comparisons, reduced by a random jitter of up to half.
 const SYNC_EVERY: Duration = Duration::from_millis(1500);
-/// Each so-manieth goes to a node that does not seem to live, so that two halves of a cluster find each other again.
+/// Every nth comparison goes to a node that seems dead, so that a partitioned cluster reunites.
 const FAR_EACH: u64 = 4;
-/// Looks at what is expired, missing.
+/// Interval between checks for expired and missing entries.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// What changed is on disk so soon: a daemon that is killed goes on from there, and what it lacks would be withdrawn when
-/// nobody is there to ask.
+/// Delay before saving a change. Short, because a killed daemon resumes from disk and, without peers, withdraws
+/// whatever is missing there.
 const SAVED_IN: Duration = Duration::from_millis(20);
-/// As long as more changes, so long after the last time,
+/// Minimum interval between saves while changes continue.
 const SAVED_APART: Duration = Duration::from_millis(250);
-/// and a millisecond longer for so many octets, so that a large table that changes all the time is no load for the disk.
+/// Each this many bytes add 1 ms to that interval, so that a large, busy table does not load the disk.
 const SAVED_RATE: usize = 1024;
-/// Pause when a burst of news was sent and more wait.
+/// Pause between bursts of row updates.
 const PACE: Duration = Duration::from_millis(2);
 
 /// Each `take_` method returns whether its job is due, and if so resets the timer.

@@ -4,22 +4,22 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::fault_injection::{self, Mutant};
 
-/// Half of a pool that is small: the rest of so many is written down one by one (blocks and VIPs of a network).
+/// A recovery quarantines half of a pool number by number, if that half is at most this large (blocks and VIPs of a
+/// network).
 const SMALL: u32 = 1 << 16;
 
-/// Numbers of a range, given out in a circle: the one after the last given, so that a number comes back as late as the
-/// range allows, and never before its rest is over.
+/// Allocates numbers from a range round-robin. A number is reused as late as possible, and never during its quarantine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Pool {
-    /// Lowest that may be claimed.
+    /// The lowest number that may be claimed explicitly.
     low: u32,
-    /// Lowest that is given out unasked.
+    /// The lowest number that is allocated automatically.
     first: u32,
     end: u32,
     next: u32,
     used: BTreeSet<u32>,
-    /// In the order in which their rest ends: rests of one pool are equally long and log time never goes back.
+    /// Quarantined numbers, sorted by expiry: a pool's quarantines are equally long, and log time never goes back.
     resting: VecDeque<(u64, u32)>,
     /// The numbers of `resting`.
     rests: BTreeSet<u32>,
@@ -31,7 +31,7 @@ impl Serialize for Pool {
     }
 }
 
-/// A snapshot may be anybody's: what is no pool is refused.
+/// Validates the pool, because snapshots are untrusted input.
 impl<'de> Deserialize<'de> for Pool {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let pool = Pool::deserialize(from)?;
@@ -44,14 +44,12 @@ impl<'de> Deserialize<'de> for Pool {
     }
 }
 
-/// Why a chosen number cannot be had.
+/// Why a number cannot be claimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NumberError {
-    /// It lies outside the range.
     Outside,
-    /// Somebody has it.
     Used,
-    /// It was used not long ago; ms of log time until it is free.
+    /// Quarantined for this many more ms of log time.
     Resting(u64),
 }
 
@@ -69,18 +67,18 @@ impl Pool {
         }
     }
 
-    /// Also lets the numbers from `low` on be claimed, which are never given out unasked.
+    /// Extends the range down to `low`, for explicit claims only.
     pub fn claimable_from(mut self, low: u32) -> Pool {
         self.low = low.min(self.first);
         self
     }
 
-    /// Gives out a number; `None`: all are used or rest.
+    /// Allocates a number. Returns `None` if all are used or quarantined.
     pub fn take(&mut self, now_ms: u64) -> Option<u32> {
         self.take_if(now_ms, |_| true)
     }
 
-    /// As [`Pool::take`], of the numbers that `good` lets pass.
+    /// Like [`Pool::take`], limited to numbers that satisfy `good`.
     pub fn take_if(&mut self, now_ms: u64, good: impl Fn(u32) -> bool) -> Option<u32> {
         self.wake(now_ms);
         let got = self
@@ -91,7 +89,7 @@ impl Pool {
         Some(got)
     }
 
-    /// The lowest of `from..to` that is neither used nor rests, and is good.
+    /// The lowest number in `from..to` that is unused, not quarantined and `good`.
     fn free(&self, from: u32, to: u32, good: impl Fn(u32) -> bool) -> Option<u32> {
         if from >= to {
             return None;
@@ -101,7 +99,7 @@ impl Pool {
         (from..to).find(|n| used.next_if_eq(n).is_none() && rests.next_if_eq(n).is_none() && good(*n))
     }
 
-    /// Gives out this very number.
+    /// Allocates this specific number.
     pub fn claim(&mut self, number: u32, now_ms: u64) -> Result<(), NumberError> {
         if !(self.low..self.end).contains(&number) {
             return Err(NumberError::Outside);
@@ -117,14 +115,14 @@ impl Pool {
         Ok(())
     }
 
-    /// A planted fault: the lowest number is free again although somebody has it.
+    /// Injected fault: frees the lowest number while it is still in use.
     pub(crate) fn forget_first(&mut self) {
         if let Some(n) = self.used.pop_first() {
             self.next = n;
         }
     }
 
-    /// Takes a number back; nobody gets it for `rest_ms`.
+    /// Releases a number and quarantines it for `rest_ms`.
     pub fn release(&mut self, number: u32, now_ms: u64, rest_ms: u64) {
         let rest_ms = match fault_injection::on(Mutant::NoQuarantine) {
             true => 0,
@@ -137,19 +135,18 @@ impl Pool {
         self.wake(now_ms);
     }
 
-    /// Undoes [`Pool::take`] or [`Pool::claim`]: the number was never seen by anybody and needs no rest.
+    /// Undoes [`Pool::take`] or [`Pool::claim`]. No one saw the number, so it needs no quarantine.
     pub fn give_back(&mut self, number: u32) {
         self.used.remove(&number);
     }
 
-    /// Goes on from an old state: what was given out since then may be in use. That was the numbers from `next` on, so the
-    /// half of the circle that lies before it comes last, and in a small pool rests for `rest_ms` too, because it comes soon
-    /// there.
+    /// Resumes from an outdated state, where the numbers from `next` on may be in use. Skips half of the range. A small
+    /// pool wraps around soon, so it also quarantines the skipped numbers for `rest_ms`.
     pub fn begin_anew(&mut self, now_ms: u64, rest_ms: u64) {
         self.wake(now_ms);
         let half = self.size() / 2;
         let ahead = |n: u32, by: u32| {
-            // Whoever is left before the end goes on from the first.
+            // Wrap around at the end of the range.
             let left = self.end - n;
             if by < left { n + by } else { self.first + (by - left) }
         };
@@ -166,12 +163,11 @@ impl Pool {
         self.next = ahead(self.next, half);
     }
 
-    /// How many are in use.
     pub fn used(&self) -> usize {
         self.used.len()
     }
 
-    /// How many there are.
+    /// The size of the range.
     pub fn size(&self) -> u32 {
         self.end - self.first
     }

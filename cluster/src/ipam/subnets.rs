@@ -2,7 +2,6 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// Why a subnet cannot be had.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
     /// Prefix too short or too long.
@@ -21,7 +20,7 @@ pub enum SubnetError {
     Reserved(IpNet),
 }
 
-/// Blocks of IPv4 that mean something else everywhere (RFC 6890, RFC 5771).
+/// Special-purpose IPv4 ranges (RFC 6890, RFC 5771).
 const RESERVED4: [(Ipv4Addr, u8); 5] = [
     (Ipv4Addr::new(0, 0, 0, 0), 8),
     (Ipv4Addr::new(127, 0, 0, 0), 8),
@@ -30,7 +29,7 @@ const RESERVED4: [(Ipv4Addr, u8); 5] = [
     (Ipv4Addr::new(240, 0, 0, 0), 4),
 ];
 
-/// The same of IPv6 (RFC 6890, RFC 4291): what is not unicast, link-local, IPv4-mapped, NAT64.
+/// Special-purpose IPv6 ranges (RFC 6890, RFC 4291): non-unicast, link-local, IPv4-mapped and NAT64.
 const RESERVED6: [(Ipv6Addr, u8); 4] = [
     (Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 0), 8),
     (Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0), 32),
@@ -79,8 +78,8 @@ pub fn check_v6(n: Ipv6Net, min: u8, max: u8) -> Result<(), SubnetError> {
     Ok(())
 }
 
-/// The next free slice of a pool with prefix length `mask` (or the whole pool, if it is smaller), counted in a circle from
-/// slice `from`, that touches none of `taken`. Also tells the slice after it.
+/// Picks the next subnet of length `mask` that overlaps none of `taken`, searching round-robin from index `from`. A
+/// pool smaller than that counts as one subnet. Also returns the next index.
 pub fn pick_v4(pool: Ipv4Net, mask: u8, from: u32, taken: &[Ipv4Net]) -> Option<(Ipv4Net, u32)> {
     let prefix = mask.clamp(pool.prefix_len(), 32);
     let slices = 1u32.checked_shl(u32::from(prefix - pool.prefix_len()))?;

@@ -19,7 +19,7 @@ fn numbers_come_in_a_circle_and_rest() {
 }
 
 proptest! {
-    /// No number is held twice, and none comes back before its rest is over, whatever the order of events.
+    /// In any order of events, no number is allocated twice or during its quarantine.
     #[test]
     fn a_pool_never_gives_twice(ops in prop::collection::vec((0u8..3, 0u64..30, 0u32..8), 1..200)) {
         let mut pool = Pool::new(2..8);
@@ -98,7 +98,7 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
         assert_eq!(lost.take(0), Some(n));
     }
     let mut anew = lost.clone();
-    // After the backup, half of them went.
+    // Half of them are allocated after the backup.
     let since: Vec<u32> = (0..10).filter_map(|_| lost.take(5)).collect();
     assert_eq!(since.len(), 10);
     anew.begin_anew(100, 50);
@@ -107,7 +107,7 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
     assert_eq!(anew.take(149), None, "the others rest");
     assert_eq!(anew.take(150), Some(3));
 
-    // One whose next number is near its end.
+    // A pool whose next number is near its end.
     let mut pool = Pool::new(10..20);
     for _ in 0..8 {
         pool.take(0);
@@ -117,7 +117,7 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
     assert_eq!(pool.take(100), None, "18, 19 and 11 may be in use");
     assert_eq!(pool.take(150), Some(18));
 
-    // One that is too large to write down: it comes round late enough.
+    // A large pool needs no quarantine, because it wraps around late enough.
     let mut large = Pool::new(1..u32::MAX - 1);
     large.take(0);
     large.begin_anew(0, 50);
@@ -127,7 +127,7 @@ fn a_new_beginning_keeps_off_what_may_have_been_given_out_since() {
     assert_eq!(none.take(0), None);
 }
 
-/// As a snapshot has it, which somebody else may have written.
+/// Snapshots are untrusted input.
 #[test]
 fn a_pool_is_taken_from_a_snapshot_only_if_it_is_one() {
     type Parts = (u32, u32, u32, u32, BTreeSet<u32>, Vec<(u64, u32)>, BTreeSet<u32>);

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Former roots that are remembered: their certificates may be traded in, and they vouch for their successors.
+/// Number of former roots kept. Their certificates can still be renewed, and they cross-sign their successors.
 const FORMER: usize = 4;
 
 /// A root of the CA: a real certificate in netd, a number in the simulator.
@@ -14,7 +14,6 @@ pub trait RootCertificate {
     fn without_key(self) -> Self;
 }
 
-/// Where a change of the CA stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CaPhase {
@@ -24,27 +23,26 @@ pub enum CaPhase {
     Renew,
 }
 
-/// A change of the CA under way.
+/// A CA rotation in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaChange<R> {
-    /// Where it stands.
     pub phase: CaPhase,
-    /// The other root beside the one that signs: the new one, or the old one.
+    /// The trusted root that is not signing: first the new one, then the old one.
     other: R,
-    /// Since when, log time, ms.
+    /// Start of the phase, in ms of log time.
     pub since_ms: u64,
 }
 
 /// The CA's current, coming and former roots. The log stores this as JSON, so the field names must stay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRoots<R> {
-    /// Signs now.
+    /// The signing root.
     root: R,
     /// Under way.
     pub change: Option<CaChange<R>>,
     /// How many roots there have been.
     number: u32,
-    /// Certificates by which roots vouch for their successors, newest first, PEM.
+    /// Cross-certificates in PEM, newest first.
     #[serde(default)]
     crosses: Vec<String>,
     /// Certificates of roots that are not trusted any more, newest first, PEM.
@@ -80,7 +78,7 @@ impl<R: RootCertificate> CaRoots<R> {
         trusted.chain(self.former.iter().map(String::as_str))
     }
 
-    /// The root that nodes learn to trust, and later get their certificates from.
+    /// The target root of a rotation.
     pub fn coming(&self) -> &R {
         match &self.change {
             Some(c) if c.phase == CaPhase::Trust => &c.other,
@@ -118,7 +116,7 @@ impl<R: RootCertificate> CaRoots<R> {
         true
     }
 
-    /// All trust the new root: it signs from now on, and the old key is forgotten.
+    /// Starts signing with the new root and discards the old key. All nodes must trust the new root by now.
     pub(super) fn renew(&mut self, now_ms: u64) {
         if let Some(c) = self.change.take() {
             let old = std::mem::replace(&mut self.root, c.other).without_key();
@@ -130,7 +128,7 @@ impl<R: RootCertificate> CaRoots<R> {
         }
     }
 
-    /// All have renewed: the old root counts for nothing.
+    /// Stops trusting the old root, once all nodes have renewed.
     pub(super) fn finish(&mut self) {
         if let Some(c) = self.change.take() {
             self.former.insert(0, c.other.cert().to_owned());

@@ -7,32 +7,30 @@ use crate::{
     seal::{GossipKey, MAX_KEYS},
 };
 
-/// Where a change of gossip keys stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GossipPhase {
-    /// All nodes learn to open with the new key; the old one seals.
+    /// Nodes receive the new key for decryption; the old one still encrypts.
     Receive,
-    /// The new key seals.
+    /// The new key encrypts.
     Send,
 }
 
-/// The gossip keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeys {
-    /// The one to seal with first.
+    /// The first key encrypts.
     keys: Vec<GossipKey>,
     /// Highest number given out.
     last: u32,
-    /// Under way.
+    /// The phase of the rotation in progress.
     pub phase: Option<GossipPhase>,
-    /// Since when, log time, ms.
+    /// Start of the phase, in ms of log time.
     pub since_ms: u64,
     /// When the newest key was made, log time, ms.
     pub made_ms: u64,
-    /// The last removal of a node that the newest key was made after: who was removed before does not know it.
+    /// Index of the last node removal before the newest key was created. Nodes removed up to then do not know it.
     pub after: u64,
-    /// A removed node knows the older keys: they end with this change.
+    /// A removed node knows the older keys, so this rotation discards them.
     purge: bool,
 }
 
@@ -49,7 +47,7 @@ impl GossipKeys {
         }
     }
 
-    /// All, the one to seal with first.
+    /// The first key encrypts.
     pub fn keys(&self) -> &[GossipKey] {
         &self.keys
     }
@@ -59,7 +57,7 @@ impl GossipKeys {
         self.last
     }
 
-    /// A new key for all to open with. `removed_at`: the last removal of a node.
+    /// Adds a new key for decryption. `removed_at` is the index of the last node removal.
     pub(super) fn receive(&mut self, removed_at: u64, now_ms: u64, secret: [u8; 32]) {
         self.last += 1;
         let key = GossipKey { id: self.last, secret };
@@ -70,14 +68,14 @@ impl GossipKeys {
         (self.since_ms, self.made_ms, self.after) = (now_ms, now_ms, removed_at);
     }
 
-    /// All can open with the new key: it seals from now on.
+    /// Starts encrypting with the new key, once all nodes have it.
     pub(super) fn send(&mut self, now_ms: u64) {
         self.keys.sort_by_key(|k| std::cmp::Reverse(k.id));
         self.phase = Some(GossipPhase::Send);
         self.since_ms = now_ms;
     }
 
-    /// All seal with the new key.
+    /// Ends the rotation, once all nodes encrypt with the new key.
     pub(super) fn finish(&mut self) {
         self.phase = None;
         if std::mem::take(&mut self.purge) && !fault_injection::on(Mutant::KeepLeakedKeys) {

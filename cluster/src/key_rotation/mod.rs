@@ -22,29 +22,28 @@ pub const CA_SECRET: &str = "ca";
 /// Name of [`GossipKeys`] among the managers' secrets.
 pub const GOSSIP_SECRET: &str = "gossip";
 
-/// A phase of a change of the CA does not wait longer for nodes that should answer and do not: they come back by trading
-/// in their old certificate.
+/// Longest wait for unresponsive nodes in each phase of a CA rotation. They can exchange their old certificate later.
 pub const CA_DEADLINE: Duration = Duration::from_secs(3600);
 /// The same for gossip keys. A node that lacks the new one gets it with its next stream.
 pub const GOSSIP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What a node has reported that it holds.
+/// The roots, certificate and gossip keys that a node reports holding.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Holding {
     /// Fingerprints of the roots that it trusts.
     pub roots: Vec<String>,
-    /// Fingerprint of the root that its certificate is from.
+    /// Fingerprint of the root that issued its certificate.
     pub issuer: String,
-    /// End of its certificate, seconds since 1970.
+    /// Certificate expiry, in seconds since 1970.
     pub until: u64,
-    /// Numbers of its gossip keys, the one that it seals with first.
+    /// Numbers of its gossip keys. The first key encrypts.
     pub gossip: Vec<u32>,
 }
 
 /// A node as the leader sees it.
 #[derive(Debug, Clone)]
 pub struct KeyHolder {
-    /// By gossip. A node that the log holds for dead counts as [`NodeHealth::Down`].
+    /// From gossip. A node marked dead in the log counts as [`NodeHealth::Down`].
     pub health: NodeHealth,
     /// Its last report.
     pub holds: Option<Holding>,
@@ -60,7 +59,7 @@ pub fn key_holders(
     let holders = intent.nodes.iter().map(|(id, n)| {
         let health = match health.get(id) {
             _ if *id == me => NodeHealth::Ready,
-            // It may be down for tasks alone.
+            // A node may be marked down only for placement.
             Some(NodeHealth::Ready) => NodeHealth::Ready,
             _ if n.down => NodeHealth::Down,
             Some(h) => *h,
@@ -73,18 +72,17 @@ pub fn key_holders(
     holders.collect()
 }
 
-/// What to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationStep {
-    /// The new root signs.
+    /// Start signing with the new root.
     CaRenew,
-    /// The old root counts for nothing.
+    /// Stop trusting the old root.
     CaFinish,
-    /// A new gossip key, for all to open with.
+    /// Distribute a new gossip key, for decryption only.
     GossipReceive,
-    /// The new gossip key seals.
+    /// Start encrypting with the new gossip key.
     GossipSend,
-    /// The change of gossip keys is over.
+    /// Complete the gossip key rotation.
     GossipFinish,
     /// The keys stay, but the intent does not show them yet.
     PublishTrust,
@@ -180,7 +178,7 @@ impl<R: RootCertificate> KeyRotation<'_, R> {
             CaPhase::Trust => h.roots.contains(&wanted),
             CaPhase::Renew => h.issuer == wanted,
         };
-        // A daemon that is silent on a living host is restarted soon: it is waited for.
+        // Wait for a dead daemon on a live host, since it will restart soon.
         let waits = |s: &KeyHolder| s.health != NodeHealth::Down && !s.holds.as_ref().is_some_and(done);
         nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
     }
@@ -198,7 +196,7 @@ impl<R: RootCertificate> KeyRotation<'_, R> {
         nodes.iter().filter(|(_, s)| waits(s)).map(|(id, _)| *id).collect()
     }
 
-    /// What all nodes are told.
+    /// The public part, which all nodes receive.
     pub fn trust(&self) -> Trust {
         Trust {
             roots: self.ca.trusted().into_iter().map(|r| r.cert().to_owned()).collect(),

@@ -1,7 +1,7 @@
 use std::io;
 
-/// Files of one folder, as the log needs them: real ones in netd, simulated ones that crash at any octet in tests.
-/// Names are plain file names.
+/// The log's view of one directory: real files in netd, simulated ones that crash at any byte in tests. Names are plain
+/// file names.
 pub trait Disk {
     /// Names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -9,15 +9,15 @@ pub trait Disk {
     /// A whole file.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
 
-    /// Makes a file of `len` octets: `head`, then zeros that are really written (unallocated blocks would cost a journal
-    /// write each later). Durable when it returns; after a crash it is there as a whole or not at all. With
-    /// [`io::ErrorKind::StorageFull`] nothing is left of it.
+    /// Creates a file of `len` bytes, atomically and durably: `head`, then zeros. The zeros are really written, since
+    /// each unallocated block would later cost a journal write. Leaves nothing behind on
+    /// [`io::ErrorKind::StorageFull`].
     fn create(&mut self, name: &str, head: &[u8], len: u64) -> io::Result<()>;
 
-    /// Writes inside a file that was created. Durable after [`Disk::sync`] alone.
+    /// Writes within an existing file. Durable only after [`Disk::sync`].
     fn write(&mut self, name: &str, at: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes what was written to a file durable. After an error nothing is known about it.
+    /// Makes a file's writes durable. After an error its content is unknown.
     fn sync(&mut self, name: &str) -> io::Result<()>;
 
     /// Deletes a file.

@@ -1,4 +1,4 @@
-//! What the records of a log add up to.
+//! Replays log records into Raft's initial state.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use crate::raft::{Conf, Entry, HardState, Snapshot, Start};
 /// A record's body.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Record {
-    /// Who votes at the beginning; the first record of a log.
+    /// The initial voters; the first record of a log.
     Boot { conf: Conf },
-    /// What one `Ready` wanted written.
+    /// The writes of one `Ready`.
     Batch { hard: HardState, entries: Vec<Entry> },
     /// A leader's snapshot replaced the log.
     Installed { hard: HardState, index: u64, term: u64 },
 }
 
-/// Records become a [`Start`].
+/// Accumulates records into a [`Start`].
 #[derive(Default)]
 pub(super) struct Fold {
     conf: Option<Conf>,
     pub(super) hard: HardState,
-    /// The entry before the first, where a record said so.
+    /// The entry before the first, if a record names it.
     base: Option<(u64, u64)>,
     entries: Vec<Entry>,
 }
@@ -59,8 +59,8 @@ impl Fold {
                 let gap = first > self.last() + 1;
                 match self.base {
                     Some(_) if gap || first < start => return Err("entries are missing"),
-                    // The beginning was deleted: the first entries there are may have any index, and may be replaced
-                    // by older ones, all below the snapshot.
+                    // After compaction, the first entries may have any index and may be overwritten by lower ones. The
+                    // snapshot covers them all.
                     None if gap && !self.entries.is_empty() => return Err("entries are missing"),
                     _ => {}
                 }
@@ -95,7 +95,7 @@ impl Fold {
                 s
             }
             (_, Some(base)) => base,
-            // Older segments were deleted: the entry before the first is the snapshot's, or the first itself serves.
+            // Older segments were deleted. The base is the snapshot's last entry, or else the first entry itself.
             (Some(s), None) if self.entries.first().is_some_and(|e| e.index == s.0 + 1) => s,
             (Some(_), None) if !self.entries.is_empty() => {
                 let first = self.entries.remove(0);

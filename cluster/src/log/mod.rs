@@ -1,9 +1,10 @@
-//! The log on disk: what a manager has acknowledged survives a crash at any octet, and damage is told, never guessed over.
+//! The Raft log on disk. Acknowledged writes survive a crash at any byte, and damage is reported, never guessed around.
 //!
-//! Segments (see [`segment`](self::segment)) hold records: the first is who votes, then one per `Ready` with the hard state
-//! and entries, sealed with the log key. A snapshot replaces what lies before it; segments that hold nothing newer than
-//! the retention are deleted. Every write is durable when [`Log::append`] returns; after an error of the disk nothing is
-//! known any more, so the log refuses everything and the manager must exit (P11 in the design's promises).
+//! Segments hold records sealed with the log key: first the voters, then the hard state and entries of each `Ready`. A
+//! snapshot replaces earlier entries, and segments older than the retention are deleted.
+//!
+//! A write is durable when [`Log::append`] returns. After a disk error the log refuses all calls, and the manager must
+//! exit (P11 in docs/design/testing.md).
 
 mod disk;
 mod fold;
@@ -28,14 +29,13 @@ use fold::{Fold, Record};
 use seal::Sealer;
 use segment::SegmentEntry;
 
-/// Settings of the log.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Length of a segment, octets, at least 4096; a longer record makes a longer segment. Default 16 MiB.
+    /// Segment size in bytes, at least 4096. A larger record gets a larger segment. Default 16 MiB.
     pub segment: u64,
     /// Snapshots kept. At least 1, default 2.
     pub snapshots: usize,
-    /// Raft id of the manager whose log is made, from 1; one that is opened tells its own. Default 0: not told.
+    /// The Raft id to record in a new log, from 1. An existing log has its own. Default 0: unknown.
     pub owner: u64,
 }
 
@@ -49,17 +49,14 @@ impl Default for Options {
     }
 }
 
-/// Why the log cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk said no. What was being written may or may not be there.
+    /// An I/O error. The write may or may not have reached the disk.
     #[error("cannot {what} {name} of the log: {source}; hint: check the disk (dmesg), then start netd again")]
     Io {
-        /// What was done.
+        /// The operation that failed.
         what: &'static str,
-        /// File.
         name: String,
-        /// Cause.
         source: io::Error,
     },
     /// There is a log already.
@@ -70,48 +67,29 @@ pub enum LogError {
         "{name} has format {format}, this netd knows {}; nothing was changed; hint: the netd that wrote it",
         segment::FORMAT
     )]
-    Newer {
-        /// File.
-        name: String,
-        /// Its format.
-        format: u32,
-    },
-    /// What was acknowledged is not there as it was written.
+    Newer { name: String, format: u32 },
+    /// Acknowledged data is corrupt or missing.
     #[error(
         "{name} is damaged at octet {at}: {why}; nothing was changed; hint: join again as a new manager, or try: netctl cluster restore FILE"
     )]
-    Damaged {
-        /// File.
-        name: String,
-        /// Where.
-        at: usize,
-        /// How.
-        why: &'static str,
-    },
-    /// Sound, but not with this key.
+    Damaged { name: String, at: usize, why: &'static str },
+    /// Intact, but sealed with another key.
     #[error("{name} was sealed with another key; hint: the state folder's own log key")]
-    WrongKey {
-        /// File.
-        name: String,
-    },
-    /// A write failed before: nothing is known about what is on disk.
+    WrongKey { name: String },
+    /// An earlier write failed, so the disk's content is unknown.
     #[error("a write to the log failed before, nothing more is acknowledged; hint: start netd again")]
     Broken,
     /// The disk is full. Nothing was written, and the same call may be made again.
     #[error("there is no room for {name} of the log: the disk is full; hint: free some space")]
-    Full {
-        /// File.
-        name: String,
-    },
-    /// A record or snapshot beyond the format.
+    Full { name: String },
+    /// A record or snapshot exceeds the format's limit.
     #[error("{0} octets are too many for a record of the log; hint: smaller changes")]
     TooLong(usize),
 }
 
-/// Making a file, the one step that asks the disk for room.
+/// Creating a file, the only operation that needs new disk space.
 const MAKE: &str = "make";
 
-/// A segment that is there.
 #[derive(Debug)]
 struct Segment {
     epoch: u64,
@@ -129,34 +107,34 @@ pub struct Log<D> {
     segments: VecDeque<Segment>,
     /// Indices of the snapshots there are, oldest first.
     snapshots: Vec<u64>,
-    /// Where the next record goes.
+    /// Offset of the next record.
     at: u64,
     seq: u64,
-    /// Newest hard state, written or (a mere commit index) not yet.
+    /// The newest hard state. A change of only the commit index may not be written yet.
     hard: HardState,
     broken: bool,
 }
 
-/// What [`Log::open`] found.
+/// The result of [`Log::open`].
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
-    /// For [`crate::raft::Peer::new`].
+    /// The input for `RaftPeer::new`.
     pub start: Start,
-    /// Octets of a write that had not ended, and were cut off: it was never acknowledged.
+    /// Bytes discarded from a torn write, which was never acknowledged.
     pub cut: u64,
-    /// Raft id of the manager whose log it is; 0: it was not told.
+    /// The Raft id of the log's owner; 0 if unknown.
     pub owner: u64,
 }
 
 impl<D: Disk> Log<D> {
-    /// A new log whose first record is who votes. `seed` is fresh entropy for nonces.
+    /// Creates a log whose first record lists the voters. `seed` is fresh entropy for nonces.
     pub fn create(disk: D, key: &[u8; 32], seed: [u8; 32], options: Options, conf: &Conf) -> Result<Log<D>, LogError> {
         let mut log = Log::new(disk, key, seed, options)?;
         let names = log.disk.list().map_err(io_error("list", "the folder"))?;
         if names.iter().any(|n| segment::epoch_of(n).is_some()) {
             return Err(LogError::Exists);
         }
-        // In one piece with the segment: a crash leaves a log that knows its voters, or none.
+        // Written atomically with the segment, so that a crash never leaves a log without voters.
         let boot = Record::Boot { conf: conf.clone() };
         let bytes = log.record(1, &boot)?;
         log.rotate(bytes)?;
@@ -164,7 +142,7 @@ impl<D: Disk> Log<D> {
         Ok(log)
     }
 
-    /// Opens what is there, and cuts off a write that had not ended. `None`: there is no log.
+    /// Opens the log and discards a torn last write. Returns `None` if there is no log.
     pub fn open(
         disk: D,
         key: &[u8; 32],
@@ -213,7 +191,7 @@ impl<D: Disk> Log<D> {
             why,
         })?;
         if let Some((index, term)) = torn_install {
-            // The crash came between a leader's snapshot and the record that says so.
+            // A crash came between writing a leader's snapshot and its `Installed` record.
             let hard = log.hard;
             log.write(&Record::Installed { hard, index, term }, index)?;
         }
@@ -236,8 +214,8 @@ impl<D: Disk> Log<D> {
         })
     }
 
-    /// Writes what a `Ready` asks for; durable when it returns. With neither entries nor `must_sync` nothing is written:
-    /// a commit index may be lost, and goes with the next record.
+    /// Durably writes a `Ready`. Writes nothing without entries or `must_sync`: a commit index may be lost, and goes
+    /// with the next record.
     pub fn append(&mut self, hard: Option<HardState>, entries: &[Entry], must_sync: bool) -> Result<(), LogError> {
         if self.broken {
             return Err(LogError::Broken);
@@ -287,12 +265,12 @@ impl<D: Disk> Log<D> {
         self.write(&record, s.index)
     }
 
-    /// Deletes the segments that hold nothing behind `index`, which a snapshot must cover.
+    /// Deletes the segments with no entry after `index`. A snapshot must cover `index`.
     pub fn compact(&mut self, index: u64) -> Result<(), LogError> {
         if self.broken {
             return Err(LogError::Broken);
         }
-        // The oldest snapshot kept must still find its entries: it is the way back when the newest is damaged.
+        // Keep the entries after the oldest snapshot, which is the fallback if the newest is damaged.
         let Some(oldest) = self.snapshots.first() else {
             return Ok(());
         };
@@ -308,17 +286,16 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// The disk.
     pub fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// Octets on disk in segments.
+    /// Total size of the segments, in bytes.
     pub fn size(&self) -> u64 {
         self.segments.iter().map(|s| s.len).sum()
     }
 
-    /// A record's octets, for the segment `epoch`.
+    /// Encodes a record for the segment `epoch`.
     fn record(&mut self, epoch: u64, record: &Record) -> Result<Vec<u8>, LogError> {
         let plain = postcard::to_allocvec(record).map_err(|_| LogError::TooLong(usize::MAX))?;
         self.sealer
@@ -332,7 +309,7 @@ impl<D: Disk> Log<D> {
         let (mut epoch, len) = (active.epoch, active.len);
         let mut bytes = self.record(epoch, record)?;
         if self.at + bytes.len() as u64 > len {
-            // The seal is bound to the segment: it is made anew for the next one, which begins with the record.
+            // The seal is bound to the segment, so seal the record again for the next one.
             epoch += 1;
             bytes = self.record(epoch, record)?;
             self.rotate(bytes)?;
@@ -377,10 +354,10 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Passes an answer of the disk on; an error is remembered for good.
+    /// Converts a disk result. An error other than a full disk breaks the log permanently.
     fn check<T>(&mut self, what: &'static str, name: &str, answer: io::Result<T>) -> Result<T, LogError> {
         answer.map_err(|e| match e.kind() {
-            // A file is made as a whole or not at all, and what is written to was made in full before: there is no half.
+            // Safe to retry: creation is atomic, and other writes go to preallocated space.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded if what == MAKE => LogError::Full { name: name.into() },
             _ => {
                 self.broken = true;
@@ -389,7 +366,7 @@ impl<D: Disk> Log<D> {
         })
     }
 
-    /// Reads a segment's records into `fold`. Returns how many octets were cut off.
+    /// Reads a segment's records into `fold`. Returns the number of bytes discarded.
     fn read_segment(&mut self, epoch: u64, first: bool, last: bool, fold: &mut Fold) -> Result<u64, LogError> {
         let name = segment::name(epoch);
         let damaged = |at, why| LogError::Damaged {
@@ -441,8 +418,7 @@ impl<D: Disk> Log<D> {
             return Err(damaged(at, "a record is torn, but later segments are there"));
         }
         if used > at {
-            // The body first: while its head stands, or after nothing else does, a cut that did not end looks like the
-            // write that did not end.
+            // Zero the body before the header, so that an interrupted cleanup still looks like a torn write.
             let body = (at + segment::RECORD_HEAD).min(used);
             for (from, to) in [(body, used), (at, body)] {
                 let done = self.disk.write(&name, from as u64, &vec![0; to - from]);

@@ -1,11 +1,11 @@
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-/// Octets of the tag behind.
+/// Size of the authentication tag, in bytes.
 const TAG: usize = 16;
 
-/// Seals with the log key (ChaCha20-Poly1305, RFC 8439). A nonce is a random prefix and a counter: the prefix is drawn
-/// anew at each start and each segment, because after a crash nobody knows which counters were used.
+/// Encrypts with the log key (ChaCha20-Poly1305, RFC 8439). A nonce is a random prefix plus a counter. Each start and
+/// each segment draws a new prefix, because the used counters are unknown after a crash.
 pub(super) struct Sealer {
     key: LessSafeKey,
     rng: StdRng,
@@ -56,7 +56,7 @@ impl Sealer {
         Some(out)
     }
 
-    /// `None`: sealed with another key, for another place, or changed.
+    /// Returns `None` for a wrong key, wrong `aad` or modified data.
     pub(super) fn open(&self, aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;

@@ -16,9 +16,9 @@ const ALIGN: usize = 32;
 pub(super) const RECORD_HEAD: usize = 32;
 const SEGMENT_MAGIC: [u8; 8] = *b"netd.log";
 const RECORD_MAGIC: u32 = 0x6e72_6563;
-/// No octet of it is zero: where it is missing, the end of the write is.
+/// Contains no zero byte, so a missing tail reveals a torn write.
 const TAIL: [u8; 8] = [0xa5; 8];
-/// What disks write as a whole, octets.
+/// The unit that disks write atomically, in bytes.
 const SECTOR: usize = 512;
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -40,12 +40,11 @@ pub(super) fn epoch_of(name: &str) -> Option<u64> {
     u64::from_str_radix(hex, 16).ok()
 }
 
-/// Head of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) epoch: u64,
     pub(super) first_seq: u64,
-    /// Raft id of the manager that writes it; 0: not told.
+    /// The writer's Raft id; 0 if unknown.
     pub(super) owner: u64,
 }
 
@@ -85,7 +84,7 @@ impl Head {
     }
 }
 
-/// What the seal of a record is bound to.
+/// The associated data that binds a record to its position.
 pub(super) fn aad(epoch: u64, seq: u64) -> [u8; 24] {
     let mut out = [0; 24];
     out[..8].copy_from_slice(&SEGMENT_MAGIC);
@@ -94,7 +93,7 @@ pub(super) fn aad(epoch: u64, seq: u64) -> [u8; 24] {
     out
 }
 
-/// A record's octets; `None`: longer than the format can say.
+/// Returns `None` if the record is too long for the format.
 pub(super) fn encode(epoch: u64, seq: u64, sealed: &[u8]) -> Option<Vec<u8>> {
     let len = u32::try_from(sealed.len()).ok()?;
     let total = (RECORD_HEAD + sealed.len() + TAIL.len()).next_multiple_of(ALIGN);
@@ -131,13 +130,12 @@ fn record_head(bytes: &[u8], at: usize) -> Option<RecordHead> {
     .filter(|_| sound)
 }
 
-/// What stands at a place of a segment.
+/// The content at an offset in a segment.
 pub(super) enum SegmentEntry<'a> {
-    /// A record, and the place behind it.
+    /// A record, and the offset after it.
     Record(&'a [u8], usize),
-    /// Nothing, or a write that did not end: here the log ends.
+    /// The end of the log: zeros, or a torn write.
     End,
-    /// Damage.
     Damaged(&'static str),
 }
 
@@ -160,7 +158,8 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
         false => SegmentEntry::End,
     };
     let Some(head) = record_head(segment, at) else {
-        // A sector is written as a whole, and a simulated disk stops at an octet: behind a torn head there is nothing.
+        // Real disks write whole sectors and the simulated one stops at a byte. Either way, nothing follows a torn
+        // header.
         return match all_zero(head_bytes) || all_zero(rest) {
             true => end(),
             false => SegmentEntry::Damaged("the head of a record does not match its checksum"),
@@ -177,7 +176,7 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
         let next = (at + RECORD_HEAD + stop).next_multiple_of(ALIGN);
         return SegmentEntry::Record(sealed, next);
     }
-    // A write that did not end leaves zeros: at its end, or in whole sectors. Damage to what was written leaves none.
+    // A torn write leaves zeros, at its end or in whole sectors. Corruption does not.
     let first_sector = (at + RECORD_HEAD).next_multiple_of(SECTOR);
     let last_octet = at + RECORD_HEAD + stop;
     let hole = (first_sector..last_octet)
@@ -190,7 +189,7 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
     }
 }
 
-/// Whether a record of this segment that is not older than `seq` begins at `from` or behind.
+/// Whether a record numbered `seq` or higher starts at or after `from`.
 fn later(segment: &[u8], epoch: u64, seq: u64, from: usize) -> bool {
     (from..segment.len())
         .step_by(ALIGN)
@@ -198,7 +197,7 @@ fn later(segment: &[u8], epoch: u64, seq: u64, from: usize) -> bool {
         .any(|h| h.epoch == epoch && h.seq >= seq)
 }
 
-/// The place behind the last octet that is not zero.
+/// The offset after the last non-zero byte.
 pub(super) fn used(segment: &[u8]) -> usize {
     let mut end = segment.len();
     while end > 0 {

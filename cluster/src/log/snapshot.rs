@@ -1,6 +1,7 @@
-//! A snapshot's file: written under another name, made durable, renamed. A head of 32 octets, then chunks of at most
-//! 64 KiB, each with its length, checksum and seal; the seal is bound to the index, the chunk's number and their count, so
-//! that chunks cannot be swapped, repeated or left out.
+//! Snapshot files, written under a temporary name, synced and renamed.
+//!
+//! A 32-byte header precedes chunks of up to 64 KiB, each with length, checksum and seal. The seal covers the index,
+//! chunk number and chunk count, so chunks cannot be swapped, repeated or dropped.
 
 use super::{LogError, seal::Sealer};
 use crate::raft::Snapshot;
@@ -9,7 +10,7 @@ const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"netdsnap";
 const HEAD: usize = 32;
 const CHUNK: usize = 64 << 10;
-/// Longest snapshot, octets: bounds what a damaged length may ask for.
+/// In bytes. Bounds the allocation that a damaged length can cause.
 const MAX: usize = 1 << 30;
 
 /// Name of a snapshot's file.

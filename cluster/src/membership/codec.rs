@@ -1,4 +1,4 @@
-//! SWIM messages as octets: fixed layout, big endian, every length checked before it is read.
+//! Encodes SWIM messages: fixed layout, big endian, with every length checked.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -7,13 +7,11 @@ use foca::{Header, Identity, Message, State};
 use model::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Who a member is: the node, how often it has come anew, where it is spoken to.
+/// A SWIM identity: node, generation and address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Node.
     pub node: NodeId,
-    /// Rises with each start of its daemon, and when it was declared dead wrongly: of two members of one node the higher
-    /// one counts.
+    /// Increases at each daemon start and after a false death. A node's highest generation wins.
     pub generation: u64,
     /// Gossip address (UDP and TCP).
     pub addr: SocketAddr,
@@ -34,12 +32,11 @@ impl Identity for Member {
     }
 
     fn win_addr_conflict(&self, other: &Self) -> bool {
-        // The address decides only between two members that claim one generation, so that all choose alike.
+        // The address only breaks ties, so that all nodes choose the same member.
         (self.generation, self.addr) > (other.generation, other.addr)
     }
 }
 
-/// Why octets are no SWIM message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CodecError {
     #[error("no room")]

@@ -1,8 +1,8 @@
-//! What becomes of SWIM's verdicts: a death is confirmed by a direct ping before it counts (CONTRACTS, Death).
+//! Confirms each death that SWIM reports with a direct ping (docs/design/contracts.md, "Death").
 //!
-//! SWIM says dead -> connect to the peer's gossip port over TCP: refused = its daemon is down, its host lives; a pong =
-//! SWIM was wrong; silence = the host is down. The last answer stands until the next one; what is in doubt is asked
-//! again and again.
+//! The ping connects to the peer's gossip port over TCP. A pong means that SWIM was wrong, a refusal that only the
+//! daemon is down, and silence that the host is down. Pings repeat while SWIM considers the node dead, and the last
+//! result stands.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,9 +12,9 @@ use model::{api::NodeHealth, ids::NodeId};
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(450);
 /// Tries of a direct ping before it counts as silence.
 pub const PROBE_TRIES: u32 = 2;
-/// Pause between direct pings of a node that SWIM holds for dead.
+/// Interval between direct pings of a node that SWIM considers dead.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long a node that lost most of the others within this time waits before it believes that they, not it, are gone.
+/// A node that loses most peers within this time suspects its own link. It waits this long before declaring them down.
 const DISTRUST: Duration = Duration::from_secs(15);
 
 /// How a direct ping ended.
@@ -31,7 +31,7 @@ pub enum PingOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PeerHealth {
     health: NodeHealth,
-    /// SWIM holds it for dead: when to ping it directly next; none while a ping is under way.
+    /// Set while SWIM considers it dead: the time of the next ping, or `None` during a ping.
     doubt: Option<Option<Duration>>,
     /// Since when it is silent.
     silent: Option<Duration>,
@@ -45,7 +45,7 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Begins with what was seen last: a restart withdraws nothing.
+    /// Starts from the last known health, so that a restart withdraws nothing.
     pub fn new(me: NodeId, last: &BTreeMap<NodeId, NodeHealth>) -> Self {
         let peer = |h: &NodeHealth| PeerHealth {
             health: *h,
@@ -59,8 +59,8 @@ impl HealthTracker {
         }
     }
 
-    /// The nodes that there are; others are forgotten, new ones are unknown until they are seen. Those that were ready
-    /// or unsure before and that SWIM has not met must be handed to [`Watch::down`], to be asked directly.
+    /// Sets the list of nodes. New ones are unknown until seen. The caller must pass previously ready or uncertain
+    /// nodes that SWIM has not met to `down`, so that they get pinged.
     pub fn nodes(&mut self, ids: impl Fn(NodeId) -> bool, all: impl Iterator<Item = NodeId>) {
         self.peers.retain(|id, _| ids(*id));
         for id in all.filter(|id| *id != self.me) {
@@ -83,7 +83,7 @@ impl HealthTracker {
         }
     }
 
-    /// SWIM holds a node for dead: it will be pinged directly.
+    /// Schedules a direct ping of a node that SWIM considers dead.
     pub fn down(&mut self, now: Duration, node: NodeId) {
         if let Some(p) = self.peers.get_mut(&node)
             && p.doubt.is_none()
@@ -92,7 +92,7 @@ impl HealthTracker {
         }
     }
 
-    /// Nodes to ping now; each must be followed by [`Watch::pinged`].
+    /// The nodes to ping now. The caller must report each result to `pinged`.
     pub fn due(&mut self, now: Duration) -> Vec<NodeId> {
         let due = |p: &PeerHealth| matches!(p.doubt, Some(Some(at)) if at <= now);
         let mut out = Vec::new();
@@ -117,7 +117,7 @@ impl HealthTracker {
         self.peers.values().filter_map(|p| p.doubt.flatten()).min()
     }
 
-    /// How a direct ping ended.
+    /// Records the result of a direct ping.
     pub fn pinged(&mut self, now: Duration, node: NodeId, outcome: PingOutcome) {
         let Some(p) = self.peers.get_mut(&node) else {
             return;
@@ -138,8 +138,8 @@ impl HealthTracker {
         }
     }
 
-    /// Silent nodes are down, unless most of the others fell silent at once: then it is likelier that this node is cut
-    /// off, and it waits.
+    /// Marks silent nodes as down. Waits if most peers fell silent at once, since this node is then more likely the one
+    /// cut off.
     fn settle(&mut self, now: Duration) {
         let distrusts = self.distrusts(now);
         for p in self.peers.values_mut() {
@@ -168,7 +168,7 @@ impl HealthTracker {
         others.chain([(self.me, NodeHealth::Ready)]).collect()
     }
 
-    /// Nodes that SWIM (`met`) does not hold for alive.
+    /// Nodes that SWIM (`met`) does not consider alive.
     pub fn unmet(&self, met: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let ids = self.peers.keys().copied();
         ids.filter(|id| !met(*id)).collect()

@@ -1,8 +1,8 @@
-//! Who is alive: SWIM (foca drives the protocol; this drives foca) and what becomes of its verdicts ([`Watch`]).
+//! Node liveness: SWIM through the crate foca, and confirmation of the deaths that it reports.
 //!
-//! Nothing here has a clock or a socket. Events go in through [`Membership::handle_data`] and [`Membership::tick`], what
-//! is to be done comes out of [`Membership::poll`]; [`Membership::next_timer`] tells when to tick again. The same seed
-//! and events give the same outputs.
+//! Uses no clock or socket. [`Membership::handle_data`] and [`Membership::tick`] take events, [`Membership::poll`]
+//! yields actions, and [`Membership::next_timer`] schedules the next tick. The same seed and events give the same
+//! outputs.
 
 mod codec;
 mod health;
@@ -31,39 +31,37 @@ use crate::seal::MAX_PLAIN;
 pub const PROBE_PERIOD: Duration = Duration::from_millis(300);
 /// How long a direct answer may take before others are asked to probe.
 pub const PROBE_RTT: Duration = Duration::from_millis(100);
-/// How long a suspected member has time to object.
+/// How long a suspected member has to refute the suspicion.
 pub const SUSPICION: Duration = Duration::from_millis(1500);
-/// A tick that comes later than this means that this node stood still: the time is not counted against the others.
+/// A tick this late means that this node stalled. That time does not count against its peers.
 pub const LAG: Duration = Duration::from_millis(200);
-/// Octets of a SWIM message, at most: a sealed packet less the octet that tells its kind.
+/// In bytes: a packet's plaintext, minus the byte for its kind.
 pub const MAX_MESSAGE: usize = MAX_PLAIN - 1;
-/// Members that are told at once when this node's address changes; the others hear it by gossip.
+/// Members notified directly of an address change. The others learn of it through gossip.
 const GREETED: usize = 8;
-/// Most members that a state of [`Membership::state`] is read with.
+/// Maximum members read from a peer's [`Membership::state`].
 pub const MAX_MEMBERS: usize = 16_384;
 
-/// What the shell is to do.
+/// An action for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send this to a member.
     Send {
-        /// To whom.
         to: Member,
-        /// At most [`MAX_MESSAGE`] octets.
+        /// At most [`MAX_MESSAGE`] bytes.
         bytes: Vec<u8>,
     },
     /// A member answers.
     Up(Member),
     /// A member was declared dead, or has left.
     Down(Member),
-    /// This node was declared dead wrongly and has taken a new generation: keep it on disk.
+    /// This node was falsely declared dead and has a new generation, which the caller must persist.
     Rejoined(Member),
 }
 
 /// How SWIM sees a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
-    /// Answers.
     Alive,
     /// Did not answer lately.
     Suspect,
@@ -71,18 +69,15 @@ pub enum Liveness {
     Down,
 }
 
-/// A member as it is told to another node, or kept on disk.
+/// A member's state, as sent to peers and saved on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberState {
-    /// Who.
     pub member: Member,
-    /// SWIM's counter of objections.
+    /// SWIM's count of refuted suspicions.
     pub incarnation: u16,
-    /// How it is seen.
     pub liveness: Liveness,
 }
 
-/// Why a message was not taken.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// Malformed or out of place.
@@ -93,7 +88,7 @@ pub enum MembershipError {
     Removed(NodeId),
 }
 
-/// What foca asks for, kept until the shell polls or the time has come.
+/// Buffers foca's outputs and timers.
 #[derive(Debug, Default)]
 struct FocaOutput {
     out: VecDeque<Output>,
@@ -108,7 +103,7 @@ impl Runtime<Member> for &mut FocaOutput {
             Notification::MemberUp(m) => self.out.push_back(Output::Up(*m)),
             Notification::MemberDown(m) => self.out.push_back(Output::Down(*m)),
             Notification::Rejoin(m) => self.out.push_back(Output::Rejoined(*m)),
-            // A renewed member that was alive all the time is no news; the others concern this node alone.
+            // A live member's new generation needs no event. The other notifications concern only this node.
             _ => {}
         }
     }
@@ -130,7 +125,7 @@ impl Runtime<Member> for &mut FocaOutput {
 pub struct Membership {
     foca: Foca<Member, codec::Codec, StdRng, NoCustomBroadcast>,
     pending: FocaOutput,
-    /// Time that this node stood still, taken off every time given.
+    /// Total time that this node stalled, subtracted from every timestamp.
     stood_still: Duration,
     removed: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
 }
@@ -158,7 +153,7 @@ fn config() -> foca::Config {
         num_indirect_probes: n(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: SUSPICION,
-        // Generations tell the living from the dead; this only bounds the memory of members long gone.
+        // Only bounds the memory for long-gone members. Generations distinguish live from dead.
         remove_down_after: Some(Duration::from_secs(3600)),
         max_packet_size: n(MAX_MESSAGE),
         notify_down_members: true,
@@ -179,13 +174,12 @@ impl Membership {
         }
     }
 
-    /// This node.
     pub fn me(&self) -> Member {
         *self.foca.identity()
     }
 
-    /// Nodes that `removed` names are refused from now on, and no longer probed. Nodes that the log does not know *yet*
-    /// are let in: they hold the cluster's key, and a row or a vote of theirs counts only with the log.
+    /// Rejects and stops probing the nodes that match `removed`. Nodes not yet in the log stay accepted: they hold the
+    /// cluster's key, and their rows and votes count only once the log lists them.
     pub fn refuse(&mut self, now: Duration, removed: impl Fn(NodeId) -> bool + Send + Sync + 'static) {
         self.at(now);
         self.removed = Box::new(removed);
@@ -219,7 +213,7 @@ impl Membership {
 
     /// When [`Membership::tick`] is due; none: nothing is planned.
     pub fn next_timer(&self) -> Option<Duration> {
-        // Nobody is woken to tell nothing: that timer runs with the next one, or as soon as there is news.
+        // With nothing to gossip, that timer needs no wake-up. It runs with the next timer, or once there is an update.
         let quiet = self.foca.updates_backlog() == 0;
         self.first(|t| !(quiet && matches!(t, Timer::PeriodicGossip(_))))
     }
@@ -230,10 +224,10 @@ impl Membership {
         Some(*at + self.stood_still)
     }
 
-    /// Lets planned things happen. After a pause of more than [`LAG`] the time lost is not counted, so that the answers
-    /// that wait in the socket are read before anybody is suspected.
+    /// Runs due timers. Discounts a stall longer than [`LAG`], so that replies waiting in the socket are read before
+    /// anyone is suspected.
     pub fn tick(&mut self, now: Duration) {
-        // The timer for news may have waited for some.
+        // The gossip timer may be late on purpose, which is no stall.
         if let Some(due) = self.first(|t| !matches!(t, Timer::PeriodicGossip(_)))
             && now.saturating_sub(due) > LAG
         {
@@ -254,7 +248,7 @@ impl Membership {
         self.pending.out.pop_front()
     }
 
-    /// This node is spoken to elsewhere from now on: it takes a new generation (keep it on disk) and tells the others.
+    /// Announces a new address under a new generation, which the caller must persist.
     pub fn moved(&mut self, now: Duration, addr: SocketAddr) -> Member {
         self.at(now);
         let me = self.me();
@@ -265,7 +259,7 @@ impl Membership {
         };
         // Fails only when nothing changes, or a member cannot be encoded.
         let _ = self.foca.change_identity(new, &mut self.pending);
-        // It probes again when somebody has answered the new one.
+        // foca resumes probing only once a peer has answered the new identity.
         let living: Vec<Member> = self.living().take(GREETED).collect();
         for m in living {
             let _ = self.foca.announce(m, &mut self.pending);
@@ -273,13 +267,13 @@ impl Membership {
         self.me()
     }
 
-    /// Makes this node known to a member (of whom only the node must be right) and asks for others.
+    /// Introduces this node to a member and asks for others. Only the node id in `to` must be correct.
     pub fn announce(&mut self, now: Duration, to: Member) {
         self.at(now);
         let _ = self.foca.announce(to, &mut self.pending);
     }
 
-    /// All members, this node included, as told to another node.
+    /// All members, including this node, for sending to a peer.
     pub fn state(&self) -> Vec<MemberState> {
         let me = MemberState {
             member: self.me(),
@@ -298,9 +292,9 @@ impl Membership {
         std::iter::once(me).chain(others).collect()
     }
 
-    /// Digest of who lives, where, and who of them is suspected: equal at two nodes that have nothing to tell each other
-    /// about members. Those that are down do not count: nodes forget them at different times, and whoever still holds
-    /// one of them for alive has another digest.
+    /// A digest of the live and suspected members and their addresses. Equal digests mean that there is nothing to
+    /// exchange. Excludes dead members, which nodes forget at different times; a node that still thinks one alive
+    /// differs anyway.
     pub fn digest(&self) -> u64 {
         let others = self.foca.iter_members().map(|m| (*m.id(), m.state() == State::Suspect));
         let all: BTreeMap<NodeId, (Member, bool)> = others
@@ -320,7 +314,7 @@ impl Membership {
             .map_or(0, |b| u64::from_be_bytes(*b))
     }
 
-    /// Takes what another node (or the disk) knows; more than [`MAX_MEMBERS`] are not looked at.
+    /// Merges member states from a peer or the disk, up to [`MAX_MEMBERS`].
     pub fn apply(&mut self, now: Duration, states: &[MemberState]) {
         self.at(now);
         let updates: Vec<_> = states
@@ -339,7 +333,7 @@ impl Membership {
         let _ = self.foca.apply_many(updates.into_iter(), true, &mut self.pending);
     }
 
-    /// Members that SWIM holds for alive or suspect, without this node.
+    /// The other members that SWIM considers alive or suspect.
     pub fn living(&self) -> impl Iterator<Item = Member> + '_ {
         self.foca.iter_members().map(|m| *m.id())
     }

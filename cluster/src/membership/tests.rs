@@ -1,4 +1,4 @@
-//! A network in memory with virtual time.
+//! Membership tests on an in-memory network with virtual time.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ struct Net {
     wire: BTreeMap<(Duration, u64), (Member, Vec<u8>)>,
     sent: u64,
     ticks: usize,
-    /// Nodes whose daemon stands still.
+    /// Nodes whose daemon is stalled.
     paused: BTreeSet<u64>,
     /// (time, observer, event)
     log: Vec<(Duration, u64, Output)>,
@@ -161,7 +161,7 @@ fn a_wrongly_accused_node_comes_back_with_a_new_generation() {
     let renewed =
         |o: &(Duration, u64, Output)| matches!(&o.2, Output::Rejoined(m) if m.node.0 == 3 && m.generation == 2);
     assert!(net.log.iter().any(renewed));
-    // Its own standing still is not counted against the others.
+    // Its own stall does not count against its peers.
     assert!(net.downs().iter().all(|d| d.1 != 3), "{:?}", net.downs());
 }
 
@@ -211,7 +211,7 @@ proptest! {
         let Some(Output::Send { bytes, .. }) = m.poll() else { panic!("no announcement") };
         for p in packets {
             let _ = m.handle_data(Duration::ZERO, &p);
-            // A good header with a spoilt rest.
+            // A valid header with a corrupt body.
             let _ = m.handle_data(Duration::ZERO, &[bytes.clone(), p].concat());
         }
     }
@@ -224,7 +224,7 @@ fn watch(others: u64) -> HealthTracker {
     HealthTracker::new(NodeId(1), &last.collect())
 }
 
-/// SWIM accuses a node and the direct ping ends so.
+/// SWIM reports a node dead, and the direct ping ends with `outcome`.
 fn accuse(w: &mut HealthTracker, at: Duration, n: u64, outcome: PingOutcome) -> NodeHealth {
     w.down(at, NodeId(n));
     assert!(w.due(at).contains(&NodeId(n)));
@@ -238,7 +238,7 @@ fn a_death_has_three_kinds() {
     assert_eq!(accuse(&mut w, S, 2, PingOutcome::Pong), NodeHealth::Ready);
     assert_eq!(accuse(&mut w, S, 3, PingOutcome::Refused), NodeHealth::DaemonDown);
     assert_eq!(accuse(&mut w, S, 4, PingOutcome::Silent), NodeHealth::Down);
-    // All are asked again, nobody twice at a time.
+    // All are pinged again, one ping per node at a time.
     assert_eq!(w.next(), Some(S * 2));
     assert_eq!(w.due(S * 2).len(), 3);
     assert_eq!(w.due(S * 2).len(), 0);
@@ -310,7 +310,7 @@ fn a_node_that_moves_is_known_at_its_new_address_and_missed_by_nobody() {
         net.run(5000 * MS);
         assert_eq!(net.downs(), [], "seed {seed}");
         assert!(net.sees_all(6), "seed {seed}");
-        // It watches and is watched as before.
+        // Failure detection still works in both directions.
         net.paused.insert(5);
         net.run(6000 * MS);
         let observers: BTreeSet<u64> = net.downs().iter().filter(|d| d.2 == 5).map(|d| d.1).collect();
@@ -336,7 +336,7 @@ fn digests_are_equal_where_the_same_live() {
     one.apply(now, &[told(9, 1, Liveness::Alive)]);
     let with = one.digest();
     assert_ne!(with, before);
-    // Suspected, come anew, dead: each is another thing; whom nobody holds for alive is told of to nobody.
+    // Suspicion, a new generation and death each change the digest. A member that all consider dead does not.
     one.apply(now, &[told(9, 1, Liveness::Suspect)]);
     let suspected = one.digest();
     assert!(![with, before].contains(&suspected));
@@ -352,6 +352,6 @@ fn a_quiet_cluster_is_not_woken_to_tell_nothing() {
     net.run(Duration::from_secs(10));
     net.ticks = 0;
     net.run(PROBE_PERIOD * 20);
-    // A probe is two timers: it, and the look whether it was answered. A few more are for members that are down.
+    // Each probe takes two timers: sending and timeout. A few more are for dead members.
     assert!((3 * 2 * 19..=3 * (2 * 20 + 3)).contains(&net.ticks), "{}", net.ticks);
 }

@@ -139,8 +139,8 @@ impl NodeMonitor {
     }
 }
 
-/// Idle nodes that get no tasks for now: those without a runner, as long as another node has one. If none has, tasks are
-/// placed as ever, and `service ps` says what to start.
+/// Idle nodes to exclude from placement because they have no runner. If no node has one, none is excluded, and `service
+/// ps` tells the user what to start.
 fn without_runner(intent: &Intent, idle: &BTreeSet<NodeId>, health: impl Fn(NodeId) -> NodeHealth) -> BTreeSet<NodeId> {
     let takes = |(id, node): (&NodeId, &Node)| {
         node.availability == Availability::Active && !idle.contains(id) && health(*id) == NodeHealth::Ready

@@ -1,4 +1,4 @@
-//! What constraints and spread preferences say of nodes: `node.labels.zone==a`, `node.hostname!=db*`,
+//! Parses and evaluates constraints and spread keys: `node.labels.zone==a`, `node.hostname!=db*`,
 //! `node.platform.arch==/x86.*/`.
 
 use std::{borrow::Cow, net::IpAddr};
@@ -10,17 +10,15 @@ use model::{
 };
 use regex_lite::{Regex, RegexBuilder};
 
-/// Longest text of one expression, octets.
+/// Maximum length of an expression, in bytes.
 const MAX_TEXT: usize = 512;
-/// Largest program of a regular expression, octets: bounds what one match costs.
+/// Maximum size of a compiled regex, in bytes. Bounds the cost of a match.
 const MAX_REGEX: usize = 64 << 10;
 
-/// Why a text is no expression.
+/// Why an expression is invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadExpr {
-    /// What and why.
     pub message: String,
-    /// What to try.
     pub hint: String,
 }
 
@@ -31,7 +29,7 @@ fn bad(message: impl Into<String>, hint: impl Into<String>) -> BadExpr {
     }
 }
 
-/// What is looked at.
+/// The left side of a constraint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeAttribute {
     /// `node.id`: `n2`.
@@ -40,7 +38,7 @@ pub enum NodeAttribute {
     Hostname,
     /// `node.role`: `manager` or `worker`.
     Role,
-    /// `node.address`: of its data path.
+    /// `node.address`: the data-path address.
     Address,
     /// `node.platform.os`: `linux`.
     Os,
@@ -51,7 +49,6 @@ pub enum NodeAttribute {
 }
 
 impl NodeAttribute {
-    /// Reads one.
     pub fn parse(text: &str) -> Result<NodeAttribute, BadExpr> {
         Ok(match text {
             "node.id" => NodeAttribute::Id,
@@ -72,7 +69,7 @@ impl NodeAttribute {
         })
     }
 
-    /// What a node has there; `None`: nothing, or it has not told it yet.
+    /// The node's value, or `None` if it is unset or not yet reported.
     pub fn of<'n>(&self, id: NodeId, node: &'n Node) -> Option<Cow<'n, str>> {
         let told = |s: &'n str| (!s.is_empty()).then_some(Cow::Borrowed(s));
         match self {
@@ -90,7 +87,7 @@ impl NodeAttribute {
     }
 }
 
-/// What it is compared with.
+/// The right side of a constraint.
 #[derive(Debug, Clone)]
 enum Value {
     Text(String),
@@ -99,7 +96,7 @@ enum Value {
     Net(IpNet),
 }
 
-/// A constraint: what it says of a node is true or not.
+/// A predicate on nodes.
 #[derive(Debug, Clone)]
 pub struct Constraint {
     key: NodeAttribute,
@@ -108,7 +105,6 @@ pub struct Constraint {
 }
 
 impl Constraint {
-    /// Reads one.
     pub fn parse(text: &str) -> Result<Constraint, BadExpr> {
         const EXAMPLES: &str = "node.labels.zone==a, node.hostname!=db*, node.platform.arch==/x86.*/";
         if text.len() > MAX_TEXT {
@@ -135,7 +131,7 @@ impl Constraint {
         })
     }
 
-    /// Whether it holds for a node. What a node does not have is equal to nothing.
+    /// Evaluates the constraint. A missing attribute equals no value.
     pub fn holds(&self, id: NodeId, node: &Node) -> bool {
         let same = match &self.value {
             Value::Net(net) => node.machine.address.is_some_and(|a| net.contains(&a)),
@@ -181,7 +177,7 @@ fn value_of(key: &NodeAttribute, value: &str) -> Result<Value, BadExpr> {
     Ok(Value::Text(id.map_or_else(|| value.to_owned(), NodeId::plain)))
 }
 
-/// The words of containers' images for architectures mean the same as the kernel's.
+/// Maps the architecture names of container images to the kernel's.
 fn arch(text: &str) -> &str {
     match text {
         "amd64" => "x86_64",
@@ -190,8 +186,7 @@ fn arch(text: &str) -> &str {
     }
 }
 
-/// Whether `*` (any run) and `?` (any one octet) in `pattern` can stand for what `text` has there. Never more than
-/// the product of both lengths in steps.
+/// Matches with `*` (any sequence) and `?` (any byte). Takes at most the product of both lengths in steps.
 fn glob(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -206,7 +201,7 @@ fn glob(pattern: &[u8], text: &[u8]) -> bool {
                 t += 1;
             }
             _ => match &mut star {
-                // The last star takes one more.
+                // Backtrack: the last star consumes one more byte.
                 Some((at, upto)) => {
                     *upto += 1;
                     (p, t) = (*at + 1, *upto);

@@ -1,15 +1,15 @@
-//! Handing out and taking away evenly, in one step instead of one by one.
+//! Adds or removes slots evenly in bulk, rather than one at a time.
 
-/// Something that has some, and can have up to a limit: a node, or all nodes of a zone.
+/// A node, or a group of nodes such as a zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bin {
-    /// What it has.
+    /// The current count.
     pub has: u32,
-    /// What it is to have.
+    /// The target count.
     pub want: u32,
-    /// The most that it may have; below `has` it keeps what it has.
+    /// Upper limit. A bin already above it keeps what it has.
     pub cap: u32,
-    /// Of equals, the lowest gets first and gives last.
+    /// Tie-breaker: the lowest receives first and gives last.
     pub tie: (u64, u64, u64),
 }
 
@@ -19,8 +19,8 @@ impl Bin {
     }
 }
 
-/// Hands out `count`, each to the one that has the fewest: everybody below a level is filled up to it (or to his limit), and
-/// the rest goes, one each, to the first at that level. Returns what could not be handed out.
+/// Adds `count` as if each went to the emptiest bin. Fills all bins to a common level or their cap, then gives out the
+/// remainder one each. Returns the number that did not fit.
 pub(super) fn up(bins: &mut [Bin], count: u32) -> u32 {
     let count64 = u64::from(count);
     let cost = |level: u32, bins: &[Bin]| -> u64 { bins.iter().map(|b| u64::from(b.at(level) - b.has)).sum() };
@@ -40,13 +40,13 @@ pub(super) fn up(bins: &mut [Bin], count: u32) -> u32 {
         b.want = b.at(low);
     }
     let mut open: Vec<&mut Bin> = bins.iter_mut().filter(|b| b.want == low && b.cap > low).collect();
-    // If anybody is left with room, they are more than the rest: else the level would be higher.
+    // If any bins have room, they outnumber the remainder, or the level would be higher.
     let given = usize::try_from(rest).unwrap_or(usize::MAX).min(open.len());
     first(&mut open, given, |b| b.tie, |b| b.want += 1);
     u32::try_from(rest).unwrap_or(u32::MAX) - u32::try_from(given).unwrap_or(u32::MAX)
 }
 
-/// Takes `count` away, each from the one that has the most; all of it, if there is less.
+/// Removes up to `count`, as if each came from the fullest bin.
 pub(super) fn down(bins: &mut [Bin], count: u32) {
     let gain = |level: u32, bins: &[Bin]| -> u64 { bins.iter().map(|b| u64::from(b.has.saturating_sub(level))).sum() };
     let (mut low, mut high) = (0, bins.iter().map(|b| b.has).max().unwrap_or(0));
@@ -70,7 +70,7 @@ pub(super) fn down(bins: &mut [Bin], count: u32) {
     first(&mut open, rest, |b| std::cmp::Reverse(b.tie), |b| b.want -= 1);
 }
 
-/// Does `what` to the `n` first of `them` by `key`, without sorting them all.
+/// Applies `what` to the `n` lowest bins by `key`, without a full sort.
 fn first<K: Ord>(them: &mut [&mut Bin], n: usize, key: impl Fn(&Bin) -> K, what: impl Fn(&mut Bin)) {
     if n == 0 {
         return;

@@ -1,4 +1,4 @@
-//! Why a slot has no place, for the user's eyes.
+//! Explains to the user why slots are unplaced.
 
 use super::{
     PlacementPlan, PlacementRequest,
@@ -6,7 +6,7 @@ use super::{
 };
 use model::spec::Mode;
 
-/// What a plan lacks: which filter excluded how many nodes, and what to try. `None`: nothing.
+/// Describes how many nodes each filter excluded, with a hint. Returns `None` if the plan is complete.
 pub fn problem(plan: &PlacementPlan, ask: &PlacementRequest<'_>) -> Option<String> {
     let nobody = ask.mode == Mode::Global && plan.wanted == 0;
     if plan.unplaced == 0 && !nobody {
@@ -24,7 +24,7 @@ pub fn problem(plan: &PlacementPlan, ask: &PlacementRequest<'_>) -> Option<Strin
             _ => text.push_str(&format!(", {told} {nodes}")),
         }
     }
-    // What excluded most is most worth a change; of equals the first one.
+    // Base the hint on the filter that excluded the most nodes; the first wins a tie.
     let most = plan.excluded.iter().rev().max_by_key(|(_, nodes)| *nodes);
     let hint = most.map_or("netctl node ls".to_owned(), |(filter, _)| hint(*filter, ask));
     Some(model::hint::inline(&text, &hint))

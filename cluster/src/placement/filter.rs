@@ -1,4 +1,4 @@
-//! What keeps a node from having slots, or more of them.
+//! The filters that limit how many slots a node may have.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use model::spec::Resources;
 use super::{CandidateNode, PlacementRequest, constraint::Constraint};
 use crate::fault_injection::{self, Mutant};
 
-/// A reason, in the order in which they are looked at. Numbers are places in the lists of the request.
+/// Why a node is excluded, in evaluation order. The numbers index the request's lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Filter {
     /// It is down.
@@ -26,13 +26,13 @@ pub enum Filter {
     Apart(usize),
     /// A service holds a port there.
     HostPorts,
-    /// As many slots of this service as may be there.
+    /// The service's limit per node is reached.
     PerNode,
-    /// As many tasks as may be there.
+    /// The node's task limit is reached.
     MaxTasks,
     /// A service that comes first is not placed.
     After(usize),
-    /// It has not told what it has.
+    /// The node has not reported its capacity.
     Untold,
     /// Too little CPU is left.
     Cpu,
@@ -41,29 +41,30 @@ pub enum Filter {
 }
 
 impl Filter {
-    /// Whether it tells which nodes a service is meant for: a global service lacks nothing on the others.
+    /// Whether this filter defines the service's intended nodes. A global service is not missing a task on nodes that
+    /// it excludes.
     pub(super) fn is_meant(self) -> bool {
         matches!(self, Filter::Health | Filter::Availability | Filter::Constraint(_))
     }
 }
 
-/// What a node may have.
+/// How many of a service's slots a node may have.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeCapacity {
-    /// Of what runs there, so much may stay.
+    /// Existing slots that may stay.
     pub(super) keeps: u32,
-    /// The most that it may have in all; below `keeps`: no more than it keeps.
+    /// Maximum total. If it is below `keeps`, the node just gets no new slots.
     pub(super) cap: u32,
-    /// Why no more than that.
+    /// The filter that sets `cap`.
     pub(super) limit: Filter,
 }
 
-/// The filters of a request, read once.
+/// A request's filters, parsed once.
 #[derive(Debug)]
 pub(super) struct Filters<'a> {
     ask: &'a PlacementRequest<'a>,
     constraints: Vec<Option<Constraint>>,
-    /// Most slots on one node, and why.
+    /// The service's own limit per node, and the filter that sets it.
     own: (u32, Filter),
     after: Option<usize>,
 }
@@ -85,7 +86,7 @@ impl<'a> Filters<'a> {
         }
         Filters {
             ask,
-            // One that cannot be read was refused before it came here; if one did, it holds for nobody.
+            // Validation rejects malformed constraints earlier. Should one get here, it matches no node.
             constraints: spec.constraints.iter().map(|c| Constraint::parse(c).ok()).collect(),
             own,
             after: ask.after.iter().position(|o| o.placed.is_none_or(|p| p.is_empty())),
@@ -103,7 +104,7 @@ impl<'a> Filters<'a> {
         self.constraints.iter().position(fails)
     }
 
-    /// What a node may have that has `had` slots now.
+    /// The capacity of a node that now has `had` slots.
     pub(super) fn look(&self, host: &CandidateNode<'_>, had: u32) -> NodeCapacity {
         let nothing = |limit| NodeCapacity {
             keeps: 0,
@@ -121,7 +122,7 @@ impl<'a> Filters<'a> {
         let constraint = self.broken(host.id, node).map(Filter::Constraint);
         let taken = self.ask.taken.get(&host.id);
         let taken = taken.is_some_and(|t| !t.is_disjoint(&self.ask.host_ports));
-        // What runs on a paused node must leave it all the same, if something else says so.
+        // These filters evict slots even from a paused node.
         let leaves = constraint.or(taken.then_some(Filter::HostPorts));
         if let Some(limit) = leaves {
             return nothing(if paused { Filter::Availability } else { limit });
@@ -183,7 +184,7 @@ pub(super) fn tally(limits: impl Iterator<Item = Filter>) -> Vec<(Filter, u32)> 
     count.into_iter().collect()
 }
 
-/// A filter beside the request that it belongs to, in words.
+/// Displays a filter with the details from its request.
 pub(super) struct FilterMessage<'a>(pub(super) Filter, pub(super) &'a PlacementRequest<'a>);
 
 impl fmt::Display for FilterMessage<'_> {

@@ -1,27 +1,28 @@
-//! Where the slots of a service go: a pure function of what runs and of the nodes there are.
+//! Places a service's slots, as a pure function of the current placement and the nodes.
 //!
-//! **Filters**, in this order; a node that has no place for a slot is told of by the first one that says no:
+//! **Filters** run in this order. The first one that rejects a node is reported as the reason.
 //!
-//! 1. *health*: not down. What runs there moves.
-//! 2. *availability*: active. Of a drained node what runs moves, a paused one keeps it.
-//! 3. *avoid*: the service's restarts there are not used up. Looked at for new slots.
-//! 4. *constraints*: all hold ([`expr`]). What runs where one does not hold any more moves.
-//! 5. *near* and *apart*: tasks of the services named there, or none. Looked at for new slots; a service that is apart
-//!    from itself has one slot a node.
-//! 6. *host ports*: free of other services, or what runs there moves; one slot a node.
-//! 7. *slots*: `max_per_node` of this service (what is above it moves), `max_tasks` of the node (for new slots).
-//! 8. *after*: each service named there is placed. Looked at for new slots.
-//! 9. *reservations*: the node has told its capacity, and enough is left, also by what goes on there until it runs
-//!    elsewhere. Looked at for new slots.
+//! 1. *health*: the node is not down. Otherwise its slots move.
+//! 2. *availability*: the node is active. Slots move off a drained node and stay on a paused one.
+//! 3. *avoid*: the service has not used up its restarts there. New slots only.
+//! 4. *constraints*: all hold. Otherwise the slots move.
+//! 5. *near* and *apart*: the named services are present, or absent. New slots only. A service that is apart from
+//!    itself gets one slot per node.
+//! 6. *host ports*: no other service holds them. Otherwise the slots move. One slot per node.
+//! 7. *slots*: the service's `max_per_node` (the excess moves) and the node's `max_tasks` (new slots only).
+//! 8. *after*: every named service is placed. New slots only.
+//! 9. *reservations*: the node has reported its capacity and has enough left, counting slots that are moving away. New
+//!    slots only.
 //!
-//! **Strategies** choose among what is left. *Spread*: the node with the fewest tasks of this service, then the fewest in
-//! all, then the lowest id. *Binpack*: the fullest with room: by its reserved share, then its tasks, then the lowest id.
-//! *Random*: by a number drawn from the service's name. Before any of them, slots are spread over the values of the
-//! labels in `spread`, the first label first; nodes without the label are one more value.
+//! Slots are first spread over the values of the labels in `spread`, in order. Nodes without a label form one more
+//! group. Then the **strategy** chooses:
 //!
-//! What runs stays where it is: a change moves only slots that may not stay; a smaller service gives up the highest slots
-//! of the fullest nodes (*binpack*: of the emptiest; *random*: the highest of all). The cost counts nodes and ranges, not
-//! tasks (but for drawing *random* numbers).
+//! - *spread*: the fewest tasks of this service, then the fewest in total, then the lowest id.
+//! - *binpack*: the fullest node with room, by reserved share, then by tasks, then the lowest id.
+//! - *random*: a draw seeded by the service's name.
+//!
+//! Only slots that may not stay are moved. Scaling down removes the highest slots of the fullest nodes (*binpack*: of
+//! the emptiest; *random*: the highest overall). The cost grows with nodes and ranges, not tasks, except for *random*.
 
 pub mod constraint;
 mod even_spread;
@@ -47,21 +48,18 @@ pub use filter::Filter;
 pub use rebalance::rebalance;
 pub use replace_lost_node::{NodeBoard, Refill};
 
-/// Highest number of a node that can have slots of global services: numbers above are of tasks that take over during
-/// updates.
+/// The highest node id that can run global services. Higher slot numbers are surge slots.
 pub const MAX_GLOBAL: u64 = 999_999_999;
 
-/// What is on a node.
+/// The tasks on a node, and their reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeLoad {
-    /// Tasks.
     pub tasks: u64,
-    /// What they reserve.
     pub reserved: Resources,
 }
 
 impl NodeLoad {
-    /// So many more tasks that reserve so much each.
+    /// Adds `tasks` that reserve `each`.
     pub fn add(&mut self, tasks: u32, each: Resources) {
         let n = u64::from(tasks);
         self.tasks = self.tasks.saturating_add(n);
@@ -70,7 +68,7 @@ impl NodeLoad {
         self.reserved.memory = sum(self.reserved.memory, each.memory);
     }
 
-    /// So many fewer.
+    /// Removes `tasks` that reserve `each`.
     pub fn sub(&mut self, tasks: u32, each: Resources) {
         let n = u64::from(tasks);
         self.tasks = self.tasks.saturating_sub(n);
@@ -83,37 +81,30 @@ impl NodeLoad {
 /// A node as placement sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct CandidateNode<'a> {
-    /// Which.
     pub id: NodeId,
-    /// As the log knows it.
     pub node: &'a Node,
-    /// Tasks of other services on it, and of this one those that go on there until they run elsewhere.
+    /// The load of other services, plus this service's slots that are moving away.
     pub others: NodeLoad,
-    /// Restarts of this service there are used up for now.
+    /// The service has used up its restarts on this node for now.
     pub avoid: bool,
 }
 
-/// Another service, as placement looks at it.
+/// A service named in `near`, `apart` or `after`.
 #[derive(Debug, Clone, Copy)]
 pub struct OtherService<'a> {
-    /// Which.
     pub name: &'a Name,
-    /// Whether there is one.
     pub exists: bool,
     /// Where its slots are; `None`: nowhere.
     pub placed: Option<&'a Placed>,
 }
 
-/// What is to be placed.
+/// A service to place.
 #[derive(Debug, Clone)]
 pub struct PlacementRequest<'a> {
-    /// Service.
     pub service: &'a Name,
-    /// Replicated or global.
     pub mode: Mode,
     /// Slots, if it is replicated.
     pub replicas: u32,
-    /// Which nodes.
     pub spec: &'a PlacementSpec,
     /// The services of `spec.near`.
     pub near: Vec<OtherService<'a>>,
@@ -128,7 +119,7 @@ pub struct PlacementRequest<'a> {
 }
 
 impl<'a> PlacementRequest<'a> {
-    /// So many slots of a service, on any node.
+    /// A request for `replicas` slots, without related services or host ports.
     pub fn new(service: &'a Name, spec: &'a PlacementSpec, replicas: u32) -> PlacementRequest<'a> {
         PlacementRequest {
             service,
@@ -144,19 +135,17 @@ impl<'a> PlacementRequest<'a> {
     }
 }
 
-/// Slots that go on elsewhere.
+/// Slots that move between two nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotMove {
-    /// Where they were.
     pub from: NodeId,
-    /// Where they are to be; `None`: no node has a place for them.
+    /// `None` if no node can take them.
     pub to: Option<NodeId>,
-    /// Which.
     pub slots: SlotSet,
 }
 
 impl SlotMove {
-    /// What lies between two placements of one service.
+    /// The moves that turn `before` into `after`.
     pub fn between(before: &Placed, after: &Placed) -> Vec<SlotMove> {
         let flat = |placed: &Placed| {
             let mut all: Vec<((u32, u32), NodeId)> = placed
@@ -176,7 +165,7 @@ impl SlotMove {
     }
 }
 
-/// Adds a move; to the last one, if it goes the same way.
+/// Appends a move, merging it with the last one if the nodes are the same.
 fn tell(out: &mut Vec<SlotMove>, more: SlotMove) {
     match out.last_mut() {
         Some(m) if m.from == more.from && m.to == more.to => m.slots = slots::union(&m.slots, &more.slots),
@@ -184,41 +173,40 @@ fn tell(out: &mut Vec<SlotMove>, more: SlotMove) {
     }
 }
 
-/// What comes of it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PlacementPlan {
-    /// Where the slots are to be.
+    /// The new placement.
     pub placed: Placed,
-    /// Slots that ran and are not given up, but may not stay where they are; by slot.
+    /// Existing slots that are still wanted but must leave their node, sorted by slot.
     pub moves: Vec<SlotMove>,
-    /// Slots that there should be.
+    /// The desired number of slots.
     pub wanted: u32,
     /// Slots without a node.
     pub unplaced: u32,
-    /// If there are some, or nothing at all is wanted of a global service: nodes that each filter excluded, in the
-    /// filters' order.
+    /// The number of nodes that each filter excluded, in filter order. Set only if slots are unplaced, or a global
+    /// service matches no node.
     pub excluded: Vec<(Filter, u32)>,
 }
 
-/// A node while it is filled.
+/// A node's working state during placement.
 #[derive(Debug, Clone, Copy)]
 struct FilledNode<'a> {
     host: &'a CandidateNode<'a>,
     /// Slots that stay.
     has: u32,
-    /// The most that it may have in all.
+    /// Maximum total.
     cap: u32,
-    /// What it is to have.
+    /// The target count.
     want: u32,
-    /// What it had, if all is placed anew: of equals, who had more gets first, so that less moves.
+    /// Its count before a rebalance. Breaks ties in favour of nodes that had more, so that fewer slots move.
     liked: u32,
-    /// What keeps it from having more than `cap`.
+    /// The filter that sets `cap`.
     limit: Filter,
 }
 
-/// Places a service anew; `before` is where its slots are.
+/// Computes a service's placement from its current one, `before`.
 ///
-/// `hosts` is sorted by id and names every node; what is placed on others is moved.
+/// `hosts` must list every node, sorted by id. Slots on unlisted nodes are moved.
 pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>) -> PlacementPlan {
     let filters = filter::Filters::new(ask);
     if ask.mode == Mode::Global {
@@ -307,7 +295,7 @@ pub fn may_have(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32, 
     verdict.keeps.max(verdict.cap) >= want
 }
 
-/// One slot on each node that may have one: its number is the node's.
+/// Places one slot on each eligible node, numbered by the node's id.
 fn global(before: &Placed, hosts: &[CandidateNode<'_>], filters: &filter::Filters<'_>) -> PlacementPlan {
     let mut plan = PlacementPlan::default();
     let mut limits = Vec::new();
@@ -322,7 +310,7 @@ fn global(before: &Placed, hosts: &[CandidateNode<'_>], filters: &filter::Filter
             plan.placed.insert(host.id, SlotSet(vec![(slot, slot)]));
             continue;
         }
-        // A node that it is not meant for lacks nothing.
+        // A node that the service is not intended for does not count as unplaced.
         if !verdict.limit.is_meant() {
             plan.unplaced += 1;
         }
@@ -337,7 +325,7 @@ fn global(before: &Placed, hosts: &[CandidateNode<'_>], filters: &filter::Filter
     plan
 }
 
-/// From where to where: `lost` (sorted by slot, up to slot `last`) meets `given` (ascending).
+/// Derives moves by merging `lost` (up to slot `last`) with `given`. Both are sorted by slot.
 fn moves(lost: &[((u32, u32), NodeId)], given: &[((u32, u32), NodeId)], last: u32) -> Vec<SlotMove> {
     let mut out: Vec<SlotMove> = Vec::new();
     let mut at = 0;

@@ -1,4 +1,4 @@
-//! Moving what runs, when somebody asks for it.
+//! Rebalances running slots on request.
 
 use model::{
     intent::{Availability, Placed, SlotSet},
@@ -7,8 +7,8 @@ use model::{
 
 use super::{CandidateNode, FilledNode, PlacementPlan, PlacementRequest, filter, moves, place, slots, strategy};
 
-/// Places a service as if nothing ran, as far as at most `budget` slots that could stay have to move for it; then as
-/// [`place`]. What no other node has room for stays. Global and random placements have nothing to even out.
+/// Like [`place`], but also moves up to `budget` slots towards a fresh placement. Slots that fit nowhere else stay.
+/// Global and random placements are not rebalanced.
 pub fn rebalance(
     before: &Placed,
     hosts: &[CandidateNode<'_>],
@@ -24,7 +24,7 @@ pub fn rebalance(
         .iter()
         .map(|host| {
             let had = now.placed.get(&host.id).map_or(0, SlotSet::len);
-            // A node that is not given any may keep what it has; all others are as good as new.
+            // A node that takes no new slots may keep its own. All others start empty.
             let active = host.node.availability == Availability::Active && !host.avoid;
             let verdict = filters.look(host, if active { 0 } else { had });
             FilledNode {
@@ -40,7 +40,7 @@ pub fn rebalance(
     let count = now.placed.values().map(SlotSet::len).sum();
     strategy::fill(&mut ideal, ask, count);
 
-    // Who has too much gives to who has too little, the most uneven first, in so many steps as are allowed.
+    // Move slots from nodes above their target to nodes below it, largest difference first, within the budget.
     let has = |f: &FilledNode<'_>| now.placed.get(&f.host.id).map_or(0, SlotSet::len);
     let mut givers: Vec<(u32, usize)> = Vec::new();
     let mut takers: Vec<(u32, usize)> = Vec::new();

@@ -1,8 +1,7 @@
-//! What dead nodes had, given to others without every node being looked at closely for each service.
+//! A fast path that reassigns the slots of dead nodes.
 //!
-//! [`place`](super::place) pictures all nodes for one service. When a node dies, hundreds of services lose a slot or two
-//! at once, and the picture is the same for all of them but for what they have themselves: the [`Board`] is drawn once.
-//! What comes of it is what `place` would say; where that is not cheap to know, it is left to `place`.
+//! `place` evaluates every node for one service. A death takes a slot or two from hundreds of services at once, so they
+//! share one `NodeBoard` instead. The result equals that of `place`, which still handles the difficult cases.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +14,14 @@ use model::{
 use super::{CandidateNode, NodeLoad, PlacementRequest, filter::Filters, slots};
 use crate::fault_injection::{self, Mutant};
 
-/// Slots that are given one by one; for more of them [`place`](super::place) is quicker.
+/// Maximum slots to assign one by one. For more, `place` is faster.
 const FEW: u32 = 8;
 
-/// All nodes and what is on them, for as long as only placements change.
+/// All nodes and their loads. Valid while only placements change.
 #[derive(Debug)]
 pub struct NodeBoard {
     nodes: Vec<BoardNode>,
-    /// Of constraints that services have in common: on which of the nodes all hold.
+    /// Caches which nodes satisfy each set of constraints.
     holds: BTreeMap<Vec<String>, Vec<bool>>,
 }
 
@@ -30,24 +29,22 @@ pub struct NodeBoard {
 struct BoardNode {
     id: NodeId,
     down: bool,
-    /// What runs there may stay, for all that the node itself says.
+    /// The node's own state lets existing slots stay.
     stays: bool,
-    /// It takes more, for all that the node itself says.
+    /// The node's own state lets it take new slots.
     takes: bool,
     load: NodeLoad,
 }
 
-/// What is to change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refill {
     /// Dead nodes that had slots.
     pub gone: Vec<NodeId>,
-    /// Who gets which, by id.
+    /// The new slots of each node, sorted by node id.
     pub given: Vec<(NodeId, SlotSet)>,
 }
 
 impl NodeBoard {
-    /// As things are.
     pub fn new(nodes: &BTreeMap<NodeId, Node>, loads: &BTreeMap<NodeId, NodeLoad>) -> NodeBoard {
         let mut loads = loads.iter().peekable();
         let seen = nodes.iter().map(|(id, node)| {
@@ -67,16 +64,17 @@ impl NodeBoard {
         }
     }
 
-    /// What is on a node has changed.
+    /// Updates a node's load.
     pub fn set(&mut self, node: NodeId, load: NodeLoad) {
         if let Ok(at) = self.nodes.binary_search_by_key(&node, |s| s.id) {
             self.nodes[at].load = load;
         }
     }
 
-    /// Gives a service's slots on dead nodes to others. `None`: that is not all that is to be done, or it is not simple.
+    /// Reassigns a service's slots from dead nodes. Returns `None` if this shortcut does not apply; use `place`.
     ///
-    /// `nodes` are those that the board was drawn of; `avoid` are nodes where the service's restarts are used up.
+    /// `nodes` must be those that the board was built from. `avoid` lists nodes where the service has used up its
+    /// restarts.
     pub fn refill(
         &mut self,
         nodes: &BTreeMap<NodeId, Node>,

@@ -27,7 +27,7 @@ pub fn minus(a: &SlotSet, b: &SlotSet) -> SlotSet {
             }
             cuts.next();
         }
-        // At the very end of the numbers nothing is left behind a cut that reaches it.
+        // A cut that reaches the largest number leaves no remainder after it.
         let cut_off = cuts.peek().is_some_and(|(cut, end)| cut <= to && end >= to);
         if at <= *to && !cut_off {
             out.push((at, *to));
@@ -87,7 +87,6 @@ pub struct SlotQueue {
 }
 
 impl SlotQueue {
-    /// These.
     pub fn new(slots: SlotSet) -> SlotQueue {
         SlotQueue { ranges: slots.0, at: 0 }
     }
@@ -114,7 +113,7 @@ impl SlotQueue {
     }
 }
 
-/// All but the highest `n`, and those.
+/// Splits a set into the rest and its highest `n` slots.
 pub fn split_highest(set: &SlotSet, n: u32) -> (SlotSet, SlotSet) {
     let stays = set.len().saturating_sub(n);
     let mut queue = SlotQueue::new(set.clone());

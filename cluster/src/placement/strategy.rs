@@ -1,4 +1,4 @@
-//! Which of the nodes that are left.
+//! The strategies that choose among eligible nodes: spread, binpack and random.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,7 +14,7 @@ use super::{
     even_spread::{self, Bin},
 };
 
-/// Hands out `count` slots. Returns what could not be handed out.
+/// Assigns `count` slots. Returns the number that did not fit.
 pub(super) fn fill(fills: &mut [FilledNode<'_>], ask: &PlacementRequest<'_>, count: u32) -> u32 {
     let keys = keys(ask);
     let open: Vec<usize> = (0..fills.len()).filter(|i| fills[*i].cap > fills[*i].has).collect();
@@ -30,14 +30,14 @@ pub(super) fn drain(fills: &mut [FilledNode<'_>], ask: &PlacementRequest<'_>, pl
     over(fills, having, &keys(ask), count, ask, &mut Direction::Down(placed));
 }
 
-/// More, or fewer of what is placed.
+/// Whether slots are being added or removed.
 enum Direction<'p> {
     Up,
     Down(&'p Placed),
 }
 
 fn keys(ask: &PlacementRequest<'_>) -> Vec<NodeAttribute> {
-    // What cannot be read was refused before.
+    // Validation has already rejected malformed keys.
     ask.spec
         .spread
         .iter()
@@ -73,7 +73,7 @@ fn over(
                 has,
                 want: has,
                 cap: sum(|f| f.cap.max(f.has)),
-                // The emptier per node, as whole numbers.
+                // Prefer the group with the lower load per node, in integer arithmetic.
                 tie: (
                     unliked(sum(|f| f.liked)),
                     others.saturating_mul(1000) / nodes.len().max(1) as u64,
@@ -96,7 +96,7 @@ fn over(
     left
 }
 
-/// Lower for what is liked more.
+/// A sort key that puts higher `liked` first.
 fn unliked(liked: u32) -> u64 {
     u64::from(u32::MAX - liked)
 }
@@ -137,7 +137,7 @@ fn leaf(
     }
 }
 
-/// How full a node is with what stays on it: its reserved share in millionths, its tasks.
+/// A node's reserved share in millionths and its task count, including the slots that stay.
 fn fullness(f: &FilledNode<'_>, each: Resources) -> (u64, u64) {
     let mut load = f.host.others;
     load.add(f.has.max(f.liked), each);
@@ -153,7 +153,7 @@ fn fullness(f: &FilledNode<'_>, each: Resources) -> (u64, u64) {
     (share, load.tasks)
 }
 
-/// The fullest that has room gets all that it can.
+/// Fills the fullest node with room first.
 fn pack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, each: Resources) -> u32 {
     nodes.sort_by_cached_key(|i| (Reverse(fullness(&fills[*i], each)), fills[*i].host.id));
     for i in nodes {
@@ -165,7 +165,7 @@ fn pack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, eac
     count
 }
 
-/// The emptiest gives first, so that fewer nodes are in use.
+/// Removes from the emptiest node first, so that fewer nodes stay in use.
 fn unpack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, each: Resources) -> u32 {
     nodes.sort_by_cached_key(|i| (fullness(&fills[*i], each), Reverse(fills[*i].host.id)));
     for i in nodes {
@@ -177,7 +177,7 @@ fn unpack(fills: &mut [FilledNode<'_>], mut nodes: Vec<usize>, mut count: u32, e
     0
 }
 
-/// Each slot goes to a node drawn for it, as if by chance, but the same on every manager.
+/// Assigns each slot to a pseudo-random node, identically on every manager.
 fn draw(fills: &mut [FilledNode<'_>], mut open: Vec<usize>, count: u32, service: &Name) -> u32 {
     let seed = seed(service);
     let begun: u32 = open.iter().map(|i| fills[*i].has).fold(0, u32::saturating_add);
@@ -196,7 +196,7 @@ fn draw(fills: &mut [FilledNode<'_>], mut open: Vec<usize>, count: u32, service:
     0
 }
 
-/// The highest slots of all go.
+/// Removes the highest slots overall.
 fn highest(fills: &mut [FilledNode<'_>], nodes: &[usize], placed: &Placed, mut count: u32) {
     let mut ranges: Vec<(u32, u32, usize)> = Vec::new();
     for i in nodes {
@@ -220,7 +220,7 @@ fn seed(name: &Name) -> u64 {
     name.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// The finaliser of SplitMix64: near numbers become far ones.
+/// The SplitMix64 finaliser, which scatters nearby inputs.
 fn mix(n: u64) -> u64 {
     let n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

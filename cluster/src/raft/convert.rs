@@ -1,7 +1,7 @@
-//! Between our types and the library's.
+//! Converts between our Raft types and the library's.
 //!
-//! A change of voters travels in an entry's `context`, in our codec; the library writes protobuf into `data` when a change
-//! is proposed and never reads it again, so `data` is dropped on the way out and left empty on the way in.
+//! A membership change travels in an entry's `context`, in our own encoding. The library also writes protobuf into
+//! `data` but never reads it, so `data` is dropped.
 
 use raft::eraftpb as pb;
 
@@ -29,7 +29,7 @@ pub(super) fn conf_change(change: &ConfChange) -> pb::ConfChangeV2 {
     out
 }
 
-/// `None`: a context that is not ours; the entry was not made by us.
+/// Returns `None` if the entry's context is not in our encoding.
 pub(super) fn entry_out(mut e: pb::Entry) -> Option<Entry> {
     let body = match e.get_entry_type() {
         pb::EntryType::EntryNormal if e.data.is_empty() => EntryBody::Empty,
@@ -147,10 +147,10 @@ const KINDS: [(MessageKind, pb::MessageType); 13] = [
     (MessageKind::ReadIndexReply, pb::MessageType::MsgReadIndexResp),
 ];
 
-/// `None`: a kind that stays on this node.
+/// Returns `None` for message kinds that are local to this node.
 pub(super) fn message_out(mut m: pb::Message) -> Option<Message> {
     let kind = KINDS.iter().find(|k| k.1 == m.get_msg_type())?.0;
-    // A question for a read carries its context in an entry without term and index.
+    // A read-index request carries its context in an entry without term and index.
     let (entries, context) = match kind {
         MessageKind::ReadIndex | MessageKind::ReadIndexReply => {
             let first = m.take_entries().into_iter().next();

@@ -7,8 +7,8 @@ use super::{
     message::{Conf, HardState, Snapshot},
 };
 
-/// The log as the library reads it: in memory from the last compaction on. What is here is on disk too, except between
-/// a `Ready` and its write.
+/// The library's storage: the entries since the last compaction, in memory. They are also on disk, except while a
+/// `Ready` awaits its write.
 pub(super) struct MemoryLog {
     pub(super) hard: HardState,
     pub(super) conf: Conf,
@@ -16,7 +16,7 @@ pub(super) struct MemoryLog {
     base: (u64, u64),
     entries: VecDeque<pb::Entry>,
     snapshot: Option<Arc<Snapshot>>,
-    /// Somebody needs a snapshot that is newer than `snapshot`.
+    /// A member needs a snapshot newer than `snapshot`.
     pub(super) wanted: Cell<bool>,
 }
 
@@ -59,7 +59,7 @@ impl MemoryLog {
         self.entries.get(at).cloned()
     }
 
-    /// Appends; what stands at the same index or behind is replaced.
+    /// Appends entries, replacing any at the same or a later index.
     pub(super) fn append(&mut self, entries: Vec<pb::Entry>) {
         if let Some(first) = entries.first() {
             let keep = first.index.saturating_sub(self.first());
@@ -68,7 +68,7 @@ impl MemoryLog {
         self.entries.extend(entries);
     }
 
-    /// Starts anew behind a snapshot that a leader sent.
+    /// Replaces the log with a leader's snapshot.
     pub(super) fn install(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.index, snapshot.term);
         self.entries.clear();
@@ -77,7 +77,7 @@ impl MemoryLog {
         self.snapshot = Some(Arc::new(snapshot));
     }
 
-    /// Keeps a snapshot made here, for those who are far behind.
+    /// Keeps a local snapshot for followers that lag far behind.
     pub(super) fn keep(&mut self, snapshot: Arc<Snapshot>) {
         self.snapshot = Some(snapshot);
         self.wanted.set(false);
@@ -148,7 +148,7 @@ impl Storage for MemoryLog {
 
     fn snapshot(&self, request_index: u64, to: u64) -> Result<pb::Snapshot> {
         match &self.snapshot {
-            // One from before it became a member would be thrown away there.
+            // The recipient would discard a snapshot from before it became a member.
             Some(s) if s.index >= request_index && s.index >= self.base.0 && s.conf.contains(to) => {
                 Ok(convert::snapshot_in(s))
             }

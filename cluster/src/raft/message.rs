@@ -1,5 +1,5 @@
-//! What Raft says and writes, in types of our own: no octet from the network or the disk ever reaches the library's
-//! protobuf parser (RUSTSEC-2024-0437), and another library can take its place.
+//! Our own types for Raft's messages and entries. They keep bytes from the network or disk away from the library's
+//! protobuf parser (RUSTSEC-2024-0437), and make the library replaceable.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,11 +10,9 @@ pub struct Entry {
     pub term: u64,
     /// Place in the log, from 1.
     pub index: u64,
-    /// What it holds.
     pub body: EntryBody,
 }
 
-/// Body of an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryBody {
     /// A new leader's first entry.
@@ -25,30 +23,26 @@ pub enum EntryBody {
     Conf(ConfChange),
 }
 
-/// A change of voters. More than one step goes through joint consensus; none leaves it.
+/// A membership change. Several steps enter joint consensus; an empty change leaves it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ConfChange {
     /// Steps, carried out at once.
     pub steps: Vec<(ConfStep, u64)>,
 }
 
-/// What becomes of a member.
+/// A member's new status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfStep {
-    /// It votes.
     Voter,
     /// It gets the log and does not vote.
     Learner,
-    /// It is gone.
     Remove,
 }
 
-/// Who votes: the first record of a log, and part of every snapshot.
+/// Raft's membership. Stored in a log's first record and in every snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Conf {
-    /// Voters.
     pub voters: Vec<u64>,
-    /// Learners.
     pub learners: Vec<u64>,
     /// Voters of the configuration that is being left (joint consensus).
     pub outgoing: Vec<u64>,
@@ -67,7 +61,7 @@ impl Conf {
         }
     }
 
-    /// Whether the library can take it: it panics on what contradicts itself.
+    /// Whether it is consistent. The library panics otherwise.
     pub(super) fn is_sound(&self) -> bool {
         let distinct = |ids: &[u64]| {
             let mut sorted = ids.to_vec();
@@ -95,12 +89,12 @@ impl Conf {
     }
 }
 
-/// What a voter must not forget.
+/// The state that a voter must persist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HardState {
     /// Newest term seen.
     pub term: u64,
-    /// Whom it voted for in that term; 0: nobody.
+    /// The candidate voted for in that term, or 0.
     pub vote: u64,
     /// Highest index known to be committed.
     pub commit: u64,
@@ -113,57 +107,47 @@ pub struct Snapshot {
     pub index: u64,
     /// Its term.
     pub term: u64,
-    /// Who votes after it.
+    /// The membership as of `index`.
     pub conf: Conf,
     /// The state machine, encoded.
     pub data: Vec<u8>,
 }
 
-/// Kinds of messages that managers send each other. The library's others are local, or (proposals) go another way.
+/// The message kinds sent between managers. The library's other kinds are local, and proposals are forwarded
+/// separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageKind {
-    /// Entries.
     Append,
-    /// Answer to it.
     AppendReply,
     /// Asks for a vote.
     Vote,
-    /// Answer to it.
     VoteReply,
     /// Asks whether a vote would be given.
     PreVote,
-    /// Answer to it.
     PreVoteReply,
-    /// A snapshot.
     Snapshot,
-    /// The leader lives.
     Heartbeat,
-    /// Answer to it.
     HeartbeatReply,
-    /// Please make me, or another, leader.
+    /// Requests a leadership transfer.
     TransferLeader,
     /// Stand for election now.
     TimeoutNow,
     /// Asks for an index that a linearizable read must wait for.
     ReadIndex,
-    /// Answer to it.
     ReadIndexReply,
 }
 
 /// A message between managers. Which fields count depends on the kind (Ongaro, Raft thesis, figure 3.1 and 6.4).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// Kind.
     pub kind: MessageKind,
-    /// Sender.
     pub from: u64,
-    /// Receiver.
     pub to: u64,
     /// Sender's term.
     pub term: u64,
     /// Term of the entry at `index`.
     pub log_term: u64,
-    /// The entry before `entries`, or the one that is meant.
+    /// The index before `entries`, or the index that the message refers to.
     pub index: u64,
     /// Sender's commit index.
     pub commit: u64,
@@ -171,39 +155,34 @@ pub struct Message {
     pub commit_term: u64,
     /// Entries, contiguous.
     pub entries: Vec<Entry>,
-    /// Snapshot.
     pub snapshot: Option<Snapshot>,
     /// Index from which a snapshot is wanted; 0: none is.
     pub request_snapshot: u64,
-    /// Refused.
     pub reject: bool,
-    /// Where to try next.
+    /// The index at which the leader should retry.
     pub reject_hint: u64,
-    /// Carried back to the asker.
+    /// Echoed in the reply.
     pub context: Vec<u8>,
 }
 
-/// First octet of an encoded [`Message`].
+/// First byte of an encoded [`Message`].
 const FORMAT: u8 = 1;
 
-/// Why octets are no [`Message`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// Sent by a newer netd.
     #[error("a manager sent format {0}, this netd knows {FORMAT}; hint: upgrade this node")]
     Newer(u8),
-    /// Not what was sent.
     #[error("a manager's message cannot be read: {0}; hint: the same netd on all managers")]
     Malformed(String),
 }
 
 impl Message {
-    /// As octets for the wire.
     pub fn encode(&self) -> Result<Vec<u8>, MessageError> {
         postcard::to_extend(self, vec![FORMAT]).map_err(|e| MessageError::Malformed(e.to_string()))
     }
 
-    /// Reads [`Message::encode`]. What it says is checked when it is handled.
+    /// Only decodes. The content is validated when the message is handled.
     pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
         match bytes.split_first() {
             Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {

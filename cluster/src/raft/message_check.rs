@@ -1,17 +1,17 @@
-//! What may come in.
+//! Validates incoming Raft messages.
 
 use raft::StateRole;
 
 use super::{Message, MessageKind, RaftPeer};
 
 impl RaftPeer {
-    /// What the library takes for granted, and panics without.
+    /// Checks the assumptions whose violation would make the library panic.
     pub(super) fn admit(&self, m: &Message) -> Result<(), &'static str> {
         let log = &self.node.raft.raft_log;
         if m.from == 0 || m.from == self.id || m.to != self.id {
             return Err("it is not for this node");
         }
-        // The library takes a message without a term for one of its own, and cannot forward a request with one.
+        // The library treats a message without a term as local, and cannot forward a request that has one.
         if (m.term == 0) != matches!(m.kind, MessageKind::ReadIndex | MessageKind::TransferLeader) {
             return Err("it has no term, or one where there is none");
         }
@@ -35,8 +35,7 @@ impl RaftPeer {
             return Err("a snapshot where there is none, or none where there is one");
         }
         if m.term != 0 && m.term < self.node.raft.term {
-            // Of a leader or candidate that was: late, and no longer bound by what was agreed on since. The library passes
-            // it over.
+            // A message from an old term need not agree with later commits. The library ignores it.
             return Ok(());
         }
         let leads = self.node.raft.state == StateRole::Leader && m.term == self.node.raft.term;

@@ -1,6 +1,8 @@
-//! Raft: the managers agree on one log. The library (`raft` 0.7) decides, this module keeps it on a leash: our own types
-//! at every door, checks before it may panic, election jitter from a seed. Sans-IO: a shell ticks it, brings messages,
-//! writes what [`Peer::ready`] says and reports it by [`Peer::persisted`].
+//! A sans-IO wrapper around `raft` 0.7. It adds our own types, checks that prevent the library's panics, and seeded
+//! election jitter.
+//!
+//! The caller ticks it, delivers messages, writes what `RaftPeer::ready` returns, and confirms with
+//! `RaftPeer::persisted`.
 
 mod convert;
 mod memory_log;
@@ -26,75 +28,73 @@ pub use status::{Progress, RaftStatus};
 /// began with this manager as its only voter.
 pub const FOUNDER: u64 = 1;
 
-/// How a peer is set up.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// This node's id, from 1.
     pub id: u64,
-    /// A follower that hears nothing for this many ticks, and up to as many more, stands for election.
+    /// The election timeout is random, between this and twice this.
     pub election_ticks: usize,
-    /// The leader is heard every so many ticks.
+    /// Heartbeat interval.
     pub heartbeat_ticks: usize,
     /// Seed of the election jitter.
     pub seed: u64,
 }
 
-/// What was on disk.
+/// The state recovered from disk.
 #[derive(Debug, Clone, Default)]
 pub struct Start {
     /// Term, vote, commit.
     pub hard: HardState,
-    /// Who votes: as of the snapshot, or as the log began.
+    /// The membership as of the snapshot, or at the start of the log.
     pub conf: Conf,
     /// Index and term of the entry before the first.
     pub base: (u64, u64),
     /// Entries, contiguous.
     pub entries: Vec<Entry>,
-    /// Newest snapshot: the state machine stands there.
+    /// The newest snapshot, from which the state machine starts.
     pub snapshot: Option<Arc<Snapshot>>,
 }
 
-/// Why Raft did not do what was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// Another node leads, or nobody does.
     #[error("this manager does not lead{}; hint: ask the leader", leader.map(|l| format!(" (n{l} does)")).unwrap_or_default())]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader's Raft id, if known.
         leader: Option<u64>,
     },
-    /// Too much waits to be agreed on.
+    /// Too many entries are uncommitted.
     #[error("too many changes wait for a majority of the managers; try: netctl cluster members")]
     Overloaded,
     /// A message that no correct manager sends.
     #[error("a message from n{from} was refused: {why}; hint: the same netd on all managers")]
-    BadMessage {
-        /// From whom.
-        from: u64,
-        /// Why.
-        why: &'static str,
-    },
-    /// What was on disk contradicts itself.
+    BadMessage { from: u64, why: &'static str },
+    /// The state on disk is inconsistent.
     #[error("the log cannot be used: {0}; hint: join again after: netctl cluster leave --force")]
     BadStart(String),
-    /// A `Ready` is being written: nothing else may happen before [`Peer::persisted`].
+    /// A `Ready` is being written. Call `RaftPeer::persisted` first.
     #[error("a write is under way; hint: repeat it when that has ended")]
     Busy,
-    /// The library said no.
+    /// The library returned an error.
     #[error("Raft refused: {0}; try: netctl cluster members")]
     Refused(String),
 }
 
-/// What is to be done now, in this order: send `messages`, write `snapshot`, `entries` and `hard` (durably, if
-/// `must_sync`), read `snapshot` into the state machine, call [`Peer::persisted`], apply `committed` and what came after,
-/// call [`Peer::applied`].
+/// Work for the caller, in this order:
+///
+/// 1. Send `messages`.
+/// 2. Write `snapshot`, `entries` and `hard`, durably if `must_sync`.
+/// 3. Load `snapshot` into the state machine.
+/// 4. Call `RaftPeer::persisted`.
+/// 5. Apply `committed`, then the entries that `persisted` returned.
+/// 6. Call `RaftPeer::applied`.
 #[derive(Debug, Default)]
 pub struct Ready {
     /// May be sent before the write.
     pub messages: Vec<Message>,
     /// A leader's snapshot replaces all that was before.
     pub snapshot: Option<Snapshot>,
-    /// Entries to write; what stands at the same index or behind is replaced.
+    /// Entries to write, replacing any at the same or a later index.
     pub entries: Vec<Entry>,
     /// Hard state to write.
     pub hard: Option<HardState>,
@@ -106,7 +106,7 @@ pub struct Ready {
     pub reads: Vec<(u64, Vec<u8>)>,
 }
 
-/// What follows from a write that has ended.
+/// Work that follows a completed write.
 #[derive(Debug, Default)]
 pub struct After {
     /// To be sent now.
@@ -115,11 +115,11 @@ pub struct After {
     pub committed: Vec<Entry>,
 }
 
-/// Most octets of entries in one message.
+/// Maximum bytes of entries in one message.
 const MAX_MESSAGE: u64 = 1 << 20;
-/// Most messages to one follower under way.
+/// Maximum messages in flight to one follower.
 const MAX_INFLIGHT: usize = 256;
-/// Most octets that wait to be agreed on; more are refused as overload.
+/// Maximum uncommitted bytes. Further proposals are refused as overload.
 const MAX_UNCOMMITTED: u64 = 64 << 20;
 
 /// A voter or learner.
@@ -132,12 +132,12 @@ pub struct RaftPeer {
     /// Term, role and leader when the timeout was drawn.
     drawn_at: (u64, StateRole, u64),
     writing: Option<raft::Ready>,
-    /// A call to stand for election that came before the entries in front of it were written.
+    /// A `TimeoutNow` deferred until the entries before it are written.
     summons: Option<Message>,
 }
 
 impl RaftPeer {
-    /// A peer that goes on from what was on disk. The shell applies what [`Peer::ready`] hands out, from the snapshot on.
+    /// Resumes from disk. `ready` then yields the committed entries after the snapshot.
     pub fn new(options: &Options, start: Start) -> Result<RaftPeer, RaftError> {
         check_start(options, &start)?;
         let applied = start.snapshot.as_ref().map_or(start.base.0, |s| s.index);
@@ -182,7 +182,7 @@ impl RaftPeer {
         Ok(peer)
     }
 
-    /// A tick of the shell's clock has gone by.
+    /// Advances Raft's clock by one tick.
     pub fn tick(&mut self) -> Result<(), RaftError> {
         self.idle()?;
         if !self.has_unwritten() {
@@ -192,14 +192,14 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// Lets the followers know at once that the leader lives; nothing elsewhere.
+    /// Sends a heartbeat now. Does nothing unless this node leads.
     pub fn ping(&mut self) -> Result<(), RaftError> {
         self.idle()?;
         self.node.ping();
         Ok(())
     }
 
-    /// Stands for election at once: what the only voter does at its start.
+    /// Starts an election now, as a sole voter does at startup.
     pub fn campaign(&mut self) -> Result<(), RaftError> {
         self.idle()?;
         if self.has_unwritten() {
@@ -210,18 +210,16 @@ impl RaftPeer {
         done.map_err(|e| RaftError::Refused(e.to_string()))
     }
 
-    /// A message from another manager, whose identity the shell has checked. One that no correct manager sends is
-    /// refused and changes nothing.
+    /// Handles a message whose sender the caller has authenticated. An invalid message is refused without effect.
     pub fn handle(&mut self, m: &Message) -> Result<(), RaftError> {
         self.idle()?;
         self.admit(m)
             .map_err(|why| RaftError::BadMessage { from: m.from, why })?;
         let log = &self.node.raft.raft_log;
         match m.kind {
-            // Cannot be meant: votes are asked for after the write. As good as lost.
+            // Votes are requested only after the write, so this reply cannot be for us. Drop it.
             MessageKind::VoteReply | MessageKind::PreVoteReply if self.has_unwritten() => return Ok(()),
-            // Comes right behind the last entries; a change of voters among them would keep this node from standing until
-            // it is applied.
+            // Defer this: an unapplied membership change in the preceding entries would block the campaign.
             MessageKind::TimeoutNow if self.has_unwritten() || log.committed > log.applied() => {
                 self.summons = Some(m.clone());
                 return Ok(());
@@ -244,8 +242,8 @@ impl RaftPeer {
         }
     }
 
-    /// Proposes a command. It is agreed on when it comes back among the committed entries, and not before; if leadership
-    /// changes it may never come.
+    /// Proposes a command. It takes effect only when it returns as a committed entry, which a leader change may
+    /// prevent.
     pub fn propose(&mut self, command: Vec<u8>) -> Result<(), RaftError> {
         self.idle()?;
         self.leads()?;
@@ -262,7 +260,7 @@ impl RaftPeer {
         self.idle()?;
         self.leads()?;
         self.stays()?;
-        // The library would put an empty entry in its place and say nothing.
+        // The library would silently replace it with an empty entry.
         if self.changing() || (self.conf().outgoing.is_empty() == change.steps.is_empty()) {
             return Err(RaftError::Refused("another change of the managers is under way".into()));
         }
@@ -283,8 +281,8 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// Leads no more, and calls `heir` to stand for election: what a leader that is no voter any more must do at once,
-    /// because the library panics when it goes on.
+    /// Steps down and asks `heir` to campaign. A leader that is no longer a voter must do so at once, or the library
+    /// panics.
     pub fn step_down(&mut self, heir: Option<u64>) -> Result<(), RaftError> {
         self.idle()?;
         self.leads()?;
@@ -311,7 +309,7 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// A snapshot arrived there, or did not.
+    /// Reports whether a snapshot arrived.
     pub fn snapshot_sent(&mut self, id: u64, arrived: bool) -> Result<(), RaftError> {
         self.idle()?;
         let status = match arrived {
@@ -322,11 +320,11 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// What is to be done; `None`: nothing. After it, [`Peer::persisted`] comes before anything else.
+    /// Returns pending work, if any. The next call must then be `persisted`.
     pub fn ready(&mut self) -> Result<Option<Ready>, RaftError> {
         self.idle()?;
         if let Some(m) = self.summons.take() {
-            // All is written and applied now; one whose term is over is passed over.
+            // Everything is now written and applied. A message from a past term is ignored.
             let _ = self.handle(&m);
         }
         if !self.node.has_ready() {
@@ -341,8 +339,8 @@ impl RaftPeer {
             messages: messages(r.take_messages().into_iter().chain(early).collect()),
             snapshot: convert::snapshot_out(r.snapshot().clone()),
             entries: entries(r.entries().clone())?,
-            // The library tells a commit index once, in whatever comes next: a record of entries carries it in any case,
-            // or a restarted leader would not know who votes.
+            // The library reports a commit index only once. Store it with every batch of entries, or a restarted leader
+            // would not know the voters.
             hard: r
                 .hs()
                 .map(convert::hard_out)
@@ -359,7 +357,7 @@ impl RaftPeer {
         Ok(Some(out))
     }
 
-    /// What the last [`Ready`] said is written, durably if it asked for that.
+    /// Confirms that the last [`Ready`] is written, and synced if it required that.
     pub fn persisted(&mut self) -> Result<After, RaftError> {
         let Some(mut r) = self.writing.take() else {
             return Ok(After::default());
@@ -379,7 +377,7 @@ impl RaftPeer {
         if let Some(commit) = light.commit_index() {
             self.node.mut_store().hard.commit = commit;
         }
-        // The shell has put the snapshot into the state machine: that is applying it.
+        // The caller has loaded the snapshot, which counts as applying it.
         if let Some(index) = restored {
             self.node.advance_apply_to(index);
         }
@@ -391,7 +389,7 @@ impl RaftPeer {
         Ok(out)
     }
 
-    /// The state machine stands at `index`.
+    /// Confirms that the state machine has applied `index`.
     pub fn applied(&mut self, index: u64) -> Result<(), RaftError> {
         self.idle()?;
         let log = &self.node.raft.raft_log;
@@ -402,7 +400,7 @@ impl RaftPeer {
         Ok(())
     }
 
-    /// A committed change of voters takes effect; called when its entry is applied. Returns who votes now.
+    /// Applies a committed membership change along with its entry. Returns the new membership.
     pub fn apply_conf(&mut self, change: &ConfChange) -> Result<Conf, RaftError> {
         let conf = self
             .node
@@ -431,7 +429,7 @@ impl RaftPeer {
         self.node.store().term_at(index)
     }
 
-    /// Who votes, as of the last applied entry.
+    /// The membership as of the last applied entry.
     pub fn conf(&self) -> &Conf {
         &self.node.store().conf
     }
@@ -468,7 +466,7 @@ impl RaftPeer {
         Err(RaftError::NotLeader { leader })
     }
 
-    /// Whether leadership is not being handed over: what is proposed meanwhile would be dropped.
+    /// Fails during a leadership transfer, when proposals would be dropped.
     fn stays(&self) -> Result<(), RaftError> {
         match self.node.raft.lead_transferee {
             Some(to) => Err(RaftError::NotLeader { leader: Some(to) }),
@@ -476,8 +474,8 @@ impl RaftPeer {
         }
     }
 
-    /// The library draws its election timeout from the thread's own randomness at each change of term, role or leader.
-    /// That draw is replaced, so that a seed decides the whole run.
+    /// Replaces the library's election timeout with a seeded one, to keep runs deterministic. The library redraws it
+    /// from thread-local randomness whenever term, role or leader changes.
     fn settle(&mut self) {
         let raft = &self.node.raft;
         if self.drawn_at != (raft.term, raft.state, raft.leader_id) {

@@ -1,17 +1,14 @@
-//! What a peer knows of itself and, when it leads, of the others.
+//! Accessors for a Raft peer's status and its followers' progress.
 
 use raft::{ProgressState, StateRole};
 
 use super::{Entry, HardState, RaftPeer, convert};
 
-/// What a peer knows of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftStatus {
-    /// Term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader's Raft id, if known.
     pub leader: Option<u64>,
-    /// Whether this node does.
     pub leads: bool,
     /// Last entry, committed or not.
     pub last_index: u64,
@@ -19,13 +16,11 @@ pub struct RaftStatus {
     pub commit: u64,
     /// Last entry that was applied.
     pub applied: u64,
-    /// Voters.
     pub voters: Vec<u64>,
-    /// Learners.
     pub learners: Vec<u64>,
 }
 
-/// How far another member has come, as its leader knows.
+/// A member's replication progress, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
     /// Raft id.
@@ -42,7 +37,6 @@ impl RaftPeer {
         self.id
     }
 
-    /// Term, leader and so on.
     pub fn status(&self) -> RaftStatus {
         let raft = &self.node.raft;
         let conf = self.conf();
@@ -58,18 +52,17 @@ impl RaftPeer {
         }
     }
 
-    /// Term.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// Who leads, if known.
+    /// The leader's Raft id, if known.
     pub fn leader(&self) -> Option<u64> {
         let id = self.node.raft.leader_id;
         (id != 0).then_some(id)
     }
 
-    /// What must not be forgotten, as of the last write.
+    /// The hard state as of the last write.
     pub fn hard(&self) -> HardState {
         self.node.store().hard
     }
@@ -84,8 +77,8 @@ impl RaftPeer {
         self.node.raft.raft_log.last_index()
     }
 
-    /// An entry that is written and not forgotten yet; none while a leader's snapshot is on its way to the disk, because
-    /// it takes the place of them all, also of what was never agreed on.
+    /// A written entry that is not yet compacted. Returns `None` while a leader's snapshot awaits its write, because
+    /// that replaces all entries, even uncommitted ones.
     pub fn entry(&self, index: u64) -> Option<Entry> {
         if self.node.raft.raft_log.unstable.snapshot.is_some() {
             return None;
@@ -93,7 +86,6 @@ impl RaftPeer {
         self.node.store().entry(index).and_then(convert::entry_out)
     }
 
-    /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
@@ -108,17 +100,17 @@ impl RaftPeer {
         self.node.raft.has_pending_conf()
     }
 
-    /// To whom leadership is being handed over.
+    /// The target of a leadership transfer in progress.
     pub fn handing_to(&self) -> Option<u64> {
         self.node.raft.lead_transferee
     }
 
-    /// Whether [`Peer::ready`] has something.
+    /// Whether `ready` has work.
     pub fn has_ready(&self) -> bool {
         self.writing.is_none() && (self.summons.is_some() || self.node.has_ready())
     }
 
-    /// How far the others have come, by id; only a leader knows.
+    /// The other members' progress, by id. Only a leader has it.
     pub fn progress(&self) -> Vec<Progress> {
         if !self.is_leader() {
             return Vec::new();

@@ -16,7 +16,7 @@ struct Net {
     nodes: BTreeMap<u64, Node>,
     wire: Vec<Message>,
     rng: StdRng,
-    /// Of a thousand messages, so many are lost.
+    /// Message loss, per thousand.
     loss: u32,
     trace: Vec<String>,
 }
@@ -68,7 +68,7 @@ impl Net {
         );
     }
 
-    /// Does what node `id` wants done.
+    /// Processes the pending work of node `id`.
     fn work(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
         while let Some(r) = node.peer.ready().unwrap() {
@@ -292,7 +292,7 @@ fn members_come_as_learners_and_get_a_snapshot() {
         }
     };
     step(&mut net, &[(ConfStep::Learner, 2)]);
-    // It knows nothing but that 1 votes: the rest comes from the leader. (An empty log takes part as a learner.)
+    // It knows only that 1 votes, and gets the rest from the leader. An empty log joins as a learner.
     net.start(
         2,
         Start {
@@ -307,7 +307,7 @@ fn members_come_as_learners_and_get_a_snapshot() {
     );
     net.until("a snapshot", |n| {
         if n.nodes[&1].peer.wants_snapshot() {
-            // The one there is was made before 2 was a member.
+            // The existing snapshot predates the membership of 2.
             n.snapshot(1);
         }
         n.nodes[&2].applied.len() == 20
@@ -455,7 +455,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             (commit_term, mut entries, line, snapshot, request_snapshot, reject, reject_hint, context),
         )| {
             if line {
-                // Most random entries are refused at the door: these get in.
+                // Validation rejects most random entries, so make these valid.
                 for (i, e) in entries.iter_mut().enumerate() {
                     e.index = index.saturating_add(i as u64 + 1);
                     e.term = term.min(4);
@@ -505,8 +505,7 @@ fn convert_kinds() -> Vec<MessageKind> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever arrives, in whatever order, as leader or follower: refused or handled, never a panic, and what was
-    /// committed stays.
+    /// No sequence of messages makes a leader or follower panic, or lose committed entries.
     #[test]
     fn no_message_does_harm(messages in prop::collection::vec((any_message(), 0usize..15), 1..40), voters in 1u64..4) {
         let mut net = Net::new(voters, 1);
@@ -522,7 +521,7 @@ proptest! {
             }
             let _ = node.peer.propose(vec![9]);
             let before = node.peer.status();
-            // A snapshot's octets are the state machine's to judge.
+            // Validating a snapshot's bytes is the state machine's job.
             harmless_work(node);
             let now = node.peer.status();
             prop_assert!(now.term >= before.term && now.commit >= before.commit && now.applied >= before.applied);

@@ -56,14 +56,14 @@ impl Members {
             })
         };
         if !status.conf.outgoing.is_empty() {
-            // On its way from one configuration to the next.
+            // A joint configuration is still in effect.
             return None;
         }
         let gone = |id: &&u64| !wanted.contains(id) && **id != status.id;
         if let Some(id) = voters.iter().chain(learners).find(gone) {
             return step(ConfStep::Remove, id);
         }
-        // A learner that cannot be reached would only be a name on a list.
+        // Adding an unreachable learner would achieve nothing.
         let may_come = |id: &&u64| reached.contains(id) && !self.leaving.contains(id);
         let new = |id: &&u64| !status.conf.contains(**id) && may_come(id);
         if let Some(id) = wanted.iter().find(new) {
@@ -182,8 +182,8 @@ fn managers(intent: &Intent) -> usize {
     intent.nodes.values().filter(|n| n.role == Role::Manager).count()
 }
 
-/// Why the managers that would be left without one could not agree on anything. Raft itself misses a manager only after
-/// an election timeout; a stream that broke tells at once.
+/// Explains why removing `raft` would lose the quorum, if it would. Uses stream state, because Raft notices a lost
+/// manager only after an election timeout.
 fn too_few_without(view: ManagersView<'_>, raft: u64) -> Option<String> {
     let ManagersView { status, reached, .. } = view;
     let left: Vec<u64> = status.conf.voters.iter().copied().filter(|v| *v != raft).collect();

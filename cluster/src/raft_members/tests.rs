@@ -68,7 +68,7 @@ fn one_step_at_a_time() {
         next(&three, &status(&[1], &[], 0), &all, &none),
         Some((ConfStep::Learner, 2)),
     );
-    // Who cannot be reached waits, and holds nobody up.
+    // An unreachable manager waits without blocking others.
     is(
         next(&three, &status(&[1], &[], 0), &set(&[3]), &none),
         Some((ConfStep::Learner, 3)),
@@ -80,7 +80,7 @@ fn one_step_at_a_time() {
     );
     is(next(&three, &status(&[1, 2], &[3], 3_000), &all, &none), None);
     is(next(&three, &status(&[1, 2], &[3], 0), &all, &none), None);
-    // Who is on the way out is not let in again, who is gone from the log goes, also as a learner.
+    // A leaving manager is not added again. One missing from the log is removed, even as a learner.
     is(next(&three, &status(&[1, 2], &[], 5_000), &all, &set(&[3])), None);
     is(
         next(&three, &status(&[1, 2, 4], &[], 5_000), &all, &none),

@@ -1,4 +1,4 @@
-//! Changes of the members, and what is known of them.
+//! Raft membership changes and member status.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     state::MAX_MANAGERS,
 };
 
-/// Entries that a learner may lag behind the leader and still become a voter: what a manager writes in a moment.
+/// Maximum lag, in entries, at which a learner may become a voter. A manager writes that many in a moment.
 pub const MAX_LAG: u64 = 1_000;
 
 impl<D: Disk> RaftNode<D> {
@@ -129,7 +129,7 @@ impl<D: Disk> RaftNode<D> {
                 .is_some_and(|at| now.saturating_sub(*at) <= patience)
     }
 
-    /// The members have changed, or round trips were measured.
+    /// Recomputes the tick length after a change of members or round-trip times.
     pub(super) fn choose_pace(&mut self) {
         let me = self.peer.id();
         let conf = self.peer.conf();
@@ -149,7 +149,8 @@ impl<D: Disk> RaftNode<D> {
 
     pub(super) fn snapshot_sent(&mut self, id: u64, arrived: bool) -> Result<(), RaftError> {
         if self.is_stalled() {
-            // Nobody says it again, and until Raft knows it sends nothing else there: kept until there is room.
+            // Keep the report until the disk has room. It is not repeated, and Raft sends that member nothing without
+            // it.
             if let Some(s) = self.sending.get_mut(&id) {
                 s.told = Some(arrived);
             }
@@ -159,8 +160,8 @@ impl<D: Disk> RaftNode<D> {
         self.peer.snapshot_sent(id, arrived)
     }
 
-    /// Tells Raft what the shell told while nothing could be taken in. Snapshots of which it never told what became of
-    /// them count as lost: nothing else would be sent there.
+    /// Delivers snapshot reports deferred by a full disk. Treats overdue transfers as failed, or Raft would never send
+    /// to that member again.
     pub(super) fn settle_snapshots(&mut self, now: Duration) -> Result<(), RaftError> {
         let fate = |s: &SnapshotTransfer| {
             let late = now.saturating_sub(s.since) >= SNAPSHOT_PATIENCE;
@@ -177,7 +178,6 @@ impl<D: Disk> RaftNode<D> {
         Ok(())
     }
 
-    /// Term, leader, members and so on.
     pub fn status(&self, now: Duration) -> Status {
         let s = self.peer.status();
         let conf = self.peer.conf().clone();

@@ -1,9 +1,10 @@
-//! A manager: the log, Raft and the state machine as one machine without a clock, a thread or a socket.
+//! A manager's log, Raft and state machine, combined without a clock, thread or socket.
 //!
-//! A shell hands in what happens ([`Manager::handle`], any number of times), then lets it work ([`Manager::work`]): all
-//! that came in shares one durable write per round of Raft. What comes out is to be done in its order: messages that may
-//! go before the write come out before it, the others and every answer after it. [`Manager::next`] tells when to come
-//! back. The same inputs and the same disk give the same outputs; netd's `store` and the simulator drive exactly this.
+//! The caller passes any number of inputs to `RaftNode::handle`, then calls `RaftNode::work`. The inputs share one
+//! durable write per round of Raft. Outputs must be handled in order: only messages that may precede the write come out
+//! before it. `RaftNode::next` says when to tick.
+//!
+//! The same inputs and disk give the same outputs. netd and the simulator drive this same code.
 //!
 //! ```text
 //! handle(Propose) -> Raft -> work: write + fsync -> Send(Append) .. handle(Message) -> committed -> apply -> Answer
@@ -38,25 +39,25 @@ use pending_requests::PendingRequests;
 pub use salvage::salvage;
 pub use types::{Input, Limits, MemberStatus, Options, Output, RaftNodeError, RequestError, Status};
 
-/// How long a snapshot may be under way when the shell does not tell what became of it.
+/// Timeout of a snapshot transfer whose result is never reported.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(120);
-/// Until a snapshot that found no room is tried again.
+/// Retry delay for a snapshot after a full disk.
 const SNAPSHOT_AGAIN: Duration = Duration::from_secs(10);
 
-/// One manager. See the module.
+/// One manager's log, Raft peer and state machine.
 pub struct RaftNode<D> {
     peer: RaftPeer,
     log: Log<D>,
-    /// Shared with readers in other threads; here alone it is written to.
+    /// Other threads read it; only this type writes it.
     state: Arc<RwLock<State>>,
     limits: Limits,
     pace: Pace,
     asked: PendingRequests,
     next_tick: Duration,
     next_beat: Duration,
-    /// Log time, and the moment when it was that.
+    /// A log time, and the local time that corresponds to it.
     anchor: (u64, Duration),
-    /// Term in which it led when it last looked.
+    /// The term in which this node led at the last check.
     led: Option<u64>,
     /// When another manager was last heard.
     heard: BTreeMap<u64, Duration>,
@@ -64,9 +65,9 @@ pub struct RaftNode<D> {
     sending: BTreeMap<u64, SnapshotTransfer>,
     entries_since: u64,
     octets_since: usize,
-    /// A write that found no room on the disk.
+    /// A write blocked by a full disk.
     stalled: Option<Ready>,
-    /// The last snapshot found no room: when to try again.
+    /// When to retry a snapshot that failed on a full disk.
     no_room: Option<Duration>,
     failed: bool,
     /// For a planted fault: the state before the last command.
@@ -77,21 +78,20 @@ pub struct RaftNode<D> {
 /// A snapshot under way to another manager.
 struct SnapshotTransfer {
     since: Duration,
-    /// What the shell told while nothing could be taken in: whether it arrived.
+    /// Whether it arrived, if that was reported during a stall.
     told: Option<bool>,
 }
 
-/// What [`Manager::open`] found.
+/// The result of `RaftNode::open`.
 pub struct Opened<D> {
-    /// The manager.
     pub manager: RaftNode<D>,
-    /// Octets of a write that had not ended, and were cut off: it was never acknowledged.
+    /// Bytes discarded from a torn write, which was never acknowledged.
     pub cut: u64,
 }
 
 impl<D: Disk> RaftNode<D> {
-    /// A manager of a new cluster, alone: it leads at once. `seed` is fresh entropy, for the log's seals and for the
-    /// jitter of elections.
+    /// Creates the sole manager of a new cluster, which leads at once. `seed` is fresh entropy for nonces and election
+    /// jitter.
     pub fn create(
         now: Duration,
         disk: D,
@@ -102,8 +102,8 @@ impl<D: Disk> RaftNode<D> {
         RaftNode::begin(now, disk, key, seed, options, FOUNDER)
     }
 
-    /// A manager with an empty log that joins others under the Raft id that the log gave it. It waits: the leader makes it
-    /// a learner and sends it what it lacks. An id must never be used with a second empty log.
+    /// Creates an empty log under an assigned Raft id. The leader then adds it as a learner and fills it. Never use one
+    /// id with a second empty log.
     pub fn join(
         now: Duration,
         disk: D,
@@ -139,8 +139,8 @@ impl<D: Disk> RaftNode<D> {
         RaftNode::start(now, log, start, seed, options.limits, id)
     }
 
-    /// A manager alone with a state from elsewhere (a backup, or what survived of a cluster that lost its majority: see
-    /// [`State::alone`]). The folder must be empty, `id` one that nobody had.
+    /// Creates a sole manager from a backup or a survivor's state; see [`State::alone`]. The directory must be empty,
+    /// and `id` unused.
     pub fn restore(
         now: Duration,
         disk: D,
@@ -178,7 +178,7 @@ impl<D: Disk> RaftNode<D> {
         RaftNode::start(now, log, start, seed, options.limits, id)
     }
 
-    /// Goes on from what is on the disk. `None`: nothing is.
+    /// Resumes from disk. Returns `None` if there is no log.
     pub fn open(
         now: Duration,
         disk: D,
@@ -189,7 +189,7 @@ impl<D: Disk> RaftNode<D> {
         let Some((log, found)) = Log::open(disk, key, seed, options.log)? else {
             return Ok(None);
         };
-        // Logs of netd 0.1 do not tell, and have one voter.
+        // Logs of netd 0.1 record no owner, and have one voter.
         let id = match found.owner {
             0 => found.start.conf.voters.first().copied().unwrap_or(0),
             id => id,
@@ -263,12 +263,11 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// The replicated state. Readers may hold the lock for a moment; nothing is applied meanwhile.
+    /// The replicated state. Hold its lock only briefly, since that blocks applying entries.
     pub fn state(&self) -> Arc<RwLock<State>> {
         Arc::clone(&self.state)
     }
 
-    /// Looks at the replicated state.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         self.state.read().unwrap_or_else(|e| e.into_inner())
     }
@@ -278,17 +277,16 @@ impl<D: Disk> RaftNode<D> {
         self.limits = limits;
     }
 
-    /// The disk, to look at.
     pub fn disk(&self) -> &D {
         self.log.disk()
     }
 
-    /// What Raft knows, for whoever checks it.
+    /// Exposes the Raft peer for invariant checks.
     pub fn peer(&self) -> &RaftPeer {
         &self.peer
     }
 
-    /// Takes in what happened. An error concerns a message alone: it was not taken, and nothing has changed.
+    /// Handles an input. An error only means that a message was rejected; nothing has changed.
     pub fn handle(&mut self, now: Duration, input: Input) -> Result<(), RaftError> {
         match input {
             Input::Tick => self.tick(now),
@@ -321,12 +319,12 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// Whether its last write waits for room on the disk: until then it takes nothing in.
+    /// Whether a write is waiting for disk space. The node accepts no input until then.
     pub fn is_stalled(&self) -> bool {
         self.stalled.is_some()
     }
 
-    /// It leads, and there is nobody whom it has to tell so.
+    /// Whether this node leads and has no followers.
     fn leads_alone(&self) -> bool {
         let conf = self.peer.conf();
         let alone = conf.voters == [self.peer.id()] && conf.learners.is_empty() && conf.outgoing.is_empty();
@@ -336,7 +334,7 @@ impl<D: Disk> RaftNode<D> {
     fn tick(&mut self, now: Duration) -> Result<(), RaftError> {
         let due = now >= self.next_tick;
         if due {
-            // Ticks that a slow disk swallowed are not made up for: they would look like a leader's silence.
+            // Do not catch up on ticks lost to a slow disk: they would look like a silent leader.
             let tick = if self.leads_alone() { MAX_TICK } else { self.pace.draw() };
             self.next_tick = now + tick;
         } else if now < self.next_beat {
@@ -362,7 +360,7 @@ impl<D: Disk> RaftNode<D> {
             return refused("its sender was removed");
         }
         if self.is_stalled() {
-            // As good as lost: nothing can be written, so nothing may be promised.
+            // Drop the message: nothing can be written, so nothing may be promised.
             return Ok(());
         }
         self.peer.handle(message)?;

@@ -1,4 +1,4 @@
-//! How long a tick is: it follows the round-trip times between the managers.
+//! Adapts Raft's tick length to the round-trip times between managers.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -7,18 +7,18 @@ use std::{
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-/// Ticks without a word from the leader before a follower stands for election; it waits up to as many more, by chance.
+/// The election timeout is random, between this and twice this.
 pub const ELECTION_TICKS: usize = 6;
-/// Shortest tick. On a LAN a leader's death is acted on after 300 to 600 ms; a disk that takes 300 ms for a sync, or a
-/// daemon that gets no processor for as long, costs it the lead.
+/// On a LAN, an election starts 300 to 600 ms after the leader dies. A leader whose disk or CPU stalls for 300 ms can
+/// lose its leadership too.
 pub const MIN_TICK: Duration = Duration::from_millis(50);
-/// Longest tick: managers further apart than this hold elections that can fail.
+/// Elections can fail between managers whose round trip exceeds this.
 pub const MAX_TICK: Duration = Duration::from_millis(500);
-/// A leader is heard this often, whatever its tick is: a follower nearby may have shorter ones.
+/// Independent of the leader's tick, because a nearby follower may tick faster.
 pub const HEARTBEAT: Duration = MIN_TICK;
 /// Round trips remembered per manager.
 const SAMPLES: usize = 9;
-/// Ticks are multiples of this: a tick that changed with every measurement would be none.
+/// Ticks are multiples of this, so that they do not change with every sample.
 const STEP_MS: u128 = 10;
 
 /// Round trips and the tick that follows from them.
@@ -38,14 +38,14 @@ impl Pace {
         }
     }
 
-    /// A tick: as long as the round trip to the farthest of the nearest voters that make a quorum with this one, between
-    /// [`MIN_TICK`] and [`MAX_TICK`]. So an election takes at least six round trips, of which a vote needs two.
+    /// The round-trip time to the nearest quorum, clamped between [`MIN_TICK`] and [`MAX_TICK`]. The election timeout
+    /// thus spans at least six round trips, and a vote needs two.
     pub(super) fn tick(&self) -> Duration {
         self.tick
     }
 
-    /// Time until the next tick: up to an eighth more or less than a tick. Managers that were started together would
-    /// count in step and stand for election at the same moment, six times as often as chance has it.
+    /// The time until the next tick, with jitter of up to an eighth. Without it, managers started together would
+    /// campaign simultaneously six times as often.
     pub(super) fn draw(&mut self) -> Duration {
         let eighth = self.tick / 8;
         let more = self.jitter.random_range(0..=eighth.as_micros() * 2);
@@ -77,9 +77,9 @@ impl Pace {
         self.samples.retain(|id, _| keep(*id));
     }
 
-    /// Chooses the tick anew. `others` are the voters without this manager, `quorum` counts it.
+    /// Recomputes the tick. `others` excludes this manager; `quorum` includes it.
     pub(super) fn choose(&mut self, others: &[u64], quorum: usize) {
-        // One that was never measured counts as near: it may be dead, and must not make the others slow.
+        // An unmeasured voter counts as near: it may be dead, and must not slow the others.
         let mut trips: Vec<Duration> = others
             .iter()
             .map(|id| self.median(*id).unwrap_or(Duration::ZERO))
@@ -88,7 +88,7 @@ impl Pace {
         let farthest = quorum.checked_sub(2).and_then(|i| trips.get(i));
         let ms = farthest.map_or(0, |t| t.as_millis().div_ceil(STEP_MS) * STEP_MS);
         let wanted = Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX)).clamp(MIN_TICK, MAX_TICK);
-        // A little shorter is no reason to change: the next samples may be longer again.
+        // Ignore a small decrease, since the next samples may be longer again.
         if wanted > self.tick || wanted.saturating_mul(5) < self.tick.saturating_mul(4) || wanted == MIN_TICK {
             self.tick = wanted;
         }

@@ -1,4 +1,4 @@
-//! What was asked and waits for its answer.
+//! Proposals, reads and membership changes that await their answers.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,26 +17,25 @@ use crate::{
 const MAX_PROPOSALS: usize = 16_384;
 /// Most reads that wait.
 const MAX_READS: usize = 16_384;
-/// Rounds of reads that are under way: what is asked meanwhile shares the next one.
+/// Maximum read-index rounds in flight. Later reads share the next round.
 const MAX_ROUNDS: usize = 4;
 
 /// A change of the members that is under way.
 #[derive(Debug)]
 pub(super) struct MembershipChange {
     pub(super) request: u128,
-    /// Where its entry stands.
+    /// The log index of its entry.
     pub(super) index: u64,
     /// It has begun and must still leave the joint configuration.
     pub(super) joint: bool,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
-    /// Proposals that this leader has put into its log, by request, with the number of askers.
+    /// Appended proposals by request id, with the number of callers waiting.
     proposals: BTreeMap<u128, u32>,
     pub(super) changing: Option<MembershipChange>,
-    /// Reads that no round was begun for.
+    /// Reads that await the next round.
     reads: Vec<u64>,
     /// Rounds under way: the first has the number `first_round`.
     rounds: VecDeque<Vec<u64>>,
@@ -64,14 +63,14 @@ impl PendingRequests {
         self.answers.push(Output::Answer { request, answer });
     }
 
-    /// A request was applied: whoever proposed it here is told.
+    /// Answers the local proposers of an applied request.
     pub(super) fn applied(&mut self, request: u128, outcome: &RequestOutcome) {
         for _ in 0..self.proposals.remove(&request).unwrap_or(0) {
             self.answer(request, Ok(outcome.clone()));
         }
     }
 
-    /// An entry that changes the members was applied, or passed over.
+    /// Records the result of a membership entry.
     pub(super) fn members(&mut self, index: u64, result: &Result<Conf, RaftError>) {
         let Some(c) = self.changing.as_mut().filter(|c| c.index == index || c.joint) else {
             return;
@@ -92,12 +91,12 @@ impl PendingRequests {
         self.answers.push(Output::Changed { request, answer });
     }
 
-    /// A round of reads has its index.
+    /// Records the read index of a round.
     pub(super) fn confirmed(&mut self, index: u64, round: &[u8]) {
         let Ok(round) = round.try_into().map(u64::from_le_bytes) else {
             return;
         };
-        // A later round stands for those before it: it began later.
+        // A later round also confirms all earlier ones.
         while !self.rounds.is_empty() && self.first_round <= round {
             self.first_round += 1;
             for id in self.rounds.pop_front().unwrap_or_default() {
@@ -106,7 +105,7 @@ impl PendingRequests {
         }
     }
 
-    /// Reads that the state has reached are answered.
+    /// Answers the reads whose index is applied.
     pub(super) fn reached(&mut self, applied: u64) {
         let answers = &mut self.answers;
         self.confirmed.retain(|(index, id)| {
@@ -121,7 +120,7 @@ impl PendingRequests {
         });
     }
 
-    /// This manager leads no longer, or in another term: what waits has no certain end.
+    /// Fails all pending requests after leadership or term changed. Their outcome is unknown.
     pub(super) fn deposed(&mut self, leader: Option<u64>) {
         for (request, askers) in std::mem::take(&mut self.proposals) {
             for _ in 0..askers {
@@ -143,7 +142,7 @@ impl PendingRequests {
             .chain(under_way.into_iter().flatten())
             .chain(confirmed)
         {
-            // A read has no effect: asking again is always right.
+            // Reads are always safe to retry.
             self.answers.push(Output::Read {
                 id,
                 answer: Err(RequestError::NotLeader { leader }),
@@ -158,13 +157,13 @@ impl<D: Disk> RaftNode<D> {
         (self.asked.proposals.len(), self.asked.waiting_reads())
     }
 
-    /// Log time: what the state has, and what has gone by since then. It goes on while somebody leads.
+    /// The state's log time plus the time elapsed since. It advances only while there is a leader.
     fn log_time(&self, now: Duration) -> u64 {
         let elapsed = now.saturating_sub(self.anchor.1).as_millis();
         self.anchor.0.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 
-    /// Log time goes on from what the state has, if that is later.
+    /// Advances the log clock to the state's time, if that is later.
     pub(super) fn anchor(&mut self, now: Duration) {
         let stands = self.read().now_ms();
         if stands > self.log_time(now) {
@@ -172,7 +171,7 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// A new leader's log time goes on from where the last one's stopped.
+    /// Resumes log time from where the previous leader stopped.
     pub(super) fn anchor_anew(&mut self, now: Duration) {
         let stands = match fault_injection::on(Mutant::TimeGoesBack) {
             true => 0,
@@ -193,7 +192,7 @@ impl<D: Disk> RaftNode<D> {
         if self.asked.proposals.len() >= MAX_PROPOSALS {
             return self.asked.answer(request, Err(RequestError::Overloaded));
         }
-        // What waits is told of a change of leadership before anything new waits.
+        // Fail requests from an earlier term before adding a new one.
         self.look_who_leads(now);
         let envelope = Envelope {
             request,
@@ -227,8 +226,8 @@ impl<D: Disk> RaftNode<D> {
         self.asked.answers.push(Output::Read { id, answer: Err(why) });
     }
 
-    /// Begins a round for the reads that wait, once this leader knows what is committed: it asks a majority whether it
-    /// still leads (Ongaro, Raft thesis, 6.4). Returns whether it did.
+    /// Starts a read-index round for the waiting reads, once this leader has committed in its term (Ongaro, Raft
+    /// thesis, 6.4). Returns whether it started one.
     pub(super) fn begin_round(&mut self) -> Result<bool, RaftError> {
         if self.asked.reads.is_empty() || self.asked.rounds.len() >= MAX_ROUNDS || !self.peer.is_settled() {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! What one manager's disk tells when the others are lost.
+//! Recovers the state from one manager's disk when the others are lost.
 
 use super::RaftNodeError;
 use crate::{
@@ -7,8 +7,8 @@ use crate::{
     state::{Envelope, State},
 };
 
-/// The state after every entry of a log, committed or not: an entry that a majority had was acknowledged, and this manager
-/// cannot know of every one that it was. `None`: there is no log.
+/// Applies every entry, committed or not: any of them may have been acknowledged without this manager knowing. Returns
+/// `None` if there is no log.
 pub fn salvage<D: Disk>(disk: D, key: &[u8; 32], seed: [u8; 32]) -> Result<Option<State>, RaftNodeError> {
     let Some((_, found)) = Log::open(disk, key, seed, log::Options::default())? else {
         return Ok(None);
@@ -23,7 +23,7 @@ pub fn salvage<D: Disk>(disk: D, key: &[u8; 32], seed: [u8; 32]) -> Result<Optio
         }
         match &e.body {
             EntryBody::Command(bytes) => {
-                // A refusal is an answer to somebody who is gone.
+                // No caller is waiting for a refusal.
                 let _ = state.apply(e.index, &Envelope::decode(bytes)?);
             }
             EntryBody::Empty => state.pass(e.index),

@@ -6,23 +6,21 @@ use crate::{
     state::{CodecError, Command, RequestOutcome, SnapshotError},
 };
 
-/// Settings of a manager.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// When snapshots are made.
     pub limits: Limits,
-    /// The log's.
     pub log: log::Options,
 }
 
-/// When a snapshot is made, and what is kept behind it. May change while the manager runs.
+/// Snapshot thresholds and log retention. May change while the manager runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// After so many entries, from 1. Default 10,000.
+    /// Entries between snapshots, at least 1. Default 10,000.
     pub entries: u64,
-    /// Or so many octets of commands, from 1. Default 16 MiB.
+    /// Bytes of commands that also trigger a snapshot, at least 1. Default 16 MiB.
     pub octets: usize,
-    /// Entries kept behind a snapshot, for managers that lag a little; who lags more gets the snapshot. Default 5,000.
+    /// Entries kept before a snapshot. A manager that lags further gets the snapshot. Default 5,000.
     pub retain: u64,
 }
 
@@ -36,40 +34,37 @@ impl Default for Limits {
     }
 }
 
-/// What happened.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// The time that [`Manager::next`](super::Manager::next) told has come.
+    /// The time given by `RaftNode::next` has come.
     Tick,
     /// A message of another manager.
     Message {
-        /// Raft id that its certificate stands for.
+        /// The sender's authenticated Raft id.
         from: u64,
-        /// What it says.
         message: Box<Message>,
     },
-    /// A command is to be agreed on; answered by [`Output::Answer`].
+    /// Proposes a command. Answered by [`Output::Answer`].
     Propose {
         /// Random id: the same one sent again, here or to another manager, is applied once.
         request: u128,
-        /// What to do.
         command: Box<Command>,
     },
-    /// A read wants to see all that was acknowledged until now; answered by [`Output::Read`].
+    /// Requests a linearizable read. Answered by [`Output::Read`].
     Read {
-        /// Chosen by the asker.
+        /// Chosen by the caller.
         id: u64,
     },
-    /// The members are to change; answered by [`Output::Changed`].
+    /// Changes the membership. Answered by [`Output::Changed`].
     Change {
-        /// Chosen by the asker.
+        /// Chosen by the caller.
         request: u128,
-        /// How. One step changes it at once, several go through joint consensus.
+        /// A single step applies directly; several use joint consensus.
         change: ConfChange,
-        /// Also if too few of the voters that would be left can be heard.
+        /// Proceed even if the remaining voters have no reachable majority.
         force: bool,
     },
-    /// Leadership is to be handed to another voter. Succeeds or not within an election timeout: the status tells.
+    /// Transfers leadership to another voter. The status shows the result within an election timeout.
     Transfer {
         /// Raft id.
         to: u64,
@@ -79,67 +74,61 @@ pub enum Input {
         /// Raft id.
         id: u64,
     },
-    /// A snapshot was brought to another manager, or could not be.
+    /// The result of a snapshot transfer.
     SnapshotSent {
         /// Raft id.
         id: u64,
-        /// It has it.
         arrived: bool,
     },
     /// A round trip to another manager was measured.
     RoundTrip {
         /// Raft id.
         id: u64,
-        /// How long it took.
         took: Duration,
     },
 }
 
-/// What is to be done, in this order.
+/// An action for the caller. Handle outputs in order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Send this, after all that was handed out before it. It may be lost, and may be sent at once: what must be durable
-    /// before it is.
+    /// A message to send. It may go out at once, since all that it depends on is durable. Loss is tolerated.
     Send(Message),
-    /// What became of a request.
+    /// The result of a proposal.
     Answer {
-        /// Which.
         request: u128,
-        /// What was agreed on, durable and applied; or why there is none.
+        /// `Ok` once the entry is committed, durable and applied.
         answer: Result<RequestOutcome, RequestError>,
     },
     /// A read may be answered from the state as it is now.
     Read {
-        /// Which.
         id: u64,
         /// Index of the last entry in the state.
         answer: Result<u64, RequestError>,
     },
-    /// What became of a change of the members.
+    /// The result of a membership change.
     Changed {
-        /// Which.
         request: u128,
-        /// Who is a member now.
+        /// The new membership.
         answer: Result<Conf, RequestError>,
     },
 }
 
-/// Why something that was asked for has no answer of its own.
+/// Why a request failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// Another manager leads, or nobody does. Nothing was changed.
     #[error("this manager does not lead; hint: ask the leader: netctl cluster members")]
     NotLeader {
-        /// Raft id of the one that does, if known.
+        /// The leader's Raft id, if known.
         leader: Option<u64>,
     },
-    /// Leadership changed while it was under way: it may come true or not. The same request may be sent again.
+    /// Leadership changed in flight, so the request may or may not commit. Retrying under the same id is safe.
     #[error("the leader changed while the change was under way, it may have been made; hint: repeat it")]
     Unknown {
         /// Raft id of the one that leads now, if known.
         leader: Option<u64>,
     },
-    /// Too much waits. Nothing was changed.
+    /// Too many requests are pending. Nothing was changed.
     #[error("too many changes wait for a majority of the managers; try: netctl cluster members")]
     Overloaded,
     /// This manager's disk is full. Nothing was changed.
@@ -148,24 +137,16 @@ pub enum RequestError {
     /// The command is too long. Nothing was changed.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// The members cannot change so. Nothing was changed.
+    /// The membership change is not allowed. Nothing was changed.
     #[error("{}", model::hint::inline(why, hint))]
-    Members {
-        /// What and why.
-        why: String,
-        /// What to try.
-        hint: String,
-    },
+    Members { why: String, hint: String },
 }
 
-/// Why a manager cannot go on. After an error of [`Manager::work`](super::Manager::work) nothing is known about what is on
-/// its disk: the process must exit.
+/// A fatal error. After one from `RaftNode::work`, the disk's content is unknown and the process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftNodeError {
-    /// The log.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// Raft.
     #[error(transparent)]
     Raft(#[from] RaftError),
     /// The state machine's snapshot.
@@ -174,21 +155,19 @@ pub enum RaftNodeError {
     /// An entry of the log.
     #[error(transparent)]
     Command(#[from] CodecError),
-    /// It failed before.
+    /// An earlier call failed.
     #[error("this manager has failed before; hint: start netd again")]
     Failed,
 }
 
-/// What a manager knows of itself and the others.
+/// A manager's view of Raft and its members.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
     /// Its own Raft id.
     pub id: u64,
-    /// Term.
     pub term: u64,
     /// Raft id of the leader, if known.
     pub leader: Option<u64>,
-    /// Whether it leads.
     pub leads: bool,
     /// Last entry, committed or not.
     pub last_index: u64,
@@ -196,14 +175,12 @@ pub struct Status {
     pub commit: u64,
     /// Last entry that the state contains.
     pub applied: u64,
-    /// Who is a member.
     pub conf: Conf,
     /// The other members, by Raft id.
     pub members: Vec<MemberStatus>,
     /// Its disk is full: nothing can be changed through it until there is room.
     pub disk_full: bool,
-    /// Length of a tick, ms: an election comes after [`ELECTION_TICKS`](super::ELECTION_TICKS) to twice as many of them
-    /// without a leader.
+    /// The election timeout is between `ELECTION_TICKS` and twice as many ticks.
     pub tick_ms: u64,
 }
 
@@ -218,19 +195,19 @@ pub struct MemberStatus {
     pub heard: bool,
     /// Median of the last round trips, if measured.
     pub round_trip: Option<Duration>,
-    /// Last entry that it is known to have written; leaders alone know.
+    /// The last entry that it is known to have written. Only the leader knows this.
     pub matched: Option<u64>,
-    /// It waits for a snapshot that is under way; leaders alone know.
+    /// A snapshot is in flight to it. Only the leader knows this.
     pub snapshot: bool,
 }
 
 impl Conf {
-    /// How many voters must agree. While the members change through joint consensus: of the new ones.
+    /// The size of a majority. During joint consensus, that of the new voters.
     pub fn quorum(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// How many voters may be lost before nothing can be agreed on.
+    /// How many voters may fail without losing the quorum.
     pub fn tolerated(&self) -> usize {
         self.voters.len().saturating_sub(self.quorum())
     }

@@ -1,4 +1,4 @@
-//! What Raft wants done: written, sent, applied, in this order.
+//! Processes Raft's pending work: writes, sends and applies, in that order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,12 @@ use crate::{
     state::{Envelope, State},
 };
 
-/// Octets of entries that are joined into one message, at most.
+/// Maximum bytes of entries merged into one message.
 const MAX_JOINED: usize = 1 << 20;
 
 impl<D: Disk> RaftNode<D> {
-    /// Does all that is to be done after what came in, and hands out what follows. After an error nothing is known about
-    /// what is on the disk, and what was handed out before still counts: the process must exit. A full disk is none: what
-    /// could not be written is tried again at each call.
+    /// Processes all inputs so far and emits the outputs. After an error the disk's content is unknown and the process
+    /// must exit; earlier outputs remain valid. A full disk is not an error: each call retries the write.
     pub fn work(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
         if self.failed {
             return Err(RaftNodeError::Failed);
@@ -134,20 +133,20 @@ impl<D: Disk> RaftNode<D> {
         self.entries_since += entries.len() as u64;
         self.anchor(now);
         if members {
-            // A commit index may be lost; who votes may not: a power cut would bring those back who were asked before.
+            // Sync the commit index after a membership change, or a power cut would bring the old voters back.
             match self.log.append(Some(self.peer.hard()), &[], true) {
-                // It goes with the next record.
+                // On a full disk, the next record carries it.
                 Ok(()) | Err(LogError::Full { .. }) => {}
                 Err(e) => return Err(e.into()),
             }
             self.choose_pace();
-            // Who was alone has ticked slowly until now.
+            // A sole manager was ticking slowly until now.
             self.next_tick = self.next_tick.min(now + self.pace.draw());
         }
         Ok(entries.last().map(|e| e.index))
     }
 
-    /// Planted faults: what this leader has written counts as agreed on.
+    /// Injected faults: treats the leader's own write as committed.
     fn hurry(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
         let (applies, answers) = (
             fault_injection::on(Mutant::ApplyBeforeCommit),
@@ -170,8 +169,8 @@ impl<D: Disk> RaftNode<D> {
         Ok(())
     }
 
-    /// A leader that was removed meanwhile (by an entry of a leader before it) could neither propose nor would it be
-    /// replaced, because it is heard. It calls the one that has most of the log to stand for election, and leads no more.
+    /// Steps down if a previous leader's entry removed this one. It could not propose, yet its heartbeats would prevent
+    /// an election. Asks the most up-to-date member to campaign.
     fn step_down(&mut self, now: Duration) -> Result<(), RaftNodeError> {
         let conf = self.peer.conf();
         let me = self.peer.id();
@@ -185,8 +184,8 @@ impl<D: Disk> RaftNode<D> {
         Ok(())
     }
 
-    /// Leaves a joint configuration. The library does so by itself, but not when the leader that entered it was another
-    /// one (`commit_apply` in raft 0.7 says so).
+    /// Leaves a joint configuration. The library does that only if the same leader entered it (see `commit_apply` in
+    /// raft 0.7).
     fn leave_joint(&mut self) -> Result<(), RaftNodeError> {
         let joint = !self.peer.conf().outgoing.is_empty();
         if joint && self.peer.is_leader() && !self.peer.changing() && self.peer.handing_to().is_none() {
@@ -245,8 +244,8 @@ impl<D: Disk> RaftNode<D> {
     }
 }
 
-/// Joins messages to one member that bring entries one behind the other: each proposal makes one of its own, and each would
-/// be written, read and answered alone.
+/// Merges consecutive appends to the same member. Otherwise each proposal would be sent, read and acknowledged
+/// separately.
 fn joined(messages: Vec<Message>) -> Vec<Message> {
     let mut out: Vec<(Message, usize)> = Vec::with_capacity(messages.len());
     for mut m in messages {
@@ -271,7 +270,7 @@ fn octets(e: &Entry) -> usize {
     }
 }
 
-/// Whether one message says what the two say.
+/// Whether `next` can be merged into `first`.
 fn goes_on(first: &Message, next: &Message) -> bool {
     let before = (first.index, first.log_term);
     let end = first.entries.last().map_or(before, |e| (e.index, e.term));
@@ -353,7 +352,7 @@ mod tests {
             let both = vec![first.clone(), next];
             assert_eq!(joined(both.clone()), both);
         }
-        // Nothing overtakes what goes to the same member in between.
+        // Merging never reorders messages to one member.
         let mut vote = append(2, (8, 4), &[], 5);
         vote.kind = MessageKind::Vote;
         let three = vec![first.clone(), vote, append(2, (8, 4), &[(9, 4)], 5)];

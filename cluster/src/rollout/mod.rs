@@ -1,14 +1,12 @@
-//! How a change of what tasks are made from is carried out, and when a task that moved may end at its earlier place: the
-//! leader's decisions, pure. [`Rollouts::step`] takes the time and what is seen of a service's tasks, and says which
-//! commands go into the log and when to look again.
+//! The leader's pure logic for rolling updates and graceful moves. [`Rollouts::step`] takes the time and the observed
+//! tasks, and returns commands to propose and the next deadline.
 //!
-//! - **stop-first**: so many slots at a time get what is new; when all of them are ready and were watched, and the delay
-//!   is over, the next ones do. Whatever fails before the change is over counts, however long it ran.
-//! - **start-first**: as many slots more run what is new first; when they are ready and were watched, as many others are
-//!   replaced as there are more ready tasks than asked for.
+//! - **stop-first** replaces slots in batches. The next batch starts once the last one is ready and monitored, and the
+//!   delay has passed. Any failure before the rollout ends counts, however long the task ran.
+//! - **start-first** first starts a batch of surge slots. Once they are ready and monitored, it replaces as many slots
+//!   as there are surplus ready tasks.
 //!
-//! What is decided lies in the log; what is seen lies in this memory alone. A new leader begins with nothing and goes on
-//! from what is: it watches once more what is new already.
+//! Decisions are in the log, observations only in memory. A new leader monitors the already updated slots again.
 
 mod plan;
 mod slot_watch;
@@ -29,52 +27,48 @@ use model::{
 use crate::state::Command;
 use slot_watch::{PreviousTask, SlotWatch, patience};
 
-/// Beyond the times that a service gives for draining, stopping and starting, a new task is given so long until it is
-/// ready, or has failed.
+/// Time for a new task to become ready, on top of the service's drain, stop and start periods. After that it has
+/// failed.
 pub const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// A place of a slot: a node that has its task, or should have.
+/// A slot on one node that runs its task, or should.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotNode {
-    /// Which slot.
     pub slot: u32,
-    /// Where.
     pub node: NodeId,
-    /// An earlier place, where it goes on until it is ready at the other one.
+    /// This is the slot's old node, where it runs until it is ready on the new one.
     pub leaving: bool,
-    /// Whether the node and its daemon are there: nothing happens on others.
+    /// Whether the node and its daemon are up. Otherwise the slot cannot progress.
     pub alive: bool,
-    /// What the node says of the task; none: nothing yet.
+    /// The node's report of the task, if any.
     pub seen: Option<ObservedTask>,
 }
 
-/// What is seen of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedTask {
-    /// As reported.
     pub state: TaskState,
-    /// Of what it is made from.
+    /// The generation of its template.
     pub generation: u64,
     /// Its endpoint takes new flows.
     pub ready: bool,
     /// Restarts so far.
     pub restarts: u32,
-    /// Its process there; none: there is none, or it is not known.
+    /// Its process id, if known.
     pub process: Option<u32>,
-    /// It goes on as it was, because it does not pass its service's new health check.
+    /// It failed the service's new health check and keeps running unchanged.
     pub declined: bool,
     /// It has ended, and is not started there again.
     pub over: bool,
-    /// What its node says of it, for people.
+    /// The node's status message.
     pub message: String,
 }
 
-/// What to do now, and when to look again at the latest.
+/// The commands to propose, and the next deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RolloutStep {
-    /// For the log, in this order. When one is refused or lost, [`Rollouts::forget`] the service.
+    /// Propose these in order. If one is refused or lost, [`Rollouts::forget`] the service.
     pub commands: Vec<Command>,
-    /// If nothing happens before that.
+    /// When to step again if nothing changes earlier.
     pub next: Option<Duration>,
 }
 
@@ -84,38 +78,38 @@ pub struct Rollouts {
     services: BTreeMap<Name, RolloutMemory>,
 }
 
-/// Of one rollout.
+/// The leader's observations of one rollout.
 #[derive(Debug, Default)]
 struct RolloutMemory {
-    /// Which one: revision of the last change by a person, generation, whether it leads back.
+    /// Identifies the rollout: revision of the user's last change, generation, and whether it is a rollback.
     of: (u64, u64, bool),
-    /// All slots were looked at once.
+    /// Every slot has been observed once.
     looked: bool,
-    /// Slots that are to run the new one, and those that move.
+    /// Slots being updated or moved.
     watched: BTreeMap<u32, SlotWatch>,
-    /// Those that have failed, and how.
+    /// Failed slots, with the reason.
     failed: BTreeMap<u32, String>,
-    /// Since when slots are seen at an earlier place.
+    /// When each slot was first seen leaving its old node.
     moving: BTreeMap<u32, Duration>,
-    /// When the last batch was done, once there was one.
+    /// When the last batch finished.
     idle_since: Option<Duration>,
     began: bool,
-    /// The first new ones were watched for the whole time.
+    /// The first batch has passed the full monitoring period.
     tried: bool,
-    /// Slots that the change had not reached when they were seen last.
+    /// The last observed tasks of slots that the rollout had not reached.
     before: BTreeMap<u32, PreviousTask>,
-    /// More slots were asked for, and whether there was no room for them.
+    /// Whether surge slots were requested. `no_room` records that they did not fit.
     asked: bool,
     no_room: bool,
 }
 
 impl Rollouts {
-    /// Forgets what is remembered of a service: it goes on from what is.
+    /// Discards a service's observations. The next step starts from the current state.
     pub fn forget(&mut self, name: &Name) {
         self.services.remove(name);
     }
 
-    /// Forgets services that are no more.
+    /// Forgets removed services.
     pub fn retain(&mut self, names: &Map<Name, Service>) {
         self.services.retain(|n, _| names.contains_key(n));
     }
@@ -125,8 +119,8 @@ impl Rollouts {
         leaving || service.rollout.as_ref().is_some_and(|r| r.is_moving())
     }
 
-    /// What to do for a service. `now`: any monotonic clock; `places`: every place of its slots, also those beyond the
-    /// ones asked for.
+    /// Decides a service's next step. `now` is any monotonic time. `places` lists every slot on every node, including
+    /// surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, places: &[SlotNode]) -> RolloutStep {
         let mut step = RolloutStep {
             commands: released(name, service, places),
@@ -154,20 +148,20 @@ impl Rollouts {
 #[derive(Debug)]
 struct SlotStatus {
     slot: u32,
-    /// Beyond those asked for.
+    /// An extra slot of a start-first rollout.
     surge: bool,
-    /// It still runs what was.
+    /// It still runs an old template.
     pending: bool,
-    /// It goes on at an earlier place, and not for too long.
+    /// It still runs on its old node, and the move is not overdue.
     leaving: bool,
     alive: bool,
-    /// Some place of it takes new flows.
+    /// It accepts new connections on some node.
     ready: bool,
-    /// It runs the new one, is ready, and was watched for as long as the next batch waits.
+    /// It is updated and ready, and was monitored long enough for the next batch to start.
     settled: bool,
-    /// The same, for the whole time.
+    /// Like `settled`, for the full monitoring period.
     tested: bool,
-    /// It was to run the new one and failed.
+    /// Its update failed.
     failed: bool,
 }
 
@@ -194,7 +188,7 @@ impl RolloutMemory {
         let monitor = rules.monitor(rollout.is_rollback());
         let mut there = BTreeSet::new();
         let mut out = Vec::new();
-        // A slot that found no other node is where it goes on.
+        // A leaving slot without a new node counts on its old one.
         for p in places.iter().filter(|p| !p.leaving || !placed.contains(&p.slot)) {
             if !there.insert(p.slot) {
                 continue;
@@ -207,13 +201,13 @@ impl RolloutMemory {
                 slot: p.slot,
                 surge: rollout.surge.contains(p.slot),
                 pending,
-                // What cannot get ready at its new place may be what is to be replaced.
+                // A stuck move must not block the update, which may be its fix.
                 leaving: self
                     .moving
                     .get(&p.slot)
                     .is_some_and(|at| now.saturating_sub(*at) < patience(service)),
                 alive: p.alive,
-                // While it is being replaced, what runs may still take flows.
+                // The old task may still accept connections during its replacement.
                 ready: here || earlier.get(&p.slot).copied().unwrap_or(false),
                 settled: false,
                 tested: false,
@@ -222,7 +216,7 @@ impl RolloutMemory {
             if pending {
                 self.note_before(now, p);
             }
-            // What goes on well at its old place, and fails at the new one, is a failure of what moved it.
+            // If a slot works on its old node but fails on the new one, blame the change that moved it.
             if !pending || earlier.get(&p.slot) == Some(&true) {
                 let watch = self.watch(now, service, p, current, here);
                 let mut why = watch.failure(now, current, p.seen.as_ref());
@@ -249,7 +243,7 @@ impl RolloutMemory {
     }
 }
 
-/// Slots that are ready where they are placed end at their earlier places.
+/// Releases slots from their old nodes once they are ready on the new ones.
 fn released(name: &Name, service: &Service, places: &[SlotNode]) -> Vec<Command> {
     let ready = |p: &&SlotNode| {
         let current = |s: &ObservedTask| s.generation == service.template(p.slot).1;

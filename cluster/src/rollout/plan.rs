@@ -1,4 +1,4 @@
-//! The next step of a rollout, from what is seen of every slot.
+//! Plans a rollout's next step from the status of its slots.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     state::{Command, RolloutEnd, SURGE_OF_NODE},
 };
 
-/// The rules that a rollout goes by.
+/// The update or rollback settings that apply.
 pub(super) fn rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingUpdate {
     match rollout.is_rollback() {
         true => &service.spec.rollback,
@@ -23,7 +23,6 @@ pub(super) fn rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingU
     }
 }
 
-/// Decides the next step.
 pub(super) fn plan(
     memory: &mut RolloutMemory,
     now: Duration,
@@ -53,7 +52,7 @@ pub(super) fn plan(
             FailureAction::Pause | FailureAction::Rollback => return end(RolloutEnd::Paused, message),
         }
     }
-    // What failed and is let pass holds nobody up.
+    // Tolerated failures do not block the rollout.
     let reached = || slots.iter().filter(|s| !s.pending && !s.failed);
     memory.tried |= reached().next().is_some() && reached().all(|s| s.tested);
     let passed = |s: &SlotStatus| if memory.tried { s.settled } else { s.tested };
@@ -97,24 +96,24 @@ pub(super) fn plan(
     }
 }
 
-/// Slots that get the new one now. Those that serve nobody go first: they cost nothing.
+/// The slots to update now. Those that are not serving go first, since replacing them costs nothing.
 fn next_batch(slots: &[SlotStatus], rules: &RollingUpdate, no_room: bool, at_once: usize) -> Vec<u32> {
     let main = || slots.iter().filter(|s| !s.surge);
-    // Those that run the new one; one that failed for good is no help.
+    // Only updated surge slots help, and not those that have failed for good.
     let helps = slots.iter().any(|s| s.surge && !s.pending && (s.ready || !s.failed));
     let tried = no_room || slots.iter().any(|s| s.surge && !s.pending);
     let start_first = rules.order == Order::StartFirst && (helps || !tried);
     if start_first && !helps {
-        // They are asked for first.
+        // Wait for the surge slots first.
         return Vec::new();
     }
-    // Never fewer ready tasks than asked for, less those that were let fail.
+    // Keep the desired number of tasks ready, minus tolerated failures.
     let needed = main().filter(|s| !s.failed).count();
     let mut spare = match start_first {
         true => slots.iter().filter(|s| s.ready).count().saturating_sub(needed),
         false => usize::MAX,
     };
-    // One that moves is not replaced at two places at once; on a dead node nothing can be replaced.
+    // Skip moving slots, which would be replaced on two nodes at once, and slots on dead nodes.
     let mut open: Vec<&SlotStatus> = main().filter(|s| s.pending && !s.leaving && s.alive).collect();
     open.sort_by_key(|s| (s.ready, s.slot));
     let mut batch = Vec::new();
@@ -133,7 +132,7 @@ fn next_batch(slots: &[SlotStatus], rules: &RollingUpdate, no_room: bool, at_onc
     batch
 }
 
-/// All slots beyond those asked for that there should be now.
+/// The surge slots that should exist now.
 fn surge(
     memory: &mut RolloutMemory,
     service: &Service,
@@ -145,7 +144,7 @@ fn surge(
     let new = slots.iter().filter(|s| s.surge && !s.pending).count();
     let needed = slots.iter().filter(|s| !s.surge && !s.failed).count();
     let mut ready = slots.iter().filter(|s| s.ready).count();
-    // Those of a change that was given up go as soon as they are not needed.
+    // Drop an abandoned rollout's surge slots as soon as they are not needed.
     let mut kept = Vec::new();
     for s in slots.iter().filter(|s| s.surge) {
         let useful = !s.pending || (s.ready && ready <= needed);
@@ -164,7 +163,7 @@ fn surge(
         return out;
     }
     if std::mem::replace(&mut memory.asked, true) {
-        // There was no room for all of them: it goes on with those that there are.
+        // Not all surge slots fit, so continue with those that did.
         memory.no_room = true;
     }
     if memory.no_room {
@@ -190,14 +189,14 @@ fn surge(
     out
 }
 
-/// When something that is waited for is due.
+/// The earliest pending deadline.
 fn timer(memory: &RolloutMemory, now: Duration, service: &Service, monitor: Monitor) -> Option<Duration> {
     let due = memory.watched.values().flat_map(|w| w.due(monitor));
     let moved = memory.moving.values().map(|at| *at + patience(service));
     due.chain(moved).filter(|at| *at > now).min()
 }
 
-/// What failed, for people.
+/// Describes the failures for the user.
 fn told(memory: &RolloutMemory, of: usize) -> String {
     const SHOWN: usize = 3;
     let mut text = format!("{} of {of} tasks failed: ", memory.failed.len());

@@ -1,4 +1,4 @@
-//! What is remembered of a slot while a change is carried out, and what counts as a failure of it.
+//! Tracks one slot during a rollout, and decides whether it has failed.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use model::{NodeId, api::TaskState, intent::Service};
 
 use super::{ObservedTask, READY_WITHIN, RolloutMemory, SlotNode};
 
-/// How long a process that goes on under other rules is given: it has had its time to start.
+/// Deadline for a task that adopts a change without restarting. Short, since it has already started.
 const ADAPTS_WITHIN: Duration = Duration::from_secs(10);
-/// How long a task may say what was true before a change reached it.
+/// How long a task's reports may still reflect the state before the change.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a slot ran before the change reached it.
+/// A slot's task before the rollout reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PreviousTask {
     node: NodeId,
@@ -20,24 +20,23 @@ pub(super) struct PreviousTask {
     since: Duration,
 }
 
-/// A slot that is to run the new one, or that moves.
+/// A slot being updated or moved.
 #[derive(Debug)]
 pub(super) struct SlotWatch {
     node: NodeId,
-    /// Since it should be ready and is not.
+    /// When the wait for readiness began.
     since: Duration,
-    /// When it has failed if it is not ready.
+    /// The deadline for readiness.
     until: Duration,
     pub(super) ready_since: Option<Duration>,
-    /// Restarts when the new one was seen started first.
+    /// The restart count when the new task was first seen.
     restarts: Option<u32>,
-    /// Restarts of a task that had failed before this change began, and is about to be started again: every change begins
-    /// with a clean record.
+    /// The restart count of a task that failed before this rollout and awaits its restart. That failure does not count.
     stale: Option<u32>,
 }
 
 impl RolloutMemory {
-    /// Remembers what a slot runs that the change has not reached.
+    /// Records the task of a slot that the rollout has not reached.
     pub(super) fn note_before(&mut self, now: Duration, p: &SlotNode) {
         let ready = p
             .seen
@@ -54,7 +53,7 @@ impl RolloutMemory {
         }
     }
 
-    /// What is remembered of a slot that is to run the new one. `current`: what is seen of it, if it does.
+    /// Updates and returns a slot's record. `current` is its task, if that runs the new generation.
     pub(super) fn watch(
         &mut self,
         now: Duration,
@@ -78,11 +77,11 @@ impl RolloutMemory {
                 .map(|s| s.restarts),
             ..fresh()
         });
-        // At another place it begins anew, and on a dead node its time does not run.
+        // Restart the clock on a new node, and while the node is dead.
         if watch.node != p.node || !p.alive {
             *watch = fresh();
         }
-        // The first start of the new one may be counted like any other.
+        // The new task's first start may itself count as a restart.
         if let Some(s) = current.filter(|s| s.state >= TaskState::Starting && watch.stale != Some(s.restarts)) {
             watch.restarts.get_or_insert(s.restarts);
         }
@@ -92,7 +91,7 @@ impl RolloutMemory {
             .filter(|b| b.node == p.node && b.process.is_some());
         let goes_on = before.filter(|b| b.process == current.and_then(|s| s.process));
         if ready {
-            // One that goes on was ready all the time.
+            // A task that kept running has been ready all along.
             watch.ready_since.get_or_insert(goes_on.map_or(now, |b| b.since));
         } else if watch.ready_since.take().is_some() {
             (watch.since, watch.until) = (now, now + patience(service));
@@ -105,7 +104,7 @@ impl RolloutMemory {
 }
 
 impl SlotWatch {
-    /// How a task has failed, if it has. `seen`: what is seen at its place, whatever it runs.
+    /// Describes the task's failure, if any. `seen` is the slot's task of any generation.
     pub(super) fn failure(
         &self,
         now: Duration,
@@ -128,7 +127,7 @@ impl SlotWatch {
         }
     }
 
-    /// That it is not ready in time, if so, and why.
+    /// Describes why the task is not ready, once its deadline has passed.
     pub(super) fn late(&self, now: Duration, seen: Option<&ObservedTask>) -> Option<String> {
         let late = self.ready_since.is_none() && now >= self.until;
         late.then(|| {
@@ -140,7 +139,7 @@ impl SlotWatch {
         })
     }
 
-    /// When its state may count as another one although nothing happens.
+    /// The times at which the verdict can change without an event.
     pub(super) fn due(&self, monitor: model::spec::Monitor) -> [Duration; 2] {
         match self.ready_since {
             Some(at) => [at + monitor.between, at + monitor.whole],
@@ -149,7 +148,7 @@ impl SlotWatch {
     }
 }
 
-/// How long a new task has until it is ready.
+/// How long a new task has to become ready.
 pub(super) fn patience(service: &Service) -> Duration {
     let spec = &service.spec;
     let start = spec.health.as_ref().map_or(0, |h| h.start_period_ms);

@@ -1,4 +1,4 @@
-//! Rollouts by tables, and by chance against the real state machine and made-up runners.
+//! Table and property tests of rollouts, with the real state machine and simulated runners.
 
 mod world;
 
@@ -90,7 +90,7 @@ fn a_change_that_fails_stops_at_the_first() {
         assert_eq!(r.state, RolloutState::Paused, "{order:?}");
         assert!(r.message.contains("1 of 6 tasks failed: web."), "{}", r.message);
         assert!(r.message.contains("exit status 1"), "{}", r.message);
-        // The canary of start-first is one more than was asked for: nothing that ran was touched.
+        // With start-first the canary is a surge slot, so no running task was touched.
         assert_eq!(w.running("a"), w.least);
         // Another change goes on from there.
         w.least = if order == Order::StartFirst { 6 } else { 4 };
@@ -186,7 +186,7 @@ fn a_new_change_begins_with_a_clean_record() {
     w.replace(with("broken", 3, rule.clone()));
     w.run(30_000);
     assert_eq!(rollout(&w).state, RolloutState::Paused);
-    // The failed task waits for its next start: whoever says "go on" is not told of the past.
+    // The failed task awaits its restart. Resuming must not count its earlier failure.
     w.replace(ServiceSpec {
         drain_timeout_ms: 1,
         ..with("broken", 3, rule)
@@ -219,7 +219,7 @@ fn a_health_check_is_changed_in_batches_and_under_running_tasks() {
         assert!(took < 4_000, "those that pass are watched together: {took}");
         assert!(tasks.is_subset(&w.tasks_of("a")), "nobody is restarted");
 
-        // One that nobody passes is taken back, and takes nobody out.
+        // A check that no task passes is rolled back, without taking any task out of service.
         w.replace(checked("a", 4, Some(WRONG), rule(FailureAction::Rollback)));
         w.finish(60_000);
         let r = rollout(&w);
@@ -272,7 +272,7 @@ fn a_person_goes_back_half_way() {
     assert_eq!(rollout(&w).state, RolloutState::RollbackCompleted);
     assert_eq!((w.running("a"), w.places()), (6, 6));
     assert!(untouched.is_subset(&w.tasks_of("a")), "they run what is asked for");
-    // And there again.
+    // A second rollback undoes the first.
     w.command(Command::Rollback { name: w.name() });
     w.finish(60_000);
     assert_eq!(w.running("b"), 6);
@@ -291,7 +291,7 @@ fn another_change_in_the_middle_drags_nobody_to_a_third() {
         }
         w.replace(with("c", 6, rule.clone()));
         assert_eq!(rollout(&w).pending.len(), 2, "what runs a, and what runs b");
-        // Whoever goes back gets what was proved, not what was given up.
+        // The rollback target is the proven spec, not the abandoned one.
         assert_eq!(w.service().previous.as_ref().map(|p| p.command[0].as_str()), Some("a"));
         w.finish(90_000);
         assert_eq!((w.running("c"), w.places()), (6, 6), "{order:?}");
@@ -327,7 +327,7 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
     w.run(10_000);
     assert_eq!((w.running("a"), w.places()), (6, 6));
     assert!(w.intent().tasks_on(NodeId(2)).next().is_none());
-    // The last node goes: there is no other place, so they go on where they are, and it is told.
+    // With the last nodes drained, the tasks keep running where they are, and the problem is reported.
     for n in [1, 3] {
         w.command(Command::UpdateNode {
             node: NodeId(n),
@@ -337,7 +337,7 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
     w.run(10_000);
     assert_eq!(w.running("a"), 6);
     assert!(w.service().problem.is_some());
-    // One comes back, and takes those that have no other.
+    // One node is activated and takes the unplaced slots.
     w.command(Command::UpdateNode {
         node: NodeId(2),
         update: model::intent::Availability::Active.into(),
@@ -360,7 +360,7 @@ fn a_delay_lies_between_batches() {
     assert!((3_000 + 1_000..9_000).contains(&took), "{took}");
 }
 
-/// What may happen in the middle.
+/// An event during a rollout.
 #[derive(Debug, Clone)]
 enum Event {
     Update(char),
@@ -393,7 +393,7 @@ fn order() -> impl Strategy<Value = Order> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// While nothing dies and nothing is scaled: never more away than may be, whatever is changed, taken back or drained.
+    /// Without deaths or scaling, no update, rollback or drain takes more tasks out of service than allowed.
     #[test]
     fn as_many_are_ready_as_was_promised(
         seed in any::<u64>(),
@@ -427,7 +427,7 @@ proptest! {
         prop_assert_eq!(w.running(&command), replicas);
     }
 
-    /// Whatever happens, it comes to an end, with what was asked for last.
+    /// Every rollout finishes with the last requested spec.
     #[test]
     fn it_ends_whatever_happens(
         seed in any::<u64>(),

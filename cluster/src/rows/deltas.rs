@@ -1,4 +1,4 @@
-//! News that wait for their way to each peer.
+//! Per-peer queues of changed rows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,8 +7,8 @@ use model::{ids::NodeId, row::RowKey};
 use super::table::RowTable;
 use crate::fault_injection::{self, Mutant};
 
-/// A queue per peer, bounded in octets. A row waits at most once per peer and is looked up when it is sent, so that the
-/// newest version goes out. What finds no room is dropped, oldest first: anti-entropy brings it.
+/// One queue per peer, bounded in bytes. A row is queued once and read when sent, so the newest version goes out.
+/// Overflow drops the oldest rows, which comparisons deliver later.
 #[derive(Debug, Clone)]
 pub struct Deltas {
     max: usize,
@@ -34,7 +34,7 @@ impl PeerQueue {
 }
 
 impl Deltas {
-    /// Queues that hold at most `max` octets of rows for each peer.
+    /// `max` is the limit per peer, in bytes.
     pub fn new(max: usize) -> Self {
         Deltas {
             max,
@@ -43,7 +43,7 @@ impl Deltas {
         }
     }
 
-    /// Queues a row of `size` octets for a peer.
+    /// Queues a row of `size` bytes for a peer.
     pub fn push(&mut self, peer: NodeId, owner: NodeId, key: &RowKey, size: usize) {
         let q = self.peers.entry(peer).or_default();
         if size > self.max || !q.waiting.insert((owner, key.clone())) {
@@ -56,7 +56,7 @@ impl Deltas {
         }
     }
 
-    /// Rows for a peer, encoded, at most `room` octets; empty: nothing waits (or not even one row fits).
+    /// Encodes up to `room` bytes of a peer's queued rows. Empty if none is queued or none fits.
     pub fn take(&mut self, peer: NodeId, table: &RowTable, room: usize) -> Vec<u8> {
         let mut out = Vec::new();
         let Some(q) = self.peers.get_mut(&peer) else {
@@ -77,12 +77,12 @@ impl Deltas {
         out
     }
 
-    /// Octets of rows that wait for a peer.
+    /// Bytes queued for a peer.
     pub fn waiting(&self, peer: NodeId) -> usize {
         self.peers.get(&peer).map_or(0, |q| q.octets)
     }
 
-    /// Peers that something waits for.
+    /// Peers with queued rows.
     pub fn peers(&self) -> Vec<NodeId> {
         self.peers.keys().copied().collect()
     }

@@ -1,5 +1,4 @@
-//! How two tables find out what each lacks, in messages of bounded size: a root hash, then a hash per owner, then pages
-//! of (key, version) of those owners that differ.
+//! Compares two row tables with bounded messages: a root hash, then a hash per owner, then pages of keys and versions.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -13,31 +12,27 @@ use crate::fault_injection::{self, Mutant};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary(pub BTreeMap<NodeId, u64>);
 
-/// What a table holds of one owner in a range of keys.
+/// One owner's row versions within a key range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Owner.
     pub owner: NodeId,
-    /// The range begins behind this key; none: at the first.
+    /// Exclusive lower bound, if any.
     pub after: Option<RowKey>,
-    /// The range ends with this key; none: with the last.
+    /// Inclusive upper bound, if any.
     pub upto: Option<RowKey>,
-    /// What is in the range, ascending.
+    /// Sorted by key.
     pub rows: Vec<PageRow>,
 }
 
-/// A row in a page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageRow {
-    /// Key.
     pub key: RowKey,
-    /// Version.
     pub version: u64,
-    /// Hash of row and signature: two rows of one version are both sent, and the merge picks one.
+    /// Hash of row and signature. If two rows share a version, both are sent and the merge picks one.
     pub hash: u64,
 }
 
-/// What two tables lack of each other.
+/// The rows that two tables must exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Diff {
     /// The other one lacks these.
@@ -47,7 +42,7 @@ pub struct Diff {
 }
 
 impl RowTable {
-    /// Equal in two tables that hold the same.
+    /// A hash of the whole table.
     pub fn root(&self) -> u64 {
         // SplitMix64's finalizer: spreads (owner, sum), so that equal sums of two owners do not cancel out.
         let mix = |x: u64| {
@@ -66,8 +61,8 @@ impl RowTable {
         Summary(self.owners.iter().map(|(id, o)| (*id, o.sum)).collect())
     }
 
-    /// Pages of what this table holds of the owners that differ from `theirs`, at most `max` rows in all. `turn` moves
-    /// the place to begin at, so that what found no room comes up another time.
+    /// Pages for the owners that differ from `theirs`, with at most `max` rows in total. `turn` rotates the starting
+    /// point, so that omitted rows come up later.
     pub fn pages(&self, theirs: &Summary, max: usize, turn: usize) -> Vec<Page> {
         let mut differ: Vec<NodeId> = self
             .owners
@@ -92,8 +87,8 @@ impl RowTable {
                     upto: None,
                     rows: Vec::new(),
                 },
-                // Each owner comes first once in `n` turns: its windows are counted in rounds of turns, or two numbers
-                // with a common divisor would leave some windows out for ever.
+                // Each owner comes first once in `n` turns, so select its window by `turn / n`. With `turn`, a common
+                // divisor would skip some windows forever.
                 Some(o) => o.page(owner, left, turn / n),
             };
             // A page costs something even when it is empty.
@@ -103,7 +98,7 @@ impl RowTable {
         out
     }
 
-    /// Compares what another table says of itself with this one.
+    /// Compares a peer's pages with this table.
     pub fn compare(&self, pages: &[Page]) -> Diff {
         let mut out = Diff::default();
         let none = Owner::default();
@@ -149,7 +144,7 @@ impl RowTable {
 impl Owner {
     fn page(&self, owner: NodeId, max: usize, turn: usize) -> Page {
         let total = self.rows.len();
-        // Windows of `max` rows; the turn chooses which one, and it reaches to the neighbouring window's first key.
+        // `turn` selects a window of `max` rows. Its range extends to the neighbouring window.
         let windows = total.div_ceil(max).max(1);
         let first = (turn % windows) * max;
         let key = |i: usize| self.rows.keys().nth(i).cloned();

@@ -1,14 +1,13 @@
-//! What a node knows of all nodes, as gossip brings it.
+//! The rows and health of all nodes, as known from gossip.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use model::{NodeId, Row, RowKey, api::NodeHealth};
 
-/// What is known of all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts {
-    /// Rows that the intent grants their owners, no tombstones, this node's own included. Also those of nodes that are
-    /// down: `health` tells whether to use them.
+    /// All rows that the intent grants, including this node's, without tombstones. Rows of dead nodes remain, so check
+    /// `health`.
     pub rows: BTreeMap<NodeId, Arc<BTreeMap<RowKey, Row>>>,
     /// Health of the nodes of the intent as seen from here.
     pub health: BTreeMap<NodeId, NodeHealth>,
@@ -17,7 +16,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// The highest version of an owner's rows that are in here: what is reported as held.
+    /// The highest version among an owner's rows, which this node reports as held.
     pub fn newest(&self, owner: NodeId) -> u64 {
         let rows = self.rows.get(&owner).into_iter().flat_map(|r| r.values());
         rows.map(|r| r.version).max().unwrap_or(0)

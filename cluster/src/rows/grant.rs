@@ -1,4 +1,4 @@
-//! Whether a row counts: only within what the log grants its owner.
+//! Checks each row against what the log grants its owner.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -8,7 +8,7 @@ use model::{
     row::{EndpointRow, EndpointState, NodeRow, Row, RowBody},
 };
 
-/// Why a row does not count now. The intent that grants it may still be on its way, so it is kept.
+/// Why a row is ignored for now. It is kept, because the intent that grants it may still arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Masked {
     /// Its owner is not in the cluster.
@@ -52,9 +52,8 @@ pub fn check(intent: &Intent, row: &Row) -> Result<(), Masked> {
     }
 }
 
-/// The row as it counts, if it does. An endpoint that the log has taken from its service (a scale-down, a move, a removed
-/// service) gets no new flows from that moment on, but its established flows are not cut: the row says so, whatever its
-/// owner still believes, until the owner has drained and removed it.
+/// The row as it takes effect, if at all. An endpoint that lost its slot or service counts as draining, whatever its
+/// owner says. It keeps its established connections until the owner removes it.
 pub fn effective(intent: &Intent, row: &Row) -> Option<Row> {
     match (check(intent, row), &row.body) {
         (Ok(()), RowBody::Tombstone) => None,
@@ -71,7 +70,7 @@ pub fn effective(intent: &Intent, row: &Row) -> Option<Row> {
 }
 
 impl Masked {
-    /// Whether the endpoint's address is its own, and only its place in a service is not.
+    /// Whether the endpoint has a valid address and has only lost its place in a service.
     fn leaves(self) -> bool {
         match self {
             Masked::NoService | Masked::OffNetwork | Masked::NotPlaced | Masked::NotAttachable => true,
@@ -84,8 +83,8 @@ impl Masked {
     }
 }
 
-/// A data path to a loopback, a group or an address inside a network would lead packets in circles; an IPv6 one that is
-/// link-local is told apart by its device, and one that stands for an IPv4 address is none on the wire.
+/// Validates a data-path address. Loopback, multicast and overlay addresses would loop packets. Link-local IPv6 needs
+/// an interface scope, and IPv4-mapped addresses are invalid on the wire.
 fn node(intent: &Intent, n: &NodeRow) -> Result<(), Masked> {
     let a = n.datapath_addr;
     let inside = |net: &Network| match a {
@@ -115,7 +114,7 @@ fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Maske
     }
     let owns = |offset: Option<u32>| {
         offset
-            // The VIP pool is never cut into blocks; said once more, because a VIP taken over would be worst.
+            // Blocks never cover the VIP pool. Check anyway, since a hijacked VIP would be the worst case.
             .filter(|o| *o >= net.vip_pool())
             .and_then(|o| intent.blocks.get(&e.vni)?.get(&(o / BLOCK)))
             == Some(&owner)
@@ -132,7 +131,7 @@ fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Maske
         };
     };
     let known = intent.services.get(service).ok_or(Masked::NoService)?;
-    // Also a network that the service is leaving, until the last task on it was replaced.
+    // Includes a network that the service is leaving, until its last task there is replaced.
     if !known.networks().any(|n| n == name) {
         return Err(Masked::OffNetwork);
     }

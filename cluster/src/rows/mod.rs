@@ -1,9 +1,8 @@
-//! Facts: the table of signed rows, how two tables become equal, and which rows count.
+//! Signed gossip rows: their table, replication and validation.
 //!
-//! A row belongs to one node, which alone signs new versions of it; anybody may relay it. [`Table::merge`] takes the
-//! greater of two versions, so that merging is commutative, associative and idempotent. A row that the intent does not
-//! (or not yet) grant to its owner is kept but masked ([`grant::check`]). News travel through [`Deltas`]; what gets lost
-//! on the way is found by comparing digests ([`Table::summary`], [`Table::pages`], [`Table::compare`]).
+//! Only a row's owner signs new versions, but any node may relay them. `RowTable::merge` keeps the higher version, so
+//! merging is commutative, associative and idempotent. A row that the intent does not grant is kept but masked. Changes
+//! travel through [`Deltas`], and digest comparisons repair losses.
 
 mod deltas;
 mod digest;

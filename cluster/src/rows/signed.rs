@@ -1,12 +1,12 @@
-//! A row with its owner's signature: octets, checks, signing.
+//! Encodes, signs and verifies rows.
 
 use model::row::{EndpointRow, Row, RowBody, RowKey};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// Most octets of an encoded row, without its signature: with it, it fits one sealed packet.
+/// In bytes, without the signature. A signed row fits one packet.
 pub const MAX_ROW: usize = 1200;
 
-/// Octets of an Ed25519 signature (RFC 8032 5.1.6).
+/// Size of an Ed25519 signature, in bytes (RFC 8032 5.1.6).
 pub const SIGNATURE: usize = 64;
 
 /// Longest host name in a row (RFC 1035 2.3.4).
@@ -18,7 +18,6 @@ const MAX_VERSION: usize = 64;
 /// Separates signatures of rows from all others that the same key makes.
 const CONTEXT: &[u8] = b"netd row 1\0";
 
-/// Why octets are no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
     /// It ends too early.
@@ -27,13 +26,11 @@ pub enum RowError {
     /// It is longer than [`MAX_ROW`].
     #[error("a row of {0} octets is longer than {MAX_ROW}; hint: shorter names")]
     Long(usize),
-    /// It is not what it should be.
     #[error("a row is malformed: {0}; hint: all nodes must run the same version of netd: netctl node ls -o wide")]
     Malformed(&'static str),
 }
 
-/// A row, the octets that were signed, and the signature. The octets are kept as they came, so that a relay passes on
-/// exactly what the owner signed.
+/// A row with its signature. Keeps the original bytes, so that a relay forwards exactly what the owner signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedRow {
     row: Row,
@@ -42,23 +39,22 @@ pub struct SignedRow {
 }
 
 impl SignedRow {
-    /// What it says.
     pub fn row(&self) -> &Row {
         &self.row
     }
 
-    /// Octets on the wire.
+    /// Size on the wire, in bytes.
     pub fn size(&self) -> usize {
         2 + self.bytes.len() + SIGNATURE
     }
 
-    /// What two rows of the same key are ordered by: the version, then (an owner that signed two rows of one version)
-    /// the octets, so that every node keeps the same one.
+    /// Orders rows of one key by version, then by bytes. So all nodes agree even if an owner signed two rows with one
+    /// version.
     pub(super) fn rank(&self) -> (u64, &[u8], &[u8]) {
         (self.row.version, &self.bytes, &self.signature)
     }
 
-    /// Octets that a digest is made of.
+    /// The bytes that a digest covers.
     pub(super) fn parts(&self) -> [&[u8]; 2] {
         [&self.bytes, &self.signature]
     }
@@ -95,7 +91,7 @@ impl SignedRow {
         })
     }
 
-    /// Whether the holder of `key` (32 octets, Ed25519) made it for this cluster.
+    /// Whether `key` (Ed25519, 32 bytes) signed this row for this cluster.
     pub fn verify(&self, cluster: &str, key: &[u8]) -> bool {
         UnparsedPublicKey::new(&ED25519, key)
             .verify(&to_sign(cluster, &self.bytes), &self.signature)
@@ -127,7 +123,6 @@ impl std::fmt::Debug for RowSigner {
 }
 
 impl RowSigner {
-    /// A signer for a cluster, with the node's key pair.
     pub fn new(cluster: impl Into<String>, pair: Ed25519KeyPair) -> Self {
         RowSigner {
             cluster: cluster.into(),
@@ -135,7 +130,7 @@ impl RowSigner {
         }
     }
 
-    /// The public key, 32 octets.
+    /// The 32-byte public key.
     pub fn public(&self) -> &[u8] {
         self.pair.public_key().as_ref()
     }
@@ -167,7 +162,7 @@ fn to_sign(cluster: &str, bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What any row must satisfy, whoever made it.
+/// Validates a row's form, regardless of its owner.
 fn check(row: &Row) -> Result<(), RowError> {
     let bad = |why| Err(RowError::Malformed(why));
     if row.version == 0 {

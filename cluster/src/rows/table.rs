@@ -12,14 +12,13 @@ use ring::digest::{Context, SHA256};
 use super::signed::{RowError, RowSigner, SignedRow};
 use crate::fault_injection::{self, Mutant};
 
-/// Most rows, tombstones included, that one node may own: a member gone mad must not fill the others' memory.
+/// Includes tombstones. Keeps a faulty member from exhausting its peers' memory.
 pub const MAX_ROWS_PER_OWNER: usize = 65_536;
 
-/// How long a tombstone is kept after it came. A node that was cut off for longer may bring the dead row back, until its
-/// owner, which keeps its own tombstones, repeats the tombstone.
+/// How long a received tombstone is kept. A node cut off for longer may revive the row, until the owner repeats the
+/// tombstone. Owners keep theirs forever.
 pub const TOMBSTONE_KEEP: Duration = Duration::from_secs(24 * 3600);
 
-/// Why a row was not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RowRejected {
     /// The intent knows no such node: it was removed, or the intent that adds it is still on its way.
@@ -74,8 +73,8 @@ impl RowTable {
         }
     }
 
-    /// Takes a row if it is newer than what is known of its key. `true`: the table changed. The signature is checked
-    /// (with the key from the intent) unless `from` is the owner itself, proven by its certificate.
+    /// Stores a row if it is newer, and returns whether the table changed. Verifies the signature with the key in the
+    /// intent, unless `from` is the authenticated owner.
     pub fn merge(
         &mut self,
         now: Duration,
@@ -118,8 +117,8 @@ impl RowTable {
         }
     }
 
-    /// Sets a row of this node; [`RowBody::Tombstone`] removes it. Gives the version that says so: `next()` if it
-    /// changed, else the one it has. Removing what never was gives 0 and changes nothing.
+    /// Sets one of this node's rows; [`RowBody::Tombstone`] removes it. Returns its version, calling `next()` only if
+    /// it changed. Removing an unknown row does nothing and returns 0.
     pub fn put(
         &mut self,
         now: Duration,
@@ -133,7 +132,7 @@ impl RowTable {
             None if body == RowBody::Tombstone => return Ok((0, false)),
             _ => {}
         }
-        // Above all that was ever seen: the counter may be older than the rows, when the disk was.
+        // Exceed every version seen: the counter may come from an outdated disk.
         let version = next().max(self.newest(self.me) + 1);
         let row = Row {
             owner: self.me,
@@ -171,7 +170,7 @@ impl RowTable {
         self.owners.values().flat_map(|o| o.rows.values()).map(|e| &e.signed)
     }
 
-    /// Forgets nodes that the intent no longer has: their ids are never used again. Gives those forgotten.
+    /// Forgets nodes that left the intent, and returns them. Their ids are never reused.
     pub fn retain(&mut self, intent: &Intent) -> Vec<NodeId> {
         if fault_injection::on(Mutant::KeepRemovedRows) {
             return Vec::new();

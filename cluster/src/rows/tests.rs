@@ -364,8 +364,7 @@ fn grants() {
             body,
         };
         assert_eq!(grant::check(&i, &row), want, "{case}");
-        // What counts is the row itself; of an endpoint that lost its service or slot, only that it drains; of anything
-        // else nothing.
+        // A granted row counts unchanged. An endpoint that lost its service or slot drains. Other rows are ignored.
         let counts = match (want, &row.body) {
             (Ok(()), RowBody::Tombstone) => None,
             (Ok(()), _) => Some(row.clone()),
@@ -389,7 +388,7 @@ fn grants() {
     assert_eq!(grant::effective(&closed, &row), drains(&row));
 }
 
-/// The same endpoint, out of new flows.
+/// The same endpoint, draining.
 fn drains(row: &Row) -> Option<Row> {
     let mut row = row.clone();
     let RowBody::Endpoint(e) = &mut row.body else {
@@ -411,7 +410,7 @@ fn deltas_are_bounded_and_send_the_newest() {
         t.merge(T0, &i, r, None).unwrap();
     }
     assert_eq!(d.dropped(), 2);
-    // e4 changes while it waits: it goes out once, as it is now.
+    // e4 changes while queued, and is sent once in its newest version.
     let r = up(1, "e4", 9);
     d.push(NodeId(2), NodeId(1), &r.row().key, r.size());
     t.merge(T0, &i, r, None).unwrap();

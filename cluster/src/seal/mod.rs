@@ -1,14 +1,14 @@
-//! The cipher of gossip datagrams: ChaCha20-Poly1305 (RFC 8439) with the cluster's keys.
+//! Encrypts gossip datagrams with ChaCha20-Poly1305 (RFC 8439).
 //!
-//! A packet is `format (1) | key id (4, big endian) | nonce (12) | ciphertext | tag (16)`; header and cluster id are
-//! authenticated with it. Lengths are checked before anything is allocated. The ring holds up to three keys: all are
-//! opened with, one is sealed with, so that keys are changed in two phases (all receive, then all send).
+//! A packet is `format (1) | key id (4, big endian) | nonce (12) | ciphertext | tag (16)`. The header and cluster id
+//! are authenticated too. Lengths are checked before any allocation. The ring holds up to three keys: all decrypt and
+//! one encrypts, which allows rotation in two phases.
 //!
-//! A packet can be replayed, and whoever has the key can make any: so SWIM messages carry generations and incarnations,
-//! rows carry versions and their owner's signature, and a death is confirmed over mutual TLS before it counts.
+//! Packets can be replayed, and any key holder can forge them. So SWIM messages carry generations and incarnations,
+//! rows carry versions and signatures, and deaths are confirmed over mutual TLS.
 //!
-//! Nonces are random: a key must not seal more than 2^32 packets in the whole cluster (NIST SP 800-38D 8.3 for 96-bit
-//! random nonces). 25 nodes at 40 packets/s each take 50 days to get there.
+//! Nonces are random, so one key must not encrypt more than 2^32 packets cluster-wide (NIST SP 800-38D 8.3). 25 nodes
+//! at 40 packets/s each reach that in 50 days.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ mod tests;
 const FORMAT: u8 = 1;
 /// Format and key id.
 const HEADER: usize = 5;
-/// Octets of a nonce (RFC 8439 2.8).
+/// In bytes (RFC 8439 2.8).
 pub const NONCE: usize = 12;
-/// Octets of a tag.
+/// In bytes.
 const TAG: usize = 16;
-/// Most octets of a sealed packet: fits an Ethernet frame, also through one tunnel.
+/// In bytes. Fits an Ethernet frame, even through one tunnel.
 pub const MAX_PACKET: usize = 1400;
-/// Most octets that can be sealed.
+/// Maximum plaintext, in bytes.
 pub const MAX_PLAIN: usize = MAX_PACKET - HEADER - NONCE - TAG;
 /// Most keys in a ring.
 pub const MAX_KEYS: usize = 3;
@@ -38,7 +38,7 @@ pub const MAX_KEYS: usize = 3;
 pub struct GossipKey {
     /// Its number, never used again.
     pub id: u32,
-    /// 32 random octets.
+    /// 32 random bytes.
     pub secret: [u8; 32],
 }
 
@@ -52,10 +52,9 @@ impl std::fmt::Debug for GossipKey {
 /// Why a packet was not opened or sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// Not a packet of ours.
+    /// The length is out of range.
     #[error("a packet of {0} octets is too short or too long; hint: look for a stranger on the gossip port")]
     Length(usize),
-    /// Another format.
     #[error("a packet of format {0}, this netd speaks {FORMAT}; hint: run the same version on all nodes")]
     Format(u8),
     /// A key that is not in the ring.
@@ -87,7 +86,7 @@ impl std::fmt::Debug for Keyring {
 }
 
 impl Keyring {
-    /// A ring; the first key seals, all open.
+    /// The first key encrypts; all keys decrypt.
     pub fn new(cluster: impl Into<String>, keys: &[GossipKey]) -> Result<Self, SealError> {
         let wrong = SealError::Keys(keys.len());
         if keys.len() > MAX_KEYS {
@@ -112,7 +111,7 @@ impl Keyring {
         [header, self.cluster.as_bytes()].concat()
     }
 
-    /// Seals `plain` (at most [`MAX_PLAIN`] octets). `nonce` must be random and never used twice.
+    /// Encrypts at most [`MAX_PLAIN`] bytes. `nonce` must be random and never reused.
     pub fn seal(&self, nonce: [u8; NONCE], plain: &[u8]) -> Result<Vec<u8>, SealError> {
         if plain.len() > MAX_PLAIN {
             return Err(SealError::Length(plain.len()));
@@ -133,7 +132,6 @@ impl Keyring {
         Ok(out)
     }
 
-    /// Opens a packet.
     pub fn open(&self, packet: &[u8]) -> Result<Vec<u8>, SealError> {
         let length = SealError::Length(packet.len());
         if packet.len() > MAX_PACKET || packet.len() < HEADER + NONCE + TAG {

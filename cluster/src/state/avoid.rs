@@ -1,4 +1,4 @@
-//! Nodes that a service is not given, because its tasks fail there again and again.
+//! Keeps a service off nodes where its tasks fail repeatedly.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use super::{Applied, CommandRefusal, State};
 pub(crate) const AVOID_MS: u64 = 10 * 60 * 1000;
 
 impl State {
-    /// Gives slots of a service whose restarts on a node are used up to other nodes. Refused, and nothing changed, when one
-    /// of them has nowhere else to go.
+    /// Moves slots off a node where they have used up their restarts. Refuses without a change if any has nowhere to
+    /// go.
     pub(super) fn avoid(
         &mut self,
         index: u64,
@@ -62,7 +62,7 @@ impl State {
         ))
     }
 
-    /// Whether a service is given no slot on a node at present.
+    /// Whether the service currently avoids this node.
     pub(super) fn avoids(&self, name: &Name, node: NodeId) -> bool {
         let until = self.avoided.get(name).and_then(|n| n.get(&node));
         until.is_some_and(|until| *until > self.now_ms)

@@ -8,30 +8,27 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// An entry of the log: a command and what makes it safe to send twice.
+/// A log entry: a command with its request id and log time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     /// Random id chosen by the proposer: a retry with the same id is applied once and gets the first answer.
     pub request: u128,
-    /// Log time, ms: advanced by the leader's monotonic clock. One that lies behind the state's is read as the state's.
+    /// Log time in ms, from the leader's monotonic clock. A time earlier than the state's is raised to it.
     pub time_ms: u64,
-    /// What to do.
     pub command: Command,
 }
 
-/// First octet of an encoded [`Envelope`].
+/// First byte of an encoded [`Envelope`].
 const FORMAT: u8 = 1;
 
-/// Longest encoded [`Envelope`], octets: bounds what one request can make every manager keep.
+/// Maximum size of an encoded [`Envelope`], in bytes. Bounds what one request makes every manager store.
 pub const MAX_COMMAND: usize = 1 << 20;
 
-/// Why bytes are no [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// Written by a newer netd.
     #[error("the command has format {0}, this netd knows {FORMAT}; hint: upgrade netd on this node")]
     Newer(u8),
-    /// Not what was written.
     #[error("the command cannot be read: {0}; hint: join again after: netctl cluster leave --force")]
     Malformed(String),
     /// Beyond [`MAX_COMMAND`].
@@ -40,7 +37,6 @@ pub enum CodecError {
 }
 
 impl Envelope {
-    /// As octets of the log.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let out = postcard::to_extend(self, vec![FORMAT]).map_err(|e| CodecError::Malformed(e.to_string()))?;
         if out.len() > MAX_COMMAND {
@@ -49,7 +45,6 @@ impl Envelope {
         Ok(out)
     }
 
-    /// Reads [`Envelope::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Envelope, CodecError> {
         match bytes.split_first() {
             Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
@@ -69,39 +64,24 @@ impl Envelope {
 pub enum Command {
     /// The first command of a log. Answer: [`Applied::Node`].
     InitCluster(InitCluster),
-    /// A node joins; one whose key is known gets the id it has. Answer: [`Applied::Node`].
+    /// Adds a node. A known key keeps its id. Answer: [`Applied::Node`].
     AddNode(NewNode),
-    /// A node is gone for good: its slots move, its blocks rest. The last manager cannot go.
-    RemoveNode {
-        /// Which.
-        node: NodeId,
-    },
-    /// The leader's verdict after the grace time, and its end.
+    /// Removes a node permanently, moves its slots and quarantines its blocks. Refused for the last manager.
+    RemoveNode { node: NodeId },
+    /// Marks a node as down after its grace period, or as up again.
     SetNodeDown {
-        /// Which.
         node: NodeId,
-        /// Its slots move (`true`), or it may be given new ones again.
+        /// `true` moves its slots away; `false` makes it eligible again.
         down: bool,
     },
     /// Keeps the number of `SetAvailability`. Use [`Command::UpdateNode`].
     Retired4(Retired),
-    /// Changes what people say of a node.
-    UpdateNode {
-        /// Which.
-        node: NodeId,
-        /// What changes.
-        update: NodeUpdate,
-    },
-    /// What a node has told of its machine; the leader proposes it when it differs from what is known.
-    SetMachine {
-        /// Which.
-        node: NodeId,
-        /// What it is.
-        machine: Machine,
-    },
-    /// Moves running slots of a service so that they lie as if it were placed anew. Answer: [`Applied::Moved`].
+    /// Changes a node's availability, labels or task limit.
+    UpdateNode { node: NodeId, update: NodeUpdate },
+    /// Records a node's reported machine details. The leader proposes this when they change.
+    SetMachine { node: NodeId, machine: Machine },
+    /// Moves running slots towards a fresh placement. Answer: [`Applied::Moved`].
     Rebalance {
-        /// Which.
         service: Name,
         /// Most slots to move.
         budget: u32,
@@ -110,164 +90,123 @@ pub enum Command {
     CreateNetwork {
         /// Name, not taken yet.
         name: Name,
-        /// What was asked for.
         spec: NetworkSpec,
         /// Routes of hosts, as the proposer knows them; default routes do not count.
         avoid: Vec<IpNet>,
     },
     /// Refused while a service is on it.
-    RemoveNetwork {
-        /// Name.
-        name: Name,
-    },
+    RemoveNetwork { name: Name },
     /// Answer: [`Applied::Service`].
     CreateService {
         /// Name, not taken yet.
         name: Name,
-        /// What was asked for.
         spec: ServiceSpec,
     },
     /// Keeps the number of `UpdateService`. Use [`Command::ReplaceService`] or [`Command::Scale`].
     Retired11(Retired),
-    /// Makes a service what `spec` says, whole. Where running tasks must be replaced for that, a rollout begins, which
-    /// the leader takes on by [`Command::Advance`]; one that is paused goes on. Answer: [`Applied::Service`].
+    /// Replaces a service's whole spec. Starts a rollout if tasks must be replaced, or resumes a paused one. The leader
+    /// drives it with [`Command::Advance`]. Answer: [`Applied::Service`].
     ReplaceService {
-        /// Name.
         name: Name,
-        /// What it should be.
         spec: ServiceSpec,
-        /// `Service::changed` of what its sender looked at: refused when it was changed since.
+        /// The `Service::changed` that the sender read. The command is refused if that has changed since.
         seen: u64,
     },
-    /// Goes back to what was before the last change; refused when there is nothing to go back to. Answer:
-    /// [`Applied::Service`].
-    Rollback {
-        /// Name.
-        name: Name,
-    },
-    /// The leader takes a rollout on. Of another generation than the service's, or when none moves: no change.
+    /// Restores the previous spec. Refused if there is none. Answer: [`Applied::Service`].
+    Rollback { name: Name },
+    /// Advances a rollout. Has no effect if the generation differs or no rollout is running.
     Advance {
-        /// Service.
         service: Name,
-        /// The generation that slots go to.
+        /// The target generation.
         generation: u64,
-        /// Slots that now run the new one.
+        /// Slots that switch to the new generation now.
         slots: SlotSet,
-        /// All slots beyond those asked for that there should be; those that no node takes are left out.
+        /// The full set of desired surge slots. Those that fit on no node are omitted.
         surge: SlotSet,
     },
     /// The leader ends or stops a rollout.
     EndRollout {
-        /// Service.
         service: Name,
         /// As for [`Command::Advance`].
         generation: u64,
-        /// How.
         end: RolloutEnd,
-        /// Why, for people.
+        /// The reason, for display.
         message: String,
     },
-    /// Slots that moved are ready at their new place: they end at the earlier one.
+    /// Stops moved slots on their old node, once they are ready on the new one.
     Release {
-        /// Service.
         service: Name,
-        /// The earlier place.
+        /// The old node.
         node: NodeId,
-        /// Which; those that do not go on there are passed over.
+        /// Slots that are not leaving this node are ignored.
         slots: SlotSet,
     },
     /// Answer: [`Applied::Service`].
-    Scale {
-        /// Name.
-        name: Name,
-        /// Tasks.
-        replicas: u32,
-    },
-    /// Its tasks stop, its numbers rest.
-    RemoveService {
-        /// Name.
-        name: Name,
-    },
-    /// Ports of [`PortSpec::AUTO`] that hosts use, as the leader has just seen them: none of these is given out.
+    Scale { name: Name, replicas: u32 },
+    /// Stops the service's tasks and quarantines its allocations.
+    RemoveService { name: Name },
+    /// Records the ports of [`PortSpec::AUTO`] that hosts use, so that they are not allocated.
     SeePorts(Vec<u16>),
-    /// Adds a published port; one that it has already is no change. Answer: [`Applied::Published`].
-    Publish {
-        /// Service.
-        service: Name,
-        /// Port.
-        port: PortSpec,
-    },
+    /// Adds a published port. Idempotent. Answer: [`Applied::Published`].
+    Publish { service: Name, port: PortSpec },
     /// Takes a published port away. Answer: [`Applied::Published`].
     Unpublish {
-        /// Service.
         service: Name,
-        /// Port; the target counts only if it differs from the published one.
+        /// The target must match only if it differs from the published port.
         port: PortSpec,
     },
     /// Gives a node one more block of a network. Answer: [`Applied::Block`].
-    AssignBlock {
-        /// To whom.
-        node: NodeId,
-        /// Of which network.
-        vni: Vni,
-    },
-    /// A node gives blocks back; they rest.
+    AssignBlock { node: NodeId, vni: Vni },
+    /// Returns a node's blocks, which are then quarantined.
     ReleaseBlocks {
-        /// Whose.
         node: NodeId,
-        /// Of which network.
         vni: Vni,
-        /// Which; those that it does not hold are passed over.
+        /// Blocks that the node does not hold are ignored.
         blocks: Vec<u32>,
     },
-    /// Replaces (`Some`) or forgets (`None`) what managers keep secret.
+    /// Sets (`Some`) or deletes (`None`) secrets.
     SetSecrets(BTreeMap<String, Option<Secret>>),
-    /// Changes settings of the cluster: all of these, or none.
+    /// Changes cluster settings atomically.
     UpdateSettings(Vec<Change>),
-    /// Promotes or demotes. The proposer has taken a manager out of Raft's voters before it makes a worker of it. Answer:
+    /// Promotes or demotes a node. The proposer must remove a manager from Raft before demoting it. Answer:
     /// [`Applied::Raft`] for a manager.
     SetRole {
-        /// Whom.
         node: NodeId,
-        /// To what.
         role: Role,
         /// Where its managers' RPC listens (`ip:port`); managers only.
         rpc: Option<String>,
     },
-    /// A manager has lost its log: its next life in Raft has another id. Answer: [`Applied::Raft`].
+    /// Assigns a new Raft id to a manager that lost its log. Answer: [`Applied::Raft`].
     RenewRaft {
-        /// Which.
         node: NodeId,
-        /// The id that it had; if it has another one by now, nothing changes.
+        /// The id to replace. If the manager already has another, nothing changes.
         old: u64,
     },
-    /// A node joins with a token's secret, compared here: a manager that lags lets nobody in with an old token. Answer:
-    /// [`Applied::Node`].
+    /// Adds a node if its token is valid. Checking it here keeps a lagging manager from accepting a revoked token.
+    /// Answer: [`Applied::Node`].
     Join {
         /// As for [`Command::AddNode`].
         node: NewNode,
-        /// What the token says.
+        /// The token's secret.
         secret: Secret,
-        /// What it begins with, if it is new.
+        /// Applies only to a new node.
         availability: Availability,
     },
-    /// Slots of a service failed on a node until their restarts were used up: they go to other nodes, and for ten minutes
-    /// the service is given no slot there. Refused when there is no other node for one of them.
+    /// Moves slots that have used up their restarts, and keeps the service's new slots off that node for ten minutes.
+    /// Refused if any slot has nowhere to go.
     Avoid {
-        /// Service.
         service: Name,
-        /// Node.
         node: NodeId,
-        /// Which; those that are not there are passed over.
+        /// Slots that are not on this node are ignored.
         slots: SlotSet,
     },
-    /// Changes what managers keep secret, if nobody has since `seen`.
+    /// Changes secrets, unless they have changed since `seen`.
     ReplaceSecrets {
-        /// [`State::secrets_at`](super::State::secrets_at) of the state that the change was made from.
+        /// The `State::secrets_at` on which this change is based.
         seen: u64,
-        /// New ones (`Some`), and those to forget (`None`).
+        /// Secrets to set (`Some`) or delete (`None`).
         secrets: BTreeMap<String, Option<Secret>>,
-        /// What all nodes are told of them.
+        /// The public part, which all nodes receive.
         trust: Trust,
     },
 }
@@ -275,11 +214,11 @@ pub enum Command {
 /// How the leader ends a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutEnd {
-    /// Every slot runs the new one.
+    /// Every slot runs the new generation.
     Completed,
-    /// Too many failed: it stays where it is.
+    /// Too many tasks failed, and the rollout stops where it is.
     Paused,
-    /// Too many failed: all goes back to what was; paused, where there is nothing to go back to.
+    /// Too many tasks failed, and the service rolls back. It pauses instead if there is no previous spec.
     RolledBack,
 }
 
@@ -303,20 +242,17 @@ pub struct InitCluster {
 /// A node that joins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNode {
-    /// Host name.
     pub hostname: String,
-    /// Role.
     pub role: Role,
-    /// Ed25519 public key, 32 octets.
+    /// Ed25519 public key, 32 bytes.
     pub key: Vec<u8>,
     /// `ip:port` of the managers' RPC, managers only.
     pub rpc: Option<String>,
 }
 
-/// What changes in what people say of a node; what is `None` stays.
+/// Changes to a node's settings. `None` leaves a field unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeUpdate {
-    /// Active, pause, drain.
     pub availability: Option<Availability>,
     /// Labels to set (`Some`) and to take away (`None`).
     pub labels: BTreeMap<String, Option<String>>,
@@ -338,7 +274,7 @@ impl From<Availability> for NodeUpdate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retired {}
 
-/// Octets that never appear in a log line.
+/// Bytes that never appear in a log line.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub Vec<u8>);
 
@@ -348,48 +284,36 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a command gave out. The rest is read from the intent of its revision.
+/// A command's result. Further details are in the intent of its revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    /// Done.
     Done,
-    /// It was so already.
+    /// The state already matched.
     Unchanged,
-    /// A node.
     Node(NodeId),
-    /// A network.
     Network {
-        /// Its VNI.
         vni: Vni,
-        /// IPv4.
         subnet: Ipv4Net,
-        /// IPv6.
         subnet6: Option<Ipv6Net>,
     },
-    /// A service.
     Service {
-        /// Its index.
         index: u32,
     },
-    /// A published port, with the number that was given.
+    /// A published port, with its allocated number.
     Published(PortSpec),
-    /// A block.
     Block(u32),
-    /// So many slots moved.
+    /// The number of slots moved.
     Moved(u32),
     /// A manager's id in Raft.
     Raft(u64),
 }
 
-/// Why a command was not carried out; nothing of it was.
+/// Why a command was refused. It had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{}", model::hint::inline(message, hint))]
 pub struct CommandRefusal {
-    /// Kind.
     pub code: Code,
-    /// What and why.
     pub message: String,
-    /// What to try.
     pub hint: String,
 }
 

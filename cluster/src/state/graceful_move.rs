@@ -1,6 +1,6 @@
-//! Orderly moves: a slot that moves off a living node goes on there until the leader has seen its successor ready.
+//! Graceful moves: a slot that leaves a live node keeps running there until its replacement is ready.
 //!
-//! Arithmetic on placements as `node -> slots`; the cost counts nodes and ranges, not tasks.
+//! The functions work on `node -> slots` maps. Their cost grows with nodes and ranges, not tasks.
 
 use model::{
     Intent, Map, Name, NodeId, Shared,
@@ -10,8 +10,7 @@ use model::{
 use super::State;
 use crate::placement::slots::{all, common, drop_highest, minus, take_lowest, union};
 
-/// A placement in which slots that go on somewhere and have no place, or one on a dead node, are placed there: they keep
-/// their numbers.
+/// Places leaving slots back on their old node if they have no live new one, so that they keep their numbers.
 pub(super) fn with_homeless(placed: &Placed, leaving: &Placed, alive: impl Fn(&NodeId) -> bool) -> Placed {
     let mut out = placed.clone();
     if leaving.is_empty() {
@@ -34,7 +33,7 @@ pub(super) fn with_homeless(placed: &Placed, leaving: &Placed, alive: impl Fn(&N
     out
 }
 
-/// Slots that go on somewhere and are placed elsewhere.
+/// The leaving slots that are placed on another node.
 pub(super) fn apart(leaving: &Placed, placed: &Placed) -> Placed {
     let here = |node| placed.get(node).cloned().unwrap_or_default();
     let all = leaving.iter().map(|(node, slots)| (*node, minus(slots, &here(node))));
@@ -58,7 +57,7 @@ pub(super) fn take(placed: &mut Placed, which: &SlotSet) -> Placed {
     out
 }
 
-/// A service that grows takes over the slots that it has beyond its size, lowest first.
+/// Turns surge slots into regular ones when a service scales up, lowest first.
 pub(super) fn promote(placed: &mut Placed, extra: &mut Placed, replicas: u32) {
     let has: u32 = placed.values().map(SlotSet::len).sum();
     if has >= replicas || extra.is_empty() {
@@ -77,8 +76,8 @@ pub(super) fn join(placed: &mut Placed, more: Placed) {
     }
 }
 
-/// What goes on at earlier places once `now` is the placement: slots that moved away, and as many of those that found no
-/// node as are missing, wherever the node lives.
+/// The slots that keep running on their old, live nodes under the placement `now`. These are the moved slots, and as
+/// many unplaced ones as the service lacks.
 pub(super) fn leaving(
     before: &Placed,
     left: &Placed,
@@ -92,7 +91,7 @@ pub(super) fn leaving(
     let surplus = homeless.len().saturating_sub(missing);
     drop_highest(&mut homeless, surplus);
     let wanted = union(&placed, &homeless);
-    // Most of it stays where it is: only what differs is looked at, and copied.
+    // Most nodes are unchanged, so examine and copy only those that differ.
     let differs = before
         .iter()
         .chain(left)

@@ -1,8 +1,7 @@
-//! The replicated state machine: what every manager holds after the same entries of the log.
+//! The replicated state machine, identical on every manager after the same entries.
 //!
-//! [`State::apply`] is the only way to change it. It is a pure function of the state and the entry: no clock (log time
-//! comes with the entry), no randomness (ids of requests and the ULA prefix do too). A refused command changes nothing
-//! but the memory of its request.
+//! Only [`State::apply`] changes it, as a pure function of state and entry. Time and random values arrive in the entry.
+//! A refused command changes nothing but the record of its request.
 
 mod avoid;
 mod command;
@@ -56,66 +55,66 @@ pub use settings::check as check_settings;
 pub use snapshot::SnapshotError;
 pub use update_placements::SURGE_OF_NODE;
 
-/// Highest index of a published port's mark: the mark is `0x6e000000 + index` (CONTRACTS, IPVS numbers). The upper half of
-/// what is below 0x6f000000 belongs to VIPs, by their place in the network (`mesh::ipvs::VIP_MARKS`).
+/// Highest index of a published port's mark, `0x6e000000 + index` (docs/design/contracts.md, "IPVS numbers"). Higher
+/// marks below 0x6f000000 belong to VIPs, by their offset in the network (`VIP_MARKS` in `mesh`).
 const MARK_MAX: u32 = 0x007f_ffff;
 /// Highest index of a service.
 const SERVICE_MAX: u32 = u32::MAX - 1;
 
-/// All that the log has agreed on.
+/// The result of all applied entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// The part that is no secret; shared with readers, copied when it is changed while they hold it.
+    /// The non-secret part. Shared with readers, and copied on write.
     #[serde(with = "shared")]
     intent: Arc<Intent>,
-    /// Index of the last entry, changed or not.
+    /// Index of the last entry, even if it changed nothing.
     applied: u64,
     /// Log time, ms.
     now_ms: u64,
     /// Set by `InitCluster`.
     pools: Option<Pools>,
-    /// What managers alone may know.
+    /// Visible only to managers.
     secrets: BTreeMap<String, Secret>,
-    /// Index of the entry that changed them last.
+    /// Index of the last entry that changed the secrets.
     secrets_at: u64,
     /// Index of the entry that removed a node last.
     removed_at: u64,
     next_node: u64,
-    /// Raft's ids are not the nodes': a manager that lost its disk must not vote twice under one id.
+    /// Raft ids differ from node ids, because a manager that lost its disk must not vote twice under one id.
     next_raft: u64,
-    /// Raft ids that get the log, voters or not, and those that still vote although they are leaving.
+    /// Raft's voters and learners. `raft_leaving` holds those that still vote while being removed.
     raft_members: BTreeSet<u64>,
     raft_leaving: BTreeSet<u64>,
-    /// Raft ids of managers that took part under them and were taken out while they stayed managers: they have voted.
+    /// Raft ids that were removed from Raft while their node stayed a manager. They may have voted.
     raft_spent: BTreeSet<u64>,
     vnis: Pool,
     indices: Pool,
     marks: Pool,
-    /// Published ports that the log chooses.
+    /// The pool of automatic published ports.
     autos: Pool,
-    /// Those of them that hosts use, as last seen.
+    /// Ports of that pool that hosts use, as last seen.
     busy: BTreeSet<u16>,
     /// Offsets of VIPs and numbers of blocks, per network.
     nets: BTreeMap<Vni, NetPools>,
-    /// Nodes that services are not given, each until when, ms of log time.
+    /// The nodes that each service avoids, with the expiry in ms of log time.
     avoided: BTreeMap<Name, BTreeMap<NodeId, u64>>,
     requests: requests::Requests,
-    /// What is on each node in all: derived from the placements.
+    /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
-    /// Who holds a published port: derived from the services.
+    /// Derived from the services.
     #[serde(skip)]
     ports: ports::PortHolders,
 }
 
-/// Where the next subnet is looked for: slices of the pools in the settings, in a circle.
+/// Round-robin cursors into the cluster's subnet pools.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Pools {
     next_v4: u32,
     next_v6: u32,
 }
 
-/// What a network gives out.
+/// A network's pools of VIPs and blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct NetPools {
     vips: Pool,
@@ -161,8 +160,8 @@ impl Default for State {
 }
 
 impl State {
-    /// Applies the entry at `index`. Returns the revision that holds the change, and what was given out; a request seen
-    /// before gets its first answer again, and nothing changes.
+    /// Applies the entry at `index`. Returns the revision that contains the change, and its result. A repeated request
+    /// changes nothing and gets its first answer.
     pub fn apply(&mut self, index: u64, envelope: &Envelope) -> RequestOutcome {
         self.applied = index;
         self.now_ms = match fault_injection::on(Mutant::TimeGoesBack) {
@@ -173,14 +172,14 @@ impl State {
             return known.clone();
         }
         let outcome = self.run(index, &envelope.command).map(|applied| {
-            // What changed nothing has no revision of its own: nobody needs to be told.
+            // A command without effect gets no new revision, so no node is notified.
             (self.intent.revision, applied)
         });
         self.requests.put(self.now_ms, envelope.request, outcome.clone());
         outcome
     }
 
-    /// Tells that an entry without a command (a leader's first, a change of voters) was passed.
+    /// Advances past an entry without a command: a leader's first entry, or a membership change.
     pub fn pass(&mut self, index: u64) {
         self.applied = index;
         if fault_injection::on(Mutant::FreeVip) {
@@ -238,12 +237,12 @@ impl State {
         }
     }
 
-    /// The part that every node may know; cheap.
+    /// The non-secret part of the state. Cheap.
     pub fn intent(&self) -> Arc<Intent> {
         Arc::clone(&self.intent)
     }
 
-    /// What is on a node in all.
+    /// A node's total load.
     pub fn load(&self, node: NodeId) -> NodeLoad {
         self.loads.get(&node).copied().unwrap_or_default()
     }
@@ -275,7 +274,7 @@ fn no_cluster() -> CommandRefusal {
     CommandRefusal::new(model::Code::NoCluster, "there is no cluster yet", "netctl cluster init")
 }
 
-/// An `Arc` as what it holds: serde's own feature for it would be switched on for every crate.
+/// Serialises an `Arc` as its content. serde's own feature for that would apply to every crate.
 mod shared {
     use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use model::{Name, NetworkSpec, NodeId, Vni, intent::Network};
 use super::{Applied, CommandRefusal, NetPools, State, nodes::listed};
 use crate::ipam::{self, BLOCK_REST_MS, NumberError, REST_MS};
 
-/// Smallest MTU that IPv6 works with (RFC 8200 5) and that IPv4 must take (RFC 791).
+/// Minimum MTU of IPv6 (RFC 8200 5) and of IPv4 (RFC 791).
 const MIN_MTU6: u16 = 1280;
 const MIN_MTU4: u16 = 576;
 
@@ -42,7 +42,7 @@ impl State {
             }
             false => (None, None),
         };
-        // Nothing may be refused after the number was taken.
+        // Allocates the VNI, so no refusal may follow.
         let vni = self.choose_vni(spec.vni)?;
         if let Some(pools) = &mut self.pools {
             pools.next_v4 = next_v4.unwrap_or(pools.next_v4);
@@ -199,7 +199,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// A network, or the refusal that lists those there are.
+    /// Finds a network. The refusal lists the existing ones.
     pub(super) fn network(&self, name: &Name) -> Result<&Network, CommandRefusal> {
         self.intent.networks.get(name).ok_or_else(|| {
             let known = self.intent.networks.keys().map(Name::to_string).collect();

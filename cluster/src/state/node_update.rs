@@ -1,14 +1,14 @@
-//! What people say of nodes, and what nodes say of their machines.
+//! Commands that update a node: the operator's settings, and the machine details that the node reports.
 
 use model::{NodeId, intent::Machine, spec::Lb};
 
 use super::{Applied, CommandRefusal, NodeUpdate, State};
 
-/// Most labels of one node.
+/// Per node.
 const MAX_LABELS: usize = 128;
-/// Longest name and value of a label, octets.
+/// Maximum length of a label's name or value, in bytes.
 const MAX_LABEL: usize = 253;
-/// Longest word of a machine, octets.
+/// Maximum length of an OS or architecture name, in bytes.
 const MAX_WORD: usize = 64;
 
 impl State {
@@ -61,7 +61,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// Replaces what is known of a node. What it may no longer keep moves, what had no place may go there.
+    /// Replaces a node's record. Moves slots that it may no longer keep, and retries unplaced slots.
     fn put_node(&mut self, index: u64, id: NodeId, new: model::intent::Node) {
         if let Some(n) = self.change(index).nodes.get_mut(&id) {
             *n = new;

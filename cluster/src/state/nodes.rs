@@ -13,7 +13,7 @@ use crate::{
     ipam::BLOCK_REST_MS,
 };
 
-/// Longest host name, octets (RFC 1035 2.3.4).
+/// In bytes (RFC 1035 2.3.4).
 const MAX_HOSTNAME: usize = 253;
 
 impl State {
@@ -41,7 +41,7 @@ impl State {
         let name: Name = "default"
             .parse()
             .map_err(|_| CommandRefusal::new(Code::Internal, "`default` is no name", "report this"))?;
-        // The network is the only part that can still be refused: so it is made first, and the pools are taken back.
+        // Only the network can still be refused. Create it first, and reset the pools if that fails.
         self.pools = Some(Pools::default());
         Arc::make_mut(&mut self.intent).settings.clone_from(&init.settings);
         if let Err(e) = self.create_network(index, &name, &init.default_network, &init.avoid) {
@@ -150,7 +150,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// A node, or the refusal that lists those there are.
+    /// Finds a node. The refusal lists the existing ones.
     pub(super) fn node(&self, id: NodeId) -> Result<&Node, CommandRefusal> {
         self.intent.nodes.get(&id).ok_or_else(|| {
             let known: Vec<String> = self.intent.nodes.keys().map(NodeId::to_string).collect();

@@ -1,4 +1,4 @@
-//! What is wrong with the placement that a service asks for.
+//! Validates a service's placement rules.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use model::{Name, spec::PlacementSpec};
 use super::{CommandRefusal, State};
 use crate::placement::constraint::{BadExpr, Constraint, NodeAttribute};
 
-/// Most constraints of one service, and most services that it may be near, apart or after.
+/// Per service. Also limits the services in `near`, `apart` and `after`.
 const MAX_CONSTRAINTS: usize = 64;
 /// Most labels to spread over.
 const MAX_SPREAD: usize = 8;
@@ -64,7 +64,7 @@ impl State {
         self.no_circle(name, spec)
     }
 
-    /// Refuses services that all wait for each other.
+    /// Refuses a cycle of services that wait for each other.
     fn no_circle(&self, name: &Name, spec: &PlacementSpec) -> Result<(), CommandRefusal> {
         let mut seen = BTreeSet::new();
         let mut next: Vec<&Name> = spec.after.iter().collect();

@@ -1,4 +1,4 @@
-//! Published ports: who holds which, and those that the log chooses.
+//! Published ports: ownership, conflicts and automatic allocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +11,14 @@ use model::{
 use super::{Applied, CommandRefusal, State, nodes::listed};
 use crate::ipam::REST_MS;
 
-/// Most published ports of one service.
+/// Per service.
 const MAX_PORTS: usize = 1024;
 
-/// Who holds a port number: by number and protocol, since most look for that. Derived from the services.
+/// The services that publish each port number and protocol. Derived from the services.
 pub(super) type PortHolders = BTreeMap<(u16, Proto), BTreeSet<(PortSpec, Name)>>;
 
-/// Whether two services cannot both have these. Those of single nodes are kept apart by placement.
+/// Whether these ports of two services conflict. Placement keeps host-mode ports apart, so they do not conflict with
+/// each other.
 fn clash(a: &PortSpec, b: &PortSpec) -> bool {
     let hosts = (a.mode, b.mode) == (PublishMode::Host, PublishMode::Host);
     a.meets(b) && !hosts
@@ -71,7 +72,7 @@ impl State {
         Ok(Applied::Published(was))
     }
 
-    /// Remembers which automatic ports hosts use.
+    /// Records which ports of the automatic range the hosts already use.
     pub(super) fn see_ports(&mut self, ports: &[u16]) -> Result<Applied, CommandRefusal> {
         let seen: BTreeSet<u16> = ports.iter().copied().filter(|p| PortSpec::AUTO.contains(p)).collect();
         if seen == self.busy {
@@ -92,7 +93,7 @@ impl State {
         of.insert((*port, name.clone()));
     }
 
-    /// Lets go of a port, and of its mark unless one of the `others` has that now.
+    /// Releases a port, and its mark unless one of `others` now uses it.
     pub(super) fn let_port_go<'p>(
         &mut self,
         name: &Name,
@@ -114,7 +115,7 @@ impl State {
         }
     }
 
-    /// What is wrong with the ports of a spec, by themselves or beside those of other services.
+    /// Validates a spec's ports, against each other and against those of other services.
     pub(super) fn check_ports(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         if spec.publish.len() > MAX_PORTS {
             return Err(CommandRefusal::invalid(
@@ -167,7 +168,7 @@ impl State {
         ))
     }
 
-    /// Published ports with their marks; those that `old` has stay, the log's own choices among them.
+    /// Allocates published ports and their marks. Keeps those of `old`, including automatically chosen numbers.
     pub(super) fn give_ports(
         &mut self,
         spec: &ServiceSpec,
@@ -175,15 +176,15 @@ impl State {
         given: &mut AllocatedPorts,
     ) -> Result<BTreeMap<PortKey, PublishedPort>, CommandRefusal> {
         let mut ports: BTreeMap<PortKey, PublishedPort> = BTreeMap::new();
-        // What was chosen before comes first: a number that is asked for now must not be the same.
+        // Earlier automatic choices come first: a newly requested number must not collide with them.
         let autos_first = |p: &&PortSpec| !p.is_auto();
         let mut asked: Vec<&PortSpec> = spec.publish.iter().collect();
         asked.sort_by_key(autos_first);
         for port in asked {
             let has = |is: &dyn Fn(&PublishedPort) -> bool| old.and_then(|o| o.ports.values().find(|p| is(p)));
             let leads_elsewhere = |p: &PublishedPort| !p.auto && p.spec.same_place(port);
-            // Where it leads to is a backend's: with another mark, the rules and the flows of the old one would go, and all
-            // that is established with them.
+            // Keep the mark if only the target changes. A new mark would drop the old one's rules and established
+            // connections.
             let published = match (has(&|p| p.asked() == *port), has(&leads_elsewhere)) {
                 (Some(p), _) => *p,
                 (None, Some(p)) => PublishedPort { spec: *port, ..*p },
@@ -261,7 +262,7 @@ impl State {
     }
 }
 
-/// Ports and marks given out for a command that may still be refused.
+/// Ports and marks allocated for a command that may still be refused.
 #[derive(Default)]
 pub(super) struct AllocatedPorts {
     marks: Vec<u32>,
@@ -277,7 +278,7 @@ fn together(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusa
         ));
     }
     let mesh = (a.mode, b.mode) == (PublishMode::Ingress, PublishMode::Ingress);
-    // A backend's node is told the published port, not the address (CONTRACTS, On the wire).
+    // The backend's node learns the published port, not the address (docs/design/contracts.md, "On the wire").
     if mesh && !a.is_auto() && (a.published, a.proto) == (b.published, b.proto) && a.target != b.target {
         return Err(CommandRefusal::invalid(
             format!("{a} and {b} of {name} lead to two ports of its tasks: one published port leads to one"),

@@ -1,37 +1,33 @@
-//! What would come of a change, without making it.
+//! Dry runs: the placement that a change would produce.
 
 use model::{Name, ServiceSpec, intent::Placed};
 
 use super::{Command, CommandRefusal, State};
 use crate::placement::SlotMove;
 
-/// A change that is only looked at.
+/// A change to preview.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposal {
-    /// A service is made, or becomes this.
     Spec(Box<ServiceSpec>),
-    /// It is scaled.
     Replicas(u32),
-    /// It is rebalanced, with a budget.
+    /// The value is the maximum number of slots to move.
     Rebalance(u32),
 }
 
-/// What would come of it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Preview {
     /// Where the slots are.
     pub before: Placed,
     /// Where they would be.
     pub after: Placed,
-    /// Slots that would go on on another node.
+    /// Slots that would move to another node.
     pub moves: Vec<SlotMove>,
-    /// What would be missing.
+    /// Why some slots would stay unplaced.
     pub problem: Option<String>,
 }
 
 impl State {
-    /// What would come of a change of a service, by the very code that would make it. To be asked of a copy: this state is
-    /// changed by it.
+    /// Previews a change by running the code that would apply it. This changes the state, so call it on a copy.
     pub fn preview(mut self, name: &Name, proposal: &Proposal) -> Result<Preview, CommandRefusal> {
         let copy = &mut self;
         let placed = |s: &State| s.intent.placements.get(name).map(|p| (**p).clone()).unwrap_or_default();

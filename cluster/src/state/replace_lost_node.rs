@@ -1,4 +1,4 @@
-//! What a dead node had goes to others: the quick way of [`State::place`], with the same outcome.
+//! Reassigns a dead node's slots. A fast path for `State::place` that must give the same result.
 
 use model::{Name, Shared};
 
@@ -7,8 +7,8 @@ use crate::fault_injection::{self, Mutant};
 use crate::placement::{NodeBoard, Refill, slots};
 
 impl State {
-    /// Gives what a service had on dead nodes to others and keeps the board up to date. Returns whether it is on nodes on
-    /// which it was not before; `None`, and nothing is changed: [`State::place`] must look.
+    /// Moves a service's slots off dead nodes and updates `board`. Returns whether the service gained nodes. Returns
+    /// `None`, with nothing changed, if this shortcut does not apply; use `place`.
     pub(super) fn refill(&mut self, index: u64, name: &Name, board: &mut NodeBoard) -> Option<bool> {
         let service = self.intent.services.get(name)?;
         let rolls = |r: &model::intent::Rollout| r.is_open() || !r.surge.is_empty() || !r.pending.is_empty();

@@ -5,35 +5,34 @@ use serde::{Deserialize, Serialize};
 use super::{Applied, CommandRefusal};
 use crate::fault_injection::{self, Mutant};
 
-/// How long a request is remembered, ms of log time. A manager that waits for a leader sends a request again for 10 s, and
-/// each time it may be on its way for 10 s more.
+/// In ms of log time. A manager that waits for a leader retries for 10 s, and each attempt may be in flight for 10 s
+/// more.
 pub const REMEMBERED_MS: u64 = 30_000;
 
-/// Requests remembered however old they are: a quiet cluster loses nothing by them.
+/// This many requests are kept regardless of age.
 pub const FEWEST: usize = 4096;
 
-/// Requests remembered at most: what they cost in memory (some 80 octets each) and in every snapshot (some 40) is
-/// bounded. With more than 2,000 writes a second they cover less than [`REMEMBERED_MS`], at 20,000 three seconds.
+/// Bounds the cost: about 80 bytes a request in memory, and 40 in each snapshot. Above 2,000 writes a second this
+/// covers less than [`REMEMBERED_MS`]; at 20,000 it covers three seconds.
 pub const MOST: usize = 65_536;
 
-/// What became of a request: the revision that holds it, and the answer.
+/// The revision that contains a request, and its result.
 pub type RequestOutcome = Result<(u64, Applied), CommandRefusal>;
 
-/// The newest requests, oldest forgotten first.
+/// Outcomes of recent requests, so that a retry takes effect once. Evicts the oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Requests {
-    /// Log time of each, ms, and its id.
+    /// Log time in ms, and request id.
     order: VecDeque<(u64, u128)>,
     outcomes: BTreeMap<u128, PackedOutcome>,
 }
 
-/// An outcome, with little room for what almost all are.
+/// An outcome that stores the common case without an allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "RequestOutcome", into = "RequestOutcome")]
 enum PackedOutcome {
     /// Done, with this revision.
     Done(u64),
-    /// Anything else.
     Other(Box<RequestOutcome>),
 }
 
@@ -67,7 +66,7 @@ impl Requests {
         if self.outcomes.insert(request, outcome.into()).is_some() {
             return;
         }
-        // Before there is one more: the list would double at its very end.
+        // Evict before pushing, or the deque would double its capacity at the limit.
         while self.is_full(now_ms)
             && let Some((_, old)) = self.order.pop_front()
         {
@@ -76,7 +75,7 @@ impl Requests {
         self.order.push_back((now_ms, request));
     }
 
-    /// Whether the oldest one goes for a new one.
+    /// Whether a new request evicts the oldest.
     fn is_full(&self, now_ms: u64) -> bool {
         let old = |(at, _): &(u64, u128)| at.saturating_add(REMEMBERED_MS) < now_ms;
         self.order.len() >= MOST || (self.order.len() >= FEWEST && self.order.front().is_some_and(old))
@@ -96,14 +95,14 @@ mod tests {
     #[test]
     fn what_may_still_be_sent_again_is_remembered() {
         let mut r = Requests::default();
-        // A busy half minute: far more than the fewest.
+        // A busy half minute: far more than `FEWEST`.
         fill(&mut r, 0, 0..10_000);
         fill(&mut r, REMEMBERED_MS, 10_000..20_000);
         assert!(
             r.get(0).is_some() && r.get(19_999).is_some(),
             "sent again after {REMEMBERED_MS} ms"
         );
-        // A moment later the first ones go, down to the fewest.
+        // The oldest expire, down to `FEWEST`.
         fill(&mut r, REMEMBERED_MS + 1, 20_000..20_001);
         assert!(r.get(9_999).is_none() && r.get(10_000).is_some());
         fill(&mut r, 10 * REMEMBERED_MS, 30_000..30_001);
@@ -118,7 +117,7 @@ mod tests {
         fill(&mut r, 5, 0..flood);
         assert_eq!((r.order.len(), r.outcomes.len()), (MOST, MOST));
         assert!(r.get(999).is_none() && r.get(1000).is_some(), "the newest stay");
-        // The same one again is no new one.
+        // A repeated id adds no entry.
         fill(&mut r, 5, flood - 1..flood);
         assert!(r.get(1000).is_some());
     }

@@ -1,4 +1,4 @@
-//! Who is a manager, and under which id in Raft.
+//! Manager roles, their Raft ids, and recovery from a single manager.
 
 use std::collections::BTreeSet;
 
@@ -14,18 +14,17 @@ use crate::{
     raft::{ConfChange, ConfStep, FOUNDER},
 };
 
-/// Managers at most: more voters make writes slower and no longer safer.
+/// More voters would slow writes without adding safety.
 pub const MAX_MANAGERS: usize = 9;
 
-/// A cluster that was begun anew from one survivor or a backup goes on at the next multiple of this: its revisions lie
-/// beyond all that the lost managers can have told anybody.
+/// A cluster recovered from one survivor or a backup continues at the next multiple of this. Its revisions then exceed
+/// any that the lost managers sent.
 pub const EPOCH: u64 = 1 << 40;
 
-/// Ids of nodes and of managers in Raft go on at the next multiple of this then.
+/// After a recovery, node ids and Raft ids continue at the next multiple of this.
 const ID_JUMP: u64 = 1_000;
 
 impl State {
-    /// A fresh id in Raft.
     pub(super) fn raft_id(&mut self) -> u64 {
         let id = self.next_raft;
         self.next_raft += 1;
@@ -36,7 +35,7 @@ impl State {
         id
     }
 
-    /// Whether a Raft id was given out and is no manager's any more: it never will be again.
+    /// Whether a Raft id is retired: allocated once, and held by no manager now. Ids are never reused.
     pub fn raft_is_gone(&self, raft: u64) -> bool {
         raft < self.next_raft && !self.is_some_raft(raft)
     }
@@ -46,8 +45,8 @@ impl State {
         self.raft_members.contains(&raft) || self.raft_leaving.contains(&raft)
     }
 
-    /// Whether a manager's Raft id never took part: then nobody can have voted under it, and an empty log may begin under
-    /// it. An id that did must not come back without its log, also when a demotion that did not end took it out.
+    /// Whether a manager's Raft id was never a member. It then cannot have voted, and may start with an empty log. A
+    /// former member must not return without its log, even if an unfinished demotion removed it.
     pub fn raft_is_unused(&self, raft: u64) -> bool {
         let took_part = raft == FOUNDER || self.is_raft_member(raft) || self.raft_spent.contains(&raft);
         self.is_some_raft(raft) && (!took_part || fault_injection::on(Mutant::BeginUsedId))
@@ -57,10 +56,10 @@ impl State {
         self.intent.nodes.values().any(|n| n.raft == Some(raft))
     }
 
-    /// The entry at `index` changed who takes part in Raft.
+    /// Records the Raft membership change at `index`.
     pub fn conf_changed(&mut self, index: u64, change: &ConfChange) {
         self.pass(index);
-        // One step counts at once. Of several, who leaves votes until the joint configuration is left.
+        // A single step applies at once. With several, departing voters vote until the joint configuration ends.
         self.raft_leaving.clear();
         for (step, id) in &change.steps {
             match step {
@@ -73,7 +72,7 @@ impl State {
                 }
             }
         }
-        // One that is no manager's is gone in any case.
+        // An id that no manager holds is retired anyway.
         let rafts: BTreeSet<u64> = self.intent.nodes.values().filter_map(|n| n.raft).collect();
         self.raft_spent.retain(|id| rafts.contains(id));
     }
@@ -118,7 +117,7 @@ impl State {
                 }
                 self.not_last(id, &node)?;
                 if node.raft.is_some_and(|r| self.is_raft_member(r)) {
-                    // Promoted again meanwhile, perhaps: without its log the others may have no majority.
+                    // It may have been promoted again meanwhile. Without its log the others could lose their majority.
                     return Err(CommandRefusal::conflict(
                         format!("{id} ({}) is still a member of Raft", node.hostname),
                         format!("netctl node demote {id}"),
@@ -168,13 +167,12 @@ impl State {
         Ok(Applied::Raft(new))
     }
 
-    /// The state of a cluster that goes on with one manager alone, whatever becomes of the others: they are workers until
-    /// they are promoted again. The manager is found by its key, or added. Returns its ids, as a node and in Raft; the
-    /// state stands at the first index of a new epoch.
+    /// Makes `me` the only manager and starts a new epoch. All other managers become workers. Finds `me` by its key, or
+    /// adds it. Returns its node id and Raft id.
     ///
-    /// What the lost log has given out since is not known. Ids jump ahead; addresses, blocks and other numbers are given
-    /// out from the other half of their circle, and what of the near half is free rests: until that is over whoever holds
-    /// some of it has heard that it is not his.
+    /// The lost log may have made further allocations, so ids jump ahead. Addresses, blocks and other numbers continue
+    /// in the far half of their range. The free part of the near half is quarantined, so that its holders learn in time
+    /// that they lost it.
     pub fn alone(&mut self, me: &NewNode) -> Result<(NodeId, u64), CommandRefusal> {
         if !self.is_initialised() {
             return Err(super::no_cluster());
@@ -190,7 +188,7 @@ impl State {
             .filter(|(_, n)| mine(n))
             .map(|(id, _)| *id)
             .collect();
-        // Ids that were given out since, by a log that is lost, are not given to others.
+        // Skip ids that the lost log may have allocated.
         self.next_node = (self.next_node / ID_JUMP + 1) * ID_JUMP;
         self.next_raft = (self.next_raft / ID_JUMP + 1) * ID_JUMP;
         let now = self.now_ms;
@@ -204,7 +202,7 @@ impl State {
         for n in self.change(index).nodes.values_mut() {
             (n.role, n.rpc, n.raft) = (Role::Worker, None, None);
         }
-        // Another node at this very address is what this machine was before it lost its disk.
+        // Another node at this address is this machine's identity from before it lost its disk.
         for id in former {
             self.remove_node(index, id)?;
         }
@@ -353,7 +351,7 @@ mod tests {
         log.state.conf_changed(90, &change(ConfStep::Learner));
         log.state.conf_changed(91, &change(ConfStep::Voter));
         assert!(!log.state.raft_is_unused(2));
-        // A demotion that did not end: a manager by the log, and out of Raft. It may have voted.
+        // An unfinished demotion: still a manager in the log, but out of Raft. It may have voted.
         log.state.conf_changed(92, &change(ConfStep::Remove));
         assert!(!log.state.raft_is_unused(2));
         let kept = State::decode(&log.state.encode().unwrap()).unwrap();
@@ -413,7 +411,7 @@ mod tests {
         log.go_on(log.state.applied(), now);
         let after: Vec<Applied> = (0..40).map(|i| block(&mut log, i % 2 + 2)).collect();
         assert!(after.iter().all(|b| !since.contains(b)), "{after:?}");
-        // All that is left over is given out, and then there is a rest.
+        // Allocate all that is free; the remainder is quarantined.
         let vni = Command::AssignBlock { node: NodeId(2), vni };
         let mut got = Vec::new();
         while let Ok((_, b)) = log.run(vni.clone()) {
@@ -444,7 +442,7 @@ mod tests {
         assert_eq!((state.applied, state.intent.revision), (EPOCH, EPOCH));
         assert_eq!(state.secrets, before.secrets);
         assert_eq!(state.intent.networks, before.intent.networks);
-        // And again, on a machine that was never in it.
+        // Restore again, on a machine that was never a member.
         let stranger = NewNode {
             key: vec![99; 32],
             hostname: "new".into(),

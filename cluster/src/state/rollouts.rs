@@ -1,7 +1,6 @@
-//! Commands that replace what a service's tasks are made from, some slots at a time.
+//! Commands of rolling updates and rollbacks.
 //!
-//! The log holds ranges alone: which slots still run what. How fast it goes, and what is seen of the tasks, is the
-//! leader's ([`crate::rollout`]).
+//! The log records only which slot ranges still run which template. The leader observes the tasks and sets the pace.
 
 use model::{
     Name, NodeId, ServiceSpec,
@@ -11,9 +10,9 @@ use model::{
 use super::{Applied, CommandRefusal, RolloutEnd, State, graceful_move};
 use crate::placement::slots::{all, minus};
 
-/// Most kinds of tasks that wait for one rollout: as many changes in the middle of others, at most.
+/// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
-/// Longest message of a rollout, characters.
+/// In characters.
 const MAX_MESSAGE: usize = 1000;
 
 impl State {
@@ -39,7 +38,7 @@ impl State {
         Ok(applied)
     }
 
-    /// A person has looked at a paused rollout: it goes on.
+    /// Resumes a paused rollout at the operator's request.
     fn resume(&mut self, index: u64, name: &Name) {
         let paused = |r: &Rollout| r.is_open() && !r.is_moving();
         let service = self.intent.services.get(name);
@@ -52,12 +51,12 @@ impl State {
                 false => RolloutState::Updating,
             };
             r.message.clear();
-            // Who looked at it before this has not seen it go on.
+            // Counts as a change: earlier readers have not seen the rollout resume.
             s.changed = index;
         }
     }
 
-    /// The generation and the rollout that lead from what is to `spec`.
+    /// Computes the generation and the rollout that take the service to `spec`.
     pub(super) fn rollout_to(
         &self,
         index: u64,
@@ -66,7 +65,7 @@ impl State {
         spec: &ServiceSpec,
     ) -> Result<(u64, Option<Rollout>), CommandRefusal> {
         if !old.spec.replaces(spec) {
-            // How an earlier one ended is of no interest any more.
+            // Drop the result of a finished rollout.
             return Ok((old.generation, old.rollout.clone().filter(Rollout::is_open)));
         }
         let maps = [&self.intent.placements, &self.intent.leaving];
@@ -84,7 +83,7 @@ impl State {
                 },
             );
         }
-        // Slots that run this very thing already are not touched: a change taken back half-way is half the work.
+        // Leave slots that already run this template, so that reverting half-way costs half the work.
         let same = pending.iter().position(|p| !p.spec.replaces(spec));
         let generation = same.map_or(index, |at| pending.remove(at).generation);
         if pending.len() > MAX_PENDING {
@@ -119,7 +118,7 @@ impl State {
         Ok(applied)
     }
 
-    /// Marks the rollout that was just begun as one that leads back.
+    /// Marks the rollout that just started as a rollback.
     fn turn_back(&mut self, index: u64, name: &Name, previous: Option<ServiceSpec>, message: String) {
         let Some(s) = self.change(index).services.get_mut(name) else {
             return;
@@ -139,7 +138,7 @@ impl State {
         rollout.message = message;
     }
 
-    /// The service, if its rollout to a generation is one that `fits`.
+    /// Returns the service if its rollout to `generation` satisfies `fits`.
     fn rolling(&self, name: &Name, generation: u64, fits: impl Fn(&Rollout) -> bool) -> Option<&Service> {
         let service = self.intent.services.get(name)?;
         let rollout = service.rollout.as_ref()?;
@@ -165,7 +164,7 @@ impl State {
             p.slots = minus(&p.slots, slots);
         }
         rollout.pending.retain(|p| !p.slots.is_empty());
-        // A slot that is no surge cannot become one: its task would be stopped at the end.
+        // A regular slot must not become a surge slot: its task would be stopped when the rollout ends.
         let mine = self.intent.placements.get(name);
         let taken = minus(&all(mine.into_iter().flat_map(|p| p.values())), &rollout.surge);
         rollout.surge = minus(surge, &taken);
@@ -202,7 +201,7 @@ impl State {
             let target = old.previous.clone();
             match target.map(|t| self.put_service(index, name, *t, Some(old.clone()))) {
                 Some(Ok(_)) => {
-                    // Gone back by itself: what failed is nothing to go back to.
+                    // Automatic rollback: the failed spec must not become the next rollback target.
                     self.turn_back(index, name, None, message);
                     return Ok(Applied::Done);
                 }
@@ -226,7 +225,7 @@ impl State {
                 r.pending.clear();
                 dropped = std::mem::take(&mut r.surge);
             }
-            // Why it went back stays to be read.
+            // Keep the reason for the rollback visible.
             if !message.is_empty() {
                 r.message = message;
             }
@@ -252,7 +251,7 @@ impl State {
         let Some(has) = going.and_then(|l| l.get(&node)) else {
             return Ok(Applied::Unchanged);
         };
-        // One that has no other place goes on, whatever was seen: it may have been taken from there since.
+        // A slot placed nowhere else keeps running. It may have lost its new node since the leader saw it ready.
         let placed = self.intent.placements.get(name);
         let placed = all(placed.into_iter().flat_map(|p| p.values()));
         let kept = minus(has, &crate::placement::slots::common(slots, &placed));
@@ -264,14 +263,14 @@ impl State {
         left.insert(node, kept);
         self.count(&before, &left, self.reserve(name));
         graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, left);
-        // What it held there is what others may wait for.
+        // Unplaced slots may be waiting for the freed resources.
         self.place_waiting(index);
         Ok(Applied::Done)
     }
 }
 
-/// What `rollback` goes back to after a change from `old` to `spec`: what was, and in the middle of an update, what was
-/// before that: what it has not reached has proved itself, what it leads to has not.
+/// The rollback target after a change from `old` to `spec`. During an update this is the spec from before that update,
+/// because the newer one is unproven.
 pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
     let updating = old.rollout.as_ref().is_some_and(|r| r.is_open() && !r.is_rollback());
     let Some(before) = old.previous.as_ref().filter(|_| updating) else {
@@ -279,7 +278,7 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
     };
     let mut out = ServiceSpec::clone(before);
     if !old.spec.replaces(spec) {
-        // What was changed around the tasks meanwhile stays changed.
+        // Keep interim changes that do not replace tasks.
         macro_rules! carry {
             ($($($field:ident).+),+) => {
                 $(if old.spec$(.$field)+ != spec$(.$field)+ {

@@ -1,4 +1,4 @@
-//! What managers alone may know, and who is let in by it.
+//! The managers' secrets, and the check of join tokens.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,10 @@ pub const TOKEN_WORKER: &str = "token.worker";
 pub const TOKEN_MANAGER: &str = "token.manager";
 
 impl State {
-    /// A secret by name.
     pub fn secret(&self, name: &str) -> Option<&[u8]> {
         self.secrets.get(name).map(|s| s.0.as_slice())
     }
 
-    /// All secrets.
     pub fn secrets(&self) -> &BTreeMap<String, Secret> {
         &self.secrets
     }
@@ -31,7 +29,7 @@ impl State {
         self.secrets_at
     }
 
-    /// Index of the entry that removed a node last; 0: none was. What all nodes knew before is known to a stranger.
+    /// Index of the last entry that removed a node, or 0. An outsider knows all secrets that nodes shared before it.
     pub fn removed_at(&self) -> u64 {
         self.removed_at
     }
@@ -94,7 +92,7 @@ impl State {
     }
 }
 
-/// Compares without telling by time where two texts differ.
+/// Compares in constant time.
 fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }
@@ -170,7 +168,7 @@ mod tests {
         assert_eq!(log.0.intent(), before);
         let seen = log.0.secrets_at();
         assert_eq!(log.run(replace(seen, TOKEN_MANAGER, 9, 2)), Ok(Applied::Done));
-        // Nodes are told by a new revision; when nothing of theirs has changed there is none.
+        // The revision advances only if something that nodes can see has changed.
         let now = log.0.intent();
         assert!(now.revision > before.revision && now.trust.gossip == [2]);
         let seen = log.0.secrets_at();

@@ -11,7 +11,7 @@ use model::{
 use super::{Applied, CommandRefusal, State, nodes::listed, ports::AllocatedPorts, rollouts};
 use crate::ipam::REST_MS;
 
-/// Most networks of one service.
+/// Per service.
 const MAX_NETWORKS: usize = 16;
 /// Longest grace and drain times, ms: a day.
 const MAX_WAIT_MS: u64 = 24 * 3600 * 1000;
@@ -58,7 +58,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// A service, or the refusal that lists those there are.
+    /// Finds a service. The refusal lists the existing ones.
     pub(super) fn service(&self, name: &Name) -> Result<&Service, CommandRefusal> {
         self.intent.services.get(name).ok_or_else(|| {
             let known = self.intent.services.keys().map(Name::to_string).collect();
@@ -69,7 +69,7 @@ impl State {
         })
     }
 
-    /// Makes a service as `spec` says, from nothing or from `old`: all that can be refused first, then the change.
+    /// Creates a service, or updates `old`. Runs every step that can be refused before it changes the service.
     pub(super) fn put_service(
         &mut self,
         index: u64,
@@ -142,7 +142,7 @@ impl State {
         Ok(Applied::Service { index: number })
     }
 
-    /// Releases what a service has only for tasks that are replaced by now.
+    /// Releases resources that only replaced tasks needed.
     pub(super) fn release_unused(&mut self, index: u64, name: &Name) {
         let Some(service) = self.intent.services.get(name) else {
             return;
@@ -158,7 +158,7 @@ impl State {
         }
     }
 
-    /// What is wrong with a spec, by itself or beside the others.
+    /// Validates a spec, alone and against the other services.
     fn check(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         if spec.replicas > ServiceSpec::MAX_REPLICAS {
             return Err(CommandRefusal::invalid(
@@ -217,7 +217,7 @@ impl State {
         self.check_ports(name, spec)
     }
 
-    /// Gives out what a service needs beyond what it has. On a refusal, `given` says what to take back.
+    /// Allocates what a service still lacks. After a refusal, `given` lists what to release.
     #[allow(clippy::type_complexity, reason = "the three parts of a service, used once")]
     fn give(
         &mut self,
@@ -295,20 +295,20 @@ impl State {
     }
 }
 
-/// Ports of their nodes that tasks hold, which others may wait for.
+/// Host-mode ports, which other services may be waiting for.
 fn host_ports(ports: &BTreeMap<PortKey, PublishedPort>) -> Vec<&PortKey> {
     let held = ports.iter().filter(|(_, p)| p.spec.mode == PublishMode::Host);
     held.map(|(key, _)| key).collect()
 }
 
-/// Networks that a service is on once `rollout` is begun: those asked for, and those of tasks that are replaced.
+/// The service's networks during `rollout`: those in `spec` and those of the tasks being replaced.
 fn networks(spec: &ServiceSpec, rollout: Option<&Rollout>) -> BTreeSet<Name> {
     let was = rollout.into_iter().flat_map(|r| &r.pending);
     let all = spec.networks.iter().chain(was.flat_map(|p| &p.spec.networks));
     all.cloned().collect()
 }
 
-/// What was given out for a command that may still be refused.
+/// Allocations for a command that may still be refused.
 #[derive(Default)]
 struct AllocatedForService {
     index: Option<u32>,

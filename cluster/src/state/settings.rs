@@ -16,7 +16,7 @@ impl State {
         if new == *old {
             return Ok(Applied::Unchanged);
         }
-        // Slices are counted from the pool's beginning: another pool begins anew.
+        // Subnets are numbered from the start of the pool, so a new pool resets the numbering.
         let cut = |s: &ClusterSettings| (s.default_addr_pool, s.default_addr_pool_mask_length);
         let (v4, v6) = (cut(old) != cut(&new), old.default_addr_pool6 != new.default_addr_pool6);
         if let Some(pools) = &mut self.pools {
@@ -28,7 +28,7 @@ impl State {
     }
 }
 
-/// Whether a cluster can have these settings: ranges, and what a range alone does not tell.
+/// Validates settings: their ranges, and the rules that a range cannot express.
 pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
     s.check()?;
     ipam::check_v4(s.default_addr_pool, 8, 24).map_err(|e| {

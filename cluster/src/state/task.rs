@@ -1,4 +1,4 @@
-//! What is wrong with what a service says of each of its tasks.
+//! Validates the task settings of a service.
 
 use model::{
     BadValue, Name, ServiceSpec,
@@ -7,17 +7,17 @@ use model::{
 
 use super::CommandRefusal;
 
-/// Longest time that a task's rules may name, ms: a day.
+/// Upper limit of any duration in a task's settings.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Shortest time between two probes, ms.
 const MIN_INTERVAL_MS: u64 = 100;
-/// Most failures in a row that a health check may bear.
+/// Upper limit of a health check's consecutive failures.
 const MAX_RETRIES: u32 = 100;
-/// Most restarts that can be counted.
+/// Upper limit of a restart policy's attempts.
 const MAX_ATTEMPTS: u32 = 1_000;
-/// Most labels, and longest name or value of one, octets.
+/// Maximum number of labels, and maximum bytes in a name or value.
 const MAX_LABELS: (usize, usize) = (128, 4096);
-/// Longest path of a health check, octets.
+/// Maximum length of a health check's path, in bytes.
 const MAX_PATH: usize = 1024;
 
 fn bad(e: BadValue) -> CommandRefusal {

@@ -1,4 +1,4 @@
-//! What is wrong with what a service says of its traffic.
+//! Validates the traffic settings of a service.
 
 use ipnet::IpNet;
 use model::{

@@ -17,18 +17,17 @@ use crate::placement::{
 /// A global service's surge slot on node `n` is `SURGE_OF_NODE + n`: its slots are the nodes' numbers.
 pub const SURGE_OF_NODE: u32 = 1_000_000_000;
 
-/// What becomes of a service.
 struct PlacementOutcome {
-    /// It is on nodes on which it was not before.
+    /// The service is now on a node that it was not on before.
     gained: bool,
-    /// Slots that go on on another node.
+    /// Number of slots that moved to another node.
     moved: u32,
 }
 
 impl State {
-    /// Every node as `service`'s placement sees it, by id; `beside` are slots of its own that have room there whatever
-    /// is placed: those placed apart, and those that go on there until they run elsewhere. All maps are walked once: a
-    /// million tasks are a few thousand steps here.
+    /// Describes every node as a candidate for this service, in id order. `beside` holds its slots that take capacity
+    /// regardless of this placement: separately placed ones and leaving ones. Walks each map once, so a million tasks
+    /// cost a few thousand steps.
     fn hosts(&self, name: &Name, own: [&Placed; 2], beside: &Placed, each: Resources) -> Vec<CandidateNode<'_>> {
         let mut own = own.map(|placed| placed.iter().peekable());
         let mut loads = self.loads.iter().peekable();
@@ -94,13 +93,13 @@ impl State {
         }
     }
 
-    /// Places one service anew. Returns whether it is on nodes on which it was not before.
+    /// Recomputes one service's placement. Returns whether it gained nodes.
     pub(super) fn place(&mut self, index: u64, name: &Name) -> bool {
         self.place_by(index, name, placement::place).gained
     }
 
-    /// Places one service by `how`. Slots beyond those asked for (a rollout's surge) are placed apart from the others, and
-    /// what moves off a living node goes on there too ([`orderly`]).
+    /// Places one service with `how`. Surge slots are placed separately. A slot that moves off a live node also keeps
+    /// running there for now.
     fn place_by(
         &mut self,
         index: u64,
@@ -116,7 +115,7 @@ impl State {
         let ask = self.request(name, service);
         let open = service.rollout.as_ref().filter(|r| r.is_open());
         let asked_for = open.map(|r| r.surge.clone()).unwrap_or_default();
-        // After a change between replicated and global, some have numbers that are no surge's.
+        // After a switch between replicated and global, some have numbers outside the surge range.
         let high = SlotSet(vec![(SURGE_OF_NODE, u32::MAX)]);
         let mut surge = match ask.mode {
             Mode::Replicated => slots::minus(&asked_for, &high),
@@ -178,7 +177,7 @@ impl State {
         PlacementOutcome { gained, moved }
     }
 
-    /// Ends slots beyond those asked for that are wanted no more, as far as the service has enough without them.
+    /// Removes unwanted surge slots, as far as the service has enough slots without them.
     pub(super) fn drop_surge(&mut self, index: u64, name: &Name, mut dropped: SlotSet) {
         let Some(service) = self.intent.services.get(name) else {
             return;
@@ -192,7 +191,7 @@ impl State {
         let mut placed = (*before).clone();
         graceful_move::take(&mut placed, &dropped);
         self.count(&before, &placed, self.reserve(name));
-        // One that was on the move goes on at its old place no more either: it would come back as one that was asked for.
+        // Also stop a moving surge slot on its old node, or it would return as a regular slot.
         let before = self.intent.leaving.get(name).cloned().unwrap_or_default();
         let mut left = (*before).clone();
         graceful_move::take(&mut left, &dropped);
@@ -201,7 +200,7 @@ impl State {
         graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, left);
     }
 
-    /// Puts a placement into the intent, and what it means for a rollout: what is placed nowhere is not waited for.
+    /// Stores a placement in the intent. The rollout stops waiting for unplaced slots.
     fn keep_placed(&mut self, index: u64, name: &Name, placed: Placed, leaving: Placed, surge: &SlotSet) {
         let surge = slots::common(surge, &slots::all(placed.values()));
         let there = slots::all(placed.values().chain(leaving.values()));
@@ -225,17 +224,17 @@ impl State {
         }
     }
 
-    /// Places services anew, and after them those that wait for one of them.
+    /// Recomputes the placement of these services, then of those that depend on them.
     pub(super) fn place_all(&mut self, index: u64, names: impl IntoIterator<Item = Name>) {
         self.in_turn(names, |state, name| state.place(index, name));
     }
 
-    /// Does `place` to services, and after one that gained nodes to those that wait for it.
+    /// Calls `place` for each service, and for the dependants of any that gains nodes.
     fn in_turn(&mut self, names: impl IntoIterator<Item = Name>, mut place: impl FnMut(&mut State, &Name) -> bool) {
         let mut queue: VecDeque<Name> = names.into_iter().collect();
-        // Looked for once, when the first one gains a node.
+        // Computed once, when a service first gains a node.
         let mut follow: Option<Vec<Name>> = None;
-        // Whoever gains nodes lacks fewer from then on: this ends.
+        // Terminates, because each gain reduces what a service lacks.
         while let Some(name) = queue.pop_front() {
             if !place(self, &name) {
                 continue;
@@ -258,7 +257,7 @@ impl State {
         }
     }
 
-    /// Services that a change of a node concerns: what is there, and what had no node until now.
+    /// Services affected by a change of this node: those on it, and those with unplaced slots.
     pub(super) fn around(&self, node: NodeId) -> Vec<Name> {
         let both = self.intent.placements.iter().chain(&self.intent.leaving);
         let there: BTreeSet<Name> = both
@@ -270,32 +269,32 @@ impl State {
         there.iter().cloned().chain(more).collect()
     }
 
-    /// After a change of a node: moves what it may no longer keep, and places what had no node until now.
+    /// After a node changes, moves the slots that it may no longer keep and retries unplaced ones.
     pub(super) fn place_around(&mut self, index: u64, node: NodeId) {
         let names = self.around(node);
         if self.intent.nodes.get(&node).is_some_and(|n| !n.down) {
             return self.place_all(index, names);
         }
-        // All that is lost is known: hundreds of services get it back without a picture of the nodes for each.
+        // The lost slots are known, so hundreds of services can share one board instead of each scanning all nodes.
         let mut board = None;
         self.in_turn(names, |state, name| {
             let drawn = board.get_or_insert_with(|| NodeBoard::new(&state.intent.nodes, &state.loads));
             state.refill(index, name, drawn).unwrap_or_else(|| {
-                // What this changes is not on the board.
+                // Full placement does not update the board.
                 board = None;
                 state.place(index, name)
             })
         });
     }
 
-    /// After something has ended on a node: places what had no node until now.
+    /// Retries unplaced slots after a node's resources were freed.
     pub(super) fn place_waiting(&mut self, index: u64) {
         let services = self.intent.services.iter().filter(|(_, s)| s.problem.is_some());
         let names: Vec<Name> = services.map(|(name, _)| name.clone()).collect();
         self.place_all(index, names);
     }
 
-    /// Places what had no node until now, and what belongs on every node.
+    /// Retries unplaced slots, and places global services.
     pub(super) fn place_missing(&mut self, index: u64) {
         let short = self.short();
         self.place_all(index, short);
@@ -309,7 +308,7 @@ impl State {
             .collect()
     }
 
-    /// Moves running slots, so many at most, to where they would be if all were placed anew.
+    /// Moves at most `budget` running slots to where a fresh placement would put them.
     pub(super) fn rebalance(&mut self, index: u64, name: &Name, budget: u32) -> Result<Applied, CommandRefusal> {
         self.service(name)?;
         let how = |before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>| {
@@ -318,13 +317,13 @@ impl State {
         Ok(Applied::Moved(self.place_by(index, name, how).moved))
     }
 
-    /// What each task of a service reserves.
+    /// The resources that each task of a service reserves.
     pub(super) fn reserve(&self, name: &Name) -> Resources {
         let service = self.intent.services.get(name);
         service.map(|s| s.spec.placement.reserve).unwrap_or_default()
     }
 
-    /// Brings what is on each node up to date with a new placement of a service.
+    /// Updates the load of each node for a service's new placement.
     pub(super) fn count(&mut self, before: &Placed, now: &Placed, each: Resources) {
         let changed: BTreeSet<&NodeId> = before
             .iter()
@@ -342,13 +341,13 @@ impl State {
         }
     }
 
-    /// Where a service's tasks are: where they are placed, and where they go on until then.
+    /// A service's placed slots and its leaving slots.
     fn there(&self, name: &Name) -> Vec<Shared<Placed>> {
         let maps = [&self.intent.placements, &self.intent.leaving];
         maps.into_iter().filter_map(|m| m.get(name).cloned()).collect()
     }
 
-    /// Counts what a service's tasks reserve as something else from now on.
+    /// Updates node loads when a service's reservation per task changes.
     pub(super) fn weigh(&mut self, name: &Name, old: Resources, new: Resources) {
         if old == new {
             return;
@@ -370,7 +369,7 @@ impl State {
         graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, nothing());
     }
 
-    /// Computes what is derived, after the state was read from a snapshot.
+    /// Rebuilds the derived fields after reading a snapshot.
     pub(super) fn derive(&mut self) {
         self.loads.clear();
         let intent = self.intent();
@@ -386,8 +385,8 @@ impl State {
     }
 }
 
-/// Adds a replicated service's slots beyond those asked for, by the rules that it is placed by: `extra` are those that
-/// are there. They stay, those that lost their node move, and what no node takes is left out.
+/// Places a replicated service's surge slots by the service's own rules. Existing ones (`extra`) stay, unless they lost
+/// their node. Omits slots that fit nowhere.
 fn place_surge(
     placed: &mut Placed,
     extra: Placed,
@@ -403,7 +402,7 @@ fn place_surge(
     let mut ask = ask.clone();
     ask.replicas = had.len().saturating_add(new.len());
     let mut plan = placement::place(&before, hosts, &ask).placed;
-    // New slots get the lowest free numbers: they are the surge's all the same.
+    // New slots get the lowest free numbers, but still count as surge.
     let got = slots::minus(&slots::all(plan.values()), &had);
     let named: BTreeMap<u32, u32> = got.iter().zip(new.iter()).collect();
     for set in plan.values_mut() {
@@ -411,12 +410,11 @@ fn place_surge(
         let more: SlotSet = more.iter().filter_map(|s| named.get(&s).copied()).collect();
         *set = slots::union(&slots::minus(&slots::common(set, &had), &main), &more);
     }
-    // What was asked for lies where it lies, whatever is added.
+    // Adding surge slots never moves regular ones.
     graceful_move::join(placed, plan);
 }
 
-/// Adds a global service's slots beyond those asked for, each on the node that its number names: `extra` are those that
-/// are there.
+/// Places a global service's surge slots, each on the node that its number encodes. `extra` holds the existing ones.
 fn place_fixed(
     placed: &mut Placed,
     extra: &Placed,

@@ -9,21 +9,18 @@ use model::{EndpointId, Intent, Name, NodeId, Row, RowBody, RowKey};
 
 use crate::rows::Facts;
 
-/// Some services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ServiceSelection {
-    /// Which.
     pub services: BTreeSet<Name>,
-    /// Rows among which are all those of their endpoints.
+    /// A superset of these services' endpoint rows.
     pub rows: BTreeSet<(NodeId, EndpointId)>,
 }
 
-/// Where the rows of each service's endpoints are: one is found without a look at all of them.
+/// Indexes endpoint rows by service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EndpointIndex(BTreeMap<Name, BTreeSet<(NodeId, EndpointId)>>);
 
 impl EndpointIndex {
-    /// That of some facts.
     pub fn new(facts: &Facts) -> EndpointIndex {
         let mut out = EndpointIndex::default();
         for (node, rows) in &facts.rows {
@@ -56,7 +53,7 @@ impl EndpointIndex {
         }
     }
 
-    /// Follows from one state of facts to another, of the same nodes; services with the rows that they have or had.
+    /// Updates the index; both facts must have the same nodes. Returns `services` with their current and former rows.
     pub fn follow(&mut self, before: &Facts, now: &Facts, services: BTreeSet<Name>) -> ServiceSelection {
         let of = |index: &EndpointIndex| -> Vec<(NodeId, EndpointId)> {
             let rows = services.iter().filter_map(|name| index.0.get(name));
@@ -79,7 +76,7 @@ pub fn service_of(row: &Row) -> Option<&Name> {
     }
 }
 
-/// Shows every row that differs, of nodes that both have.
+/// Visits every differing row of the nodes present in both.
 fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>)) {
     for (node, now) in &b.rows {
         if let Some(was) = a.rows.get(node).filter(|was| !Arc::ptr_eq(was, now)) {
@@ -88,7 +85,7 @@ fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&
     }
 }
 
-/// Services of which the log or a row says something else; of rows those of nodes that both facts know.
+/// The services whose intent or rows differ. Compares only the rows of nodes present in both facts.
 pub fn services_told(before: (&Intent, &Facts), now: (&Intent, &Facts)) -> BTreeSet<Name> {
     let services = before.0.services.diff(&now.0.services);
     let mut out: BTreeSet<Name> = services.map(|(name, _, _)| name.clone()).collect();
@@ -98,7 +95,7 @@ pub fn services_told(before: (&Intent, &Facts), now: (&Intent, &Facts)) -> BTree
     out
 }
 
-/// Shows every key whose values differ, or that only one of the two has.
+/// Visits every key whose values differ, or that only one map has.
 pub fn each_difference<K: Ord, V: PartialEq>(
     a: &BTreeMap<K, V>,
     b: &BTreeMap<K, V>,
@@ -123,7 +120,7 @@ pub fn each_difference<K: Ord, V: PartialEq>(
                 a.next();
                 b.next();
             }
-            // The arms above take every pair of which one is missing.
+            // Unreachable: the arms above handle these cases.
             (Some(_), None) | (None, Some(_)) => return,
         }
     }

@@ -1,4 +1,4 @@
-//! A node's view: intent joined with facts. Pure functions; what they yield is what names, balancing and status agree on.
+//! A node's view: pure functions that join intent with facts. DNS, balancing and status all use them, so they agree.
 
 mod changes;
 mod release;
@@ -21,14 +21,13 @@ use crate::rows::Facts;
 pub use changes::{EndpointIndex, ServiceSelection, each_difference, service_of, services_told};
 pub use release::{Release, known_to_all, known_to_managers};
 
-/// An endpoint as facts tell it.
+/// An endpoint as known from gossip.
 #[derive(Debug, Clone, Copy)]
 pub struct EndpointFact<'a> {
     /// Owner.
     pub node: NodeId,
     /// Id on its owner.
     pub id: &'a EndpointId,
-    /// Row.
     pub row: &'a EndpointRow,
 }
 
@@ -46,7 +45,7 @@ pub fn endpoints<'a>(intent: &'a Intent, facts: &'a Facts) -> impl Iterator<Item
         })
 }
 
-/// Of these those that are there, as [`endpoints`] yields them.
+/// Like [`endpoints`], for the given keys. Skips missing ones.
 pub fn endpoints_at<'a>(
     intent: &'a Intent,
     facts: &'a Facts,
@@ -69,18 +68,19 @@ pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
     }
 }
 
-/// Whether a member cannot translate late: what is for its backends is translated before it is sent there.
+/// Whether any member lacks late translation, so that senders must translate packets for its backends.
 pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
     rows.any(|row| !row.datapath.supports(model::Feature::LateTranslation))
 }
 
-/// Whether a node's endpoints may get new flows: a silent daemon on a living host keeps its data path (CONTRACTS, Death).
+/// Whether a node's endpoints may get new connections. A live host keeps forwarding while its daemon is down
+/// (docs/design/contracts.md, "Death").
 pub fn forwards(facts: &Facts, node: NodeId) -> bool {
     !matches!(facts.health.get(&node), Some(NodeHealth::Down))
 }
 
-/// Why an endpoint gets no new flows; `None`: it does.
+/// Why an endpoint gets no new connections, or `None` if it does.
 pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Option<String> {
     if !forwards(facts, e.node) {
         return Some(format!("node {} is down", e.node));
@@ -91,7 +91,7 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
         EndpointState::Starting => {
             let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
             let listened = |really| service.into_iter().flat_map(move |s| listened(s, e.row, really));
-            // One that listens waits for something else: its process, its health check.
+            // If it listens, the cause is its process or its health check.
             let silent = listened(false).filter(|_| listened(true).next().is_none());
             let silent = nothing_listens(silent.map(|(_, at)| at));
             Some(silent.unwrap_or_else(|| "starting".to_owned()))
@@ -99,14 +99,14 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
     }
 }
 
-/// The published ports of its service that an endpoint takes new flows by; `None`: it takes none at all.
+/// The published ports on which an endpoint accepts new connections. `None` if it accepts none at all.
 pub fn served(intent: &Intent, row: &EndpointRow) -> Option<BTreeSet<PortKey>> {
     let service = row.service.as_ref().and_then(|s| intent.services.get(s));
     let ports = service.into_iter().flat_map(|s| listened(s, row, true));
     (row.state == EndpointState::Ready).then(|| ports.map(|(p, _)| p.spec.key()).collect())
 }
 
-/// The ports of a task that published ones lead to and that nothing listens on, in words.
+/// Describes a task's target ports that have no listener.
 pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) -> Option<String> {
     let row = facts.rows.get(&node)?.get(&RowKey::Endpoint(task.clone()))?;
     let RowBody::Endpoint(row) = &row.body else {
@@ -125,7 +125,7 @@ fn nothing_listens(on: impl Iterator<Item = (Proto, u16)>) -> Option<String> {
     (!ports.is_empty()).then(|| format!("nothing listens on {}", ports.join(", ")))
 }
 
-/// The backends of each service as this node sees them; `only`: of one alone.
+/// The backends of each service, or just of `only`, as this node sees them.
 pub fn backends(intent: &Intent, facts: &Facts, only: Option<&Name>) -> BTreeMap<Name, Vec<BackendView>> {
     let mut out: BTreeMap<Name, Vec<BackendView>> = BTreeMap::new();
     for e in endpoints(intent, facts) {
@@ -162,7 +162,7 @@ pub fn backends(intent: &Intent, facts: &Facts, only: Option<&Name>) -> BTreeMap
     out
 }
 
-/// Highest row version per owner in these facts: what this node's kernel holds once they are applied.
+/// The highest row version of each owner, to acknowledge once these facts are applied.
 pub fn held(facts: &Facts) -> BTreeMap<NodeId, u64> {
     facts
         .rows
@@ -171,7 +171,8 @@ pub fn held(facts: &Facts) -> BTreeMap<NodeId, u64> {
         .collect()
 }
 
-/// Published ports of a service that something listens on at an endpoint, or that nothing does, each with its port there.
+/// A service's published ports that have a listener on an endpoint, or those that lack one. Yields each with its
+/// target.
 pub(crate) fn listened<'s>(
     service: &'s Service,
     row: &'s EndpointRow,
@@ -182,8 +183,8 @@ pub(crate) fn listened<'s>(
     all.filter(move |(_, at)| listens(&row.listening, *at) == really)
 }
 
-/// Where a published port leads at another node's endpoint. The log says what its slot is to run, and its node what is there:
-/// a task that is about to be replaced goes on where it listens until it is drained.
+/// The target of a published port on a remote endpoint. A task that awaits replacement keeps the port that it listens
+/// on, even if the log already names a new one.
 pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) -> Option<u16> {
     let target = service.target(row.slot, port);
     let listens = |at: u16| listens(&row.listening, (port.spec.proto, at));
@@ -193,7 +194,8 @@ pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) 
     }
 }
 
-/// A network that an address of a host lies in: to the members it is a task's address, and they do not reach the host by it.
+/// The overlay network that contains a host's address, if any. Members would treat it as a task's address and never
+/// reach the host.
 pub fn inside(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
     intent.networks.iter().find_map(|(name, n)| {
         let subnets = [Some(IpNet::V4(n.subnet)), n.subnet6.map(IpNet::V6)];

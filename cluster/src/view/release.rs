@@ -1,7 +1,7 @@
-//! Releases of netd that run in one cluster.
+//! Gates features on the releases that run in the cluster.
 //!
-//! Every manager applies the same log, and one that meets a command it does not know stops. So a command, or a field of
-//! one, that came later is proposed only when all managers know it.
+//! A manager stops at a log command that it does not know. So a newer command or field is proposed only once all
+//! managers support it.
 
 use model::{ApiError, Code, Intent, intent::Role};
 
@@ -19,12 +19,12 @@ impl Release {
     }
 }
 
-/// Refuses `what`, which came with `since`, while a manager runs an older release or has not said which one.
+/// Refuses `what`, introduced in `since`, while any manager runs an older or unknown release.
 pub fn known_to_managers(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
     known_to(Some(Role::Manager), intent, facts, since, what)
 }
 
-/// The same of all nodes: what is in a service's specification is read by each of them.
+/// The same check for all nodes, since each of them reads service specs.
 pub fn known_to_all(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
     known_to(None, intent, facts, since, what)
 }

@@ -37,7 +37,7 @@ fn names_of_services() {
         (&app, "_8080._tcp.web.", SRV, "NXDOMAIN"), // the target port is not published
         (&app, "_80._udp.web.", SRV, "NXDOMAIN"),
         (&app, "_80._tcp.web.", A, "-"),
-        // An unknown name of one label is no host's, whatever it is.
+        // An unknown single-label name is never a host.
         (&app, "nobody.", A, "NXDOMAIN"),
         (&app, "com.", A, "NXDOMAIN"),
         (&app, "tasks.", A, "NXDOMAIN"),
@@ -49,7 +49,7 @@ fn names_of_services() {
         (&app, "com.", DNSKEY, ">"),
         (&app, "app.", SOA, ">"),
         (&app, "web.", NS, "-"),
-        // Public names may be below labels that are ours: their keys are their owners'.
+        // Public names may end in one of our labels, so key queries are forwarded.
         (&app, "web.", DS, ">"),
         (&app, "web.app.", DNSKEY, ">"),
         (&secret, "vault.", DS, "-"),
@@ -71,7 +71,7 @@ fn names_of_services() {
         // The service has no such task or port.
         (&app, "9.web.app.", A, "NXDOMAIN"),
         (&app, "_81._tcp.web.app.", SRV, "NXDOMAIN"),
-        // What a view does not show does not exist, and does not go out.
+        // Names outside the view do not exist and are not forwarded.
         (&app, "pg.", A, "NXDOMAIN"),
         (&app, "tasks.pg.", A, "NXDOMAIN"),
         (&app, "1.pg.", A, "NXDOMAIN"),
@@ -88,7 +88,6 @@ fn names_of_services() {
         (&both, "pg.", A, "10.78.0.3"),
         (&both, "empty.", A, "10.77.0.4"),
         (&both, "_5432._tcp.pg.", SRV, "0 1 5432 pg.db."),
-        // Others.
         (&app, "example.com.", A, ">"),
         (&app, "www.web.", A, ">"),
         (&app, "tasks.example.com.", A, ">"),
@@ -97,7 +96,7 @@ fn names_of_services() {
         (&app, ".", SOA, ">"),
         (&both, "example.com.", A, ">"),
         (&view(&[SECRET, APP]), "example.com.", A, ">"),
-        // Nothing is asked for an internal network. One that was made a moment ago may be none.
+        // Internal networks forward nothing. A network that is still unknown may not be internal.
         (&secret, "example.com.", A, "NXDOMAIN"),
         (&secret, "web.app.", A, "NXDOMAIN"),
         (&secret, "com.", DS, "NXDOMAIN"),
@@ -456,7 +455,7 @@ fn the_longest_name_is_read() {
     );
 }
 
-/// The kernel's table says what we say.
+/// The kernel's table agrees with the answers of user space.
 #[test]
 fn the_kernel_answers_alike() {
     let t = table();

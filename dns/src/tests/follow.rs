@@ -1,4 +1,4 @@
-//! A table that follows changes is the one that is made anew.
+//! Tests that an incrementally updated table equals a rebuilt one.
 
 use std::collections::BTreeSet;
 

@@ -75,7 +75,7 @@ fn servers_that_do_not_know_edns_are_asked_without() {
     assert!(m.edns.is_none() && m.metadata.recursion_desired && !m.metadata.authentic_data);
 }
 
-/// The answer is shared between clients, so it is always asked for; who did not ask does not see it (RFC 6840 5.7, 5.8).
+/// Clients share answers, so AD is always requested upstream. Only clients that ask for it see it (RFC 6840 5.7, 5.8).
 #[test]
 fn authentic_data_is_told_to_those_who_ask() {
     let client = |ad: bool, dnssec: bool| {
@@ -209,7 +209,7 @@ fn sections(out: &[u8]) -> (usize, usize, usize, bool) {
     )
 }
 
-/// 512 octets without EDNS: first extras go, without a word; then TC says that answers are missing (RFC 2181 9).
+/// Without EDNS the limit is 512 octets. Extra records are dropped silently; dropping answers sets TC (RFC 2181 9).
 #[test]
 fn what_is_too_long_for_udp_keeps_what_was_asked_for() {
     let www = |n: u8| (0..n).map(|n| a("www.example.com.", 60, n)).collect::<Vec<_>>();
@@ -243,7 +243,7 @@ fn what_is_too_long_for_udp_keeps_what_was_asked_for() {
     assert_eq!(parse(&out).metadata.response_code, ResponseCode::ServFail);
 }
 
-/// The authority section proves what does not exist: a client that checks has to ask for it by TCP (RFC 4035 3.1.3).
+/// The authority section proves non-existence, so a validating client must retry over TCP (RFC 4035 3.1.3).
 #[test]
 fn a_proof_that_does_not_fit_is_missed() {
     let mut q = parse(&query("www.example.com.", RecordType::A, Some(512)));

@@ -1,4 +1,4 @@
-//! Tables and properties; hickory-proto is the second opinion on every message.
+//! Fixtures of the DNS tests. hickory-proto checks every message independently.
 
 mod answers;
 mod follow;
@@ -158,7 +158,7 @@ pub(super) fn parse(message: &[u8]) -> Message {
     Message::from_bytes(message).unwrap_or_else(|e| panic!("hickory cannot read {message:02x?}: {e}"))
 }
 
-/// What a query gets; none: forwarded.
+/// Returns the reply, or `None` if the query is forwarded.
 pub(super) fn ask(t: &NameTable, v: &View, query: &[u8], transport: Transport, spin: u32) -> Option<Message> {
     let mut out = vec![1, 2, 3];
     match answer(t, v, query, transport, spin, &mut out) {

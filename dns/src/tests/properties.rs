@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::upstream::{UpstreamQuery, UpstreamReply};
 
-/// Labels that mean something here, or nothing.
+/// A mix of known and random labels.
 fn label() -> impl Strategy<Value = Vec<u8>> {
     const KNOWN: &[&str] = &[
         "web",
@@ -87,7 +87,7 @@ proptest! {
         }
     }
 
-    /// A good query with some octets changed: what is answered can be read, and fits.
+    /// Replies to corrupted queries parse and fit the size limit.
     #[test]
     fn broken_queries_get_readable_replies(mut q in wellformed(), hits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3), v in any_view(), spin: u32, tr in transport()) {
         for (at, with) in hits {
@@ -106,8 +106,8 @@ proptest! {
         }
     }
 
-    /// Nothing of ours leaves: the cluster's services and their tasks, addresses of one label, addresses in our subnets. What
-    /// is forwarded comes from a view with a network that is not internal.
+    /// Never forwarded: service and task names, single-label addresses, reverse names of our subnets, and queries from
+    /// fully internal views.
     #[test]
     fn nothing_of_ours_is_forwarded(q in wellformed(), v in any_view()) {
         let mut out = Vec::new();
@@ -128,7 +128,7 @@ proptest! {
         }
     }
 
-    /// A network's name takes nothing from a public domain of that name.
+    /// A network does not shadow a public domain of the same name.
     #[test]
     fn networks_hide_no_public_name(first in "[a-z]{1,12}", qtype in prop::sample::select(vec![1u16, 28, 5, 15, 16, 33, 43, 65]), net in prop::sample::select(vec!["app", "db", "secret"])) {
         prop_assume!(!["web", "pg", "vault", "empty"].contains(&first.as_str()));

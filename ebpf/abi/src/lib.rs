@@ -1,13 +1,16 @@
 //! Types shared between the kernel programs (`ebpf/prog`) and user space.
 //!
-//! Rules: `repr(C)`, fixed layout, no implicit padding, no `bool`, no `Option`. Addresses, ports and MACs hold the bytes
-//! as on the wire, in whatever integer makes the programs fast; everything else is in the host's order.
+//! All are `repr(C)`, without implicit padding, `bool` or `Option`. Addresses, ports and MACs are in network byte order
+//! ("as on the wire"), in whichever integer type is fastest. Everything else is in host byte order.
+//!
+//! With *late* translation, the backend's node rewrites the destination of a packet. With *early* translation, the
+//! ingress node does. Nodes that use IPVS only support early translation.
 #![no_std]
 
 /// Version of every layout below. A daemon that finds another number in a pinned map does not touch it.
 pub const ABI: u32 = 1;
 
-/// An IPv4 or IPv6 address: 16 octets as on the wire; IPv4 is IPv4-mapped (`::ffff:a.b.c.d`, RFC 4291 2.5.5.2).
+/// An IPv4 or IPv6 address in network byte order. IPv4 is IPv4-mapped (`::ffff:a.b.c.d`, RFC 4291 2.5.5.2).
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Addr {
@@ -19,7 +22,6 @@ pub struct Addr {
 pub const V4_MAPPED: u32 = 0x0000_ffff_u32.to_be();
 
 impl Addr {
-    /// An IPv4 address from its octets.
     #[inline(always)]
     pub const fn v4(o: [u8; 4]) -> Self {
         Self::v4_word(u32::from_ne_bytes(o))
@@ -31,7 +33,6 @@ impl Addr {
             w: [0, 0, V4_MAPPED, w],
         }
     }
-    /// An IPv6 address from its octets.
     #[inline(always)]
     pub const fn v6(o: [u8; 16]) -> Self {
         Addr {
@@ -43,12 +44,10 @@ impl Addr {
             ],
         }
     }
-    /// Whether it is IPv4-mapped.
     #[inline(always)]
     pub const fn is_v4(&self) -> bool {
         self.w[0] == 0 && self.w[1] == 0 && self.w[2] == V4_MAPPED
     }
-    /// The sixteen octets.
     #[inline(always)]
     pub const fn octets(&self) -> [u8; 16] {
         let (a, b, c, d) = (
@@ -66,7 +65,6 @@ impl Addr {
 /// A MAC address: three half words as on the wire.
 pub type Mac = [u16; 3];
 
-/// `Mac` from its octets.
 pub const fn mac(o: [u8; 6]) -> Mac {
     [
         u16::from_ne_bytes([o[0], o[1]]),
@@ -75,7 +73,7 @@ pub const fn mac(o: [u8; 6]) -> Mac {
     ]
 }
 
-/// What a node's programs need to know of the node; the single entry of map `config`.
+/// This node's configuration: the single entry of map `config`.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NodeCfg {
@@ -89,7 +87,7 @@ pub struct NodeCfg {
     pub vxlan_port: u32,
     /// The node's MAC on every network: source of what it sends, and the MAC of every task's gateway.
     pub mac: Mac,
-    /// Largest inner IP packet that fits the tunnel, octets.
+    /// Largest inner IP packet that fits the tunnel, in bytes.
     pub mtu: u16,
     /// `CFG_*`.
     pub flags: u32,
@@ -97,16 +95,16 @@ pub struct NodeCfg {
     pub hairpin4: u32,
     /// The same for IPv6.
     pub hairpin6: Addr,
-    /// First eight octets of the SHA-256 of the object whose programs are attached.
+    /// First eight bytes of the SHA-256 of the object whose programs are attached.
     pub object: [u32; 2],
 }
 
-/// The programs read and write the outer headers of the tunnel themselves, at the devices of the host, instead of
-/// sending every packet through the host's stack to the VXLAN device and back. Not where the host transforms packets by
-/// policy (IPsec): that must see them.
+/// The programs read and write the tunnel's outer headers themselves, bypassing the host's stack and the VXLAN device.
+/// Must be off while the host has IPsec policies, which need to see the packets.
 pub const CFG_DIRECT: u32 = 1;
 
-/// A member balances by IPVS: what is for its backends is translated here, and what it sends to ours comes translated.
+/// Some member uses IPVS. This node translates packets for that member's backends, and receives translated packets from
+/// it.
 pub const CFG_EARLY: u32 = 2;
 
 /// Key of map `services`: where a client connects to.
@@ -115,8 +113,8 @@ pub const CFG_EARLY: u32 = 2;
 pub struct SvcKey {
     /// A VIP, or an address of this node (127.0.0.1 among them).
     pub addr: Addr,
-    /// Network of the VIP; 0 for a published port on a node's address. Such a port may stand a second time under the
-    /// network of the task that asks ([`SVC_NETWORKS`]).
+    /// Network of the VIP, or 0 for a published port. A published port may have further entries under the networks of
+    /// client tasks ([`SVC_NETWORKS`]).
     pub vni: u32,
     /// Port as on the wire; 0 with `proto` 0: every port of a VIP that has no entry of its own.
     pub port: u16,
@@ -140,11 +138,11 @@ pub struct SvcVal {
     pub flags: u16,
 }
 
-/// The published port has entries of their own for tasks of some networks: a backend is asked on the network that it
-/// shares with its client, since its answer to that client leaves there.
+/// The published port has separate entries for client tasks on some networks. A client must reach a backend on the
+/// network they share, because the backend's reply leaves there.
 pub const SVC_NETWORKS: u16 = 1;
-/// Some backends that are translated to here offer another port than `tport`: `targets` has it, under [`TARGET_HERE`].
-/// So while a change of the port is under way.
+/// While the target port changes, some backends that this node translates for listen on a port other than `tport`. Map
+/// `targets` holds their ports under [`TARGET_HERE`].
 pub const SVC_TARGETS: u16 = 2;
 
 /// A cell of array `backends`.
@@ -167,7 +165,7 @@ pub struct Backend {
     pub state: u16,
 }
 
-/// In place of a veth, for a backend of a node that cannot translate late (IPVS): it is translated where it enters.
+/// Replaces `ifindex` for a backend on an IPVS node. The ingress node must translate its packets.
 pub const BACKEND_EARLY: u32 = 1;
 
 /// Cell unused, or the backend is gone.
@@ -181,9 +179,7 @@ pub const BACKEND_DRAINING: u16 = 2;
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct EpMacKey {
-    /// Network.
     pub vni: u32,
-    /// Endpoint's MAC.
     pub mac: Mac,
     /// Zero.
     pub pad: u16,
@@ -201,8 +197,8 @@ pub struct EpMacVal {
     pub ifindex: u32,
 }
 
-/// Key of map `ep_by_addr`. Each local endpoint address stands twice: with its network, and with `vni` 0 (subnets do
-/// not overlap within a cluster), for replies to a task that used a published port of another network.
+/// Key of map `ep_by_addr`. Each local address has two entries: one with its network, one with `vni` 0. The second
+/// serves replies to a task that used a published port of another network. Subnets never overlap within a cluster.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct EpAddrKey {
@@ -220,13 +216,12 @@ pub struct EpAddrVal {
     pub ifindex: u32,
     /// Its network (also where the key says 0).
     pub vni: u32,
-    /// Endpoint's MAC.
     pub mac: Mac,
     /// Zero.
     pub pad: u16,
 }
 
-/// Value of map `ep_config`, by interface index of the host side veth: who may send what here.
+/// Value of map `ep_config`, keyed by the ifindex of the host side veth: the sources that the endpoint may use.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EpCfg {
@@ -236,7 +231,6 @@ pub struct EpCfg {
     pub link6: Addr,
     /// IPv4 address as on the wire, or 0.
     pub addr4: u32,
-    /// Network.
     pub vni: u32,
     /// Endpoint's MAC: the only source MAC accepted.
     pub mac: Mac,
@@ -255,7 +249,6 @@ pub const EP_EXTRA: u16 = 4;
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct EpExtraKey {
-    /// Address.
     pub addr: Addr,
     /// Host side veth.
     pub ifindex: u32,
@@ -268,9 +261,8 @@ pub struct EpExtraKey {
 pub struct RouteKey {
     /// Significant bits of what follows, 0-160.
     pub prefix_len: u32,
-    /// Network, in network byte order (the trie compares octets).
+    /// In network byte order, because the trie compares bytes.
     pub vni_be: u32,
-    /// Address.
     pub addr: Addr,
 }
 
@@ -288,7 +280,7 @@ pub struct RouteVal {
     pub pad: u16,
 }
 
-/// The subnet itself: no such address now; the sender is told "unreachable".
+/// The subnet's fallback route: the address is unassigned, and the sender gets ICMP "unreachable".
 pub const ROUTE_NONE: u32 = 0;
 /// A block (or single address) of another node.
 pub const ROUTE_NODE: u32 = 1;
@@ -297,7 +289,7 @@ pub const ROUTE_LOCAL: u32 = 2;
 /// A VIP: look in `services`.
 pub const ROUTE_VIP: u32 = 3;
 
-/// Value of map `members`, by data-path address as on the wire: who may send VXLAN to us.
+/// Value of map `members`: a node that may send VXLAN here. The key is its data-path address as on the wire.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MemberVal {
@@ -314,7 +306,6 @@ pub struct MemberVal {
 pub struct PoolKey {
     /// Significant bits of `addr`, 0-128 (IPv4: 96 + its own).
     pub prefix_len: u32,
-    /// Address.
     pub addr: Addr,
 }
 
@@ -322,9 +313,7 @@ pub struct PoolKey {
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Flow {
-    /// Source.
     pub saddr: Addr,
-    /// Destination.
     pub daddr: Addr,
     /// Source port as on the wire.
     pub sport: u16,
@@ -354,7 +343,8 @@ pub struct RevVal {
     pub caddr: Addr,
     /// Port that the client connected to, as on the wire.
     pub oport: u16,
-    /// The client's own port (differs from the key's where it was rewritten, CONTRACTS "On the wire").
+    /// The client's original port. Differs from the key's if it was rewritten (docs/design/contracts.md, "On the
+    /// wire").
     pub cport: u16,
     /// Ingress node's data-path address as on the wire; 0: this node.
     pub vtep: u32,
@@ -374,10 +364,10 @@ pub const REV_HAIRPIN: u16 = 1;
 pub const REV_OUTSIDE: u16 = 2;
 /// The client is a process of this node.
 pub const REV_HOST: u16 = 4;
-/// The client's port was rewritten; `forward` holds the way in.
+/// The client's port was rewritten; map `forward` holds the inbound mapping.
 pub const REV_PORT: u16 = 8;
 
-/// Key of LRU map `forward`: a flow whose client port had to be rewritten, as it arrived, and by which node.
+/// Key of LRU map `forward`: a flow whose client port was rewritten, and its ingress node.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct FwdKey {
@@ -403,9 +393,7 @@ pub struct FwdVal {
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct FragKey {
-    /// Source.
     pub saddr: Addr,
-    /// Destination.
     pub daddr: Addr,
     /// Identification, as on the wire (16 bits of IPv4, 32 of IPv6).
     pub id: u32,
@@ -423,7 +411,7 @@ pub struct FragVal {
     pub dport: u16,
 }
 
-/// Key of map `targets`: what an endpoint of this node offers through the mesh.
+/// Key of map `targets`: a port that an endpoint serves through the mesh.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct TargetKey {
@@ -433,18 +421,18 @@ pub struct TargetKey {
     pub vni: u32,
     /// Published port (or VIP's port) as on the wire; 0 with `proto` 0: every port, for packets to a VIP alone.
     pub port: u16,
-    /// IP protocol number; with [`TARGET_HERE`] for what this node's own clients asked, with [`TARGET_EARLY`] for what
-    /// comes translated.
+    /// IP protocol number, ORed with [`TARGET_HERE`] for flows balanced here, or [`TARGET_EARLY`] for packets that
+    /// arrive translated.
     pub proto: u16,
 }
 
-/// Beside the protocol in [`TargetKey`]: the port of a backend that is translated to here (one of this node, or
-/// [`BACKEND_EARLY`]) for a client that this node balances, where it is not the service's ([`SVC_TARGETS`]). Also for
-/// ports of single nodes, which nobody sends from elsewhere.
+/// Flag in [`TargetKey::proto`]: the entry overrides the service's target port ([`SVC_TARGETS`]) for flows that this
+/// node balances and translates. The backend is local or [`BACKEND_EARLY`]. Also used for host-mode ports, which no
+/// other node forwards.
 pub const TARGET_HERE: u16 = 0x100;
 
-/// Beside the protocol in [`TargetKey`], whose port is then the endpoint's own: it is offered to packets that come
-/// translated, from nodes that balance by IPVS.
+/// Flag in [`TargetKey::proto`]: the endpoint accepts packets that an IPVS node has already translated. The key holds
+/// the endpoint's own port.
 pub const TARGET_EARLY: u16 = 0x200;
 
 /// Value of map `targets`.
@@ -457,8 +445,8 @@ pub struct TargetVal {
     pub flags: u16,
 }
 
-/// Cell of array `bursts`: when a packet of several segments last came through the tunnel from that UDP source port, as
-/// in [`AffVal::ts`].
+/// Cell of array `bursts`: when a multi-segment packet last arrived from this tunnel source port. Same unit as
+/// [`AffVal::ts`].
 pub type BurstVal = u32;
 
 macro_rules! counters {
@@ -510,33 +498,26 @@ pub const COUNTER_CELLS: u32 = 64;
 
 /// Default sizes of the maps, entries. User space may raise them when it makes the maps.
 pub mod size {
-    /// `services`.
     pub const SERVICES: u32 = 65_536;
-    /// `backends`.
     pub const BACKENDS: u32 = 65_536;
-    /// `lut`, cells of 4 octets (mapped into user space; the kernel gives each cell 8).
+    /// Cells hold 4 bytes, but the kernel pads each to 8. User space maps them into memory.
     pub const LUT: u32 = 4 << 20;
     /// Endpoint maps.
     pub const ENDPOINTS: u32 = 16_384;
-    /// `routes`.
     pub const ROUTES: u32 = 131_072;
-    /// `members`.
     pub const MEMBERS: u32 = 16_384;
-    /// `pools`.
     pub const POOLS: u32 = 8_192;
     /// `affinity`, `reverse`.
     pub const FLOWS: u32 = 262_144;
     /// `forward`.
     pub const REWRITTEN: u32 = 65_536;
-    /// `fragments`.
     pub const FRAGMENTS: u32 = 8_192;
-    /// `targets`.
     pub const TARGETS: u32 = 65_536;
     /// `bursts`: a cell for each UDP source port of the tunnel.
     pub const BURSTS: u32 = 65_536;
 }
 
-/// Octets of every layout, checked at compile time: a change of layout is a change of [`ABI`].
+/// Checks each layout's size at compile time. Any change of layout needs a new [`ABI`].
 const _: () = {
     assert!(size_of::<NodeCfg>() == 56);
     assert!(size_of::<SvcKey>() == 24 && size_of::<SvcVal>() == 16);

@@ -1,4 +1,4 @@
-//! Choosing a backend: the flow's own, else the service's Maglev row.
+//! Chooses a backend: by the flow's affinity entry, else by the service's Maglev row.
 
 use ebpf_abi::{
     AffVal, BACKEND_ACTIVE, BACKEND_EARLY, BACKEND_GONE, Backend, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal,
@@ -13,17 +13,15 @@ use crate::{
     routes::{in_pools, route_of},
 };
 
-/// Cells of the row that are tried before a client is refused: between a change of a backend's state and the row's
-/// own change some cells lead to backends that take no new flows.
+/// Cells to try before refusing a client. A backend's state changes before the row does, so some cells may point at
+/// backends that take no new flows.
 const TRIES: u32 = 4;
 
-/// Outcome of [`pick`].
 pub(crate) enum Picked {
-    /// This one.
     Backend(&'static Backend),
-    /// Nobody: refuse the client.
+    /// No backend: refuse the client.
     Nobody,
-    /// The source cannot be: drop.
+    /// The source is forged: drop the packet.
     Spoofed,
 }
 
@@ -40,7 +38,7 @@ pub(crate) fn service(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
     SERVICES.get_ptr(key).map(|v| unsafe { &*v })
 }
 
-/// The published service that a task of network `vni` asks, if any.
+/// Looks up a published port for a client task on network `vni`.
 #[inline(always)]
 pub(crate) fn published(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
     let svc = service(f, 0)?;
@@ -52,7 +50,7 @@ pub(crate) fn published(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
     Some(svc)
 }
 
-/// The port of a backend of this node for what the client asked, as on the wire; 0: the same.
+/// The backend's target port for this flow, as on the wire; 0 means unchanged.
 #[inline(always)]
 pub(crate) fn port_at(svc: &SvcVal, f: &Flow, b: &Backend, v6: bool) -> u16 {
     if svc.flags & SVC_TARGETS != 0 {
@@ -64,7 +62,7 @@ pub(crate) fn port_at(svc: &SvcVal, f: &Flow, b: &Backend, v6: bool) -> u16 {
     svc.tport
 }
 
-/// The port of a backend of this node that is not its service's; 0: it has the service's.
+/// The backend's override of the service's target port, or 0.
 #[inline(never)]
 fn own_port(f: &Flow, b: &Backend, v6: bool) -> u32 {
     let key = TargetKey {
@@ -77,20 +75,20 @@ fn own_port(f: &Flow, b: &Backend, v6: bool) -> u32 {
     TARGETS.get_ptr(key).map_or(0, |t| unsafe { u32::from((*t).tport) })
 }
 
-/// Whether packets for a backend are translated here although it is elsewhere.
+/// Whether this node must translate packets for a remote backend.
 #[inline(always)]
 pub(crate) fn is_early(b: &Backend) -> bool {
     b.vtep != 0 && b.ifindex == BACKEND_EARLY
 }
 
-/// The node of a backend elsewhere, as the network's routes know it.
+/// The route to a remote backend's node.
 #[inline(never)]
 pub(crate) fn node_of(b: &Backend, v6: bool) -> Option<&'static RouteVal> {
     let addr = of_family(v6, b.addr4, &b.addr6);
     route_of(b.vni, &addr).filter(|r| r.kind == ROUTE_NODE && r.vtep == b.vtep)
 }
 
-/// The published service that a packet comes back from, if any.
+/// Whether the flow's source is a published port.
 #[inline(always)]
 pub(crate) fn published_source(f: &Flow) -> bool {
     let key = SvcKey {
@@ -115,7 +113,8 @@ pub(crate) fn wildcard(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
     SERVICES.get_ptr(key).map(|v| unsafe { &*v })
 }
 
-/// Chooses the backend of a packet. `WIRE`: it came from outside, where no source may lie in our pools.
+/// Chooses the backend of a packet. `WIRE` means that it came from outside, so a source in the cluster's subnets is
+/// forged.
 #[inline(always)]
 pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal) -> Picked {
     if !p.syn {
@@ -150,7 +149,7 @@ pub(crate) fn known(f: &Flow, v6: bool) -> Option<&'static Backend> {
     (b.state != BACKEND_GONE).then_some(b)
 }
 
-/// A cell of the array that has an address of the family.
+/// The backend in `cell`, if it has an address of the family.
 #[inline(always)]
 fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
     let b = BACKENDS.get_ptr(cell)?;
@@ -164,7 +163,7 @@ fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
     (has != 0).then_some(b)
 }
 
-/// A new flow, or one whose entry was lost: Maglev leads a flow to the same backend on every node.
+/// Chooses for a new flow, or one whose entry was evicted. Maglev picks the same backend on every node.
 #[inline(always)]
 pub(crate) fn choose(f: &Flow, v6: bool, established: bool, svc: &SvcVal) -> Option<&'static Backend> {
     let (off, len) = (svc.lut_off, svc.lut_len);

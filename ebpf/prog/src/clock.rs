@@ -1,4 +1,4 @@
-//! Time, as coarse as idle times need.
+//! A coarse clock for idle timeouts.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 

@@ -2,7 +2,6 @@
 
 use crate::{maps::COUNTERS, skb::SHOT};
 
-/// Counts one event.
 #[inline(always)]
 pub(crate) fn count(cell: u32) {
     if let Some(c) = COUNTERS.get_ptr_mut(cell) {
@@ -11,7 +10,7 @@ pub(crate) fn count(cell: u32) {
     }
 }
 
-/// Counts a drop and gives the verdict.
+/// Counts a drop and returns the drop verdict.
 #[inline(always)]
 pub(crate) fn drop(cell: u32) -> i32 {
     count(cell);

@@ -1,4 +1,4 @@
-//! To an endpoint: translation and what comes back from it, and plain delivery.
+//! Delivery to an endpoint, with or without translation, and the reverse translation of replies.
 
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, Mac, NodeCfg, REV_HAIRPIN, REV_HOST, REV_OUTSIDE, RevVal};
 
@@ -12,8 +12,8 @@ use crate::{
     skb::{SHOT, Skb},
 };
 
-/// Translates to the backend, and remembers the way back. `seen`: the client's address as the backend shall see it. Err: the
-/// packet ends here.
+/// Rewrites the packet for the backend and records the reverse entry. `seen` is the client address that the backend
+/// will see. `Err` holds the final verdict.
 #[inline(always)]
 pub(crate) fn translate(
     skb: Skb,
@@ -54,7 +54,7 @@ pub(crate) fn translate(
     Ok(())
 }
 
-/// To a backend of this node: [`translate`], then over to it.
+/// Translates the packet and delivers it to a local backend.
 #[inline(always)]
 pub(crate) fn to_backend(skb: Skb, cfg: &NodeCfg, p: &Packet, t: &Target, seen: Addr, c: Client) -> i32 {
     match translate(skb, cfg, p, t, seen, c) {
@@ -63,7 +63,7 @@ pub(crate) fn to_backend(skb: Skb, cfg: &NodeCfg, p: &Packet, t: &Target, seen: 
     }
 }
 
-/// A backend's reply becomes the service's.
+/// Rewrites a backend's reply so that it comes from the service.
 #[inline(always)]
 pub(crate) fn translate_back(skb: Skb, p: &Packet, v: &RevVal) -> bool {
     let to = Flow {
@@ -76,7 +76,7 @@ pub(crate) fn translate_back(skb: Skb, p: &Packet, v: &RevVal) -> bool {
     nat::rewrite(skb, p, &to)
 }
 
-/// To the client of a translated flow. `kind`: the packet's, as [`fib::route`] takes it.
+/// Sends a reply to the client of a translated flow. `kind` is as in [`fib::route`].
 #[inline(always)]
 pub(crate) fn send_back(skb: Skb, cfg: &NodeCfg, vni: u32, kind: u32, v: &RevVal) -> i32 {
     if v.flags & REV_HAIRPIN != 0 {
@@ -94,7 +94,7 @@ pub(crate) fn send_back(skb: Skb, cfg: &NodeCfg, vni: u32, kind: u32, v: &RevVal
     plain(skb, cfg, v.ifindex, &v.cmac)
 }
 
-/// Hands a packet over as it is.
+/// Delivers a packet without translation.
 #[inline(always)]
 pub(crate) fn plain(skb: Skb, cfg: &NodeCfg, ifindex: u32, mac: &Mac) -> i32 {
     if !skb.set_macs(mac, &cfg.mac) {

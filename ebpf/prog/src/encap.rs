@@ -1,4 +1,4 @@
-//! Into the tunnel.
+//! Sends packets into the VXLAN tunnel and checks its MTU.
 
 use aya_ebpf::{
     bindings::{BPF_F_ZERO_CSUM_TX, bpf_tunnel_key},
@@ -14,10 +14,11 @@ use crate::{
     tunnel,
 };
 
-/// Octets of `bpf_tunnel_key` that Linux 5.15 knows; the local address after them came with 6.0.
+/// Size of `bpf_tunnel_key` in Linux 5.15, in bytes. The local address that follows needs 6.0.
 pub(crate) const KEY_5_15: u32 = 28;
 
-/// Wraps the packet for another node: the inner destination MAC says who is meant there, the source is ours.
+/// Encapsulates the packet for another node. The inner destination MAC selects the receiver there; the source MAC is
+/// this node's.
 #[inline(always)]
 pub(crate) fn to_node(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i32 {
     if cfg.flags & CFG_DIRECT != 0 {
@@ -48,7 +49,8 @@ pub(crate) fn to_node(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -
     skb.redirect(cfg.vxlan_ifindex)
 }
 
-/// As [`to_node`], but tells the sender when the packet will not fit. Segments of a GSO packet were sized by the ends.
+/// Like [`to_node`], but answers with ICMP if the packet is too big. GSO packets pass: the peers have sized their
+/// segments.
 #[inline(always)]
 pub(crate) fn to_node_checked(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, vni: u32, dst: &Mac) -> i32 {
     if too_big(skb, cfg, p) {
@@ -63,7 +65,7 @@ pub(crate) fn too_big(skb: Skb, cfg: &NodeCfg, p: &Packet) -> bool {
     skb.len() > u32::from(cfg.mtu) + ETH as u32 && skb.gso_size() == 0 && p.df
 }
 
-/// Tells the sender what would fit.
+/// Reports the tunnel's MTU to the sender by ICMP.
 #[inline(always)]
 pub(crate) fn tell(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     count(C_TOO_BIG);

@@ -1,4 +1,4 @@
-//! To a client that the host's routing tables know the way to.
+//! Sends packets to clients through the host's routing tables.
 
 use aya_ebpf::{
     bindings::{
@@ -16,14 +16,14 @@ use crate::{
     skb::{SHOT, Skb},
 };
 
-/// Sends the packet, whose ends are `src` and `dst`, where the host would: out of a device, or into the host itself.
-/// `kind`: IP protocol, and bit 8 for IPv6; `ports`: source in the low half, destination in the high one.
+/// Routes the packet as the host would: out of a device, or into the host. `kind` is the IP protocol, with bit 8 for
+/// IPv6. `ports` has the source in the low half and the destination in the high half.
 #[inline(never)]
 pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> i32 {
     let Some(cfg) = config() else { return SHOT };
-    // SAFETY: all zeros is a valid question.
+    // SAFETY: all zeros is a valid `FibParams`.
     let mut q: FibParams = unsafe { core::mem::zeroed() };
-    // Our own device, whichever it came by: it forwards, which the kernel asks for.
+    // The lookup requires an input device with forwarding on. The VXLAN device always has it.
     q.ifindex = cfg.vxlan_ifindex;
     q.l4_protocol = kind as u8;
     q.sport = ports as u16;
@@ -46,7 +46,7 @@ pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> 
             }
             skb.redirect(q.ifindex)
         }
-        // The neighbour is not known yet (or the device has none): the kernel asks for it.
+        // The neighbour is unknown, or the device has none: let the kernel resolve it.
         BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_FRAG_NEEDED => skb.redirect_neigh(q.ifindex),
         // An address of the host.
         BPF_FIB_LKUP_RET_NOT_FWDED => to_host(skb),
@@ -54,7 +54,7 @@ pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> 
     }
 }
 
-/// To a process of this node: in through the loopback, whose address is all zeros.
+/// Delivers to a local process through the loopback, whose MAC is all zeros.
 #[inline(always)]
 pub(crate) fn to_host(skb: Skb) -> i32 {
     let zero = [0; 3];

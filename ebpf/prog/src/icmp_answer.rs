@@ -1,4 +1,4 @@
-//! Packets turned round: an error to their sender (RFC 792, RFC 4443), an echo reply.
+//! Turns a packet into an ICMP error (RFC 792, RFC 4443) or an echo reply for its sender.
 
 use aya_ebpf::{
     bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
@@ -18,9 +18,9 @@ const PORT: u32 = 0x0303_0104;
 const HOST: u32 = 0x0301_0103;
 const TOO_BIG: u32 = 0x0304_0200;
 
-/// Octets cut off in front of an answer. A packet that a local socket sent has its checksum still to be made at an
-/// offset that means nothing in the answer; the kernel forgets about it when that offset falls off the front
-/// (`__skb_postpull_rcsum`). More than Ethernet + IPv6, the deepest place where it can start.
+/// Bytes cut from the front of an answer. A packet from a local socket has a pending checksum at an offset that is
+/// wrong for the answer. The kernel forgets it once that offset is cut off (`__skb_postpull_rcsum`). The offset is at
+/// most Ethernet + IPv6.
 const CUT: u32 = 64;
 const TTL: u32 = 64;
 
@@ -57,7 +57,7 @@ fn say(skb: Skb, p: &Packet, kind: u32, rest: u32) -> i32 {
     }
 }
 
-/// What follows the Ethernet header.
+/// The bytes after the Ethernet header.
 #[repr(C)]
 struct Answer4<const Q: usize> {
     ip: [u32; 5],
@@ -102,7 +102,7 @@ fn answer4<const Q: usize>(skb: Skb, kind: u32, rest: u32) -> i32 {
     a.ip[3] = a.quote[4];
     a.ip[4] = a.quote[3];
     a.ip[2] = (TTL << 24 | ICMP << 16).to_be();
-    // The checksum stands in the low half of the third word.
+    // The checksum is in the low half of the third word.
     let check = !fold16(u64::from(sum(&a.ip, 0)));
     a.ip[2] |= (u32::from(u16::from_be(check))).to_be();
     a.icmp[0] = (kind << 16).to_be();
@@ -139,7 +139,7 @@ fn answer6<const Q: usize>(skb: Skb, kind: u32, rest: u32) -> i32 {
     replace(skb, (&raw const a).cast(), 40 + len)
 }
 
-/// Makes the packet an Ethernet header, its ends swapped, and `ip`, `len` octets; sends it back.
+/// Replaces the Ethernet payload with `len` bytes at `ip`, swaps the MACs and sends the packet back.
 #[inline(always)]
 fn replace(skb: Skb, ip: *const u8, len: u32) -> i32 {
     // An answer goes from the receiver to the sender.

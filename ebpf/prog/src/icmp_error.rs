@@ -1,4 +1,4 @@
-//! ICMP errors about translated flows: led to the backend, or from it to the client.
+//! Forwards ICMP errors about translated flows to the backend or to the client.
 
 use ebpf_abi::{Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal};
 
@@ -19,8 +19,8 @@ fn turn(f: &Flow, into: &mut Flow) {
     into.net_proto = f.net_proto;
 }
 
-/// An error about what a service sent to its client: to the backend of that flow. [`NEXT`]: not about a service.
-/// What its parts tell each other lies in the scratch: the stacks of a walk and of all it calls share 512 octets.
+/// Forwards an error about a service's reply to the flow's backend. Returns [`NEXT`] if it is not about a service. The
+/// helpers share data through the scratch map, because the whole call chain has 512 bytes of stack.
 #[inline(always)]
 pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) -> i32 {
     let Some(b) = backend_of(skb, p, vni) else {
@@ -63,12 +63,13 @@ fn backend_of(skb: Skb, p: &Packet, vni: u32) -> Option<&'static Backend> {
     Some(b)
 }
 
-/// What [`aim`] says: the backend's node translates, this one does, its node is not known.
+/// Results of [`aim`]: the backend's node translates (`LATE`), this node does (`NOW`), or the node is unknown
+/// (`NOWHERE`).
 const LATE: u32 = 0;
 const NOW: u32 = 1;
 const NOWHERE: u32 = 2;
 
-/// Makes a backend the one that the error is for.
+/// Records `b` as the recipient of the error.
 #[inline(never)]
 fn aim(p: &Packet, b: &Backend) -> u32 {
     let Some(s) = scratch() else { return NOWHERE };
@@ -90,11 +91,11 @@ fn aim(p: &Packet, b: &Backend) -> u32 {
     NOW
 }
 
-/// What [`to_endpoint`] gives for a backend of another node: the packet is translated, and still to be sent there.
+/// Result of [`to_endpoint`] for a remote backend: the packet is translated, and the caller must send it.
 const TRANSLATED: i32 = -2;
 
-/// An error about a flow that this node translated, to its backend. The scratch holds whom it is for, the quoted flow, and
-/// that flow as it arrived. [`NEXT`]: there is no such flow.
+/// Forwards an error about a flow that this node translated to its backend. The scratch must hold the recipient, the
+/// quoted flow and the untranslated flow. Returns [`NEXT`] for an unknown flow.
 #[inline(never)]
 pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     let Some(s) = scratch() else { return NEXT };
@@ -126,7 +127,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     deliver::plain(skb, cfg, s.to.ifindex, &s.to.mac)
 }
 
-/// An error from the tunnel to a backend: reads what it is about into `s`, as the client's packets had it.
+/// Reads the flow that a tunnelled error quotes into `s`, in the client's direction.
 #[inline(never)]
 pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> bool {
     if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
@@ -137,8 +138,8 @@ pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> boo
     true
 }
 
-/// An error that a backend sends about what it received: becomes the service's. Gives the flow's way back; `None`: not
-/// about a translated flow.
+/// Rewrites a backend's error so that it comes from the service. Returns the reverse entry, or `None` if the flow is
+/// not translated.
 #[inline(never)]
 pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
     let s = scratch()?;

@@ -1,4 +1,4 @@
-//! The packet that an ICMP error quotes.
+//! Reads and rewrites the packet that an ICMP error quotes.
 
 use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
 use ebpf_abi::{Addr, Flow};
@@ -9,13 +9,14 @@ use crate::{
     skb::{ETH, Skb},
 };
 
-/// Offsets of the quoted IP header and of its ports, for headers without options: all that is translated.
+/// Offsets of the quoted IP header and its ports. Only headers without options are translated.
 const QUOTE4: u32 = ETH as u32 + 20 + 8;
 const PORTS4: u32 = QUOTE4 + 20;
 const QUOTE6: u32 = ETH as u32 + 40 + 8;
 const PORTS6: u32 = QUOTE6 + 40;
 
-/// Reads the flow that an ICMP error is about, as its sender saw it; false: no error, or nothing that we translate.
+/// Reads the quoted flow as the error's sender saw it. Returns false unless the packet is an error that can be
+/// translated.
 #[inline(never)]
 pub(crate) fn read(skb: Skb, p: &Packet, vni: u32, q: &mut Flow) -> bool {
     let mut kind = 0u8;
@@ -57,7 +58,7 @@ pub(crate) fn read(skb: Skb, p: &Packet, vni: u32, q: &mut Flow) -> bool {
     proto == TCP || proto == UDP
 }
 
-/// Rewrites the error's own addresses to those of `outer` and the quoted ends from `q` to `inner`.
+/// Rewrites the error's addresses to those of `outer`, and the quoted flow from `q` to `inner`.
 #[inline(never)]
 pub(crate) fn rewrite(skb: Skb, p: &Packet, q: &Flow, outer: &Flow, inner: &Flow) -> bool {
     let ports = word_diff(pair(q.sport, q.dport), pair(inner.sport, inner.dport));
@@ -76,7 +77,7 @@ pub(crate) fn rewrite(skb: Skb, p: &Packet, q: &Flow, outer: &Flow, inner: &Flow
                 && skb.store(QUOTE6 + 24, &inner.daddr)
                 && skb.store(PORTS6, &new_ports)
         } else {
-            // Each IPv4 header balances its own addresses, so ICMP's sum sees the ports alone.
+            // Each IPv4 header checksum cancels its address change, so only the ports affect the ICMP checksum.
             bpf_l3_csum_replace(skb.raw(), 24, 0, fold32(ends), 0) == 0
                 && bpf_l3_csum_replace(skb.raw(), QUOTE4 + 10, 0, fold32(quoted), 0) == 0
                 && bpf_l4_csum_replace(skb.raw(), ETH as u32 + 22, 0, fold32(ports), 0) == 0

@@ -68,7 +68,8 @@ fn panic(_: &core::panic::PanicInfo) -> ! {
     loop {}
 }
 
-/// `bpf_fib_lookup` and others are for programs under the GPL; this is what the kernel accepts for a dual licence.
+/// `bpf_fib_lookup` and other helpers require a GPL-compatible licence. This is the kernel's spelling of the dual
+/// licence.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "license")]
 static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";

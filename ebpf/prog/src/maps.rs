@@ -52,38 +52,38 @@ pub(crate) static BURSTS: Array<BurstVal, { size::BURSTS as usize }> = Array::ne
 #[btf_map(name = "counters")]
 pub(crate) static COUNTERS: PerCpuArray<u64, { COUNTER_CELLS as usize }> = PerCpuArray::new();
 
-/// Room for what rare walks need beside the 512 octets of stack.
+/// Working memory for rare paths that would exceed the 512-byte stack.
 #[repr(C)]
 pub(crate) struct Scratch {
     /// The flow that an ICMP error quotes.
     pub(crate) quoted: Flow,
-    /// The key of its way back.
+    /// The flow's key in `reverse`.
     pub(crate) back: Flow,
-    /// What the error's own ends become.
+    /// The new addresses of the error itself.
     pub(crate) outer: Flow,
-    /// What the quoted ends become.
+    /// The new addresses and ports of the quoted packet.
     pub(crate) inner: Flow,
     /// The flow as it arrived.
     pub(crate) arrived: FwdKey,
     pad: u32,
-    /// Its way back.
+    /// The flow's entry in `reverse`.
     pub(crate) way: RevVal,
-    /// An IPv6 packet in the making.
+    /// An IPv6 packet under construction.
     pub(crate) ip: [u32; 18],
-    /// Whom an ICMP error is for.
+    /// The recipient of an ICMP error.
     pub(crate) to: Target,
     /// Its node as on the wire; 0: this one.
     pub(crate) vtep: u32,
 }
 
-/// One per CPU: programs of one hook's walk do not interrupt each other (softirqs are off).
+/// One per CPU. Programs do not interrupt each other, because softirqs are off.
 #[btf_map(name = "scratch")]
 static SCRATCH: PerCpuArray<Scratch, 1> = PerCpuArray::new();
 
-/// This CPU's scratch; holds what the last walk left there.
+/// This CPU's scratch. It still holds data from the previous run.
 #[inline(always)]
 pub(crate) fn scratch() -> Option<&'static mut Scratch> {
-    // SAFETY: the cell is this CPU's own, and each walk takes it once.
+    // SAFETY: the cell belongs to this CPU, and each run borrows it once.
     SCRATCH.get_ptr_mut(0).map(|s| unsafe { &mut *s })
 }
 
@@ -110,16 +110,14 @@ pub(crate) fn pool_key(a: &Addr) -> Key<Addr> {
     Key::new(128, *a)
 }
 
-/// The backend's side.
+/// The backend that a packet is translated to.
 pub(crate) struct Target {
     /// Address of the packet's family.
     pub(crate) addr: Addr,
-    /// Port as on the wire; 0: as the client asked.
+    /// Port as on the wire; 0 keeps the destination port.
     pub(crate) port: u16,
-    /// Host side veth; none: it is on another node.
+    /// Host side veth; 0 if the backend is on another node.
     pub(crate) ifindex: u32,
-    /// Network.
     pub(crate) vni: u32,
-    /// MAC.
     pub(crate) mac: Mac,
 }

@@ -1,7 +1,7 @@
-//! Rewriting addresses and ports with their checksums.
+//! Rewrites addresses and ports, and updates checksums.
 //!
-//! Checksums are changed by difference (RFC 1624), never computed anew, so partial checksums (a packet that a local
-//! socket sent), complete ones (as a NIC counted them) and UDP's "none" all stay what they were.
+//! Updates are incremental (RFC 1624). That preserves partial checksums (from a local socket), complete ones (from a
+//! NIC) and UDP's "no checksum".
 
 use aya_ebpf::{
     bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
@@ -46,7 +46,7 @@ pub(crate) fn fold16(s: u64) -> u16 {
     s as u16
 }
 
-/// Gives the packet other ends. `to` is what its flow shall be; what is equal costs nothing.
+/// Rewrites the packet's addresses and ports to `to`, skipping those that are equal.
 #[inline(always)]
 pub(crate) fn rewrite(skb: Skb, p: &Packet, to: &Flow) -> bool {
     let from = &p.flow;
@@ -102,9 +102,9 @@ pub(crate) fn rewrite(skb: Skb, p: &Packet, to: &Flow) -> bool {
             return false;
         }
         if p.v6 {
-            // With CHECKSUM_COMPLETE the helper also takes the difference out of the sum over the packet, as is right
-            // for IPv4, whose header checksum balances the address. IPv6 has none: put it back (BPF_F_IPV6 does the
-            // same from Linux 6.16 on). Any other kind of checksum: refused, and nothing happens.
+            // With CHECKSUM_COMPLETE the helper also subtracts the difference from the packet's sum. That suits IPv4,
+            // whose header checksum cancels the address change. IPv6 has none, so add it back (as BPF_F_IPV6 does from
+            // Linux 6.16). For other checksum modes the call fails harmlessly.
             bpf_csum_update(skb.raw(), diff as u32);
         }
     }

@@ -1,4 +1,5 @@
-//! ARP (RFC 826) and neighbour discovery (RFC 4861) of an endpoint: every address but its own is behind the node.
+//! Answers an endpoint's ARP (RFC 826) and neighbour discovery (RFC 4861). Every address but its own resolves to the
+//! node's MAC.
 
 use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_skb_change_tail};
 use ebpf_abi::{Addr, C_NEIGHBOUR, EpCfg, NodeCfg};
@@ -49,11 +50,11 @@ pub(crate) fn arp(skb: Skb, cfg: &NodeCfg, ep: &EpCfg) -> i32 {
     skb.turn_back()
 }
 
-/// Octets of an advertisement with its option: Ethernet, IPv6, ICMPv6, target, link-layer address.
+/// Bytes of an advertisement: Ethernet, IPv6, ICMPv6, target, link-layer address option.
 const FRAME: u32 = 14 + 72;
 
-/// Handles ICMPv6 types 133-137, which belong to the link: a solicitation for another address is answered with the
-/// node's MAC, everything else (router and redirect tricks, duplicate address detection) ends here.
+/// Handles ICMPv6 types 133-137. Answers a solicitation for another address with the node's MAC. Drops router messages,
+/// redirects and duplicate address detection.
 #[inline(never)]
 pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, kind: u8) -> i32 {
     let mut target = Addr::default();
@@ -63,13 +64,13 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, kind: u
     let own = same(&target, &ep.addr6) || same(&target, &ep.link6);
     let unspecified = p.flow.saddr.w[0] | p.flow.saddr.w[1] | p.flow.saddr.w[2] | p.flow.saddr.w[3] == 0;
     let known = same(&p.flow.saddr, &ep.addr6) || same(&p.flow.saddr, &ep.link6);
-    // Only an address of the sender's may be told anything; extra addresses ask with one of these two.
+    // Reply only to the endpoint's own addresses. Solicitations on behalf of extra addresses also use one of these two.
     if own || unspecified || !known {
         return SHOT;
     }
     let Some(scratch) = scratch() else { return SHOT };
     let a = &mut scratch.ip;
-    // First as pseudo header: length, protocol, ends (RFC 8200 8.1).
+    // Build the pseudo header first: length, protocol, addresses (RFC 8200 8.1).
     (a[0], a[1]) = (32_u32.to_be(), ICMPV6.to_be());
     let mut i = 0;
     while i < 4 {
@@ -82,7 +83,7 @@ pub(crate) fn discovery(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, kind: u
     // Option 2: target link-layer address.
     a[16] = u32::from(0x0201_u16.to_be()) | u32::from(cfg.mac[0]) << 16;
     a[17] = u32::from(cfg.mac[1]) | u32::from(cfg.mac[2]) << 16;
-    // SAFETY: 72 readable octets.
+    // SAFETY: `a` has 72 readable bytes.
     let sum = unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, a.as_mut_ptr(), 72, 0) } as u32;
     let check = !fold16(u64::from(sum));
     a[10] |= u32::from(u16::from_be(check)).to_be();

@@ -1,4 +1,4 @@
-//! What a packet is: addresses, ports, fragment, options. IPv4 and IPv6 in one shape.
+//! Parses IPv4 and IPv6 headers into one structure: addresses, ports, fragments, options.
 
 use ebpf_abi::{Addr, C_FRAGMENTS, Flow, FragKey, FragVal};
 
@@ -22,12 +22,11 @@ pub(crate) const IPV6: u16 = 0x86dd_u16.to_be();
 /// Ethernet protocol of ARP, as on the wire.
 pub(crate) const ARP: u16 = 0x0806_u16.to_be();
 
-/// Octets that hold every header of the usual packet: Ethernet, IPv6, TCP without options.
+/// Bytes of the usual headers: Ethernet, IPv6, TCP without options.
 const HEADS: usize = ETH + 40 + 20;
-/// IPv6 extension headers followed before a packet counts as something without ports.
+/// A packet with more IPv6 extension headers than this is treated as having no ports.
 const MAX_EXTENSIONS: u32 = 6;
 
-/// A packet, parsed.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Packet {
     /// Addresses, ports (0 where there are none), network and protocol.
@@ -36,7 +35,6 @@ pub(crate) struct Packet {
     pub(crate) l4: u32,
     /// Ethernet protocol as on the wire.
     pub(crate) ethertype: u16,
-    /// IPv6.
     pub(crate) v6: bool,
     /// TCP with SYN and without ACK.
     pub(crate) syn: bool,
@@ -53,25 +51,23 @@ impl Packet {
         self.flow.net_proto & 0xff
     }
 
-    /// Protocol and family, as `fib::route` takes them.
+    /// The IP protocol, with bit 8 set for IPv6.
     #[inline(always)]
     pub(crate) fn kind(&self) -> u32 {
         self.proto() | if self.v6 { V6 } else { 0 }
     }
 }
 
-/// What [`parse`] saw.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
     /// TCP or UDP with ports.
     Ports,
     /// ICMP or ICMPv6, the header at `l4`.
     Icmp,
-    /// IP without ports that we know: another protocol, or a fragment whose first was not seen.
+    /// IP with unknown ports: another protocol, or a fragment whose first fragment was not seen.
     Plain,
-    /// No IP.
     NotIp,
-    /// Shorter than it says.
+    /// Truncated.
     Bad,
 }
 
@@ -226,7 +222,7 @@ struct Walk {
     later: u32,
 }
 
-/// Follows IPv6 extension headers (RFC 8200 4) to a transport header; false: there is none that we know.
+/// Skips IPv6 extension headers (RFC 8200 4). Returns false if no known transport header follows.
 #[inline(never)]
 fn extensions(skb: Skb, w: &mut Walk) -> bool {
     let mut n = 0;
@@ -235,7 +231,7 @@ fn extensions(skb: Skb, w: &mut Walk) -> bool {
         let mut h = [0u8; 8];
         match w.next {
             TCP | UDP | ICMPV6 => return true,
-            // Hop-by-hop, routing, destination options: length in units of 8 octets, the first not counted.
+            // Hop-by-hop, routing, destination options: the length is in units of 8 bytes, excluding the first.
             0 | 43 | 60 => {
                 if !skb.load(w.l4, &mut h) {
                     return false;

@@ -1,4 +1,4 @@
-//! What a backend's node remembers of a flow: how its replies become the service's again, and where they go.
+//! Reverse entries: how a backend's node translates the replies of a flow, and where it sends them.
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
@@ -15,7 +15,7 @@ use crate::{
 };
 
 const BPF_NOEXIST: u64 = 1;
-/// Seconds (of 1.07 s) after which a silent flow gives up its client port.
+/// Idle time after which a flow releases its client port, in units of 1.07 s.
 const TCP_IDLE: u32 = 120;
 const UDP_IDLE: u32 = 30;
 /// Ports tried for a client whose own is taken.
@@ -34,14 +34,14 @@ pub(crate) struct Client {
     pub(crate) flags: u16,
 }
 
-/// Whether `r` is the way back of the flow that `p` belongs to.
+/// Whether `r` is the reverse entry of `p`'s flow.
 #[inline(always)]
 fn is_of(r: &RevVal, p: &Packet, vtep: u32) -> bool {
     same(&r.oaddr, &p.flow.daddr) && r.oport == p.flow.dport && r.vtep == vtep && r.cport == p.flow.sport
 }
 
-/// Remembers the way back of `p`, whose replies will be `back`; its destination port becomes the client's port as the
-/// backend shall see it. False: the packet must be dropped (and is counted).
+/// Records the reverse entry of `p` under the reply flow `back`. Sets `back.dport` to the client port that the backend
+/// will see. On false, the caller must drop the packet; the drop is already counted.
 #[inline(always)]
 pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
     if let Some(r) = REVERSE.get_ptr_mut(&*back) {
@@ -58,7 +58,7 @@ pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
     new_flow(p, back, c)
 }
 
-/// The slow half: a flow that has no entry under its own port.
+/// Slow path for a flow that has no entry under its original port.
 #[inline(never)]
 fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
     let Some(s) = scratch() else { return false };
@@ -115,7 +115,7 @@ fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
     let start = unsafe { bpf_get_prandom_u32() };
     let mut i = 0;
     while i < PORT_TRIES {
-        // 32768-65535: as the kernel's own ephemeral ports, away from well-known ones that a backend might judge by.
+        // 32768-65535, like ephemeral ports. A backend might give well-known ports a meaning.
         back.dport = (0x8000 | (start.wrapping_add(i.wrapping_mul(0x61c9)) & 0x7fff) as u16).to_be();
         if REVERSE.insert(&*back, &s.way, BPF_NOEXIST).is_ok() {
             count(C_REVERSE_NEW);
@@ -137,15 +137,15 @@ fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
     false
 }
 
-/// Whether a packet from the tunnel may open a flow to a backend here (CONTRACTS, On the wire): a source inside the
-/// network must be of the sending node; one of another network, or of outside, may not use a VIP.
+/// Whether a tunnelled packet may open a flow to a local backend (docs/design/contracts.md, "On the wire"). A source
+/// inside the network must belong to the sending node. Any other source may not use a VIP.
 #[inline(never)]
 fn admitted(f: &Flow, vni: u32, vtep: u32) -> bool {
     if let Some(r) = route_of(vni, &f.saddr) {
         return r.kind == ROUTE_NODE && r.vtep == vtep;
     }
     match route_of(vni, &f.daddr) {
-        // Translated already, by a node that must: the way is that of a published port, like the last one.
+        // An IPVS node has already translated it. Treat it as a published port, like the last arm.
         Some(r) if r.kind == ROUTE_LOCAL => true,
         Some(r) => r.kind != ROUTE_VIP && !in_pools(&f.saddr),
         None => true,

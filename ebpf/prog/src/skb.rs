@@ -15,7 +15,7 @@ pub(crate) const NEXT: i32 = -1;
 pub(crate) const SHOT: i32 = 2;
 /// Interface index of the loopback in every network namespace (`LOOPBACK_IFINDEX`, linux/net/loopback).
 pub(crate) const LO: u32 = 1;
-/// Octets of an Ethernet header.
+/// Bytes of an Ethernet header.
 pub(crate) const ETH: usize = 14;
 
 const PACKET_HOST: u32 = 0;
@@ -64,21 +64,21 @@ impl Skb {
         unsafe { ((*self.raw).data as usize, (*self.raw).data_end as usize) }
     }
 
-    /// Whether the device took it for this host: not for another one, and not for all.
+    /// Whether the frame is unicast to this host.
     #[inline(always)]
     pub(crate) fn is_for_host(self) -> bool {
         // SAFETY: as above.
         unsafe { (*self.raw).pkt_type == PACKET_HOST }
     }
 
-    /// Octets that can be read without pulling.
+    /// Bytes that can be read without pulling.
     #[inline(always)]
     pub(crate) fn linear(self) -> usize {
         let (data, end) = self.bounds();
         end.wrapping_sub(data)
     }
 
-    /// A `T` at `off`, if it lies within the linear part. The pointer dies with the next helper that moves the packet.
+    /// A `T` at `off`, if it is in the linear part. Any helper that moves the packet invalidates the pointer.
     #[inline(always)]
     pub(crate) fn at<T>(self, off: usize) -> Option<*mut T> {
         let (data, end) = self.bounds();
@@ -97,7 +97,7 @@ impl Skb {
         self.at(off)
     }
 
-    /// Makes the first `len` octets linear.
+    /// Makes the first `len` bytes linear.
     #[inline(always)]
     pub(crate) fn pull(self, len: u32) -> bool {
         // SAFETY: plain helper call; packet pointers are taken again by every `at`.
@@ -111,21 +111,20 @@ impl Skb {
         unsafe { bpf_skb_load_bytes(self.raw.cast(), off, (to as *mut T).cast(), size_of::<T>() as u32) == 0 }
     }
 
-    /// Copies into the packet; checksums are the caller's.
+    /// Copies into the packet. The caller must fix the checksums.
     #[inline(always)]
     pub(crate) fn store<T>(self, off: u32, from: &T) -> bool {
         // SAFETY: `from` is readable for its own size.
         unsafe { bpf_skb_store_bytes(self.raw, off, (from as *const T).cast(), size_of::<T>() as u32, 0) == 0 }
     }
 
-    /// Copies `len` octets into the packet; `len` is a constant and `from` readable for it.
+    /// Copies `len` bytes into the packet. `len` must be a constant, and `from` readable for that length.
     #[inline(always)]
     pub(crate) fn store_from(self, off: u32, from: *const u8, len: u32) -> bool {
         // SAFETY: the caller's promise; the verifier checks it once more.
         unsafe { bpf_skb_store_bytes(self.raw, off, from.cast(), len, 0) == 0 }
     }
 
-    /// Source MAC.
     #[inline(always)]
     pub(crate) fn src_mac(self) -> Option<Mac> {
         let p: *mut Mac = self.at(6)?;
@@ -133,7 +132,6 @@ impl Skb {
         Some(unsafe { *p })
     }
 
-    /// Destination MAC.
     #[inline(always)]
     pub(crate) fn dst_mac(self) -> Option<Mac> {
         let p: *mut Mac = self.at(0)?;
@@ -141,7 +139,6 @@ impl Skb {
         Some(unsafe { *p })
     }
 
-    /// Writes both MACs.
     #[inline(always)]
     pub(crate) fn set_macs(self, dst: &Mac, src: &Mac) -> bool {
         let Some(p) = self.at::<[u16; 6]>(0) else { return false };
@@ -150,14 +147,14 @@ impl Skb {
         true
     }
 
-    /// Out through a device.
+    /// Sends the packet out of a device.
     #[inline(always)]
     pub(crate) fn redirect(self, ifindex: u32) -> i32 {
         // SAFETY: plain helper call.
         unsafe { bpf_redirect(ifindex, 0) as i32 }
     }
 
-    /// Back out of the device that it came from; on `lo` that is in again, the host being the sender.
+    /// Sends the packet back out of its ingress device. On `lo` it re-enters the host, which sent it.
     #[inline(always)]
     pub(crate) fn turn_back(self) -> i32 {
         if self.ifindex() == LO {
@@ -167,25 +164,25 @@ impl Skb {
         }
     }
 
-    /// Into the host's own stack through its loopback.
+    /// Delivers to the host's stack through the loopback.
     #[inline(always)]
     pub(crate) fn to_host(self) -> i32 {
         // SAFETY: plain helper call.
         unsafe { bpf_redirect(LO, BPF_F_INGRESS) as i32 }
     }
 
-    /// Out through a device; the kernel finds the neighbour.
+    /// Sends the packet out of a device; the kernel resolves the neighbour.
     #[inline(always)]
     pub(crate) fn redirect_neigh(self, ifindex: u32) -> i32 {
         // SAFETY: no parameters: the kernel looks the next hop up.
         unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32 }
     }
 
-    /// Into the namespace at the other end of an endpoint's veth.
+    /// Delivers into the namespace at the other end of an endpoint's veth.
     #[inline(always)]
     pub(crate) fn to_peer(self, ifindex: u32) -> i32 {
-        // SAFETY: plain helper calls. Whatever the MAC was on the device it came by, here it is for the endpoint;
-        // its stack drops PACKET_OTHERHOST without a word.
+        // SAFETY: plain helper calls. The packet type must be reset, because the endpoint's stack silently drops
+        // PACKET_OTHERHOST.
         unsafe {
             if (*self.raw).pkt_type != PACKET_HOST {
                 bpf_skb_change_type(self.raw, PACKET_HOST);

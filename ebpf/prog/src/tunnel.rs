@@ -1,9 +1,8 @@
-//! The outer headers, read and written here instead of by the VXLAN device (`CFG_DIRECT`).
+//! VXLAN encapsulation and decapsulation without the VXLAN device (`CFG_DIRECT`).
 //!
-//! A packet that comes by the device passes the host's IP and UDP input, its firewall hooks and a second receive queue
-//! before `from_overlay` sees it; on its way out it passes the output hooks and a second device. Here both are one step
-//! of the program that has the packet anyway. Whatever is not the plain case (fragments, outer checksums, congestion
-//! marks, strangers, no neighbour yet, a path that is too narrow) is left to the device, which handles all of them.
+//! Inbound, this skips the host's IP and UDP input, its firewall hooks and a second receive queue. Outbound, it skips
+//! the output hooks and a second device. The device still handles fragments, outer checksums, congestion marks, unknown
+//! senders, unresolved neighbours and too small a path MTU.
 
 use core::mem::offset_of;
 
@@ -27,25 +26,25 @@ use crate::{
     skb::{ETH, Skb},
 };
 
-/// Octets in front of the inner Ethernet header, without the outer one: IPv4 20, UDP 8, VXLAN 8 (RFC 7348 5).
+/// Bytes between the outer and inner Ethernet headers: IPv4 20, UDP 8, VXLAN 8 (RFC 7348 5).
 const HEADERS: usize = 36;
-/// What the tunnel adds to a packet: [`HEADERS`] and the inner Ethernet header.
+/// Bytes that the tunnel adds: [`HEADERS`] and the inner Ethernet header.
 const OVERHEAD: usize = HEADERS + ETH;
-/// First word of the VXLAN header: the VNI is valid, nothing else is said (RFC 7348 5).
+/// First word of the VXLAN header, with only the "VNI valid" flag (RFC 7348 5).
 const VNI_VALID: u32 = 0x0800_0000_u32.to_be();
 /// ECN bits of the traffic class (RFC 3168 5), and the codepoint "congestion experienced".
 const ECN: u32 = 3;
 const CE: u32 = 3;
-/// `BPF_F_ADJ_ROOM_DECAP_L3_IPV6` (Linux 6.3): what is left is IPv6.
+/// `BPF_F_ADJ_ROOM_DECAP_L3_IPV6` (Linux 6.3): the inner packet is IPv6.
 const DECAP_IPV6: u64 = 1 << 8;
 const TTL: u32 = 64;
 /// `AF_INET`.
 const INET: u8 = 2;
-/// Units of [`now`] for which a flow that came in bursts keeps to the device. Packets of several segments go by the
-/// device, whose receive queue a single one would overtake; the queue is empty long before this has passed.
+/// How long a flow stays on the VXLAN device after a multi-segment packet, in units of [`now`]. Such packets wait in
+/// the device's receive queue, where a direct packet would overtake them. The queue drains much sooner.
 const STICKY: u32 = 2;
 
-/// What the outer headers said.
+/// The origin of a packet, read from its outer headers.
 pub(crate) struct From {
     pub(crate) vni: u32,
     /// The sending member, as on the wire.
@@ -64,21 +63,21 @@ struct Outer {
     ethertype: u16,
 }
 
-/// The question to the host's tables, and then in its place the headers: before Linux 6.9 the stacks of a program and of
-/// the functions that it is in, each rounded up to 32 octets, share 512.
+/// Holds the FIB lookup and then the outer headers, to save stack. Before Linux 6.9, all frames of a call chain share
+/// 512 bytes, each rounded up to 32.
 #[repr(C)]
 union Room {
     hop: FibParams,
     outer: Outer,
 }
 
-// The MACs of the answer outlast it.
+// The headers must not overwrite the MACs of the lookup's result.
 const _: () = assert!(
     size_of::<Outer>() <= offset_of!(FibParams, smac) && offset_of!(FibParams, smac) < offset_of!(FibParams, dmac)
 );
 
-/// Takes the outer headers off a VXLAN packet for this node, `p` being its outer ends. `None`: nothing was changed, the
-/// device takes it.
+/// Decapsulates a VXLAN packet for this node; `p` describes the outer headers. Returns `None` if the packet is left
+/// unchanged for the device.
 #[inline(always)]
 pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     if p.v6 || p.l4 != (ETH + 20) as u32 || p.flow.daddr.w[3] != cfg.vtep || !skb.is_for_host() {
@@ -87,7 +86,7 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     let sport = u16::from_be(p.flow.sport);
     if skb.gso_size() != 0 {
         if let Some(at) = BURSTS.get_ptr_mut(u32::from(sport)) {
-            // SAFETY: a cell of an array map lives as long as the map; racing writers say the same.
+            // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
             unsafe { *at = now() };
         }
         return None;
@@ -106,7 +105,7 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     let total = u32::from_be(outer.ip[0]) & 0xffff;
     let plain = total as usize + ETH == skb.len() as usize
         && u32::from_be(outer.ip[0]) >> 16 & ECN != CE
-        // Neither a fragment nor one of several.
+        // Not a fragment: neither an offset nor "more fragments".
         && u32::from_be(outer.ip[1]) & 0x3fff == 0
         && fold(sum(&outer.ip)) == 0xffff
         && u32::from(u16::from_be(outer.udp[2])) + 20 == total
@@ -123,12 +122,12 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
         IPV6 => DECAP_IPV6,
         _ => return None,
     };
-    // SAFETY: helper call; packet pointers are taken anew below. What the device of the wire said of checksums was said
-    // of the outer ones, so it is forgotten (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
+    // SAFETY: helper call; packet pointers are reloaded below. The NIC validated only the outer checksums, so that
+    // state is reset (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
     if !plain || unsafe { bpf_skb_adjust_room(skb.raw(), -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
         return None;
     }
-    // Fails only if the packet had become shorter than its Ethernet header; then nothing below finds anything in it.
+    // Fails only if the packet is shorter than an Ethernet header, in which case parsing fails too.
     skb.set_macs(&dst, &src);
     if let Some(at) = skb.at::<u16>(12) {
         // SAFETY: within the packet.
@@ -137,8 +136,8 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     Some(from)
 }
 
-/// Wraps a packet that fits and sends it the way that the host's tables tell. `None`: nothing was changed, the device
-/// takes it.
+/// Encapsulates a packet that fits and routes it by the host's tables. Returns [`UNSENT`] if the packet is left
+/// unchanged for the device.
 #[inline(never)]
 pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i32 {
     let total = skb.len() + HEADERS as u32;
@@ -158,14 +157,14 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         IPV6 => first >> 20 & ECN,
         _ => return UNSENT,
     };
-    // An outer header cannot say that congestion was met before it (RFC 6040 4.1, compatibility).
+    // The outer header must not inherit "congestion experienced" (RFC 6040 4.1, compatibility).
     let ecn = if ecn == CE { 2 } else { ecn };
     if total > 0xffff {
         return UNSENT;
     }
-    // SAFETY: all zeros is a valid question.
+    // SAFETY: all zeros is a valid `Room`.
     let mut room: Room = unsafe { core::mem::zeroed() };
-    // SAFETY: it holds the question.
+    // SAFETY: the union holds the lookup parameters.
     let q = unsafe { &mut room.hop };
     q.family = INET;
     q.l4_protocol = UDP as u8;
@@ -200,10 +199,10 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         src: cfg.mac,
         ethertype,
     };
-    // SAFETY: it holds the headers.
+    // SAFETY: the union now holds the headers.
     let outer = unsafe { &mut room.outer };
     let check = !fold(sum(&outer.ip)) & 0xffff;
-    // Summed as it lies, so it is stored as it lies: the second half of the third word.
+    // The sum is already in wire order. It goes into the second half of the third word.
     outer.ip[2] |= if cfg!(target_endian = "little") {
         check << 16
     } else {
@@ -233,7 +232,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
             return drop(D_TUNNEL);
         }
     }
-    // SAFETY: behind the headers the answer is as it was.
+    // SAFETY: the MACs lie past the headers, so they were not overwritten.
     let (dmac, smac) = unsafe { (ebpf_abi::mac(room.hop.dmac), ebpf_abi::mac(room.hop.smac)) };
     if !skb.set_macs(&dmac, &smac) {
         return drop(D_TUNNEL);
@@ -245,10 +244,10 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     skb.redirect(ifindex)
 }
 
-/// What [`send`] says when it has left the packet alone: no verdict of tc.
+/// Result of [`send`] for an untouched packet. It is not a tc verdict.
 pub(crate) const UNSENT: i32 = -2;
 
-/// Sum of an IPv4 header without options, as it lies.
+/// Sum of an IPv4 header without options, in wire order.
 #[inline(always)]
 fn sum(ip: &[u32; 5]) -> u64 {
     u64::from(ip[0]) + u64::from(ip[1]) + u64::from(ip[2]) + u64::from(ip[3]) + u64::from(ip[4])

@@ -13,8 +13,8 @@ use nix::{
 
 use super::BpfError;
 
-/// Makes sure that `dir` exists in a bpffs. Where its parent is in none, one is mounted there (`/sys/fs/bpf` of a host
-/// that has none yet); an own mount namespace keeps it to itself.
+/// Creates `dir` in a bpffs, mounting one on its parent if needed. In a private mount namespace, the mount stays
+/// private.
 pub(super) fn ensure(dir: &Path) -> Result<(), BpfError> {
     let parent = dir.parent().unwrap_or(dir);
     fs::create_dir_all(parent).map_err(|e| path("create", parent, e))?;
@@ -50,7 +50,6 @@ fn is_bpffs(dir: &Path) -> Result<bool, BpfError> {
     Ok(found.filesystem_type() == BPF_FS_MAGIC)
 }
 
-/// Names in a folder.
 pub(super) fn names(dir: &Path) -> Result<Vec<String>, BpfError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(|e| path("list", dir, e))? {

@@ -1,7 +1,7 @@
-//! Programs at devices: tcx links where the kernel has them (6.6), clsact filters else.
+//! Attaches programs to devices: as tcx links from Linux 6.6, else as clsact filters.
 //!
-//! What is attached is remembered in the bpffs: a tcx link by its own pin, a clsact filter by a pin of the program it
-//! runs. Both are named `link_<program>_<ifindex>` or `filter_<program>_<ifindex>`.
+//! Pins in the bpffs record each attachment. `link_<program>_<ifindex>` pins a tcx link; `filter_<program>_<ifindex>`
+//! pins the program that a filter runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,10 +35,8 @@ pub enum Hook {
 }
 
 impl Hook {
-    /// Every hook.
     pub const ALL: [Hook; 4] = [Hook::Netdev, Hook::Host, Hook::Overlay, Hook::Endpoint];
 
-    /// Name of its program.
     pub fn program(self) -> &'static str {
         match self {
             Hook::Netdev => "from_netdev",
@@ -49,18 +47,17 @@ impl Hook {
     }
 }
 
-/// What [`super::DataPath::attach`] did.
+/// Outcome of `DataPath::attach`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attached {
     /// It ran there already.
     Kept,
     /// Another version ran there.
     Replaced,
-    /// Nothing of ours ran there.
+    /// No netd program was attached.
     New,
 }
 
-/// How a program hangs at a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AttachKind {
     /// A pinned tcx link.
@@ -69,7 +66,7 @@ pub(super) enum AttachKind {
     Filter,
 }
 
-/// What hangs where.
+/// Attachments by hook and ifindex.
 pub(super) type Devices = BTreeMap<(Hook, u32), AttachKind>;
 
 fn pin(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
@@ -80,7 +77,7 @@ fn pin(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> PathBuf {
     dir.join(format!("{word}_{}_{ifindex}", hook.program()))
 }
 
-/// What the pins say.
+/// Reads the attachments from the pins in `dir`.
 pub(super) fn read(dir: &Path) -> Result<Devices, BpfError> {
     Ok(bpffs::names(dir)?.iter().filter_map(|n| parse(n)).collect())
 }
@@ -97,20 +94,20 @@ fn parse(name: &str) -> Option<((Hook, u32), AttachKind)> {
     Some(((hook, ifindex.parse().ok()?), kind))
 }
 
-/// What is found where a program should hang.
+/// The actual state of a pinned attachment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum HookState {
     /// Our program, this version.
     Current,
     /// Our program, another version.
     Other,
-    /// Our program, this version; filters of others are asked first, and one that is content ends the packet's way to ours.
+    /// The current program, but foreign filters run first. Packets that they accept never reach it.
     Behind,
     /// The device is gone, or the filter was taken away.
     Dead,
 }
 
-/// Looks at one pin.
+/// Checks one pin against the kernel.
 pub(super) fn state(
     dir: &Path,
     hook: Hook,
@@ -179,7 +176,7 @@ fn attach_error(what: &'static str, hook: Hook, ifindex: u32, source: io::Error)
     }
 }
 
-/// Attaches where nothing of ours hangs.
+/// Attaches the program to a device that has none of netd's.
 pub(super) fn create(
     dir: &Path,
     hook: Hook,
@@ -217,7 +214,7 @@ pub(super) fn create(
     let order = tc_filter::order(ifindex).map_err(|e| attach_error("look for", hook, ifindex, e))?;
     let first = add_filter(hook, ifindex, &device, program, order.first());
     if order.ahead.is_some() && first.is_err() {
-        // Somebody's filter of another kind has the first priority of all.
+        // A foreign filter of another kind holds the first priority.
         add_filter(hook, ifindex, &device, program, FilterOrder::home())?;
     } else {
         first?;
@@ -247,7 +244,7 @@ fn add_filter(
     Ok(())
 }
 
-/// Puts our filter in front of others'; at no moment is there none. `Ok(false)`: there is no place in front.
+/// Moves netd's filter ahead of foreign ones without a gap. Returns `Ok(false)` if no position ahead is free.
 pub(super) fn advance(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -> Result<bool, BpfError> {
     let fail = |e| attach_error("move", hook, ifindex, e);
     let device = name(ifindex).map_err(fail)?;
@@ -272,7 +269,7 @@ fn remember_filter(dir: &Path, hook: Hook, ifindex: u32, program: &SchedClassifi
     sys::pin(fd_of(program, hook, ifindex)?, &at).map_err(|e| bpffs::path("pin a program at", &at, e))
 }
 
-/// Replaces another version of our program; at no moment is there none.
+/// Atomically replaces another version of the program.
 pub(super) fn replace(
     dir: &Path,
     hook: Hook,
@@ -312,7 +309,7 @@ fn attached(device: &str, place: FilterPosition) -> io::Result<SchedClassifierLi
     )
 }
 
-/// Takes a program from a device; the device may be gone.
+/// Detaches a program. The device may be gone.
 pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> Result<(), BpfError> {
     let at = pin(dir, hook, ifindex, kind);
     let fail = |source| attach_error("detach", hook, ifindex, source);
@@ -336,7 +333,7 @@ pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> 
 /// Name of a device of the calling thread's network namespace.
 fn name(ifindex: u32) -> io::Result<String> {
     let mut name = [0 as libc::c_char; libc::IF_NAMESIZE];
-    // SAFETY: writable for IF_NAMESIZE octets, which the call terminates.
+    // SAFETY: `name` is writable for IF_NAMESIZE bytes, and the call NUL-terminates it.
     let found = unsafe { libc::if_indextoname(ifindex, name.as_mut_ptr()) };
     if found.is_null() {
         return Err(io::Error::last_os_error());
@@ -346,7 +343,6 @@ fn name(ifindex: u32) -> io::Result<String> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-/// The (hook, interface) pairs.
 pub(super) fn keys(devices: &Devices) -> BTreeSet<(Hook, u32)> {
     devices.keys().copied().collect()
 }

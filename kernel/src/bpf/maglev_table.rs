@@ -21,7 +21,7 @@ impl Lut {
         self.cells
     }
 
-    /// Maps a row; `None`: it has no cell.
+    /// Maps a row into memory. Returns `None` for an empty row.
     fn row(&self, off: u32, len: usize) -> Result<Option<Words>, BpfError> {
         let end = u64::from(off) + len as u64;
         if end > u64::from(self.cells) {
@@ -43,13 +43,10 @@ impl Lut {
             })
     }
 
-    /// Writes a row of backend cells from cell `off` on; gives how many cells were not that already.
+    /// Writes a row starting at cell `off` and returns how many cells changed. Fails if the row is out of bounds.
     ///
-    /// Not atomic as a whole, and it need not be: each cell is, and each cell of an old row leads to a backend whose
-    /// state the programs look at.
-    ///
-    /// # Errors
-    /// The row lies outside the table, or cannot be mapped.
+    /// Only single cells are atomic. That suffices, because the programs check the state of the backend that a stale
+    /// cell points at.
     pub fn write_row(&mut self, off: u32, row: &[u32]) -> Result<usize, BpfError> {
         let Some(words) = self.row(off, row.len())? else {
             return Ok(0);
@@ -64,10 +61,7 @@ impl Lut {
         Ok(changed)
     }
 
-    /// Reads a row.
-    ///
-    /// # Errors
-    /// As [`Lut::write_row`].
+    /// Fails if the row is out of bounds or cannot be mapped.
     pub fn read_row(&self, off: u32, len: u32) -> Result<Vec<u32>, BpfError> {
         let words = self.row(off, len as usize)?;
         let cells = words.iter().flat_map(Words::cells);

@@ -1,4 +1,4 @@
-//! A map with a mirror: what is wanted is written as the difference to what is there.
+//! A BPF map with a copy in user space, so that only differences are written.
 
 use std::{
     collections::BTreeMap,
@@ -15,34 +15,29 @@ fn is_full(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
 }
 
-/// What [`Table::sync`] wrote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncCount {
-    /// Entries that were not there.
     pub added: usize,
-    /// Entries that had another value.
     pub changed: usize,
-    /// Entries that are wanted no more.
     pub removed: usize,
 }
 
 impl SyncCount {
-    /// Whether nothing was written.
     pub fn is_empty(&self) -> bool {
         *self == SyncCount::default()
     }
 }
 
-/// A map that user space alone writes, and its contents as last known.
+/// A map that only user space writes, and its last known contents.
 ///
-/// Arrays are tables too: a cell of zeros counts as absent.
+/// In an array, a cell of zeros counts as absent.
 #[derive(Debug)]
 pub struct MirroredMap<K, V> {
     name: &'static str,
     fd: OwnedFd,
     array: bool,
     mirror: BTreeMap<K, V>,
-    /// A write failed half-way: the mirror must be read anew before the next difference is taken.
+    /// A write failed midway, so the map must be reread before the next diff.
     stale: bool,
 }
 
@@ -59,15 +54,12 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(table)
     }
 
-    /// What the map holds, as last read or written.
+    /// The contents as last read or written.
     pub fn get_all(&self) -> &BTreeMap<K, V> {
         &self.mirror
     }
 
-    /// Reads the map anew; true: it was not as the mirror said.
-    ///
-    /// # Errors
-    /// The kernel refuses to read.
+    /// Rereads the map. Returns whether it differed from the mirror.
     pub fn refresh(&mut self) -> Result<bool, BpfError> {
         let mut seen = BTreeMap::new();
         let array = self.array;
@@ -83,10 +75,8 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(differs)
     }
 
-    /// Makes the map hold `want` and nothing else: what is new or changed first, then what goes.
-    ///
-    /// # Errors
-    /// The kernel refuses a write; what was written stays, and the next call begins by reading.
+    /// Makes the map equal to `want`, writing before it deletes. After an error, partial writes stay and the next call
+    /// rereads the map.
     pub fn sync(&mut self, want: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
         if self.stale {
             self.refresh()?;
@@ -115,7 +105,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
             .collect();
         count.removed = gone.len();
         match self.put(&keys, &values, "write") {
-            // No room for both: what goes makes room.
+            // The map is full: delete first to make room.
             Err(BpfError::Map { source, .. }) if !gone.is_empty() && is_full(&source) => {
                 self.take(&gone)?;
                 self.put(&keys, &values, "write")?;
@@ -128,10 +118,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(count)
     }
 
-    /// Makes the map hold what of `want` has no entry yet; what is there stays as it is.
-    ///
-    /// # Errors
-    /// As [`Table::sync`].
+    /// Adds the missing entries of `want`, and leaves existing ones unchanged.
     pub fn add(&mut self, want: &BTreeMap<K, V>) -> Result<SyncCount, BpfError> {
         if self.stale {
             self.refresh()?;
@@ -143,10 +130,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         self.sync(&all)
     }
 
-    /// Writes one entry; false: it was there.
-    ///
-    /// # Errors
-    /// As [`Table::sync`].
+    /// Returns false if the entry already had this value.
     pub fn upsert(&mut self, key: K, value: V) -> Result<bool, BpfError> {
         if self.stale {
             self.refresh()?;
@@ -158,10 +142,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         Ok(true)
     }
 
-    /// Deletes one entry; false: it was not there.
-    ///
-    /// # Errors
-    /// As [`Table::sync`].
+    /// Returns false if the entry did not exist.
     pub fn remove(&mut self, key: &K) -> Result<bool, BpfError> {
         if self.stale {
             self.refresh()?;

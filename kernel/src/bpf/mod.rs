@@ -1,10 +1,9 @@
-//! The eBPF data path from user space: maps adopted and filled, programs loaded and attached.
+//! User space side of the eBPF data path: adopts and fills maps, loads and attaches programs.
 //!
-//! Everything lives in the kernel and is pinned below one folder of a bpffs: netd's death changes nothing, and the
-//! next netd finds it. Nothing is cleared first, everything is compared: [`DataPath::open`] adopts maps and programs,
-//! [`Table::sync`] and [`Lut::write_row`] write differences, [`DataPath::attach`] keeps what runs.
+//! Everything is pinned in one bpffs directory, so it survives netd. A restarted netd adopts it and writes only
+//! differences; it never clears anything first.
 //!
-//! All calls that name an interface mean the network namespace of the calling thread. aya is used here alone.
+//! Interfaces are those of the calling thread's network namespace. Only this module uses aya.
 
 mod bpffs;
 mod error;
@@ -41,25 +40,22 @@ pub use self::{
     sys::Plain,
 };
 
-/// What [`DataPath::open`] found and did.
+/// Outcome of [`DataPath::open`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenReport {
     /// Every map was there.
     pub adopted_maps: bool,
     /// Programs of another version ran and were replaced.
     pub replaced_programs: bool,
-    /// First eight octets of the SHA-256 of the object whose programs are loaded now.
+    /// First eight bytes of the SHA-256 of the loaded object.
     pub loaded_object: [u32; 2],
 }
 
-/// What [`DataPath::purge_backend`] deleted.
+/// Entries that [`DataPath::purge_backend`] deleted, by map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PurgeCount {
-    /// Flows that led to the backend.
     pub affinity: usize,
-    /// Ways back from it.
     pub reverse: usize,
-    /// Client ports that were rewritten for it.
     pub forward: usize,
 }
 
@@ -69,7 +65,7 @@ pub struct DataPath {
     dir: PathBuf,
     programs: BTreeMap<Hook, SchedClassifier>,
     devices: Devices,
-    /// Devices whose first filter is somebody else's, and leaves no place in front of it.
+    /// Devices where a foreign filter runs first and no position ahead of it is free.
     behind: BTreeSet<u32>,
     config: NodeCfg,
     cpus: usize,
@@ -88,28 +84,24 @@ pub struct DataPath {
     pub ep_by_mac: MirroredMap<EpMacKey, EpMacVal>,
     /// Endpoints of this node by address, each with its network and with network 0.
     pub ep_by_addr: MirroredMap<EpAddrKey, EpAddrVal>,
-    /// What each endpoint's interface may do.
+    /// Allowed sources and flags of each endpoint's interface.
     pub ep_config: MirroredMap<u32, EpCfg>,
     /// Further source addresses of interfaces.
     pub ep_extra: MirroredMap<EpExtraKey, u32>,
-    /// Who has which addresses of a network.
+    /// The owner of each address range of a network.
     pub routes: MirroredMap<RouteKey, RouteVal>,
-    /// Who may send VXLAN.
+    /// Nodes that may send VXLAN here.
     pub members: MirroredMap<u32, MemberVal>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
-    /// What endpoints of this node offer.
+    /// Target ports of endpoints.
     pub targets: MirroredMap<TargetKey, TargetVal>,
     lut: Lut,
 }
 
 impl DataPath {
-    /// Opens the data path below `dir`, a folder of a bpffs that may not exist yet (nor the bpffs, see CONTRACTS 10).
-    /// Maps and programs that are there are adopted; programs of another version are replaced where they run.
-    ///
-    /// # Errors
-    /// The kernel lacks something, refuses something, or what is pinned was made by a version with other layouts
-    /// (nothing is touched then).
+    /// Opens the data path pinned in `dir`, creating the directory and the bpffs if needed. Adopts existing maps and
+    /// programs, and replaces programs of another version. If the pins have another ABI, fails without touching them.
     pub fn open(dir: &Path) -> Result<(DataPath, OpenReport), BpfError> {
         bpffs::ensure(dir)?;
         let shapes = object::shapes()?;
@@ -154,7 +146,7 @@ impl DataPath {
         };
         let replaced_programs = if fresh { path.replace_all()? } else { false };
         if fresh && path.config.abi != 0 {
-            // Only now: a netd that dies between two replacements is followed by one that does the rest.
+            // Record the version last, so that the next netd finishes the replacements if this one dies midway.
             let config = path.config;
             path.set_config(config)?;
         }
@@ -166,8 +158,8 @@ impl DataPath {
         Ok((path, report))
     }
 
-    /// Brings every program that runs to the version loaded; true: there was another. Of a device that is gone nothing
-    /// can be replaced, and its index may be another's by now: [`DataPath::sweep`] forgets it.
+    /// Upgrades every attached program and returns whether any differed. Leaves vanished devices to
+    /// [`DataPath::sweep`], since their ifindex may have been reused.
     fn replace_all(&mut self) -> Result<bool, BpfError> {
         let mut replaced = false;
         for ((hook, ifindex), kind) in self.devices.clone() {
@@ -185,10 +177,7 @@ impl DataPath {
         &self.config
     }
 
-    /// Writes the node's configuration. `abi` and `object` are filled in. False: it was that already.
-    ///
-    /// # Errors
-    /// The kernel refuses the write.
+    /// Writes the node's configuration, filling in `abi` and `object`. Returns whether it changed.
     pub fn set_config(&mut self, cfg: NodeCfg) -> Result<bool, BpfError> {
         let cfg = NodeCfg {
             abi: ABI,
@@ -207,10 +196,8 @@ impl DataPath {
         Ok(true)
     }
 
-    /// Makes a hook's program run at the ingress of a device.
-    ///
-    /// # Errors
-    /// The device is gone, or the kernel has neither tcx nor clsact.
+    /// Attaches the hook's program to a device's ingress. Fails if the device is gone, or the kernel has neither tcx
+    /// nor clsact.
     pub fn attach(&mut self, hook: Hook, ifindex: u32) -> Result<Attached, BpfError> {
         let program = self.programs.get_mut(&hook).ok_or_else(|| no_program(hook))?;
         self.behind.remove(&ifindex);
@@ -240,10 +227,7 @@ impl DataPath {
         Ok(Attached::New)
     }
 
-    /// Takes a hook's program from a device; false: it did not run there.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Returns false if the program was not attached.
     pub fn detach(&mut self, hook: Hook, ifindex: u32) -> Result<bool, BpfError> {
         let Some(kind) = self.devices.get(&(hook, ifindex)).copied() else {
             return Ok(false);
@@ -253,21 +237,18 @@ impl DataPath {
         Ok(true)
     }
 
-    /// Devices where another program's filter is asked before ours (before Linux 6.6), and cannot be passed by: what it
-    /// accepts never reaches ours.
+    /// Devices where netd cannot get ahead of a foreign filter (before Linux 6.6). Packets that this filter accepts
+    /// never reach netd's.
     pub fn behind(&self) -> &BTreeSet<u32> {
         &self.behind
     }
 
-    /// Where programs of ours run.
+    /// The hook and ifindex of each attachment.
     pub fn attached(&self) -> BTreeSet<(Hook, u32)> {
         hooks::keys(&self.devices)
     }
 
-    /// Forgets programs whose device is gone; gives them.
-    ///
-    /// # Errors
-    /// The kernel refuses to tell, or to remove a pin.
+    /// Unpins and returns the attachments whose device is gone.
     pub fn sweep(&mut self) -> Result<Vec<(Hook, u32)>, BpfError> {
         let mut gone = Vec::new();
         for ((hook, ifindex), kind) in self.devices.clone() {
@@ -281,15 +262,11 @@ impl DataPath {
         Ok(gone)
     }
 
-    /// The lookup table.
     pub fn lut(&mut self) -> &mut Lut {
         &mut self.lut
     }
 
-    /// Every counter by name, summed over the CPUs; names that begin with `drop_` are drops.
-    ///
-    /// # Errors
-    /// The kernel refuses to read.
+    /// Every counter by name, summed over the CPUs. Drop counters begin with `drop_`.
     pub fn counters(&self) -> Result<BTreeMap<&'static str, u64>, BpfError> {
         COUNTERS
             .iter()
@@ -307,11 +284,8 @@ impl DataPath {
             .collect()
     }
 
-    /// Deletes what flows remember of a backend that is gone, so that its cell and its address may be given to
-    /// another: `cell` of `backends`, and what stood there.
-    ///
-    /// # Errors
-    /// The kernel refuses a read or a deletion; call it again.
+    /// Deletes the flow entries of a removed backend, so that its cell and address can be reused. `was` is the former
+    /// value of `cell`. Safe to retry.
     pub fn purge_backend(&mut self, cell: u32, was: &Backend) -> Result<PurgeCount, BpfError> {
         let is_its = |a: &ebpf_abi::Addr| {
             if a.is_v4() {
@@ -344,12 +318,10 @@ impl DataPath {
         })
     }
 
-    /// Nodes have other data-path addresses (old to new, as on the wire): flows that came through them lead back to where
-    /// they are now. To be done before their new addresses are members: a packet that came first would be taken for
-    /// another flow. Answers how many entries changed.
+    /// Rewrites the flows of nodes whose data-path address changed, and returns how many entries changed. `moved` maps
+    /// old to new, as on the wire. Safe to retry.
     ///
-    /// # Errors
-    /// The kernel refuses a read or a write; call it again.
+    /// Call this before adding the new addresses to `members`, or an early packet would look like another flow.
     pub fn move_nodes(&mut self, moved: &BTreeMap<u32, u32>) -> Result<usize, BpfError> {
         let failed = |map: &'static str| {
             move |source| BpfError::Map {
@@ -386,10 +358,7 @@ impl DataPath {
         Ok(reverse + forward)
     }
 
-    /// Takes every program off and removes every pin: the node leaves its cluster.
-    ///
-    /// # Errors
-    /// As [`remove`].
+    /// Detaches all programs and removes all pins, when the node leaves its cluster.
     pub fn unload(self) -> Result<(), BpfError> {
         let dir = self.dir.clone();
         drop(self);
@@ -397,11 +366,8 @@ impl DataPath {
     }
 }
 
-/// Takes every program off that is pinned below `dir`, and removes every pin. No program is loaded for it: so it can be done
-/// on a kernel that takes none. Nothing there: nothing is done.
-///
-/// # Errors
-/// The kernel refuses; what is left can be removed by calling it again.
+/// Detaches all programs pinned in `dir` and removes all pins. Loads no program, so it works on kernels that reject
+/// them. Idempotent.
 pub fn remove(dir: &Path) -> Result<(), BpfError> {
     let gone = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
     match fs::metadata(dir) {

@@ -1,4 +1,4 @@
-//! The embedded object: its maps made or adopted, its programs loaded.
+//! The embedded BPF object: creates or adopts its maps, and loads its programs.
 
 use std::{
     collections::BTreeMap,
@@ -19,10 +19,10 @@ use super::{BpfError, bpffs, hooks::Hook, sys};
 /// The programs as committed (`cargo xtask ebpf`).
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../ebpf/netd.bpf.o");
 
-/// First eight octets of the object's SHA-256, as `NodeCfg` bears them.
+/// First eight bytes of the object's SHA-256, as stored in `NodeCfg`.
 pub(super) const HASH: [u32; 2] = hash(env!("NETD_BPF_OBJECT").as_bytes());
 
-/// A map that is not kept over restarts: it is room, not state.
+/// This map holds no state, so it is not kept across restarts.
 const TRANSIENT: &str = "scratch";
 
 const fn hash(hex: &[u8]) -> [u32; 2] {
@@ -37,12 +37,10 @@ const fn hash(hex: &[u8]) -> [u32; 2] {
     words
 }
 
-/// Path of a map's pin.
 pub(super) fn map_pin(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("map_{name}"))
 }
 
-/// Path of a program's pin.
 pub(super) fn program_pin(dir: &Path, hook: Hook) -> PathBuf {
     dir.join(format!("prog_{}", hook.program()))
 }
@@ -66,7 +64,7 @@ pub(super) fn shapes() -> Result<BTreeMap<String, sys::Shape>, BpfError> {
         .collect())
 }
 
-/// Compares what is pinned with what is needed; gives how many maps are there.
+/// Checks the pinned maps against `shapes` and returns how many exist.
 pub(super) fn compare(dir: &Path, shapes: &BTreeMap<String, sys::Shape>) -> Result<usize, BpfError> {
     let mut there = 0;
     for (name, wanted) in shapes {
@@ -96,7 +94,7 @@ fn describe(s: &sys::Shape) -> String {
     )
 }
 
-/// Makes the maps that are missing, loads the programs with those that are there, and pins both.
+/// Creates missing maps, loads the programs, and pins both.
 pub(super) fn load(
     dir: &Path,
     shapes: &BTreeMap<String, sys::Shape>,
@@ -120,8 +118,8 @@ pub(super) fn load(
     pinned(dir)
 }
 
-/// The verifier gives up with EAGAIN when a signal comes for this thread, whatever it is about (kernel/bpf/verifier.c,
-/// `do_check`): that is no verdict on the program.
+/// Retries a load on EAGAIN. The verifier aborts whenever its thread has a signal pending (`do_check` in
+/// kernel/bpf/verifier.c).
 fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
     for _ in 0..100 {
         match load() {
@@ -138,7 +136,7 @@ fn program(bpf: &mut aya::Ebpf, hook: Hook) -> Result<&mut SchedClassifier, BpfE
     program.try_into().map_err(text)
 }
 
-/// The programs as they are pinned.
+/// Opens the pinned programs.
 pub(super) fn pinned(dir: &Path) -> Result<BTreeMap<Hook, SchedClassifier>, BpfError> {
     Hook::ALL
         .into_iter()
@@ -151,7 +149,6 @@ pub(super) fn pinned(dir: &Path) -> Result<BTreeMap<Hook, SchedClassifier>, BpfE
         .collect()
 }
 
-/// Whether every program is pinned.
 pub(super) fn all_pinned(dir: &Path) -> bool {
     Hook::ALL
         .into_iter()
@@ -188,7 +185,7 @@ fn text(e: impl Display) -> BpfError {
     BpfError::Object(e.to_string())
 }
 
-/// An error with its causes.
+/// Formats an error with its causes.
 fn chain(e: &(dyn std::error::Error + 'static)) -> String {
     let mut text = e.to_string();
     let mut source = e.source();

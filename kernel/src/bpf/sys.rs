@@ -1,7 +1,7 @@
-//! bpf(2), as far as aya does not give it: batches, shapes, links by interface index, mapped arrays.
+//! The parts of bpf(2) that aya lacks: batches, map info, links by ifindex, memory-mapped arrays.
 //!
-//! Each command's attributes are a struct with the fields that we use, in the order of `union bpf_attr`
-//! (include/uapi/linux/bpf.h); the kernel takes what is not passed for zero.
+//! Each attribute struct is a prefix of the command's member of `union bpf_attr` (include/uapi/linux/bpf.h). The kernel
+//! treats omitted fields as zero.
 
 use std::{
     ffi::CString,
@@ -33,16 +33,17 @@ const LINK_DETACH: libc::c_int = 34;
 
 /// Ingress of a device, as a link (Linux 6.6).
 const BPF_TCX_INGRESS: u32 = 46;
-/// Before the programs that are there.
+/// Attach ahead of existing programs.
 const BPF_F_BEFORE: u32 = 1 << 3;
 
-/// "The operation is not supported": an errno of the kernel's own that some maps answer batches with.
+/// A kernel-internal errno that some map types return for batch operations.
 pub(super) const ENOTSUPP: i32 = 524;
 
-/// Types that may be copied to and from the kernel as octets.
+/// Types that may be copied to and from the kernel as bytes.
 ///
 /// # Safety
-/// `repr(C)` or a primitive integer, without padding, every pattern of bits valid.
+///
+/// The type must be `repr(C)` or a primitive integer, have no padding, and be valid for every bit pattern.
 pub unsafe trait Plain: Copy + 'static {}
 
 macro_rules! plain {
@@ -115,7 +116,6 @@ struct Element {
     flags: u64,
 }
 
-/// Writes one entry.
 pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
     let mut a = Element {
         map_fd: raw(map),
@@ -158,7 +158,6 @@ fn lookup_into<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &mut [V]
     }
 }
 
-/// Reads one entry.
 pub(super) fn lookup<K: Plain, V: Plain + Default>(map: BorrowedFd<'_>, key: &K) -> io::Result<Option<V>> {
     let mut value = [V::default()];
     let found = lookup_into(map, key, &mut value)?;
@@ -173,7 +172,7 @@ pub(super) fn lookup_per_cpu(map: BorrowedFd<'_>, cell: u32, cpus: usize) -> io:
     Ok(values.iter().fold(0, |sum: u64, v| sum.wrapping_add(*v)))
 }
 
-/// The key behind `key`, or the first; `None`: the end.
+/// The key after `key`, or the first key. Returns `None` at the end.
 fn next_key<K: Plain + Default>(map: BorrowedFd<'_>, key: Option<&K>) -> io::Result<Option<K>> {
     let mut next = K::default();
     let mut a = Element {
@@ -206,12 +205,12 @@ struct Batch {
 /// Entries per batch.
 const BATCH: usize = 4096;
 
-/// Whether the kernel says that this map has no batches.
+/// Whether the error means that the map does not support batches.
 fn no_batch(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(ENOTSUPP | libc::EOPNOTSUPP | libc::EINVAL))
 }
 
-/// Reads a whole map. Entries that come or go meanwhile may be missed or seen; no entry is seen in halves.
+/// Reads a whole map. May miss entries that are added or deleted meanwhile, but never sees a torn one.
 pub(super) fn read_all<K, V>(map: BorrowedFd<'_>, mut see: impl FnMut(K, V)) -> io::Result<()>
 where
     K: Plain + Default,
@@ -272,7 +271,7 @@ where
     Ok(())
 }
 
-/// Writes entries; gives how many were written, and why it stopped.
+/// Returns how many entries were written, and the error that stopped it.
 pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) -> (usize, io::Result<()>) {
     let mut done = 0;
     for (ks, vs) in keys.chunks(BATCH).zip(values.chunks(BATCH)) {
@@ -302,7 +301,7 @@ pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], va
     (done, Ok(()))
 }
 
-/// Deletes entries, also such as are gone already; gives how many are done, and why it stopped.
+/// Deletes entries, ignoring missing ones. Returns how many were processed, and the error that stopped it.
 pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, io::Result<()>) {
     let mut done = 0;
     while let Some(rest) = keys.get(done..).filter(|r| !r.is_empty()) {
@@ -316,7 +315,7 @@ pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, i
         // SAFETY: keys are readable for `count` entries.
         match unsafe { bpf(MAP_DELETE_BATCH, &mut a) } {
             Ok(_) => done += chunk.len(),
-            // It stops at one that is gone.
+            // The batch stops at a missing key: skip that key.
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => done += (a.count as usize).min(chunk.len() - 1) + 1,
             Err(e) if no_batch(&e) => {
                 for k in chunk {
@@ -357,7 +356,6 @@ pub(super) fn get(path: &Path) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
 
-/// Pins an object.
 pub(super) fn pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = c_path(path)?;
     let mut a = Pinned {
@@ -383,12 +381,11 @@ fn info<const N: usize>(fd: BorrowedFd<'_>) -> io::Result<[u32; N]> {
         len: (4 * N) as u32,
         info: addr(words.as_mut_ptr()),
     };
-    // SAFETY: writable for `len` octets; the kernel writes no more.
+    // SAFETY: the buffer is writable for `len` bytes; the kernel writes no more.
     unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut a) }?;
     Ok(words)
 }
 
-/// Shape of a map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Shape {
     pub(super) kind: u32,
@@ -414,7 +411,6 @@ pub(super) fn program_id(fd: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(id)
 }
 
-/// A link at a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LinkInfo {
     /// Program that it runs.
@@ -423,7 +419,7 @@ pub(super) struct LinkInfo {
     pub(super) ifindex: u32,
 }
 
-/// What an open tcx link is (`struct bpf_link_info`).
+/// Reads `struct bpf_link_info` of a tcx link.
 pub(super) fn link_info(fd: BorrowedFd<'_>) -> io::Result<LinkInfo> {
     let [_kind, _id, program, _pad, ifindex, _attach] = info::<6>(fd)?;
     Ok(LinkInfo { program, ifindex })
@@ -450,7 +446,7 @@ pub(super) fn attach_tcx(program: BorrowedFd<'_>, ifindex: u32) -> io::Result<Ow
         flags: BPF_F_BEFORE,
         ..LinkCreate::default()
     };
-    // SAFETY: no addresses.
+    // SAFETY: the attributes hold no pointers.
     let fd = unsafe { bpf(LINK_CREATE, &mut a) }?;
     // SAFETY: the kernel gave this descriptor to us.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
@@ -465,43 +461,42 @@ struct LinkUpdate {
     old_prog_fd: u32,
 }
 
-/// Replaces the program of a link: no packet passes without one.
+/// Atomically replaces a link's program.
 pub(super) fn replace(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     let mut a = LinkUpdate {
         link_fd: raw(link),
         prog_fd: raw(program),
         ..LinkUpdate::default()
     };
-    // SAFETY: no addresses.
+    // SAFETY: the attributes hold no pointers.
     unsafe { bpf(LINK_UPDATE, &mut a) }.map(drop)
 }
 
-/// Takes the program of a link off. Without this it stays on after the link's last reference is gone, until the kernel's
-/// workers have come to it (`bpf_link_put_deferred`, kernel/bpf/syscall.c).
+/// Detaches a link's program now. Dropping the last reference only does so later, in a kernel worker
+/// (`bpf_link_put_deferred`, kernel/bpf/syscall.c).
 pub(super) fn detach(link: BorrowedFd<'_>) -> io::Result<()> {
     let mut fd = raw(link);
-    // SAFETY: no addresses.
+    // SAFETY: the attributes hold no pointers.
     unsafe { bpf(LINK_DETACH, &mut fd) }.map(drop)
 }
 
-/// Octets from one element of an array to the next, for values of up to eight (`array_map_alloc`, kernel/bpf/arraymap.c).
+/// Array stride in bytes, for values of up to 8 bytes (`array_map_alloc`, kernel/bpf/arraymap.c).
 const CELL: usize = 8;
 
-/// Some cells of an array of words, mapped.
+/// A memory-mapped range of a BPF array of `u32`.
 #[derive(Debug)]
 pub(super) struct Words {
     at: NonNull<AtomicU32>,
-    /// Of the mapping.
+    /// Size of the mapping.
     octets: usize,
-    /// Where the cells begin in it, and how many they are.
+    /// Index of the first requested cell within the mapping.
     first: usize,
     len: usize,
 }
 
 impl Words {
-    /// Maps the `len` cells from `off` on of an array of 32-bit values made with `BPF_F_MMAPABLE` (Linux 5.5). Only they
-    /// are mapped, and the few that share a page with them: the kernel counts every page of a mapping as the process's
-    /// memory. They must be there, and be one at least.
+    /// Maps `len` cells from `off` of a `BPF_F_MMAPABLE` array of `u32` (Linux 5.5). The range must be in bounds and
+    /// not empty. Only its pages are mapped, because each mapped page counts as the process's memory.
     pub(super) fn map(fd: impl AsFd, off: usize, len: usize) -> io::Result<Words> {
         let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)?
             .and_then(|p| usize::try_from(p).ok())
@@ -525,9 +520,8 @@ impl Words {
         })
     }
 
-    /// The cells.
     pub(super) fn cells(&self) -> impl Iterator<Item = &AtomicU32> {
-        // SAFETY: mapped from a page's begin for two words per cell, until drop.
+        // SAFETY: the mapping is page-aligned, has two words per cell, and lives until drop.
         let words = unsafe { std::slice::from_raw_parts(self.at.as_ptr(), (self.first + self.len) * 2) };
         words.iter().skip(self.first * 2).step_by(2)
     }
@@ -540,7 +534,7 @@ impl Drop for Words {
     }
 }
 
-/// Possible CPUs: what a per-CPU map has a value for.
+/// The number of values in each entry of a per-CPU map.
 pub(super) fn possible_cpus() -> io::Result<usize> {
     let text = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
     let last = text

@@ -1,4 +1,4 @@
-//! What tc says of a device: our filter, the clsact qdisc (linux/pkt_sched.h, linux/rtnetlink.h).
+//! Reads a device's tc filters and clsact qdisc (linux/pkt_sched.h, linux/rtnetlink.h).
 
 use std::io;
 
@@ -52,32 +52,32 @@ fn parse(b: &[u8]) -> Option<Tc> {
     })
 }
 
-/// Where a filter is: filters of a lower priority are asked before it.
+/// A filter's position. Lower priority numbers run first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FilterPosition {
     pub(super) priority: u16,
     pub(super) handle: u16,
 }
 
-/// Where ours is while nobody is in front: those that `tc` is asked for without a priority come behind it.
+/// Default position of netd's filter. Filters that `tc` adds without a priority run after it.
 const HOME: FilterPosition = FilterPosition {
     priority: 0x6e64,
     handle: 1,
 };
-/// Handles of ours elsewhere. Two: the new one is there before the old one goes.
+/// Handles of netd's filter at other positions. There are two, so that the new filter exists before the old one goes.
 const MOVED: [u16; 2] = [0x6e64, 0x6e65];
 
-/// The filters at a device's ingress, as far as they are about ours.
+/// The order of netd's ingress filters relative to foreign ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct FilterOrder {
-    /// Ours, in the order in which they are asked.
+    /// netd's filters in execution order.
     pub(super) ours: Vec<FilterPosition>,
-    /// Priority of the first one of others in front of ours.
+    /// Priority of the first foreign filter that runs before netd's.
     pub(super) ahead: Option<u16>,
 }
 
 impl FilterOrder {
-    /// From the filters in the order in which they are asked.
+    /// `all` must be in execution order.
     fn of(all: impl IntoIterator<Item = FilterPosition>) -> Self {
         let mut order = FilterOrder::default();
         for place in all {
@@ -90,7 +90,8 @@ impl FilterOrder {
         order
     }
 
-    /// Where ours has to be to be asked first. A filter of the same kind and priority is asked before the older ones.
+    /// The position at which netd's filter would run first. Among filters of one kind and priority, the newest runs
+    /// first.
     pub(super) fn first(&self) -> FilterPosition {
         match self.ahead {
             Some(ahead) if ahead <= HOME.priority => FilterPosition {
@@ -104,16 +105,16 @@ impl FilterOrder {
         }
     }
 
-    /// Where ours is when it cannot be first.
+    /// The fallback position if netd's filter cannot be first.
     pub(super) fn home() -> FilterPosition {
         HOME
     }
 }
 
-/// Looks at a device's ingress.
+/// Reads a device's ingress filters.
 pub(super) fn order(ifindex: u32) -> io::Result<FilterOrder> {
     let found = dump(RTM_GETTFILTER, ifindex, INGRESS)?;
-    // Each priority is told once more, with handle 0.
+    // The dump has an extra entry with handle 0 for each priority.
     let filters = found.iter().filter(|t| t.handle != 0);
     Ok(FilterOrder::of(filters.map(|t| FilterPosition {
         priority: (t.info >> 16) as u16,

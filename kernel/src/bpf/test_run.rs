@@ -1,4 +1,4 @@
-//! `BPF_PROG_TEST_RUN`: a program on a packet by hand, for tests.
+//! Runs a program on a crafted packet with `BPF_PROG_TEST_RUN`, for tests.
 
 use std::{io, os::fd::BorrowedFd};
 
@@ -39,14 +39,12 @@ const GSO_SIZE: usize = 44;
 /// How the packet came in.
 #[derive(Clone, Copy)]
 pub(super) struct PacketOrigin {
-    /// On which device.
     pub(super) ifindex: u32,
-    /// Octets of payload per segment; 0: it is one packet.
+    /// Payload bytes per segment; 0 for a single packet.
     pub(super) gso_size: u32,
 }
 
-/// Runs a program on a packet; gives the verdict and the packet afterwards, and the
-/// mean time in ns.
+/// Returns the verdict, the resulting packet, and the mean run time in ns.
 pub(super) fn run(
     program: BorrowedFd<'_>,
     packet: &[u8],

@@ -1,4 +1,4 @@
-//! Carrying out steps: those of one namespace that stand together travel in one chain, on one thread.
+//! Executes an overlay plan. Consecutive steps of one namespace go out as one netlink chain, from one thread.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +22,8 @@ use crate::{
     sysctl,
 };
 
-/// Carries out a plan in the calling thread's namespace (as the host's) and the tasks'. A failure stops only what builds
-/// on it. Devices that come up can send when it returns.
+/// Executes a plan, treating the calling thread's namespace as the host's. A failure skips only dependent steps. Waits
+/// until the devices that it brought up can send.
 pub fn apply(plan: &OverlayPlan) -> Report {
     let mut report = Report::default();
     let mut broken = Broken::default();
@@ -53,7 +53,8 @@ fn in_other(path: &Path, group: &[OverlayStep], broken: &mut Broken) -> StepOutc
     let outcome = netns.and_then(|netns| netns::run_in(&netns, || in_namespace(group, broken)));
     match outcome {
         Ok(outcome) => outcome,
-        // It is gone in the meantime: the next look says so. One failure tells it, the others refer to it.
+        // The namespace has vanished, as the next observation will show. One step reports the error; the others refer
+        // to it.
         Err(e) => {
             let mut first = Some(e);
             let each = |_| {
@@ -90,7 +91,7 @@ fn in_namespace(group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
                 at += run.len();
             }
             hand.flush(group, broken);
-            // Each step was given a result; an empty place would be a step that was forgotten.
+            // Every step should have a result by now.
             let forgotten = || Err(StepError::Skipped("an earlier step".to_owned()));
             hand.results.into_iter().map(|r| r.unwrap_or_else(forgotten)).collect()
         }
@@ -110,7 +111,7 @@ fn is_removal(step: &OverlayStep) -> bool {
     matches!(step, OverlayStep::DeleteLink { .. })
 }
 
-/// Namespaces and devices that could not be made or brought up: what builds on them is left out.
+/// Namespaces and devices that could not be created or brought up. Dependent steps are skipped.
 #[derive(Default)]
 struct Broken {
     devices: BTreeSet<(Ns, String)>,
@@ -170,7 +171,7 @@ impl Broken {
 /// Works on the steps of one namespace.
 struct NamespaceWorker {
     rtnl: Rtnl,
-    /// Devices by name; `None`: not read since the last device was made.
+    /// Cache of ifindex by name. Creating a device resets it to `None`.
     indices: Option<BTreeMap<String, u32>>,
     /// Steps whose requests wait to be sent: index, and number of requests.
     pending: Vec<(usize, usize)>,
@@ -190,7 +191,7 @@ impl NamespaceWorker {
 
     fn step(&mut self, i: usize, step: &OverlayStep, group: &[OverlayStep], broken: &mut Broken) {
         if !self.waits(step) {
-            // What follows needs to know how that went.
+            // Later steps depend on this result.
             self.flush(group, broken);
         }
         if let Some(link) = broken.blocks(step) {
@@ -219,7 +220,7 @@ impl NamespaceWorker {
         }
     }
 
-    /// Sends requests that name another namespace, which must be open then: at once.
+    /// Sends requests that refer to another namespace immediately, while its descriptor is open.
     fn with_far(
         &mut self,
         step: &OverlayStep,
@@ -261,7 +262,7 @@ impl NamespaceWorker {
                     self.settle(i, step, verdict(step, of_step), broken);
                 }
             }
-            // No answers: nobody knows what was done. The next look does.
+            // Without replies the outcome is unknown until the next observation.
             Err(e) => {
                 let mut first = Some(StepError::from(e));
                 for (i, _) in pending {
@@ -293,7 +294,7 @@ impl NamespaceWorker {
             if indices.is_empty() {
                 continue;
             }
-            // The last result, that of the removal, is everybody's.
+            // The last result is the group's deletion, and applies to every step.
             let mut results = self
                 .rtnl
                 .execute(&request::delete_links(&indices))
@@ -443,8 +444,8 @@ fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
     }
 }
 
-/// The kernel takes no alias when it makes a device, so the mark follows in the same system call: no kill can come
-/// between.
+/// The kernel ignores an alias when it creates a device. This request follows in the same system call, so a kill cannot
+/// leave the device unmarked.
 fn mark(name: &str, alias: &str) -> Request {
     request::change_link(
         &LinkRef::Name(name),
@@ -483,10 +484,10 @@ fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     vec![request::create_veth(&near, &far), mark(name, alias)]
 }
 
-/// The device is made where its outer packets shall be, then moved; one chain, so no kill can come between. It is named by
-/// an index that nobody else gives: what follows must not meet somebody else's device when it cannot be made.
+/// Creates the device in the underlay's namespace and moves it, in one chain that a kill cannot split. A reserved
+/// ifindex keeps the later requests from hitting a foreign device if creation fails.
 fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
-    /// Far above what the kernel counts up to, the VNI below it: "N" in ASCII.
+    /// Base ifindex, far above those that the kernel assigns: ASCII "N", with the VNI in the low bits.
     const INDEX: u32 = 0x4e00_0000;
     let OverlayStep::CreateTunnel {
         name,
@@ -512,8 +513,8 @@ fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     ]
 }
 
-/// The kernel applies attributes in an order of its own and stops at the first that it refuses; a device comes up only
-/// when the rest is right, so that is a request of its own.
+/// Bringing the device up is a separate request, because the rest must be right first. The kernel applies attributes in
+/// its own order and stops at the first error.
 fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
     let which = LinkRef::Name(name);
     let rest = LinkChange {
@@ -534,7 +535,8 @@ fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
         .collect()
 }
 
-/// One result for a step's requests. What is gone needs no removal; a rule or filter that is there needs no adding.
+/// Combines the results of a step's requests. Deleting a missing object, or adding an existing rule or filter, counts
+/// as success.
 fn verdict(step: &OverlayStep, results: Vec<Result<(), Refusal>>) -> Result<(), StepError> {
     let removal = matches!(
         step,

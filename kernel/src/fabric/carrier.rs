@@ -1,8 +1,7 @@
-//! What was brought up can send.
+//! Waits until new devices can send.
 //!
-//! Both ends of a new pair are up at once, but their first packets go to nobody until a thread of the kernel (its link
-//! watch) has come by: some milliseconds later as a rule, and up to a second where many devices come and go. A client whose
-//! first packet, or whose answer, is lost so waits for a second.
+//! A new veth pair drops packets until the kernel's linkwatch has run. That usually takes milliseconds, but up to a
+//! second while many devices change. A lost first packet delays the client by a second.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +18,7 @@ use crate::{
 
 /// Longest wait for all devices of a plan.
 const LIMIT: Duration = Duration::from_secs(2);
-/// Between looks.
+/// Poll interval.
 const AGAIN: Duration = Duration::from_millis(2);
 
 /// Waits until the devices that a plan has brought up can send.
@@ -37,7 +36,7 @@ pub(super) fn wait(plan: &OverlayPlan) {
         match ns {
             Ns::Host => running(&names, until),
             Ns::Sandbox(path) | Ns::Task(path) => {
-                // Who is gone in the meantime sends nothing.
+                // A namespace that has vanished needs no wait.
                 let _ = Netns::open(path).and_then(|netns| netns::run_in(&netns, || running(&names, until)));
             }
         }

@@ -1,10 +1,10 @@
-//! Makes the overlay's plans real: reads what exists, carries out steps (`overlay` decides, nothing is decided here).
+//! Reads the kernel's state and executes the plans of `overlay`, which makes all decisions.
 //!
 //! ```text
 //! want(desired, abilities()) -> Wanted -> observe(&wanted) -> Observed -> plan() -> apply(&plan) -> Report
 //! ```
 //!
-//! [`reconcile`] goes through all of it. Everything is safe to repeat, and safe to be killed in.
+//! [`reconcile`] runs the whole sequence. Every step is idempotent and safe to interrupt.
 
 mod apply;
 mod carrier;
@@ -33,33 +33,26 @@ use crate::{
 /// The host's own namespace could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ObserveError {
-    /// Links, addresses, routes.
     #[error("cannot read the network of the host")]
     Rtnl(#[from] RtnlError),
-    /// Settings.
     #[error("cannot read the settings of the host")]
     Sysctl(#[from] SysctlError),
-    /// Packet filter.
     #[error("cannot read the packet filter of the host")]
     Filter(#[from] FirewallError),
-    /// The host's namespace itself.
     #[error("cannot open the host's network namespace")]
     Netns(#[from] NetnsError),
-    /// Folder of the sandboxes.
+    /// The sandbox directory could not be read.
     #[error("cannot list {path}; hint: run as root")]
     Folder {
-        /// Where.
         path: PathBuf,
-        /// Cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// A step that failed.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The kernel said no.
     #[error("{0}")]
     Refused(Refusal),
     /// No answer.
@@ -68,16 +61,15 @@ pub enum StepError {
     /// The namespace cannot be entered.
     #[error("the namespace cannot be used")]
     Netns(#[from] NetnsError),
-    /// A setting.
     #[error("the setting cannot be written")]
     Sysctl(#[from] SysctlError),
     /// The packet filter.
     #[error("the packet filter cannot be written")]
     Filter(#[from] FirewallError),
-    /// The device that it is about is not there.
+    /// The step's device does not exist.
     #[error("there is no device {0}; hint: netd recreates it in the next pass if it is needed")]
     NoLink(String),
-    /// A step that it builds on failed, and stands before it among the failures.
+    /// A prerequisite step failed; it is listed earlier among the failures.
     #[error("skipped because {0} could not be created")]
     Skipped(String),
 }
@@ -91,7 +83,7 @@ impl From<NetlinkError> for StepError {
     }
 }
 
-/// What became of a plan.
+/// The outcome of applying a plan.
 #[derive(Debug, Default)]
 pub struct Report {
     /// Steps carried out.
@@ -100,30 +92,26 @@ pub struct Report {
     pub failed: Vec<(OverlayStep, StepError)>,
 }
 
-/// What exists, and what could not be looked at.
+/// The observed kernel state, and the namespaces that could not be read.
 #[derive(Debug)]
 pub struct Survey {
-    /// What exists.
     pub observed: ObservedObjects,
     /// Namespaces that are there but could not be read: nothing about them changes until they can.
     pub unreadable: Vec<(PathBuf, StepError)>,
 }
 
-/// One round.
+/// One round of observe, plan and apply.
 #[derive(Debug)]
 pub struct Round {
-    /// What was wanted.
     pub wanted: WantedObjects,
-    /// What had to be done, what stood in the way, what is gone.
     pub plan: OverlayPlan,
-    /// What became of it.
     pub report: Report,
-    /// What exists now; `overlay::rows` takes the devices' indices from here.
+    /// The state after the round. `overlay` takes the ifindexes for its map rows from here.
     pub survey: Survey,
 }
 
 impl Round {
-    /// The kernel is as wanted: nothing failed, stands in the way, or could not be read.
+    /// Whether the round had no failures, conflicts or unreadable namespaces.
     pub fn is_clean(&self) -> bool {
         self.report.failed.is_empty()
             && self.plan.conflicts.is_empty()
@@ -132,7 +120,7 @@ impl Round {
     }
 }
 
-/// What this kernel can do, as far as it changes what is wanted.
+/// The kernel features that affect the wanted objects.
 pub fn abilities() -> Abilities {
     let has = |key| sysctl::read(key).is_ok_and(|v| v.is_some());
     Abilities {
@@ -141,8 +129,7 @@ pub fn abilities() -> Abilities {
     }
 }
 
-/// What this kernel lacks for the shape that it routes by itself ([`overlay::routed`]). Empty: nothing. Modules are loaded
-/// by asking, where the host lets the kernel do so.
+/// The features that this kernel lacks for the routed overlay. Probing loads modules if the host allows that.
 pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
     let mut lacks = tc_probe::lacks()?;
     if !abilities().ipv6 {
@@ -156,7 +143,7 @@ pub fn routed_lacks() -> Result<Vec<Lack>, NetnsError> {
     Ok(lacks)
 }
 
-/// Which of the two shapes, and where sandboxes lie.
+/// The overlay variant of each data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OverlayKind<'a> {
     /// For the eBPF programs. Sandboxes that the other shape left in the folder are removed.
@@ -164,17 +151,17 @@ pub enum OverlayKind<'a> {
         /// Folder of the namespaces' files.
         folder: &'a Path,
     },
-    /// Routed by the kernel, for IPVS. The packet filter is not this plan's.
+    /// Routed by the kernel, for IPVS. The plan excludes the packet filter.
     Routed {
         /// Folder of the namespaces' files.
         folder: &'a Path,
-        /// [`routed_lacks`] was empty; with `false` nobody checks who sends, so it is for tests alone.
+        /// Whether to install tc filters. Without them senders go unchecked, so only tests may pass `false`.
         classifiers: bool,
     },
 }
 
 impl OverlayKind<'_> {
-    /// What `desired` is in this shape, on this kernel; for [`reconcile_wanted`].
+    /// The kernel objects that implement `desired` on this kernel, for [`reconcile_wanted`].
     pub fn want(&self, desired: &DesiredOverlay) -> WantedObjects {
         match *self {
             OverlayKind::Programs { folder } => WantedObjects {
@@ -194,8 +181,8 @@ impl OverlayKind<'_> {
     }
 }
 
-/// Brings the calling thread's namespace, as the host's, and the tasks' to what is desired. When nothing is to be done
-/// nothing is written, and the tables are read once.
+/// Makes the host's (the calling thread's) and the tasks' namespaces match `desired`. If they already do, reads once
+/// and writes nothing.
 pub fn reconcile(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
     round(overlay::want(desired, abilities()), None, Extent::All)
 }
@@ -205,13 +192,13 @@ pub fn complete(desired: &DesiredOverlay) -> Result<Round, ObserveError> {
     round(overlay::want(desired, abilities()), None, Extent::Additions)
 }
 
-/// As [`reconcile`], for an endpoint that has just come: of the tasks' namespaces only these are read and changed, so that
-/// the cost does not grow with the number of those that stand already. `desired` is the whole all the same.
+/// Like [`reconcile`], but touches only the task namespaces in `only`, so attaching an endpoint costs the same however
+/// many exist. `desired` must still be complete.
 pub fn reconcile_tasks(desired: &DesiredOverlay, only: &BTreeSet<PathBuf>) -> Result<Round, ObserveError> {
     round(overlay::want(desired, abilities()), Some(only), Extent::All)
 }
 
-/// As [`reconcile`], [`complete`] and [`reconcile_tasks`], for what [`Shape::want`] wants.
+/// The general form of [`reconcile`], [`complete`] and [`reconcile_tasks`], for the result of [`OverlayKind::want`].
 pub fn reconcile_wanted(
     wanted: WantedObjects,
     only: Option<&BTreeSet<PathBuf>>,
@@ -223,9 +210,8 @@ pub fn reconcile_wanted(
 /// How much of a plan is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
-    /// All of it.
     All,
-    /// What only adds.
+    /// Only steps that add something.
     Additions,
 }
 

@@ -1,4 +1,4 @@
-//! What exists, in the overlay's words.
+//! Reads the kernel's state into the types of `overlay`.
 
 use std::{
     collections::BTreeSet,
@@ -21,8 +21,8 @@ use crate::{
     rtnl::Rtnl,
 };
 
-/// Reads the calling thread's namespace as the host's, the sandboxes, and those of the tasks in `wanted`; with `only`, of
-/// those alone.
+/// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`. `only`
+/// restricts the tasks.
 pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Result<Survey, ObserveError> {
     let sandboxes = sandbox::look(wanted, only)?;
     // The plan leaves the devices of other tasks alone, so their settings (most of the work) are not read.

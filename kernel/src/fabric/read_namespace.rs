@@ -12,7 +12,7 @@ use crate::{
     sysctl::{self, SysctlError},
 };
 
-/// The wanted settings, as they are in the calling thread's namespace.
+/// Reads the current values of the wanted sysctls in the calling thread's namespace.
 pub(super) fn sysctls(
     wanted: &WantedNamespace,
     passed_over: impl Fn(&str) -> bool,
@@ -55,7 +55,7 @@ fn seen_link(l: &Link) -> ObservedLink {
     }
 }
 
-/// What VXLAN devices of ours send where, and the filters of our devices.
+/// Reads the FDB entries and tc filters of netd's devices.
 pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result<(), RtnlError> {
     let of = |kind: &str| -> BTreeMap<u32, String> {
         out.links
@@ -89,7 +89,7 @@ pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result
     Ok(())
 }
 
-/// Everything but the settings, and what only sandboxes have.
+/// Reads everything except sysctls and the objects specific to sandboxes.
 pub(super) fn space(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
     let links = rtnl.links()?;
     let name: BTreeMap<u32, &str> = links.iter().map(|l| (l.index, l.name.as_str())).collect();

@@ -1,4 +1,4 @@
-//! Networks' namespaces: made with their mark, found again, told from somebody else's.
+//! Sandboxes, the namespaces of networks: creates and marks them, finds them again, and recognises foreign ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use crate::{
     rtnl::{Rtnl, RtnlError},
 };
 
-/// Makes one; what bears the mark already is accepted.
+/// Succeeds also if a sandbox with this mark already exists.
 pub(super) fn create(path: &Path, alias: &str) -> Result<(), StepError> {
     match netns::create_marked(path, alias) {
         Ok(_) => Ok(()),
@@ -31,15 +31,13 @@ fn is_marked(rtnl: &mut Rtnl, alias: &str) -> Result<bool, RtnlError> {
     Ok(lo.is_some_and(|lo| lo.alias.as_deref() == Some(alias)))
 }
 
-/// What the sandboxes hold.
 pub(super) struct ObservedSandboxes {
     pub(super) sandboxes: BTreeMap<PathBuf, ObservedSandbox>,
     pub(super) strays: BTreeSet<Stray>,
     pub(super) unreadable: Vec<(PathBuf, StepError)>,
 }
 
-/// Looks at the wanted sandboxes, and at those of ours that are left in the folder; with `only` at those alone that one of
-/// these tasks is wanted in.
+/// Reads the wanted sandboxes and netd's leftover ones. With `only`, reads just the sandboxes of those tasks.
 pub(super) fn look(
     wanted: &WantedObjects,
     only: Option<&BTreeSet<PathBuf>>,
@@ -61,7 +59,7 @@ pub(super) fn look(
     if only.is_none() {
         for (path, alias) in left(wanted)? {
             match one(&path, &alias, None, wanted, &host) {
-                // Nothing of ours: it may stay.
+                // Not netd's, so leave it.
                 Ok(ObservedSandbox::Foreign | ObservedSandbox::Absent) => {}
                 other => out.note(&path, other),
             }
@@ -92,7 +90,7 @@ fn tasks_of(space: &WantedNamespace) -> impl Iterator<Item = &PathBuf> {
     })
 }
 
-/// Files in the folder that are named as sandboxes are, without the wanted ones, and the marks that these would bear.
+/// Unwanted files with sandbox names, each with the mark that it would have if it were netd's.
 fn left(wanted: &WantedObjects) -> Result<Vec<(PathBuf, String)>, ObserveError> {
     let Some(folder) = &wanted.sandbox_folder else {
         return Ok(Vec::new());
@@ -141,8 +139,8 @@ fn one(
     })?
 }
 
-/// Finds out where the other ends of a sandbox's devices lie. Those that belong here are asked for; all the others only
-/// when a device of ours leads to none of those.
+/// Finds the namespaces of a sandbox's veth peers. Checks the sandbox's own tasks first, and the others only if a peer
+/// is still unknown.
 fn peers(
     rtnl: &mut Rtnl,
     seen: &mut ObservedNamespace,
@@ -183,8 +181,8 @@ fn peers(
     Ok(())
 }
 
-/// VXLAN devices of wanted sandboxes that are not there, and are in a namespace that no path leads to (somebody unmounted
-/// it while a process held it): the kernel would make no second one, and say "exists".
+/// Finds VXLAN devices stranded in an unmounted sandbox that a process still holds open. They make creating a
+/// replacement fail with EEXIST.
 fn strays(wanted: &WantedObjects, seen: &BTreeMap<PathBuf, ObservedSandbox>) -> Result<BTreeSet<Stray>, ObserveError> {
     let mut missing: Vec<(&String, &String)> = Vec::new();
     for (path, sandbox) in &wanted.sandboxes {

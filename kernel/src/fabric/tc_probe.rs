@@ -1,4 +1,4 @@
-//! What of tc the kernel has.
+//! Probes which tc features the kernel has.
 
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
@@ -11,18 +11,17 @@ use crate::{
     },
 };
 
-/// A part of tc that filters need, and whether the kernel has it.
+/// A required feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lack {
-    /// What is missing.
     pub what: &'static str,
-    /// Build option.
+    /// Kernel configuration option.
     pub option: &'static str,
-    /// Module with it.
+    /// The kernel module that provides it.
     pub module: &'static str,
 }
 
-/// What the kernel lacks for filters, found by trying in a namespace that ends with the trial. Empty: nothing.
+/// Finds missing tc features by trying them in a temporary namespace.
 pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
     let frame = Match::Frame {
         mac: None,

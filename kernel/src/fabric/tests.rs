@@ -189,8 +189,8 @@ fn socket(ns: &Netns, at: &str) -> UdpSocket {
     s.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     s
 }
-/// Sends a question until it is heard, and takes the answer; tells the source that the server saw. (A veth whose other end
-/// went down and up again may lose what is sent until the kernel's linkwatch has seen it, up to a second later.)
+/// Resends a datagram until it arrives, reads the answer, and returns the source that the server saw. After its peer
+/// flaps, a veth may drop packets for up to a second.
 fn ask(client: &UdpSocket, server: &UdpSocket) -> SocketAddr {
     server.set_read_timeout(Some(Duration::from_millis(250))).unwrap();
     let mut questions = (0..20).filter_map(|_| {
@@ -266,7 +266,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
         let survey = netns::run_in(&w.node, || observe(&wanted, None).unwrap()).unwrap();
         overlay::plan(&wanted, &survey.observed).steps
     };
-    // Every third point in the plan, and from each on to the whole and back to nothing.
+    // Interrupt the plan at every third step, then reconcile to the full state and back to nothing.
     for k in (1..steps.len()).step_by(3) {
         let part = OverlayPlan {
             steps: steps[..k].to_vec(),
@@ -330,7 +330,7 @@ fn a_task_on_two_networks_answers_where_it_was_asked() {
         let at = |ip: &str, port: u16| SocketAddr::new(ip.parse().unwrap(), port).to_string();
         let client = socket(&one, &at(address, 0));
         assert_eq!(ask(&client, &socket(&w.node, &at(node, 701))).ip().to_string(), address);
-        // Whatever address the peer has, of its other network too: by the device of the source.
+        // The source address selects the device, even if the peer is on the task's other network.
         let device = if address.contains("77") { "eth0" } else { "eth1" };
         let rules = task.rules().unwrap();
         let own = rules.iter().find(|r| r.from.addr().to_string() == address);
@@ -354,7 +354,7 @@ fn tasks_that_vanish_or_are_replaced_are_followed() {
     let d = w.with(&[("a", 4096, 5, "one", "eth0")]);
     w.settle(&d);
     let before = w.node.rtnl().unwrap().link(&veth("a")).unwrap().unwrap().index;
-    // Held open, so that the old veth does not go by itself: what leads to it is removed by us.
+    // Hold it open, so that netd must remove the old veth itself.
     let old = Netns::open(&w.path("one")).unwrap();
     netns::remove(&w.path("one")).unwrap();
     let round = w.settle(&d);
@@ -365,7 +365,7 @@ fn tasks_that_vanish_or_are_replaced_are_followed() {
     w.task("one");
     w.settle(&d);
     assert!(w.round(&d).plan.gone.is_empty());
-    // And another one while the device stands.
+    // Replace it again while the device exists.
     let second = Netns::open(&w.path("one")).unwrap();
     netns::remove(&w.path("one")).unwrap();
     w.task("one");
@@ -390,7 +390,7 @@ fn what_changes_is_changed_in_place() {
     assert_eq!(before, (index(&veth("a")), index("nx0")));
     let client = socket(&one, "10.77.16.5:0");
     ask(&client, &socket(&w.node, "198.18.0.1:702"));
-    // Another address for the endpoint, and somebody's mischief.
+    // Change the endpoint's address, and tamper with the kernel's state.
     let ep = d.endpoints.get_mut(&"a".parse().unwrap()).unwrap();
     ep.v4 = Some([10, 77, 16, 9].into());
     let mut host = w.node.rtnl().unwrap();
@@ -405,7 +405,7 @@ fn what_changes_is_changed_in_place() {
     w.settle(&d);
     let client = socket(&one, "10.77.16.9:0");
     ask(&client, &socket(&w.node, "198.18.0.1:703"));
-    // A new port asks for a new device, and only that.
+    // A new port needs a new device and nothing else.
     d.node.as_mut().unwrap().vxlan_port = 4790;
     w.settle(&d);
     assert_eq!(before.0, index(&veth("a")));
@@ -433,7 +433,7 @@ fn what_is_foreign_stays_and_is_named() {
         host.link(&veth("b")).unwrap().is_some(),
         "the other one is attached all the same"
     );
-    // Out of the way, and it is made.
+    // Once the conflicting device is gone, netd creates its own.
     host.execute_all(&[delete_link(&LinkRef::Name("nx0"))]).unwrap();
     one.rtnl()
         .unwrap()
@@ -459,7 +459,7 @@ fn a_failure_stops_only_what_builds_on_it_and_is_told_once() {
         failed[0].contains("0.0.0.0/0") && failed[0].contains("EEXIST"),
         "{failed:?}"
     );
-    // A namespace that goes between look and deed.
+    // A namespace vanishes between observe and apply.
     let mut plan = overlay::plan(&round.wanted, &Default::default());
     let gone = OverlayStep::CreateVeth {
         ns: overlay::Ns::Host,
@@ -537,7 +537,7 @@ fn attaching_stays_quick() {
         start.elapsed()
     };
     let mut all_out = out();
-    // What is slow by itself is so each time, a busy machine not.
+    // Retry: slow code is slow every time, a busy machine is not.
     for _ in 0..2 {
         if all_out < Duration::from_millis(1000) {
             break;

@@ -1,4 +1,4 @@
-//! What can go wrong.
+//! Errors of the packet filter.
 
 use std::{io, path::PathBuf};
 
@@ -12,24 +12,20 @@ pub enum FirewallError {
     /// The kernel lacks something.
     #[error("the kernel cannot make {what} of table inet netd; hint: it needs {option}; try: modprobe {module}")]
     Missing {
-        /// What was refused.
+        /// The refused operation.
         what: String,
-        /// Build option.
+        /// Kernel configuration option.
         option: &'static str,
-        /// Module with it.
+        /// The kernel module that provides it.
         module: &'static str,
-        /// Cause.
         #[source]
         source: NetlinkError,
     },
     /// The exchange failed.
     #[error("cannot {doing} {what} of table inet netd")]
     Netlink {
-        /// Verb.
         doing: &'static str,
-        /// What.
         what: String,
-        /// Cause.
         #[source]
         source: NetlinkError,
     },
@@ -43,24 +39,18 @@ pub enum FirewallError {
         "rules of netd in iptables were changed by others after each of {0} writes; hint: find who restores rules in a loop"
     )]
     Unsettled(usize),
-    /// A table of our name is not ours.
+    /// A foreign table has netd's name.
     #[error(
         "table inet netd is not netd's: it has {chains} and not netd's comment; hint: rename or delete it: nft list table inet netd"
     )]
-    ForeignTable {
-        /// Its chains.
-        chains: String,
-    },
-    /// A chain of our name is not ours.
+    ForeignTable { chains: String },
+    /// A foreign chain has one of netd's names.
     #[error(
         "chain {chain} of {} -t {table} is not netd's: it begins with `{rule}`; hint: find who made it, then rename or delete it", tool(*.family)
     )]
     ForeignChain {
-        /// Family.
         family: Family,
-        /// Table.
         table: TableName,
-        /// Chain.
         chain: String,
         /// Its first rule.
         rule: String,
@@ -69,16 +59,11 @@ pub enum FirewallError {
     #[error(
         "this kernel has no nf_tables for family inet, and {name} is not installed; hint: a kernel with CONFIG_NF_TABLES_INET, or the package iptables"
     )]
-    NoTool {
-        /// Its name.
-        name: &'static str,
-    },
+    NoTool { name: &'static str },
     /// A program could not be run.
     #[error("cannot run {}", path.display())]
     Run {
-        /// Which.
         path: PathBuf,
-        /// Cause.
         #[source]
         source: io::Error,
     },
@@ -87,26 +72,23 @@ pub enum FirewallError {
         "iptables was locked by {holder} for {seconds} s; netd will retry; hint: stop that program if it hangs: fuser -v {}", lock.display()
     )]
     Locked {
-        /// Who, if it can be told.
+        /// The process, if known.
         holder: String,
-        /// The lock.
         lock: PathBuf,
         seconds: u32,
     },
     /// iptables refused.
     #[error("{tool} refused a change of table {table}: {said}; hint: load the module of that match or target")]
     Refused {
-        /// Which program.
         tool: &'static str,
-        /// Table.
         table: String,
-        /// What it said, and the line it was about.
+        /// The error output and the offending line.
         said: String,
     },
-    /// The kernel does not tell about a table.
+    /// A table could not be read from the kernel.
     #[error("cannot read iptables; hint: run as root with CAP_NET_ADMIN")]
     Look(#[source] io::Error),
-    /// The namespace is not to be entered.
+    /// The namespace could not be entered.
     #[error(transparent)]
     Netns(#[from] NetnsError),
 }

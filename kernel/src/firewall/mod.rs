@@ -30,7 +30,6 @@ pub use self::{
 use self::{nft::read::Unmarked, watch::FirewallWatch};
 use crate::netns::{self, Netns};
 
-/// Which of the kernel's packet filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirewallKind {
     /// nf_tables, over netlink.
@@ -56,13 +55,13 @@ pub struct Firewall {
 }
 
 enum FirewallBackend {
-    /// With what tells of changes since before the first look.
+    /// The watch starts before the first read.
     Nft(nft::Nft, FirewallWatch),
     Iptables(iptables::Iptables),
 }
 
 impl Firewall {
-    /// For a namespace, with what its kernel has. Nothing is written.
+    /// Chooses the backend by the kernel's features. Writes nothing.
     pub fn open(netns: &Netns) -> Result<Self, FirewallError> {
         let lacks = netns::run_in(netns, nft::probe::lacks)??;
         let kind = if lacks.is_none() {
@@ -74,7 +73,7 @@ impl Firewall {
         Ok(Firewall { lacks, ..opened })
     }
 
-    /// For a namespace, with this one.
+    /// Uses the given backend.
     pub fn open_as(netns: &Netns, kind: FirewallKind) -> Result<Self, FirewallError> {
         Ok(Firewall {
             netns: netns.try_clone()?,
@@ -90,7 +89,6 @@ impl Firewall {
         })
     }
 
-    /// Which one it is.
     pub fn kind(&self) -> FirewallKind {
         match self.backend {
             FirewallBackend::Nft(..) => FirewallKind::Nftables,
@@ -98,12 +96,12 @@ impl Firewall {
         }
     }
 
-    /// What nf_tables lacks here, where that is why it is not used.
+    /// The missing feature that ruled out nf_tables, if any.
     pub fn why_not_nftables(&self) -> Option<&FirewallError> {
         self.lacks.as_ref()
     }
 
-    /// Whether a rule can name a port of SCTP here. A rule that the filter has no match for stops all others too.
+    /// Whether rules can match SCTP ports. One unsupported rule would fail the whole ruleset.
     pub fn matches_sctp(&self) -> Result<bool, FirewallError> {
         match self.backend {
             FirewallBackend::Nft(..) => Ok(true),
@@ -111,7 +109,7 @@ impl Firewall {
         }
     }
 
-    /// Makes the namespace hold `rules` and no others of ours. `Ok(false)`: it did, nothing was written.
+    /// Makes netd's rules equal to `rules`. Returns whether it wrote anything.
     pub fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => nft.apply(table(rules)),
@@ -119,7 +117,7 @@ impl Firewall {
         }
     }
 
-    /// Leaves nothing of ours. `Ok(false)`: there was nothing.
+    /// Removes all of netd's rules. Returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => nft.remove(),
@@ -127,8 +125,8 @@ impl Firewall {
         }
     }
 
-    /// Leaves nothing of ours in the other filter, where a kernel that had less, or more, was told. `Ok(false)`: there was
-    /// nothing. iptables' programs are run only if somebody uses its tables.
+    /// Removes netd's rules from the backend that is not in use. Returns whether there were any. Runs the iptables
+    /// programs only if iptables has tables.
     pub fn remove_other(&mut self) -> Result<bool, FirewallError> {
         let other = match self.backend {
             FirewallBackend::Nft(..) => netns::run_in(&self.netns, iptables::Iptables::remove_if_used)?,
@@ -140,7 +138,7 @@ impl Firewall {
         }
     }
 
-    /// Whether anything of ours is there, right or not.
+    /// Whether any of netd's rules exist, correct or not.
     pub fn is_there(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
@@ -148,9 +146,8 @@ impl Firewall {
         }
     }
 
-    /// Whether something happened to our rules since it was asked last. What happens after the look of the last
-    /// [`Firewall::apply`] is not missed; our own writes may be told too, and then `apply` finds nothing to do. It does not
-    /// block and may be called from any thread.
+    /// Whether netd's rules may have changed since the last call. Misses nothing after the read in the last
+    /// [`Firewall::apply`], but may report netd's own writes. Does not block; any thread may call it.
     pub fn changed(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(_, watch) => watch.changed(),
@@ -158,7 +155,7 @@ impl Firewall {
         }
     }
 
-    /// What can be read when there may have been a change; `None`: ask every few hundred milliseconds.
+    /// A descriptor that becomes readable on a possible change. With `None`, poll every few hundred milliseconds.
     pub fn readable(&self) -> Option<BorrowedFd<'_>> {
         match &self.backend {
             FirewallBackend::Nft(_, watch) => watch.readable(),

@@ -1,4 +1,4 @@
-//! Seeing what others do to our rules.
+//! Detects changes that other programs make to netd's rules.
 
 use std::{
     collections::BTreeSet,
@@ -19,7 +19,6 @@ use crate::netlink::{NetlinkError, Socket};
 /// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h.
 const GROUP: u32 = 7;
 
-/// Changes of nf_tables, one after another.
 pub struct NftEvents(Socket);
 
 /// Whose rules have changed.
@@ -32,22 +31,14 @@ pub struct ChangedRules {
 }
 
 impl NftEvents {
-    /// Subscribes in the calling thread's namespace.
-    ///
-    /// # Errors
-    ///
-    /// This kernel has no nf_tables, or refuses.
+    /// Subscribes in the calling thread's namespace. Fails without nf_tables.
     pub fn open() -> Result<Self, FirewallError> {
         let mut socket = subscribe()?;
         socket.wait_for_ever().map_err(unseen)?;
         Ok(NftEvents(socket))
     }
 
-    /// Waits for changes.
-    ///
-    /// # Errors
-    ///
-    /// The socket is broken: nothing more will come.
+    /// Blocks until rules change. After an error, no more events come.
     pub fn wait(&mut self) -> Result<ChangedRules, FirewallError> {
         let mut changed = ChangedRules::default();
         let taken = self.0.receive(MsgFlags::empty(), |header, body| {
@@ -60,7 +51,7 @@ impl NftEvents {
         });
         match taken {
             Ok(_) => Ok(changed),
-            // What was lost may have been about anything.
+            // The lost events may have concerned any table.
             Err(NetlinkError::Overrun) => Ok(ChangedRules {
                 ours: true,
                 others: true,
@@ -84,14 +75,14 @@ fn subscribe() -> Result<Socket, FirewallError> {
     Ok(socket)
 }
 
-/// Tells that something happened to our rules since it was asked last.
+/// Reports whether netd's rules may have changed since the last check.
 pub(super) struct FirewallWatch(Kind);
 
 enum Kind {
-    /// nf_tables tells each change.
+    /// nf_tables sends an event for each change.
     Events(Socket),
-    /// iptables tells nothing: the sizes of its tables are compared. Two system calls a table and family, no program; a
-    /// change that leaves a table exactly as long as it was is found by the next look alone.
+    /// iptables has no events, so this compares table sizes: two system calls per table and family. Only the next full
+    /// read finds a change that keeps the size.
     Poll {
         sockets: Vec<(Family, OwnedFd)>,
         seen: Vec<(TableName, Family, Option<Info>)>,
@@ -99,12 +90,12 @@ enum Kind {
 }
 
 impl FirewallWatch {
-    /// Of the calling thread's namespace.
+    /// Watches nf_tables in the calling thread's namespace.
     pub(super) fn events() -> Result<Self, FirewallError> {
         Ok(FirewallWatch(Kind::Events(subscribe()?)))
     }
 
-    /// Of the calling thread's namespace. A table that is not there is made, empty.
+    /// Watches iptables in the calling thread's namespace. Creates missing tables, empty.
     pub(super) fn poll(tables: &BTreeSet<(TableName, Family)>) -> Result<Self, FirewallError> {
         let families: BTreeSet<Family> = tables.iter().map(|(_, f)| *f).collect();
         let open = |f: Family| raw_socket(f).map(|s| (f, s)).map_err(FirewallError::Look);
@@ -117,7 +108,6 @@ impl FirewallWatch {
         Ok(watch)
     }
 
-    /// Whether something happened since.
     pub(super) fn changed(&mut self) -> Result<bool, FirewallError> {
         match &mut self.0 {
             Kind::Events(socket) => events(socket),
@@ -134,7 +124,7 @@ impl FirewallWatch {
         }
     }
 
-    /// What can be read when there may have been a change.
+    /// A descriptor that becomes readable on a possible change.
     pub(super) fn readable(&self) -> Option<BorrowedFd<'_>> {
         match &self.0 {
             Kind::Events(socket) => Some(socket.as_fd()),
@@ -153,15 +143,14 @@ fn events(socket: &mut Socket) -> Result<bool, FirewallError> {
         match taken {
             Ok(true) => {}
             Ok(false) => return Ok(changed),
-            // What was lost may have been about us.
+            // The lost events may have concerned netd's table.
             Err(NetlinkError::Overrun) => changed = true,
             Err(e) => return Err(unseen(e)),
         }
     }
 }
 
-/// A socket to ask iptables by, for the calling thread's namespace: nothing is sent through it, and IPPROTO_RAW takes no
-/// protocol's packets in.
+/// A socket for iptables' socket options in the calling thread's namespace. With IPPROTO_RAW it receives no packets.
 pub(super) fn raw_socket(family: Family) -> io::Result<OwnedFd> {
     let domain = match family {
         Family::V4 => AddressFamily::Inet,
@@ -210,8 +199,8 @@ pub(super) fn info(socket: BorrowedFd<'_>, family: Family, table: TableName) -> 
         *to = from;
     }
     let mut length = size_of::<Info>() as libc::socklen_t;
-    // SAFETY: the kernel reads the name and writes at most `length` octets, which is the size of `info`; any octets make
-    // a valid `Info`.
+    // SAFETY: the kernel reads the name and writes at most `length` bytes, the size of `info`. Any bytes form a valid
+    // `Info`.
     let answer = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),

@@ -1,8 +1,8 @@
-//! Has the kernel load its module `ip_vs`.
+//! Makes the kernel load the module `ip_vs`.
 //!
-//! The question for the family `IPVS` does so only where the module bears the family's name as an alias, which stock kernels
-//! up to 5.15 lack. `xt_ipvs`, the match of that name for packet filters, needs `ip_vs`, and has an alias that the kernel
-//! asks for by itself when it is asked which revision of the match there is (nfnl_compat_get() of net/netfilter/nft_compat.c).
+//! Resolving the netlink family `IPVS` needs a module alias that stock kernels up to 5.15 lack. So netd queries the
+//! revision of the match `xt_ipvs` (`nfnl_compat_get` in net/netfilter/nft_compat.c). That loads the match, which
+//! depends on `ip_vs`.
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 

@@ -20,7 +20,7 @@ const FAMILY_NAME: u16 = 2;
 const NAME: &str = "IPVS";
 /// `IPVS_GENL_VERSION`.
 const VERSION: u8 = 1;
-/// Octets of `struct genlmsghdr`: command, version, two reserved.
+/// Size of `struct genlmsghdr`: command, version, two reserved bytes.
 const HEADER: usize = 4;
 
 /// A socket and the number that the kernel gave the family when its module was loaded.
@@ -29,12 +29,11 @@ pub(super) struct Genl {
     family: Family,
 }
 
-/// The family by its number.
+/// A generic netlink family id.
 #[derive(Clone, Copy)]
 pub(super) struct Family(pub(super) u16);
 
 impl Family {
-    /// A message.
     pub(super) fn request(self, command: u8, build: impl FnOnce(&mut Writer)) -> Request {
         request(self.0, command, VERSION, build)
     }
@@ -60,7 +59,6 @@ impl Genl {
         Ok(Genl { socket, family })
     }
 
-    /// Its messages.
     pub(super) fn family(&self) -> Family {
         self.family
     }
@@ -89,7 +87,7 @@ pub(super) fn family_id(answer: &Answer) -> Option<u16> {
     attrs(answer).u16(FAMILY_ID)
 }
 
-/// What follows `struct genlmsghdr`.
+/// The attributes after `struct genlmsghdr`.
 pub(super) fn attrs(answer: &Answer) -> Attrs<'_> {
     Attrs(answer.body.get(HEADER..).unwrap_or_default())
 }
@@ -104,7 +102,6 @@ pub(super) fn request(kind: u16, command: u8, version: u8, build: impl FnOnce(&m
     }
 }
 
-/// Names what failed.
 pub(super) fn failed(doing: &'static str) -> impl Fn(NetlinkError) -> IpvsError {
     move |source| {
         if source.is(Errno::EPERM) {

@@ -1,4 +1,5 @@
-//! Steps as messages. Numbers are of linux/ip_vs.h, and in the machine's order where nothing else is said.
+//! Encodes IPVS steps as netlink messages. Constants come from linux/ip_vs.h; values are in host byte order unless
+//! noted.
 
 use std::net::IpAddr;
 
@@ -35,9 +36,9 @@ pub(super) mod top {
 pub(super) mod svc {
     pub(crate) const FAMILY: u16 = 1;
     pub(crate) const FWMARK: u16 = 5;
-    /// A string of at most 15 octets and a zero.
+    /// At most 15 bytes and a NUL.
     pub(crate) const SCHED_NAME: u16 = 6;
-    /// `struct ip_vs_flags`: flags, then which of them are meant.
+    /// `struct ip_vs_flags`: flags, then a mask.
     pub(crate) const FLAGS: u16 = 7;
     pub(crate) const TIMEOUT: u16 = 8;
     /// IPv4: a mask in network order. IPv6: the length of a prefix, in the machine's order.
@@ -57,7 +58,7 @@ pub(super) mod stats {
 
 /// `IPVS_DEST_ATTR_*`.
 pub(super) mod dst {
-    /// 16 octets (`union nf_inet_addr`), of which IPv4 takes the first four.
+    /// 16 bytes (`union nf_inet_addr`); IPv4 uses the first four.
     pub(crate) const ADDRESS: u16 = 1;
     /// In network order.
     pub(crate) const PORT: u16 = 2;
@@ -98,7 +99,7 @@ pub(super) mod forward {
 pub(super) const AF_INET: u16 = libc::AF_INET as u16;
 pub(super) const AF_INET6: u16 = libc::AF_INET6 as u16;
 
-/// Whether a step that says "new" is told as a change all the same.
+/// Whether a step that creates an object is sent as an update instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Forced {
     No,
@@ -151,8 +152,8 @@ fn service_key(w: &mut Writer, key: &ServiceKey) {
         .bytes(svc::FWMARK, &key.mark.to_ne_bytes());
 }
 
-/// All settings each time: what is not told the kernel takes for nought, or refuses. No persistence engine is told, so one
-/// that is there goes.
+/// Always sends every setting, because the kernel zeroes or rejects omitted ones. Omitting the persistence engine
+/// removes any existing one.
 fn service_settings(w: &mut Writer, family: Family, s: &Settings) {
     let on = |is, flag| if is { flag } else { 0 };
     let flags =
@@ -195,7 +196,7 @@ fn dest_value(w: &mut Writer, dest: &Dest) {
         .bytes(dst::LOWER, &0u32.to_ne_bytes());
 }
 
-/// Those that are 0 are not told: they stay.
+/// Omits timeouts of 0, which leaves them unchanged.
 fn timeouts(w: &mut Writer, t: &IpvsTimeouts) {
     let told = [
         (top::TIMEOUT_TCP, t.tcp),

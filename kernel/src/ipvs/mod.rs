@@ -1,11 +1,11 @@
-//! IPVS in the calling thread's namespace: what the kernel offers, what is there, and steps carried out.
+//! Probes, reads and programs IPVS in the calling thread's namespace.
 //!
-//! The interface is generic netlink, family `IPVS` (linux/ip_vs.h). Own messages: no crate that speaks it is alive.
-//! Only services by a firewall mark of netd's range are seen; those of others, by mark or by address, are not touched.
+//! The interface is generic netlink, family `IPVS` (linux/ip_vs.h); no maintained crate covers it. netd sees and
+//! changes only services whose firewall mark is in its range.
 //!
-//! The kernel lists services by their position in one table for all namespaces, a page at a time: while somebody else
-//! makes services elsewhere (a Swarm on the same host), one of ours may be passed over or told twice. So a step that says
-//! "new" may find its object there, and then changes it. There are no events: foreign changes are found by looking again.
+//! The kernel dumps services page by page, by position in one table for all namespaces. Changes elsewhere, such as by
+//! Swarm, can make a dump skip or repeat a service. So a step that creates an object updates it if it exists. IPVS has
+//! no events: only a resync finds foreign changes.
 
 mod autoload;
 mod genl;
@@ -23,7 +23,7 @@ use crate::{
     netns::NetnsError,
 };
 
-/// Steps that are turned into messages at a time: their octets stay below 200 KiB however long the plan is.
+/// Steps encoded at a time, which keeps the messages below 200 KiB.
 const WINDOW: usize = 1024;
 
 /// IPVS cannot be used.
@@ -34,7 +34,7 @@ pub enum IpvsError {
         "this kernel has no IPVS: it was built without CONFIG_IP_VS, or its module ip_vs is not there; try: modprobe ip_vs, or set datapath.mode = \"ebpf\""
     )]
     Missing(#[source] NetlinkError),
-    /// It may not be used.
+    /// Permission denied.
     #[error(
         "IPVS may not be used by this process; hint: run as root, with CAP_NET_ADMIN in the namespace's user namespace"
     )]
@@ -44,19 +44,18 @@ pub enum IpvsError {
     Netlink {
         /// Verb and object.
         doing: &'static str,
-        /// Cause.
         #[source]
         source: NetlinkError,
     },
-    /// No namespace to try things in.
+    /// The temporary namespace for probing could not be created.
     #[error("cannot probe IPVS in a temporary namespace")]
     Scratch(#[from] NetnsError),
 }
 
-/// A step that failed.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The scheduler is not there; another one has to be taken.
+    /// The kernel lacks this scheduler; the caller must choose another.
     #[error(
         "IPVS here has no scheduler {0}; hint: it is CONFIG_IP_VS_{name}; use another --lb, or try: modprobe ip_vs_{0}", name = .0.name().to_uppercase()
     )]
@@ -76,34 +75,32 @@ pub enum StepError {
         "IPVS service of {0} has no backend {1}; hint: netd recreates it at the next resync; if this repeats, check whether another program runs ipvsadm"
     )]
     NoDest(ServiceKey, DestKey),
-    /// The backend's address cannot be one.
+    /// The address is not valid for a backend.
     #[error(
         "{0} cannot be a backend: the kernel accepts only unicast addresses that are not link-local; try: netctl endpoint ls"
     )]
     BadAddress(DestKey),
-    /// The kernel said no.
     #[error("IPVS refused: {0}; hint: the kernel log has details: dmesg")]
     Refused(Refusal),
-    /// No answer, or none that can be read: it may have been carried out.
+    /// No readable reply: the step may or may not have been applied.
     #[error("no reply from IPVS: the change may or may not have been applied")]
     Unknown(#[source] NetlinkError),
-    /// A step before had no answer.
+    /// Not sent, because an earlier step got no reply.
     #[error("skipped because IPVS did not reply to the previous step")]
     Skipped,
 }
 
-/// What was counted since services were made.
+/// Counters since the services were created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counted {
-    /// Flows.
     pub flows: u64,
     /// Packets to backends.
     pub packets_in: u64,
     /// Packets from backends.
     pub packets_out: u64,
-    /// Octets to backends.
+    /// Bytes to backends.
     pub octets_in: u64,
-    /// Octets from backends.
+    /// Bytes from backends.
     pub octets_out: u64,
 }
 
@@ -117,7 +114,7 @@ impl std::ops::AddAssign for Counted {
     }
 }
 
-/// What became of a plan.
+/// The outcome of applying a plan.
 #[derive(Debug, Default)]
 pub struct Report {
     /// Steps carried out, those included that found their object gone or there already.
@@ -136,36 +133,27 @@ impl Report {
     }
 }
 
-/// A way to the IPVS of one namespace: the one that the thread was in when it was opened. It keeps that namespace alive.
+/// A handle to IPVS in the namespace where it was opened. It keeps that namespace alive.
 pub struct Ipvs(Genl);
 
 impl Ipvs {
-    /// Opens it, loading the module `ip_vs` where the kernel can.
-    ///
-    /// # Errors
-    /// The kernel has no IPVS.
+    /// Loads the module `ip_vs` if possible. Fails if the kernel has no IPVS.
     pub fn open() -> Result<Self, IpvsError> {
         Genl::open().map(Ipvs)
     }
 
-    /// What is there of netd's.
-    ///
-    /// # Errors
-    /// The kernel does not tell; nothing is known then.
+    /// Reads netd's services.
     pub fn observe(&mut self) -> Result<IpvsTable, IpvsError> {
         read::table(&mut self.0)
     }
 
-    /// What was counted for netd's services that are there now; the kernel adds it up every 2 s
+    /// Sums the counters of netd's current services. The kernel updates them every 2 s
     /// (net/netfilter/ipvs/ip_vs_est.c).
-    ///
-    /// # Errors
-    /// The kernel does not tell.
     pub fn counted(&mut self) -> Result<Counted, IpvsError> {
         read::counted(&mut self.0)
     }
 
-    /// Carries out steps in order. One that fails stops none of the others, except where no answer came at all.
+    /// Applies steps in order. Continues after a refusal, but stops if no reply comes.
     pub fn apply(&mut self, steps: &[IpvsStep]) -> Report {
         let mut report = Report::default();
         let mut windows = steps.chunks(WINDOW);
@@ -218,20 +206,18 @@ impl Ipvs {
     }
 }
 
-/// What a refusal means.
 enum RefusalMeaning {
-    /// It is as it should be.
+    /// The wanted state already holds.
     Fine,
-    /// What should be new is there: it is to be changed.
+    /// The object to create exists, so update it.
     There,
-    /// It failed.
     Failed(StepError),
 }
 
 fn judge(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
     let failed = RefusalMeaning::Failed;
     match (step, refusal.errno) {
-        // While a service is filled its scheduler comes in a later step, which would be undone.
+        // A new service gets its scheduler in a later step, which an update now would undo.
         (
             IpvsStep::SetService {
                 settings, new: true, ..
@@ -255,10 +241,7 @@ fn judge(step: &IpvsStep, refusal: Refusal) -> RefusalMeaning {
     }
 }
 
-/// Makes the calling thread's namespace hold `wanted`: looks, plans, applies. Nothing is written when nothing differs.
-///
-/// # Errors
-/// The kernel has no IPVS, or does not tell what it holds.
+/// Makes IPVS in the calling thread's namespace match `wanted`. Writes only differences.
 pub fn reconcile(wanted: &IpvsTable) -> Result<Report, IpvsError> {
     let mut ipvs = Ipvs::open()?;
     let seen = ipvs.observe()?;

@@ -1,4 +1,4 @@
-//! What the kernel's IPVS can do, by trying it: distributions build and split its modules as they like.
+//! Probes the features of IPVS by trying them, because distributions package its modules differently.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -7,7 +7,7 @@ use mesh::ipvs::{Family, IpvsStep, MARK_BASE, SchedFlags, Scheduler, ServiceKey,
 use super::{Ipvs, IpvsError, StepError, read};
 use crate::netns;
 
-/// What IPVS offers on this host.
+/// The features of IPVS on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Abilities {
     /// Its version: major, minor, patch.
@@ -31,13 +31,10 @@ impl fmt::Display for Abilities {
     }
 }
 
-/// Asks the kernel, in a namespace of its own that is gone again: modules are loaded where the kernel can, nothing else
-/// changes.
-///
-/// # Errors
-/// [`IpvsError::Missing`] where there is no IPVS.
+/// Probes in a temporary namespace; the only side effect is loading modules. Returns [`IpvsError::Missing`] without
+/// IPVS.
 pub fn probe() -> Result<Abilities, IpvsError> {
-    // Told apart first, and without a new namespace: most hosts that are asked have none.
+    // Check this before creating a namespace, since most probed hosts lack IPVS.
     let mut ipvs = Ipvs::open()?;
     let (version, table_rows) = read::version(&mut ipvs.0)?;
     let (schedulers, ipv6) = netns::run_in_new(try_out)??;

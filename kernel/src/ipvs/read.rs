@@ -1,4 +1,4 @@
-//! What IPVS holds.
+//! Reads services, backends, timeouts and counters from IPVS.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +49,7 @@ pub(super) fn table(genl: &mut Genl) -> Result<IpvsTable, IpvsError> {
     Ok(table)
 }
 
-/// What was counted for all services.
+/// Sums the counters of all services.
 pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
     let list = genl.family().request(command::GET_SERVICE, |_| {});
     let services = genl.dump(&list).map_err(failed("list the services"))?;
@@ -60,7 +60,7 @@ pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
     Ok(sum)
 }
 
-/// What was counted for a service; `None`: it is not told (Linux before 4.0).
+/// One service's counters. Linux before 4.0 does not report them.
 pub(super) fn counted_of(attrs: Attrs<'_>) -> Option<Counted> {
     let service = attrs.get(top::SERVICE).map(Attrs)?;
     let a = service.get(svc::STATS64).map(Attrs)?;
@@ -95,7 +95,7 @@ pub(super) fn timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {
     }
 }
 
-/// A service of ours; `None`: another's, or nothing that can be read.
+/// Returns `None` for a foreign or malformed service.
 pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
     let a = attrs.get(top::SERVICE).map(Attrs)?;
     let mark = a.u32(svc::FWMARK)?;
@@ -113,7 +113,7 @@ pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
         Some(name) if !odd => Scheduler::named(&name),
         _ => Scheduler::Other,
     };
-    // The kernel keeps a timeout also where it plays no part.
+    // The kernel keeps a timeout even if the service is not persistent.
     let persistent = flags & flag::PERSISTENT != 0;
     let settings = Settings {
         scheduler,
@@ -126,11 +126,11 @@ pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
     Some((ServiceKey { mark, family }, settings))
 }
 
-/// A backend of a service of this family; `None`: nothing that can be read.
+/// Returns `None` if malformed. `family` is the service's.
 pub(super) fn dest(family: Family, attrs: Attrs<'_>) -> Option<(DestKey, Dest)> {
     let a = attrs.get(top::DEST).map(Attrs)?;
     let octets: [u8; 16] = *a.get(dst::ADDRESS)?.first_chunk()?;
-    // Told since Linux 3.18; before, it was that of the service.
+    // Reported since Linux 3.18. Older kernels use the service's family.
     let address = match (a.u16(dst::FAMILY), family) {
         (Some(AF_INET), _) | (None, Family::V4) => IpAddr::V4(Ipv4Addr::from(*octets.first_chunk::<4>()?)),
         (Some(AF_INET6), _) | (None, Family::V6) => IpAddr::V6(Ipv6Addr::from(octets)),

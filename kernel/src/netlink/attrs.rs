@@ -1,4 +1,4 @@
-//! Attributes: type, length, value, padded to four octets (linux/netlink.h, `struct nlattr`).
+//! Netlink attributes: type, length and value, padded to four bytes (`struct nlattr` in linux/netlink.h).
 
 /// `NLA_F_NESTED`.
 const NESTED: u16 = 1 << 15;
@@ -25,16 +25,16 @@ impl<'a> Attrs<'a> {
     pub(crate) fn get(self, kind: u16) -> Option<&'a [u8]> {
         self.into_iter().find(|(k, _)| *k == kind).map(|(_, v)| v)
     }
-    /// A string, without its zero.
+    /// A string without its NUL.
     pub(crate) fn string(self, kind: u16) -> Option<String> {
         self.get(kind)
             .map(|v| String::from_utf8_lossy(v.strip_suffix(&[0]).unwrap_or(v)).into_owned())
     }
-    /// A number in the machine's order.
+    /// In host byte order.
     pub(crate) fn u16(self, kind: u16) -> Option<u16> {
         self.get(kind)?.first_chunk().map(|b| u16::from_ne_bytes(*b))
     }
-    /// A number in the machine's order.
+    /// In host byte order.
     pub(crate) fn u32(self, kind: u16) -> Option<u32> {
         self.get(kind)?.first_chunk().map(|b| u32::from_ne_bytes(*b))
     }
@@ -49,7 +49,6 @@ impl<'a> Attrs<'a> {
 pub(crate) struct Writer(pub(crate) Vec<u8>);
 
 impl Writer {
-    /// One attribute.
     pub(crate) fn bytes(&mut self, kind: u16, value: &[u8]) -> &mut Self {
         // Every value here is ours and far below 64 KiB, except lists, which the callers split.
         let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
@@ -59,7 +58,7 @@ impl Writer {
         self.0.resize(self.0.len().next_multiple_of(4), 0);
         self
     }
-    /// A string with its zero.
+    /// Appends a NUL.
     pub(crate) fn string(&mut self, kind: u16, value: &str) -> &mut Self {
         let mut v = value.as_bytes().to_vec();
         v.push(0);

@@ -1,4 +1,4 @@
-//! What the kernel says when it refuses.
+//! Netlink errors, and parsing of the kernel's acknowledgements.
 
 use std::{fmt, io};
 
@@ -13,9 +13,8 @@ const ATTR_MESSAGE: u16 = 1;
 /// A request that the kernel refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Why.
     pub errno: Errno,
-    /// The kernel's own words (extended ack), where it has some.
+    /// The extended ack message, if any.
     pub text: Option<String>,
 }
 
@@ -44,12 +43,10 @@ impl std::error::Error for Refusal {}
 /// A failed exchange with the kernel.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// No socket.
     #[error("cannot open a netlink socket of family {family}; hint: run as root, on a kernel with that family")]
     Open {
         /// `NETLINK_*` of linux/netlink.h.
         family: isize,
-        /// Cause.
         #[source]
         source: io::Error,
     },
@@ -73,13 +70,11 @@ pub enum NetlinkError {
     /// A message that is shorter than its own header says.
     #[error("malformed netlink message; hint: report it with the kernel's version")]
     Short,
-    /// The kernel said no.
     #[error("the kernel refused")]
     Refused(#[source] Refusal),
 }
 
 impl NetlinkError {
-    /// The refusal within, if it is one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             NetlinkError::Refused(r) => Some(r),

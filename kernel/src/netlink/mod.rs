@@ -1,10 +1,12 @@
-//! The one executor of netlink messages: rtnetlink, nf_tables and sock_diag all pass here.
+//! The netlink socket behind rtnetlink, nf_tables and sock_diag.
 //!
-//! A socket belongs to the network namespace of the thread that opened it, for ever; it may be used from any thread.
-//! Requests travel in chains of at most [`CHAIN`] a system call. The kernel works on a chain inside `sendmsg`, goes on
-//! after a message that it refused, and tells each refusal by its sequence number: so plans must be idempotent, and each
-//! request has a result of its own. An acknowledgement is asked for the last one alone, which comes after all refusals:
-//! each answer is a datagram of its own, and taking one for each request was most of what a chain cost.
+//! A socket stays in the network namespace where it was opened, and any thread may use it.
+//!
+//! One system call sends a chain of up to [`CHAIN`] requests. The kernel processes it inside `sendmsg`, continues after
+//! a refusal, and reports each by sequence number. So each request has its own result, and plans must be idempotent.
+//!
+//! Only the last request asks for an acknowledgement, which follows all refusals. One datagram per request would
+//! dominate the cost.
 
 mod attrs;
 mod error;
@@ -26,24 +28,24 @@ pub use error::{NetlinkError, Refusal};
 
 /// Most requests in one send. With 256 the answers overflow the default receive buffer (ENOBUFS).
 const CHAIN: usize = 128;
-/// Most octets in one send; the socket's send buffer is 208 KiB by default (net.core.wmem_default).
+/// Most bytes in one send. The default send buffer is 208 KiB (net.core.wmem_default).
 const CHAIN_OCTETS: usize = 64 << 10;
-/// Buffers asked of the kernel, octets: room for a chain's answers, a burst of events, a transaction in one piece.
+/// Socket buffer size in bytes: enough for a chain's replies, a burst of events, or a whole transaction.
 const BUFFER: usize = 4 << 20;
-/// Octets of one datagram. The kernel fills dumps up to 32 KiB (NLMSG_GOODSIZE) when the reader offers as much.
+/// Bytes per received datagram. The kernel fills dumps up to 32 KiB (NLMSG_GOODSIZE) if the reader offers that much.
 const DATAGRAM: usize = 64 << 10;
 /// The kernel answers within `sendmsg`; waiting longer means that an answer was lost.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a dump that changed under our eyes is begun anew.
+/// Retries of a dump that a concurrent change interrupted.
 const DUMP_RETRIES: usize = 10;
-/// Octets of `struct nlmsghdr`.
+/// Size of `struct nlmsghdr`.
 const HEADER: usize = 16;
 
 const NLMSG_NOOP: u16 = 1;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 
-/// A request: what follows `struct nlmsghdr`, and what the header says.
+/// A request's header fields and body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub(crate) kind: u16,
@@ -90,7 +92,7 @@ impl Socket {
         self.inner.add_membership(group).map_err(NetlinkError::Receive)
     }
 
-    /// Lets [`Socket::receive`] wait without end, as a subscriber does.
+    /// Removes the timeout of [`Socket::receive`], for subscribers.
     pub(crate) fn wait_for_ever(&mut self) -> Result<(), NetlinkError> {
         setsockopt(&self.inner, sockopt::ReceiveTimeout, &TimeVal::new(0, 0))
             .map_err(|e| NetlinkError::Receive(e.into()))
@@ -118,7 +120,7 @@ impl Socket {
         Ok(results)
     }
 
-    /// At least one.
+    /// `chain` must not be empty.
     fn chain(&mut self, chain: &[Request]) -> Result<Vec<Result<(), Refusal>>, NetlinkError> {
         let last = chain.len() - 1;
         let first = self.send_with(chain, |i| {
@@ -170,7 +172,7 @@ impl Socket {
         }
     }
 
-    /// Everything that a dump request answers. One that was interrupted by a change is begun anew.
+    /// Returns all messages of a dump. Restarts if a concurrent change interrupts it.
     pub(crate) fn dump(&mut self, request: &Request) -> Result<Vec<Answer>, NetlinkError> {
         for _ in 0..DUMP_RETRIES {
             if let Some(answers) = self.dump_once(request)? {
@@ -239,7 +241,7 @@ impl Socket {
         self.send_with(requests, |_| flags)
     }
 
-    /// The same, with flags for each by its place.
+    /// Like `send`, with flags chosen by each request's index.
     fn send_with(&mut self, requests: &[Request], flags: impl Fn(usize) -> u16) -> Result<u32, NetlinkError> {
         let first = self.sequence.wrapping_add(1);
         let mut out = Vec::with_capacity(requests.iter().map(|r| HEADER + r.body.len() + 4).sum());
@@ -261,7 +263,8 @@ impl Socket {
         Ok(first)
     }
 
-    /// Takes one datagram and shows each of its messages. `Ok(false)`: nothing is there (only with `MSG_DONTWAIT`).
+    /// Receives one datagram and passes each message to the callback. With `MSG_DONTWAIT`, returns `Ok(false)` if none
+    /// is queued.
     pub(crate) fn receive(
         &mut self,
         flags: MsgFlags,
@@ -299,7 +302,7 @@ impl AsFd for Socket {
     }
 }
 
-/// What of `struct nlmsghdr` is looked at.
+/// The fields of `struct nlmsghdr` that netd reads.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Header {
     pub(crate) kind: u16,
@@ -308,7 +311,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Header, body and what follows of the first message in `data`.
+    /// Splits `data` into the first message's header, its body, and the rest.
     fn split(data: &[u8]) -> Option<(Header, &[u8], &[u8])> {
         let length = u32::from_ne_bytes(*data.first_chunk()?) as usize;
         let body = data.get(HEADER..length)?;

@@ -1,7 +1,7 @@
-//! Network namespaces: made, kept by name, opened, recognised, entered.
+//! Creates, mounts, opens, identifies and enters network namespaces.
 //!
-//! A thread that enters a namespace is a thread of its own that ends there ([`run_in`]), so no thread of the daemon is
-//! ever in the wrong one.
+//! Only a dedicated thread enters a namespace, and it ends there ([`run_in`]). So no thread of the daemon is ever in
+//! the wrong one.
 
 mod process;
 
@@ -27,37 +27,23 @@ use crate::rtnl::{
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
-/// What went wrong with a namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
     /// Nothing at that path.
     #[error("there is no network namespace at {path}; try: lsns -t net")]
-    Absent {
-        /// Where.
-        path: PathBuf,
-    },
-    /// Something else is there.
+    Absent { path: PathBuf },
+    /// The path is not a network namespace.
     #[error(
         "{path} is not a network namespace (an ordinary file is left where a namespace was unmounted); try: lsns -t net"
     )]
-    Other {
-        /// Where.
-        path: PathBuf,
-    },
-    /// It exists already.
+    Other { path: PathBuf },
     #[error("{path} exists already; hint: another name, or remove it")]
-    Exists {
-        /// Where.
-        path: PathBuf,
-    },
+    Exists { path: PathBuf },
     /// A system call failed.
     #[error("cannot {doing} {path}; hint: run as root with CAP_SYS_ADMIN, on a kernel with CONFIG_NET_NS")]
     System {
-        /// Verb.
         doing: &'static str,
-        /// Where.
         path: PathBuf,
-        /// Cause.
         #[source]
         source: io::Error,
     },
@@ -83,7 +69,7 @@ fn system(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NetnsEr
     move |source| NetnsError::System { doing, path, source }
 }
 
-/// What tells one namespace from another while both exist (an inode number may be used again after the end of one).
+/// Identifies a namespace while it exists. The kernel may reuse the inode number afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NetnsId {
     /// Device number of nsfs.
@@ -92,7 +78,7 @@ pub struct NetnsId {
     pub inode: u64,
 }
 
-/// An open network namespace; it lives as long as this.
+/// An open network namespace. The handle keeps it alive.
 #[derive(Debug)]
 pub struct Netns {
     fd: OwnedFd,
@@ -109,7 +95,6 @@ impl Netns {
         Self::check(file.into(), path)
     }
 
-    /// The same once more.
     pub fn try_clone(&self) -> Result<Self, NetnsError> {
         let fd = self.fd.try_clone();
         Ok(Netns {
@@ -118,12 +103,11 @@ impl Netns {
         })
     }
 
-    /// That of a process.
     pub fn of_process(pid: u32) -> Result<Self, NetnsError> {
         Self::open(&PathBuf::from(format!("/proc/{pid}/ns/net")))
     }
 
-    /// That of the calling thread.
+    /// The calling thread's namespace.
     pub fn current() -> Result<Self, NetnsError> {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
@@ -150,7 +134,6 @@ impl Netns {
         })
     }
 
-    /// Its identity.
     pub fn id(&self) -> NetnsId {
         self.id
     }
@@ -178,8 +161,8 @@ pub fn run_in<T: Send>(netns: &Netns, f: impl FnOnce() -> T + Send) -> Result<T,
     })
 }
 
-/// Runs `f` on a thread of its own inside a new namespace, with its loopback up, that nobody else knows and that ends with
-/// what `f` opened in it.
+/// Runs `f` on its own thread in a new anonymous namespace with the loopback up. The namespace lasts as long as
+/// anything that `f` opened in it.
 pub fn run_in_new<T: Send>(f: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
     on_thread(|| {
         unshare(CloneFlags::CLONE_NEWNET).map_err(|e| NetnsError::Enter(e.into()))?;
@@ -205,7 +188,7 @@ pub fn create(path: &Path) -> Result<Netns, NetnsError> {
     create_prepared(path, loopback_up)
 }
 
-/// As [`create`], with an alias on the loopback: the owner's mark, which is there before the namespace has a name.
+/// Like [`create`], but sets the owner mark as the loopback's alias before mounting the namespace.
 pub fn create_marked(path: &Path, alias: &str) -> Result<Netns, NetnsError> {
     create_prepared(path, || {
         let change = LinkChange {
@@ -254,7 +237,6 @@ fn create_prepared(path: &Path, prepare: impl FnOnce() -> Result<(), RtnlError> 
     }
 }
 
-/// Opens the namespace at `path`, or makes it.
 pub fn open_or_create(path: &Path) -> Result<Netns, NetnsError> {
     match Netns::open(path) {
         Err(e) if e.is_absent() => create(path),
@@ -262,8 +244,8 @@ pub fn open_or_create(path: &Path) -> Result<Netns, NetnsError> {
     }
 }
 
-/// Takes the name away; the namespace ends when nobody uses it any more. Removing what is not there is no error; a file
-/// with content is not ours and stays.
+/// Unmounts a namespace, which ends once it is unused. A missing path is no error. A non-empty file is foreign and
+/// stays.
 pub fn remove(path: &Path) -> Result<(), NetnsError> {
     match umount2(path, MntFlags::MNT_DETACH) {
         Ok(()) | Err(nix::Error::EINVAL) => {}

@@ -1,4 +1,4 @@
-//! A command inside a network namespace, and finding it again after a restart of whoever started it.
+//! Starts a command in a network namespace, and finds it again after its parent restarts.
 
 use std::{
     ffi::{CString, OsStr, OsString},
@@ -27,55 +27,41 @@ use nix::{
 
 use super::{Netns, NetnsError};
 
-/// What went wrong with a process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
     /// Its output could not be opened.
     #[error("cannot open {path} for the output of a command; hint: check the folder and its rights")]
     Output {
-        /// Where.
         path: PathBuf,
-        /// Cause.
         #[source]
         source: io::Error,
     },
-    /// A file that it should see in place of the host's is missing, or the host has none there.
+    /// The source or the mount point of a bind-mounted file is missing.
     #[error("cannot mount {path} over {over}; try: touch {over}")]
     Cover {
-        /// The file.
         path: PathBuf,
-        /// Where it should be seen.
+        /// The mount point.
         over: &'static str,
-        /// Cause.
         #[source]
         source: io::Error,
     },
-    /// It did not start.
     #[error("cannot start {program}; hint: check that it exists on this node and may be executed")]
     Start {
-        /// The command.
         program: String,
-        /// Cause.
         #[source]
         source: io::Error,
     },
-    /// It could not be watched.
     #[error("cannot watch process {pid}; hint: a kernel with pidfd_open (Linux 5.3 and newer)")]
     Watch {
-        /// Process id.
         pid: u32,
-        /// Cause.
         #[source]
         source: io::Error,
     },
-    /// It could not be signalled.
     #[error("cannot send {signal} to the processes of {pid}")]
     Signal {
-        /// Signal.
         signal: &'static str,
         /// Process id of the leader.
         pid: u32,
-        /// Cause.
         #[source]
         source: io::Error,
     },
@@ -87,23 +73,19 @@ pub enum ProcessError {
 /// Limits of open files that this program was started with.
 static FILES: OnceLock<(u64, u64)> = OnceLock::new();
 
-/// Lets this program open as many files as it may: a process that is watched takes some. What [`Spawn`] starts has the
-/// limits that we were started with, since a program that uses select(2) breaks with higher ones.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Raises the limit of open files to the maximum, because each watched process takes descriptors. Children of [`Spawn`]
+/// get the original limits, since higher ones break select(2).
 pub fn open_many() -> io::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     FILES.get_or_init(|| (soft, hard));
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?)
 }
 
-/// What to start. It gets a session and process group of its own and goes on when its starter dies.
+/// A command to start. It gets its own session and process group, and outlives its parent.
 #[derive(Debug, Clone)]
 pub struct Spawn<'a> {
     /// Program, looked up in PATH.
     pub program: &'a OsStr,
-    /// Arguments.
     pub args: &'a [OsString],
     /// Environment, in full: nothing is inherited.
     pub env: &'a [(OsString, OsString)],
@@ -117,7 +99,7 @@ pub struct Spawn<'a> {
     pub resolv_conf: Option<&'a Path>,
     /// File that it sees as `/etc/hosts`; `None`: the host's.
     pub hosts: Option<&'a Path>,
-    /// Its host name, at most 64 octets (`HOST_NAME_MAX`); `None`: the host's. Either way a change of it stays inside.
+    /// At most 64 bytes (`HOST_NAME_MAX`); `None` copies the host's. The process cannot change the host's name.
     pub hostname: Option<&'a OsStr>,
 }
 
@@ -134,19 +116,19 @@ impl Spawn<'_> {
         self.run(move || enter(&netns, &covers, hostname.as_deref()))
     }
 
-    /// Starts the command beside a process: in the same namespaces (network, mounts, host name). `resolv_conf`,
-    /// `hosts` and `hostname` are not looked at.
+    /// Starts the command in the network, mount and UTS namespaces of `other`. Ignores `resolv_conf`, `hosts` and
+    /// `hostname`.
     pub fn start_beside(&self, other: &Process) -> Result<Process, ProcessError> {
         let other = other.fd.try_clone().map_err(NetnsError::Enter)?;
         self.run(move || {
             setsid()?;
-            // Of a pidfd several namespaces can be entered at once (setns(2), Linux 5.8).
+            // With a pidfd, setns(2) enters several namespaces at once (Linux 5.8).
             let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
             Ok(setns(&other, all)?)
         })
     }
 
-    /// `enter` makes system calls alone.
+    /// `enter` runs between fork and exec, so it may only make system calls.
     fn run(&self, enter: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Result<Process, ProcessError> {
         let output = |path: &Path| {
             let open = fs::OpenOptions::new().append(true).create(true).open(path);
@@ -183,8 +165,7 @@ impl Spawn<'_> {
     }
 }
 
-/// Marks all descriptors but 0, 1 and 2 to be closed by exec. Ours are marked already; those that our own starter left open
-/// are not.
+/// Sets close-on-exec on all descriptors above 2, since inherited ones may lack it.
 fn close_others() -> io::Result<()> {
     let (first, last, how) = (
         3 as libc::c_long,
@@ -198,14 +179,14 @@ fn close_others() -> io::Result<()> {
     }
 }
 
-/// A file that is seen in place of one of the host's.
+/// A file that is bind-mounted over one of the host's.
 struct Cover {
     file: CString,
     over: CString,
 }
 
 impl Cover {
-    /// Checks early what `mount` would refuse late, without a word on the cause.
+    /// Checks the paths up front, because a failing `mount` would not name the cause.
     fn new(file: &Path, over: &'static str) -> Result<Self, ProcessError> {
         let failed = |source| ProcessError::Cover {
             path: file.to_owned(),
@@ -271,9 +252,9 @@ impl Process {
         })
     }
 
-    /// Finds a process that an earlier life of this program started. `Ok(None)`: it has ended.
+    /// Finds a process that an earlier run of this program started. Returns `Ok(None)` if it has ended.
     pub fn find(pid: u32, start: u64) -> Result<Option<Self>, ProcessError> {
-        // First the descriptor, then the check: so the descriptor is of the process that was checked.
+        // Open the pidfd before the check, so that it refers to the checked process.
         let fd = match pidfd(pid) {
             Ok(fd) => fd,
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESRCH | libc::EINVAL)) => return Ok(None),
@@ -306,7 +287,7 @@ impl Process {
         self.start
     }
 
-    /// Waits until it has ended, at most so long. The descriptor of [`AsFd`] becomes readable at the same moment.
+    /// Waits up to `limit` for the process to end. Its [`AsFd`] descriptor becomes readable at the same moment.
     pub fn ended(&self, limit: Duration) -> Result<bool, ProcessError> {
         let timeout = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);
         let mut fds = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
@@ -324,16 +305,14 @@ impl Process {
         }
     }
 
-    /// How it ended, once it has. `None`: still running, or not our child (found again: the system's first process
-    /// knows, we do not).
+    /// The exit status. Returns `None` while the process runs, or if it came from [`Process::find`]: init reaps those.
     pub fn reap(&mut self) -> Option<std::process::ExitStatus> {
         self.child.as_mut()?.try_wait().ok().flatten()
     }
 
-    /// Signals it and what it started (its process group). `Ok(false)`: nothing is left of them.
+    /// Signals the process group. Returns `Ok(false)` if it is empty.
     pub fn signal(&self, signal: Signal) -> Result<bool, ProcessError> {
-        // A pid is not given to another process while a group bears it, and the leader was checked; only when leader and
-        // group have ended could the number be somebody else's.
+        // The kernel reuses a pid only after both the leader and its group have ended.
         if self.child.is_none() && start_time(self.pid).ok() != Some(self.start) && self.ended(Duration::ZERO)? {
             return Ok(false);
         }

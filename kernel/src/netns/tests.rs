@@ -1,4 +1,5 @@
-//! These need root. Every name bears the process id, and a guard removes it, also when a test panics.
+//! Tests of namespaces and processes; they need root. Names include the pid, and a guard removes them even after a
+//! panic.
 
 use std::{ffi::OsString, time::Duration};
 
@@ -102,7 +103,7 @@ fn a_command_has_no_descriptors_of_whoever_started_us() {
     let folder = Folder::new("netns-fds");
     let netns = create(&folder.path().join("task")).unwrap();
     let left = folder.path().join("left-open");
-    // As a shell passes one on: without the mark that closes it.
+    // A descriptor without close-on-exec, as a shell would pass it.
     let open = fs::File::create(&left).unwrap();
     let none = nix::fcntl::FdFlag::empty();
     nix::fcntl::fcntl(&open, nix::fcntl::FcntlArg::F_SETFD(none)).unwrap();

@@ -1,4 +1,4 @@
-//! From the kernel's messages to our types. What cannot be read is left out: it is not ours.
+//! Decodes rtnetlink messages. Skips those that it cannot parse, since they are not netd's objects.
 
 use std::net::IpAddr;
 
@@ -222,12 +222,12 @@ pub(super) fn neighbour(m: NeighbourMessage) -> Option<Neighbour> {
     })
 }
 
-/// An entry of a VXLAN device that does not age, where it sends frames to another host.
+/// Decodes a permanent VXLAN FDB entry that points at another host.
 pub(super) fn fdb(m: NeighbourMessage) -> Option<Fdb> {
     let (mut to, mut hw) = (None, None);
     for a in m.attributes {
         match a {
-            // The family is that of bridges, so the library does not know the address' own.
+            // The message's family is AF_BRIDGE, so the library cannot tell the address's family.
             NeighbourAttribute::Destination(NeighbourAddress::Other(o)) => {
                 let four = <[u8; 4]>::try_from(o.as_slice()).map(IpAddr::from);
                 to = four

@@ -1,4 +1,4 @@
-//! Changes as they happen, so that the daemon looks when there is something to see.
+//! Subscribes to changes of links, addresses and routes.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -12,7 +12,7 @@ use crate::netlink::{Answer, NetlinkError, Socket};
 /// Multicast groups, `RTNLGRP_*` of linux/rtnetlink.h: links, IPv4 and IPv6 addresses, IPv4 and IPv6 routes.
 const GROUPS: [u32; 5] = [1, 5, 9, 7, 11];
 
-/// A change in the namespace. Routes of netd's own protocol are not told.
+/// A change in the namespace. Excludes routes with netd's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A device appeared or changed.
@@ -26,7 +26,7 @@ pub enum Event {
     },
     /// A route of somebody else came or went.
     Route,
-    /// Events were lost (the reader was too slow): look at everything.
+    /// The reader was too slow and lost events. It must resync.
     Lost,
 }
 
@@ -55,7 +55,7 @@ impl Events {
         self.take(MsgFlags::empty())
     }
 
-    /// What has arrived by now; empty: nothing. For readers that wait on the file descriptor.
+    /// Returns the queued events without blocking, for readers that poll the descriptor.
     pub fn ready(&mut self) -> Result<Vec<Event>, RtnlError> {
         self.take(MsgFlags::MSG_DONTWAIT)
     }

@@ -1,7 +1,7 @@
 //! Links, addresses, routes, neighbours and rules of one network namespace.
 //!
-//! [`Rtnl`] lists and carries out; the functions of [`request`] make what it carries out, so that many changes travel in
-//! one system call. Everything blocks for as long as the kernel takes (microseconds; milliseconds for deletions).
+//! [`Rtnl`] lists objects and executes requests. Requests are built separately, so that many fit in one system call.
+//! Calls block for microseconds, or milliseconds for deletions.
 
 mod decode;
 mod events;
@@ -29,15 +29,12 @@ pub use self::{
 use crate::netlink::{Answer, Socket};
 pub use crate::netlink::{NetlinkError, Refusal, Request};
 
-/// A failed question or change, with what was being done.
 #[derive(Debug, thiserror::Error)]
 pub enum RtnlError {
     /// A table could not be read.
     #[error("cannot list {what}")]
     List {
-        /// Which.
         what: &'static str,
-        /// Cause.
         #[source]
         source: NetlinkError,
     },
@@ -50,15 +47,13 @@ pub enum RtnlError {
     /// The kernel has no route.
     #[error("no route to {to}; try: ip route get {to}")]
     NoRoute {
-        /// Destination.
         to: IpAddr,
-        /// Cause.
         #[source]
         source: NetlinkError,
     },
 }
 
-/// An rtnetlink socket; it speaks for the namespace that it was opened in.
+/// An rtnetlink socket, bound to the namespace where it was opened.
 pub struct Rtnl {
     socket: Socket,
 }
@@ -89,7 +84,6 @@ impl Rtnl {
         source.map_err(|source| RtnlError::List { what, source })
     }
 
-    /// All devices.
     pub fn links(&mut self) -> Result<Vec<Link>, RtnlError> {
         let mut m = LinkMessage::default();
         m.attributes
@@ -119,14 +113,12 @@ impl Rtnl {
         }
     }
 
-    /// One device by name.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, RtnlError> {
         let mut m = LinkMessage::default();
         m.attributes.push(LinkAttribute::IfName(name.to_owned()));
         self.get_link(m)
     }
 
-    /// One device by index.
     pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>, RtnlError> {
         let mut m = LinkMessage::default();
         m.header.index = index;
@@ -149,14 +141,14 @@ impl Rtnl {
             .collect())
     }
 
-    /// All unicast routes of all tables, IPv4 and IPv6; one with several next hops stands once for each.
+    /// All unicast routes of all tables and both families. A multipath route appears once per next hop.
     pub fn routes(&mut self) -> Result<Vec<Route>, RtnlError> {
         let mut all = self.routes_of_any_kind()?;
         all.retain(|r| r.kind == RouteKind::Unicast);
         Ok(all)
     }
 
-    /// As [`Rtnl::routes`], with those that end here or lead nowhere.
+    /// Like [`Rtnl::routes`], including local and unreachable routes.
     pub fn routes_of_any_kind(&mut self) -> Result<Vec<Route>, RtnlError> {
         let mut out = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -228,12 +220,12 @@ impl Rtnl {
             .collect())
     }
 
-    /// Where a packet to an address would leave, and how large it may be.
+    /// Looks up the route and MTU to an address.
     pub fn way_to(&mut self, to: IpAddr) -> Result<RouteLookup, RtnlError> {
         self.way_from(None, to)
     }
 
-    /// The same for a packet that bears a source, which must be an address of the namespace: policy rules may ask for it.
+    /// Like `way_to`, with a source for policy rules to match. It must be a local address.
     pub fn way_from(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<RouteLookup, RtnlError> {
         let mut m = RouteMessage::default();
         let (family, bits) = if to.is_ipv4() {

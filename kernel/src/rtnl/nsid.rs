@@ -1,5 +1,5 @@
-//! Namespaces as they are numbered in another one: what a device's `elsewhere` says, and how to reach a namespace that no
-//! path leads to (linux/net_namespace.h).
+//! Namespace ids (linux/net_namespace.h). They identify the namespace of a device's peer, and reach namespaces that
+//! have no path.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -24,7 +24,7 @@ fn number(body: &[u8]) -> Option<i32> {
 }
 
 impl Rtnl {
-    /// Number of a namespace in the socket's; `None`: it has none, so no device here has its other end there.
+    /// The nsid of `netns` in the socket's namespace. Without one, no device here has its peer there.
     pub fn number_of(&mut self, netns: impl AsFd) -> Result<Option<i32>, RtnlError> {
         let mut w = Writer(vec![0; HEADER]);
         w.bytes(NETNSA_FD, &netns.as_fd().as_raw_fd().to_ne_bytes());
@@ -38,7 +38,7 @@ impl Rtnl {
         Ok(number(&answer.body).filter(|n| *n >= 0))
     }
 
-    /// All numbers that are given in the socket's namespace.
+    /// All nsids assigned in the socket's namespace.
     pub fn numbers(&mut self) -> Result<Vec<i32>, RtnlError> {
         let request = Request {
             kind: RTM_GETNSID,
@@ -52,7 +52,7 @@ impl Rtnl {
         Ok(answers.iter().filter_map(|a| number(&a.body)).collect())
     }
 
-    /// A device of a numbered namespace, by name; `None`: it has none of this name, or ends just now.
+    /// Finds a device by name in namespace `nsid`. Also returns `None` if that namespace is being destroyed.
     pub fn link_of(&mut self, nsid: i32, name: &str) -> Result<Option<Link>, RtnlError> {
         let mut m = LinkMessage::default();
         m.attributes
@@ -62,7 +62,7 @@ impl Rtnl {
                 Some(Message::NewLink(l)) => Some(super::decode::link(l)),
                 _ => None,
             }),
-            // EINVAL: the number is not given any more.
+            // EINVAL: the nsid is no longer assigned.
             Err(e)
                 if e.refusal()
                     .is_some_and(|r| r.is_absent() || r.errno == nix::errno::Errno::EINVAL) =>

@@ -1,4 +1,4 @@
-//! Requests, ready to be chained. Links are named by index, or by name where the index is not known yet.
+//! Builds rtnetlink requests for chaining. They name a link by index, or by name if the index is not known yet.
 
 use std::{
     net::IpAddr,
@@ -41,9 +41,7 @@ pub(super) fn request(message: Message, flags: u16) -> Request {
 /// Which device a request is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkRef<'a> {
-    /// By index.
     Index(u32),
-    /// By name.
     Name(&'a str),
 }
 
@@ -61,11 +59,10 @@ impl LinkRef<'_> {
 /// One end of a veth pair to be made.
 #[derive(Debug, Clone, Copy)]
 pub struct VethEnd<'a> {
-    /// Name.
     pub name: &'a str,
     /// MAC; `None`: a random one.
     pub mac: Option<Mac>,
-    /// MTU, octets; `None`: 1500.
+    /// In bytes; `None` means 1500.
     pub mtu: Option<u32>,
     /// Namespace; `None`: the socket's.
     pub netns: Option<BorrowedFd<'a>>,
@@ -133,8 +130,8 @@ pub fn create_vxlan(
         IpAddr::V6(a) => InfoVxlan::Local6(a),
     });
     if local.is_ipv4() {
-        // As RFC 7348, 5 has it. The kernel would make one out of that of the packet inside, and who translates the outer
-        // address before a device has finished that one would break it.
+        // No UDP checksum (RFC 7348 5). The kernel would derive it from the inner checksum, and NAT of the outer
+        // address would break it while that is still offloaded.
         data.push(InfoVxlan::UDPCsum(false));
     }
     data.extend(remote.map(|r| match r {
@@ -149,8 +146,8 @@ pub fn create_vxlan(
     )
 }
 
-/// As [`create_vxlan`] without a remote, under an index of the caller's choice: what follows in the same chain can name
-/// the device by it, and never meets somebody else's device of the same name.
+/// Like [`create_vxlan`] without a remote, and with a fixed ifindex. Later requests in the chain use that index, so
+/// they cannot hit a foreign device of the same name.
 pub fn create_vxlan_at(index: u32, name: &str, vni: u32, port: u16, local: IpAddr, mac: Mac) -> Request {
     let mut request = create_vxlan(name, vni, port, local, None, Some(mac));
     // `ifi_index` of `struct ifinfomsg`.
@@ -160,7 +157,6 @@ pub fn create_vxlan_at(index: u32, name: &str, vni: u32, port: u16, local: IpAdd
     request
 }
 
-/// Makes a bridge.
 pub fn create_bridge(name: &str) -> Request {
     new_link(
         vec![LinkAttribute::IfName(name.to_owned())],
@@ -168,24 +164,20 @@ pub fn create_bridge(name: &str) -> Request {
     )
 }
 
-/// Changes to a device; what is `None` stays.
+/// Changes to a device. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkChange<'a> {
-    /// Up or down.
     pub up: Option<bool>,
-    /// Octets.
+    /// In bytes.
     pub mtu: Option<u32>,
-    /// MAC.
     pub mac: Option<Mac>,
-    /// Alias.
     pub alias: Option<&'a str>,
     /// Whether the kernel makes IPv6 addresses by itself.
     pub generates_addresses: Option<bool>,
-    /// Index of the bridge that it becomes a port of; 0: of none.
+    /// Index of the bridge to join; 0 leaves the bridge.
     pub master: Option<u32>,
 }
 
-/// Changes a device.
 pub fn change_link(which: &LinkRef<'_>, change: &LinkChange<'_>) -> Request {
     let mut m = which.message();
     if let Some(up) = change.up {
@@ -218,11 +210,11 @@ pub fn move_link(which: &LinkRef<'_>, netns: BorrowedFd<'_>) -> Request {
 /// Most devices that [`delete_links`] takes: its requests must travel in one chain.
 pub const DELETE_AT_ONCE: usize = 100;
 
-/// Removes up to [`DELETE_AT_ONCE`] devices (and veths' other ends) at the price of one: the kernel waits for its readers,
-/// some 30 ms, once a request and not once a device. They are put into a group, then the group is removed; the result of
-/// request `i` is that of device `i`, the last one that of the removal.
+/// Deletes up to [`DELETE_AT_ONCE`] devices and their veth peers as one group. The kernel then waits for its readers
+/// (about 30 ms) once instead of once per device. Request `i` adds device `i` to the group; the last request deletes
+/// it.
 ///
-/// Devices are given by index: a name that does not exist would make the kernel change the whole group instead.
+/// Takes indices, because an unknown name would make the kernel change the whole group.
 pub fn delete_links(indices: &[u32]) -> Vec<Request> {
     /// A group (`ip link set group`) that nobody else uses: "netd" in ASCII.
     const DOOMED: u32 = u32::from_be_bytes(*b"netd");
@@ -242,7 +234,7 @@ pub fn delete_link(which: &LinkRef<'_>) -> Request {
     request(Message::DelLink(which.message()), 0)
 }
 
-/// Removes a device of another namespace, which is given by its number in the socket's.
+/// Deletes a device in namespace `nsid`.
 pub fn delete_link_of(nsid: i32, name: &str) -> Request {
     let mut m = LinkRef::Name(name).message();
     m.attributes.push(LinkAttribute::IfNetnsId(nsid));
@@ -290,7 +282,6 @@ pub fn add_address(a: &Address) -> Request {
     request(Message::NewAddress(m), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// Takes an address from a device.
 pub fn delete_address(a: &Address) -> Request {
     request(Message::DelAddress(address(a)), 0)
 }
@@ -300,7 +291,7 @@ fn route(r: &Route) -> RouteMessage {
     let h = &mut m.header;
     h.address_family = family(r.to.addr());
     h.destination_prefix_length = r.to.prefix_len();
-    // The attribute holds the table; the octet is for tables below 256 (RT_TABLE_COMPAT 252 otherwise).
+    // The attribute holds the table. The header's byte only fits tables below 256; others use RT_TABLE_COMPAT (252).
     h.table = u8::try_from(r.table).unwrap_or(252);
     h.protocol = RouteProtocol::from(r.protocol);
     h.kind = match r.kind {
@@ -341,7 +332,7 @@ fn route(r: &Route) -> RouteMessage {
     m
 }
 
-/// Adds a route; refused (EEXIST) where one with the same table, destination and metric exists, whosever it is.
+/// Fails with EEXIST if any route has the same table, destination and metric.
 pub fn add_route(r: &Route) -> Request {
     request(Message::NewRoute(route(r)), NLM_F_CREATE | NLM_F_EXCL)
 }
@@ -351,7 +342,6 @@ pub fn replace_route(r: &Route) -> Request {
     request(Message::NewRoute(route(r)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// Removes a route.
 pub fn delete_route(r: &Route) -> Request {
     request(Message::DelRoute(route(r)), 0)
 }
@@ -369,18 +359,16 @@ fn neighbour(n: &Neighbour) -> NeighbourMessage {
     m.attributes = vec![
         NeighbourAttribute::Destination(NeighbourAddress::from(n.address)),
         NeighbourAttribute::LinkLayerAddress(n.mac.0.to_vec()),
-        // The library's own variant writes the number of its enum; the raw form is the same octet.
+        // The library's variant writes its enum's number; the raw attribute is the same byte.
         NeighbourAttribute::Other(DefaultNla::new(NDA_PROTOCOL, vec![n.protocol])),
     ];
     m
 }
 
-/// Sets a neighbour entry.
 pub fn set_neighbour(n: &Neighbour) -> Request {
     request(Message::NewNeighbour(neighbour(n)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// Removes a neighbour entry.
 pub fn delete_neighbour(n: &Neighbour) -> Request {
     request(Message::DelNeighbour(neighbour(n)), 0)
 }
@@ -398,12 +386,11 @@ fn fdb(f: &Fdb) -> NeighbourMessage {
     m
 }
 
-/// Says where a VXLAN device sends the frames to a MAC, in the place of where it sent them until now.
+/// Adds or replaces a VXLAN FDB entry.
 pub fn set_fdb(f: &Fdb) -> Request {
     request(Message::NewNeighbour(fdb(f)), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// Removes such an entry.
 pub fn delete_fdb(f: &Fdb) -> Request {
     request(Message::DelNeighbour(fdb(f)), 0)
 }
@@ -436,7 +423,6 @@ pub fn add_rule(r: &PolicyRule) -> Request {
     request(Message::NewRule(rule(r)), NLM_F_CREATE | NLM_F_EXCL)
 }
 
-/// Removes a rule.
 pub fn delete_rule(r: &PolicyRule) -> Request {
     request(Message::DelRule(rule(r)), 0)
 }

@@ -1,7 +1,7 @@
-//! Filters at devices: clsact, flower and fw (linux/pkt_cls.h, linux/pkt_sched.h); their actions are in [`action`].
+//! tc filters: clsact, flower and fw (linux/pkt_cls.h, linux/pkt_sched.h).
 //!
-//! Only what [`overlay::Classifier`] can say is written, and only that is understood when it is read; another filter at
-//! one of netd's priorities is known by its place alone.
+//! Encodes and decodes only what [`Classifier`] can express. For any other filter at one of netd's priorities, only the
+//! position is known.
 
 use std::net::IpAddr;
 
@@ -22,12 +22,12 @@ const RTM_DELTFILTER: u16 = 45;
 const RTM_GETTFILTER: u16 = 46;
 /// `TC_H_CLSACT`: where a device has its one qdisc of this kind.
 const CLSACT: u32 = 0xffff_fff1;
-/// `TC_H_MAKE(TC_H_CLSACT, 0)`: the qdisc's own number.
+/// `TC_H_MAKE(TC_H_CLSACT, 0)`: the qdisc's handle.
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 /// `TC_H_MAKE(TC_H_CLSACT, TC_H_MIN_INGRESS)` and `..EGRESS`.
 const INGRESS: u32 = 0xffff_fff2;
 const EGRESS: u32 = 0xffff_fff3;
-/// Octets of `struct tcmsg`.
+/// Size of `struct tcmsg`.
 const TCMSG: usize = 20;
 
 const TCA_KIND: u16 = 1;
@@ -45,7 +45,7 @@ const FLOWER_IPV6_SRC: u16 = 14;
 const FLOWER_IPV6_SRC_MASK: u16 = 15;
 const FLOWER_IPV6_DST: u16 = 16;
 const FLOWER_IPV6_DST_MASK: u16 = 17;
-/// `TCA_FLOWER_FLAGS`: whether hardware has it, which is no property of ours.
+/// `TCA_FLOWER_FLAGS`: hardware offload state, which netd ignores.
 const FLOWER_FLAGS: u16 = 22;
 /// `TCA_FLOWER_IN_HW_COUNT`, likewise.
 const FLOWER_IN_HW_COUNT: u16 = 86;
@@ -95,7 +95,7 @@ fn protocol(on: &Match) -> u16 {
     }
 }
 
-/// Gives a device its hooks; refused (EEXIST) where it has them.
+/// Fails with EEXIST if the device has a clsact qdisc.
 pub fn add_clsact(index: u32) -> Request {
     let mut w = header(index, CLSACT_HANDLE, CLSACT, 0);
     w.string(TCA_KIND, "clsact");
@@ -106,8 +106,8 @@ pub fn add_clsact(index: u32) -> Request {
     }
 }
 
-/// Adds a filter; refused (EEXIST) where one that looks at the same is at its priority. `by`: the index of the device
-/// that its verdict needs ([`Verdict::device`]), else of no meaning.
+/// Adds a filter. Fails with EEXIST if its priority has one with the same match. `by` is the ifindex that the action
+/// redirects to, if it needs one.
 pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
     let handle = match c.on {
         Match::Frame { .. } | Match::Fragment => 0,
@@ -159,7 +159,7 @@ pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
     }
 }
 
-/// An address and, by the next number, its mask.
+/// Writes an address, and its mask under the next attribute number.
 fn within(o: &mut Writer, net: IpNet, v4: u16, v6: u16) {
     match net {
         IpNet::V4(n) => o.bytes(v4, &n.network().octets()).bytes(v4 + 1, &n.netmask().octets()),
@@ -167,9 +167,8 @@ fn within(o: &mut Writer, net: IpNet, v4: u16, v6: u16) {
     };
 }
 
-/// Removes a filter.
 pub fn delete(index: u32, hook: FilterHook, priority: u16, handle: u32) -> Request {
-    // No protocol: whatever the priority's is.
+    // Protocol 0 matches any protocol at this priority.
     Request {
         kind: RTM_DELTFILTER,
         flags: 0,
@@ -180,13 +179,10 @@ pub fn delete(index: u32, hook: FilterHook, priority: u16, handle: u32) -> Reque
 /// A filter at one of netd's priorities.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedFilter {
-    /// Direction.
     pub hook: FilterHook,
-    /// Priority.
     pub priority: u16,
-    /// The kernel's number for it.
     pub handle: u32,
-    /// What it is; `None`: nothing that netd makes.
+    /// `None` if netd would not create such a filter.
     pub classifier: Option<Classifier>,
 }
 
@@ -204,7 +200,6 @@ impl Rtnl {
         Ok(answers)
     }
 
-    /// Whether a device has the hooks of clsact.
     pub fn has_clsact(&mut self, index: u32) -> Result<bool, RtnlError> {
         let seen = self.tc(RTM_GETQDISC, index, 0)?;
         Ok(seen
@@ -212,7 +207,7 @@ impl Rtnl {
             .any(|a| word(&a.body, 4) == Some(index) && word(&a.body, 12) == Some(CLSACT)))
     }
 
-    /// The filters of a device at netd's priorities. `device` tells the name of the one that has an index.
+    /// A device's filters at netd's priorities. `device` resolves an ifindex to a name.
     pub fn classifiers(
         &mut self,
         index: u32,
@@ -234,7 +229,7 @@ fn word(body: &[u8], at: usize) -> Option<u32> {
 fn seen(body: &[u8], index: u32, hook: FilterHook, device: &dyn Fn(u32) -> Option<String>) -> Option<ObservedFilter> {
     let (handle, info) = (word(body, 8)?, word(body, 16)?);
     let priority = (info >> 16) as u16;
-    // A number of 0 is the priority itself.
+    // Handle 0 stands for the priority itself.
     if word(body, 4)? != index || handle == 0 || !(FIRST_PRIORITY..=LAST_PRIORITY).contains(&priority) {
         return None;
     }
@@ -255,7 +250,7 @@ fn seen(body: &[u8], index: u32, hook: FilterHook, device: &dyn Fn(u32) -> Optio
         hook,
         priority,
         handle,
-        // A filter of another protocol would look at fewer packets.
+        // A filter with another protocol would match fewer packets.
         classifier: classifier.filter(|c| info as u16 == protocol(&c.on).to_be()),
     })
 }
@@ -310,7 +305,7 @@ fn flower(options: Attrs<'_>) -> Option<Match> {
             source,
             destination,
         }),
-        // Nothing else is asked of a fragment.
+        // A fragment filter has no other conditions.
         [Some(flags), Some(mask)] => {
             let alone = mac.is_none() && source.is_none() && destination.is_none();
             (alone && flags == IS_FRAGMENT && mask == IS_FRAGMENT).then_some(Match::Fragment)
@@ -319,7 +314,7 @@ fn flower(options: Attrs<'_>) -> Option<Match> {
     }
 }
 
-/// `None`: it is there and is no address with a prefix.
+/// Returns `None` if the attribute exists but is not a valid prefix.
 fn address<const N: usize>(options: Attrs<'_>, key: u16) -> Option<Option<IpNet>>
 where
     IpAddr: From<[u8; N]>,
@@ -349,7 +344,7 @@ mod tests {
         (index == 1).then(|| "nx4097".to_owned())
     }
 
-    /// And for the veth to the host.
+    /// The loopback also stands for the veth to the host.
     fn up(index: u32) -> Option<String> {
         (index == 1).then(|| "nvup".to_owned())
     }
@@ -448,7 +443,7 @@ mod tests {
         ]
     }
 
-    /// What is written is what is read, from the messages alone: on every kernel.
+    /// Uses only the messages, so it runs on any kernel.
     #[test]
     fn a_filter_reads_as_it_was_written() {
         let to_host = Classifier {
@@ -459,7 +454,7 @@ mod tests {
         };
         for c in all().into_iter().chain([to_host]) {
             let mut body = add(7, &c, 1).body;
-            // The kernel gives a number to what had none.
+            // The kernel assigns a handle to a filter that has none.
             if !matches!(c.on, Match::Mark(_)) {
                 body[8] = 1;
             }

@@ -1,4 +1,4 @@
-//! Against the real kernel, in namespaces of our own.
+//! Tests rtnetlink on the real kernel, in private namespaces.
 
 use std::{net::IpAddr, os::fd::AsFd};
 
@@ -77,7 +77,7 @@ fn a_veth_reaches_into_another_namespace_and_says_so() {
     assert!(!far.up && far.generates_addresses);
     assert_eq!((near.lower, far.lower), (Some(far.index), Some(near.index)));
     assert_eq!(host.links().unwrap().len(), 2);
-    // Again: refused, with the kernel's reason, and what follows is carried out all the same.
+    // The duplicate fails with the kernel's message, and later requests still run.
     let results = host
         .execute(&[
             pair("nv1", mac, 1450, "eth0", &task_ns),
@@ -202,7 +202,7 @@ fn addresses_routes_neighbours_and_rules_come_back_as_they_were_given() {
             ..route("10.10.0.0/16", Some("169.254.1.1"), None, 0x6e00_1000)
         },
         route("fd00:10::/64", Some("fe80::1"), None, 0x6e00_1000),
-        // IPv4 by an IPv6 gateway, and routes that end here or nowhere.
+        // IPv4 through an IPv6 gateway, and local and unreachable routes.
         route("10.11.0.0/16", Some("fe80::1"), None, TABLE_MAIN),
         Route {
             kind: RouteKind::Local,
@@ -292,7 +292,7 @@ fn addresses_routes_neighbours_and_rules_come_back_as_they_were_given() {
         (way.link.name.as_str(), way.via, way.source, way.mtu, way.local),
         ("nv1", Some(ip("169.254.1.1")), Some(v4.addr()), 1500, false)
     );
-    // The kernel makes the local route of a new IPv6 address a little later (addrconf_dad_work): that of ::1 is there.
+    // Use ::1, because the local route of a new IPv6 address appears only later (addrconf_dad_work).
     assert!(host.way_to(v4.addr()).unwrap().local && host.way_to(ip("::1")).unwrap().local);
     assert_eq!(defaults(&mut host), ["nv1"]);
 

@@ -1,4 +1,4 @@
-//! Plain data for what rtnetlink knows: one struct a kind of object, with the fields that netd looks at.
+//! One struct per kind of rtnetlink object, with the fields that netd uses.
 
 use std::net::IpAddr;
 
@@ -12,12 +12,11 @@ pub const PROTOCOL: u8 = 110;
 /// `RT_TABLE_MAIN`.
 pub const TABLE_MAIN: u32 = 254;
 
-/// A device.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Link {
     /// Index in its namespace.
     pub index: u32,
-    /// Name, 1-15 octets.
+    /// 1-15 bytes.
     pub name: String,
     /// `veth`, `vxlan`, `bridge`, ...; `None` for hardware and `lo`.
     pub kind: Option<String>,
@@ -29,23 +28,21 @@ pub struct Link {
     pub lower: Option<u32>,
     /// The lower device (or peer) lies in another namespace; likewise the socket of a VXLAN device that was moved.
     pub lower_elsewhere: bool,
-    /// Number of that namespace in this one (`IFLA_LINK_NETNSID`).
+    /// The nsid of that namespace (`IFLA_LINK_NETNSID`).
     pub elsewhere: Option<i32>,
-    /// MAC address, where it has one of six octets.
+    /// `None` unless the hardware address has six bytes.
     pub mac: Option<Mac>,
-    /// Octets.
+    /// In bytes.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// There is a carrier: of a veth, its other end is up too (`IFF_LOWER_UP`).
+    /// `IFF_LOWER_UP`. For a veth, its peer is up too.
     pub carrier: bool,
-    /// It sends: the kernel has taken note of the carrier (`IFF_RUNNING`).
+    /// `IFF_RUNNING`: the kernel has processed the carrier, so the device can send.
     pub running: bool,
-    /// It is the loopback.
     pub loopback: bool,
     /// IPv6 addresses are made by the kernel (`addrgenmode` is not `none`).
     pub generates_addresses: bool,
-    /// Settings of a VXLAN device.
     pub vxlan: Option<Vxlan>,
 }
 
@@ -75,7 +72,6 @@ pub struct Fdb {
     pub to: IpAddr,
 }
 
-/// An address of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     /// Device.
@@ -91,10 +87,8 @@ pub struct Address {
 /// What a route does, `RTN_*` of linux/rtnetlink.h.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum RouteKind {
-    /// Sends on.
     #[default]
     Unicast,
-    /// Takes in.
     Local,
     /// Answers "unreachable". It has no device; IPv6 shows `lo`.
     Unreachable,
@@ -103,11 +97,8 @@ pub enum RouteKind {
 /// A route with one next hop.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// What it does.
     pub kind: RouteKind,
-    /// Table.
     pub table: u32,
-    /// Destination.
     pub to: IpNet,
     /// Gateway; an IPv4 route may have an IPv6 one (`RTA_VIA`).
     pub via: Option<IpAddr>,
@@ -121,7 +112,7 @@ pub struct Route {
     pub protocol: u8,
     /// Metric; IPv6 turns 0 into 1024 (`IP6_RT_PRIO_USER`).
     pub metric: u32,
-    /// MTU metric, octets.
+    /// MTU metric in bytes.
     pub mtu: Option<u32>,
 }
 
@@ -137,26 +128,23 @@ impl Route {
 pub struct Neighbour {
     /// Device.
     pub index: u32,
-    /// Address.
     pub address: IpAddr,
-    /// Its MAC.
     pub mac: Mac,
     /// Never expires.
     pub permanent: bool,
-    /// Who made it (`NDA_PROTOCOL`), 0: not told.
+    /// The owner mark (`NDA_PROTOCOL`); 0 if unset.
     pub protocol: u8,
 }
 
-/// A policy rule: packets that match look into a table.
+/// A policy rule: matching packets use `table`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
-    /// Source; a prefix of no bits: any of the family.
+    /// Source prefix; length 0 matches the whole family.
     pub from: IpNet,
     /// Mark and mask (`FRA_FWMARK`, `FRA_FWMASK`); a mask of 0: any.
     pub mark: (u32, u32),
     /// Only packets of the namespace itself (`iif lo`).
     pub own: bool,
-    /// Table.
     pub table: u32,
     /// Place among the rules; lower comes first.
     pub priority: u32,
@@ -167,13 +155,12 @@ pub struct PolicyRule {
 /// Where the kernel would send a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteLookup {
-    /// Device.
     pub link: Link,
     /// Gateway, `None`: on the link.
     pub via: Option<IpAddr>,
     /// Source address that it would choose.
     pub source: Option<IpAddr>,
-    /// Largest IP packet, octets: a learned path MTU or the route's, else the device's.
+    /// Largest IP packet in bytes: the learned path MTU or the route's, else the device's.
     pub mtu: u32,
     /// The destination is this host.
     pub local: bool,

@@ -1,4 +1,4 @@
-//! Which ports are listened on, and by whom (`NETLINK_SOCK_DIAG`, linux/inet_diag.h).
+//! Lists the ports in use and the processes that hold them (`NETLINK_SOCK_DIAG`, linux/inet_diag.h).
 
 mod sctp;
 
@@ -20,26 +20,25 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const LISTEN: u32 = 1 << 10;
 /// `TCP_CLOSE`: a UDP socket that is bound and not connected.
 const UNCONNECTED: u32 = 1 << 7;
-/// `TCP_ESTABLISHED`; of UDP: connected.
+/// `TCP_ESTABLISHED`; for UDP, a connected socket.
 const ESTABLISHED: u32 = 1 << 1;
-/// `TCP_ESTABLISHED`, `TCP_SYN_SENT`, `TCP_SYN_RECV`, `TCP_CLOSE_WAIT`. What only waits to be forgotten does not count.
+/// `TCP_ESTABLISHED`, `TCP_SYN_SENT`, `TCP_SYN_RECV`, `TCP_CLOSE_WAIT`. Sockets that only wait to expire do not count.
 const LIVING: u32 = ESTABLISHED | 1 << 2 | 1 << 3 | 1 << 8;
-/// Octets of `struct inet_diag_msg`.
+/// Size of `struct inet_diag_msg`.
 const MESSAGE: usize = 72;
 
-/// TCP connections that would be cut if their process ended now: `TCP_ESTABLISHED`, `TCP_SYN_RECV`, `TCP_FIN_WAIT1`,
-/// `TCP_CLOSE_WAIT`, `TCP_LAST_ACK`, `TCP_CLOSING`. In the others the near end has said all, and the far end has it.
+/// TCP states in which ending the process would cut a connection: `TCP_ESTABLISHED`, `TCP_SYN_RECV`, `TCP_FIN_WAIT1`,
+/// `TCP_CLOSE_WAIT`, `TCP_LAST_ACK`, `TCP_CLOSING`. In the others, the peer has received all data.
 const UNDER_WAY: u32 = ESTABLISHED | 1 << 3 | 1 << 4 | 1 << 8 | 1 << 9 | 1 << 11;
 
 /// The sockets could not be listed.
 #[derive(Debug, thiserror::Error)]
 pub enum SockDiagError {
-    /// The kernel lacks it.
+    /// The kernel lacks sock_diag for this protocol.
     #[error("the kernel cannot list {proto} sockets; hint: a kernel with {option}")]
     Missing {
-        /// Which.
         proto: Proto,
-        /// What it was built without.
+        /// The missing kernel configuration option.
         option: &'static str,
     },
     /// The exchange failed.
@@ -47,14 +46,12 @@ pub enum SockDiagError {
     Netlink(#[from] NetlinkError),
 }
 
-/// A socket that waits for others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Listener {
-    /// Protocol.
     pub proto: Proto,
-    /// Where; the unspecified address: all of the family, and an unspecified IPv6 one mostly takes IPv4 too.
+    /// The local address. An unspecified IPv6 address usually accepts IPv4 too.
     pub at: SocketAddr,
-    /// Inode of the socket, 0: none (a request in the kernel).
+    /// The socket's inode; 0 for a pending connection request.
     pub inode: u32,
 }
 
@@ -109,15 +106,15 @@ fn dump(socket: &mut Socket, proto: Proto, states: u32, mut take: impl FnMut(&[u
     Ok(())
 }
 
-/// Connections (TCP, SCTP) of the calling thread's namespace whose near end is one of `ports` and that have more to say;
-/// those within the namespace are not counted.
+/// Counts unfinished TCP and SCTP connections on the local `ports` in the calling thread's namespace. Excludes those
+/// with both ends inside it.
 pub fn connections(ports: &BTreeSet<(Proto, u16)>) -> Result<usize, SockDiagError> {
     let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
     let mut ends = Vec::new();
     dump(&mut socket, Proto::Tcp, UNDER_WAY, |body| {
         ends.extend(parse(Proto::Tcp, body).and_then(|near| Some((near.at, far(body)?))));
     })?;
-    // Both ends of a connection within the namespace are in the list; of an address mapped into IPv6 too.
+    // A connection within the namespace lists both ends, possibly with IPv4-mapped addresses.
     let plain = |a: SocketAddr| SocketAddr::new(a.ip().to_canonical(), a.port());
     let near: BTreeSet<SocketAddr> = ends.iter().map(|(near, _)| plain(*near)).collect();
     let from_outside = ends
@@ -133,7 +130,7 @@ fn associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
     all.iter().filter(of).count()
 }
 
-/// The ports among them: what an endpoint offers (run in its namespace).
+/// The ports of [`listeners`]. Call it in an endpoint's namespace.
 pub fn listening_ports() -> Result<BTreeSet<(Proto, u16)>, SockDiagError> {
     let usable = |l: &Listener| !l.at.ip().is_loopback();
     Ok(listeners()?
@@ -143,7 +140,7 @@ pub fn listening_ports() -> Result<BTreeSet<(Proto, u16)>, SockDiagError> {
         .collect())
 }
 
-/// The far end in the same message.
+/// The remote address in `struct inet_diag_msg`.
 fn far(body: &[u8]) -> Option<SocketAddr> {
     let port = u16::from_be_bytes(*body.get(6..)?.first_chunk()?);
     let address: &[u8; 16] = body.get(24..)?.first_chunk()?;
@@ -172,12 +169,12 @@ fn parse(proto: Proto, body: &[u8]) -> Option<Listener> {
     })
 }
 
-/// Who holds a port.
+/// A socket that holds a port, and its process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// Where it listens.
     pub at: SocketAddr,
-    /// Process; `None`: not to be found (of another pid namespace, or in the kernel).
+    /// `None` for a kernel socket, or a process in another pid namespace.
     pub pid: Option<u32>,
     /// Its name (`/proc/<pid>/comm`, at most 15 characters).
     pub command: Option<String>,
@@ -194,9 +191,8 @@ impl std::fmt::Display for Holder {
     }
 }
 
-/// Who uses a port in the calling thread's namespace, as a listener or as the near end of a living connection: its packets
-/// would be taken for a published port's. Looking for processes costs one directory each, so it is done
-/// only when something does.
+/// The listeners and live connections on a local port in the calling thread's namespace. Publishing the port would
+/// capture their packets. Scans /proc for their processes only if there are any.
 pub fn holders(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
     named(users()?, proto, port)
 }
@@ -206,8 +202,8 @@ pub fn ports_in_use() -> Result<BTreeSet<u16>, SockDiagError> {
     Ok(users()?.into_iter().map(|l| l.at.port()).collect())
 }
 
-/// Who listens on a port (TCP, SCTP), or is bound to it without being connected (UDP; a socket of the kernel's, such as a VXLAN
-/// device's, has no process).
+/// The listening (TCP, SCTP) or bound but unconnected (UDP) sockets on a port. Kernel sockets, such as VXLAN's, have no
+/// process.
 pub fn listening(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
     named(listeners()?, proto, port)
 }

@@ -1,5 +1,5 @@
-//! SCTP sockets, from `/proc/net/sctp`: it is there when the module is, and asking does not load it, as `NETLINK_SOCK_DIAG`
-//! would on every host (net/sctp/proc.c).
+//! Reads SCTP sockets from `/proc/net/sctp` (net/sctp/proc.c). `NETLINK_SOCK_DIAG` would load the SCTP module on every
+//! host.
 
 use std::{
     fs,
@@ -15,7 +15,6 @@ const LISTENING: u32 = 10;
 /// `SCTP_STATE_ESTABLISHED`, and the one after it, in which data may still be under way.
 const LIVING: std::ops::RangeInclusive<u32> = 3..=4;
 
-/// An association.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Association {
     pub(super) port: u16,

@@ -1,4 +1,4 @@
-//! Settings below `/proc/sys`, of the calling thread's network namespace (net/ is looked up for each open anew).
+//! Reads and writes sysctls. Keys below `net/` resolve in the calling thread's network namespace on each open.
 
 use std::{fs, io, path::PathBuf};
 
@@ -10,18 +10,12 @@ pub enum SysctlError {
     Key(String),
     /// The kernel does not have it.
     #[error("the kernel has no setting {key}; hint: check that the device exists, and CONFIG_SYSCTL and CONFIG_IPV6")]
-    Absent {
-        /// Key.
-        key: String,
-    },
+    Absent { key: String },
     /// Reading or writing failed.
     #[error("cannot {doing} {key}; hint: run as root, with /proc/sys writable")]
     Io {
-        /// Verb.
         doing: &'static str,
-        /// Key.
         key: String,
-        /// Cause.
         #[source]
         source: io::Error,
     },
@@ -43,7 +37,7 @@ fn failed(doing: &'static str, key: &str, source: io::Error) -> SysctlError {
     }
 }
 
-/// Value of a setting, without the line's end. `Ok(None)`: the kernel does not have it.
+/// The value without its newline, or `None` if the kernel lacks the key.
 pub fn read(key: &str) -> Result<Option<String>, SysctlError> {
     match fs::read_to_string(path(key)?).map_err(|e| failed("read", key, e)) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
@@ -52,7 +46,7 @@ pub fn read(key: &str) -> Result<Option<String>, SysctlError> {
     }
 }
 
-/// Makes a setting have a value. `Ok(false)`: it had it, nothing was written.
+/// Writes the value only if it differs. Returns whether it did.
 pub fn set(key: &str, value: &str) -> Result<bool, SysctlError> {
     let path = path(key)?;
     let now = fs::read_to_string(&path).map_err(|e| failed("read", key, e))?;

@@ -1,7 +1,6 @@
-//! Whether the host transforms packets by policy (`NETLINK_XFRM`, linux/xfrm.h): IPsec, whichever daemon keeps it.
+//! Detects IPsec policies on the host (`NETLINK_XFRM`, linux/xfrm.h). Never writes them.
 //!
-//! Nothing is ever written here. The data path asks because packets that its programs send and take by themselves pass
-//! by those policies.
+//! The eBPF data path must know, because packets that it encapsulates itself would bypass those policies.
 
 #[cfg(test)]
 mod tests;
@@ -13,17 +12,17 @@ use crate::netlink::{NetlinkError, Request, Socket};
 
 /// `XFRM_MSG_GETPOLICY`.
 const GET_POLICY: u16 = 0x15;
-/// Octets of `struct xfrm_userpolicy_id`; zeros: every policy.
+/// Size of `struct xfrm_userpolicy_id`. All zeros selects every policy.
 const POLICY_ID: usize = 64;
 /// `XFRMNLGRP_POLICY`.
 const POLICIES: u32 = 4;
 
-/// The policies could not be asked for.
+/// The policies could not be read.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the host's IPsec policies")]
 pub struct XfrmError(#[from] NetlinkError);
 
-/// Opens the socket; `None`: this kernel knows no transformations.
+/// Returns `None` if the kernel has no XFRM.
 fn open() -> Result<Option<Socket>, NetlinkError> {
     match Socket::open(NETLINK_XFRM) {
         Ok(s) => Ok(Some(s)),
@@ -35,9 +34,6 @@ fn open() -> Result<Option<Socket>, NetlinkError> {
 }
 
 /// Whether the calling thread's namespace has any policy.
-///
-/// # Errors
-/// The kernel knows policies and does not tell them.
 pub fn has_policies() -> Result<bool, XfrmError> {
     let Some(mut socket) = open()? else { return Ok(false) };
     let policies = socket.dump(&Request {
@@ -52,10 +48,7 @@ pub fn has_policies() -> Result<bool, XfrmError> {
 pub struct Events(Socket);
 
 impl Events {
-    /// Subscribes in the calling thread's namespace. `None`: this kernel knows no transformations, nothing will come.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Subscribes in the calling thread's namespace. Returns `None` if the kernel has no XFRM.
     pub fn open() -> Result<Option<Self>, XfrmError> {
         let Some(mut socket) = open()? else { return Ok(None) };
         socket.join(POLICIES)?;
@@ -63,10 +56,7 @@ impl Events {
         Ok(Some(Events(socket)))
     }
 
-    /// Waits until policies have changed.
-    ///
-    /// # Errors
-    /// The socket is broken: nothing more will come.
+    /// Blocks until policies change. After an error, no more events come.
     pub fn wait(&mut self) -> Result<(), XfrmError> {
         match self.0.receive(MsgFlags::empty(), |_, _| Ok(())) {
             // Lost events are a change too.

@@ -1,4 +1,4 @@
-//! One module per data path: from [`crate::Wanted`] to what that data path is told.
+//! One module per data path, each lowering a `DesiredMesh` to its kernel objects.
 
 pub mod ebpf;
 pub mod ipvs;

@@ -1,4 +1,4 @@
-//! What people say of nodes: whether they are given tasks, how many, and labels.
+//! `netctl node update | label | drain | pause | activate`: availability, task limits and labels.
 
 use std::collections::BTreeMap;
 
@@ -32,19 +32,19 @@ pub(crate) fn word(text: &str) -> Result<Availability, String> {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Update {
-    /// Ids (@2) or host names.
+    /// Node ids (@2) or host names.
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// active: it is given tasks; pause: no new ones; drain: none, what runs moves.
+    /// Whether the nodes get tasks: active (yes), pause (no new ones) or drain (none; running tasks move away).
     #[arg(long, value_parser = word)]
     availability: Option<Availability>,
-    /// Most tasks that may be placed on it; 0: no limit.
+    /// Maximum number of tasks on each node; 0: no limit.
     #[arg(long, value_name = "N")]
     max_tasks: Option<u32>,
     /// Label to set; may be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     label_add: Vec<String>,
-    /// Label to take away; may be repeated.
+    /// Label to remove; may be repeated.
     #[arg(long, value_name = "NAME")]
     label_rm: Vec<String>,
     #[command(flatten)]
@@ -53,9 +53,9 @@ pub(crate) struct Update {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Labels {
-    /// Id (@2) or host name.
+    /// Node id (@2) or host name.
     node: String,
-    /// zone=a sets a label, zone- takes it away.
+    /// Labels to change: zone=a sets one, zone- removes it.
     #[arg(required = true, value_name = "NAME=VALUE|NAME-")]
     labels: Vec<String>,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub(crate) struct Labels {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Nodes {
-    /// Ids (@2) or host names.
+    /// Node ids (@2) or host names.
     #[arg(required = true)]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -142,7 +142,7 @@ pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -
     make(cx, &args.nodes, &change, &args.wait).await
 }
 
-/// All are asked for before any is waited for: what is drained goes to none that is drained after it.
+/// Sends all changes before waiting, so that tasks do not settle on a node that is drained next.
 async fn make(cx: &Context, nodes: &[String], change: &NodeChange, args: &WaitArgs) -> Run {
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in nodes {
@@ -168,7 +168,7 @@ async fn make(cx: &Context, nodes: &[String], change: &NodeChange, args: &WaitAr
     Ok(())
 }
 
-/// Waits until the nodes have no task; as long as they get fewer, there is time.
+/// Waits until the nodes have no tasks. The timeout restarts whenever the count falls.
 async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut Progress) -> Result<(), ApiError> {
     let mut poller = Poller::new(args.timeout);
     let mut fewest = u32::MAX;
@@ -219,7 +219,7 @@ async fn empty(cx: &Context, nodes: &[String], args: &WaitArgs, progress: &mut P
     }
 }
 
-/// Why tasks may have no other place.
+/// Reasons why tasks cannot be placed elsewhere.
 async fn homeless(cx: &Context) -> Vec<String> {
     let services: Vec<ServiceView> = cx.client.get("/v1/services").await.unwrap_or_default();
     let told = services.iter();

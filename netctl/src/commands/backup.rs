@@ -1,4 +1,4 @@
-//! `netctl cluster backup | restore`, and a new beginning from one survivor.
+//! `netctl cluster backup | restore`, and recovery from one surviving manager.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -23,23 +23,23 @@ use crate::{
 
 /// Variable that holds the passphrase.
 const PASSPHRASE: &str = "NETD_BACKUP_PASSPHRASE";
-/// Longest key file, octets.
+/// Maximum size of a key file, in bytes.
 const MAX_KEY: u64 = 64 << 10;
 
-/// What a backup is sealed with.
+/// The key or passphrase that encrypts a backup.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Secret {
-    /// File whose octets are the key, e.g. 32 random ones.
+    /// File whose content is the encryption key, e.g. 32 random bytes.
     #[arg(long, value_name = "FILE", conflicts_with = "passphrase_file")]
     key_file: Option<PathBuf>,
-    /// File whose first line is the passphrase; - is standard input. Without it: the variable NETD_BACKUP_PASSPHRASE.
+    /// File whose first line is the passphrase, or - for standard input; default: the variable NETD_BACKUP_PASSPHRASE.
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct BackupArgs {
-    /// File to write; it must not be there yet.
+    /// Backup file to create; it must not exist.
     file: PathBuf,
     #[command(flatten)]
     secret: Secret,
@@ -54,10 +54,10 @@ pub(crate) struct RestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     secret: Secret,
-    /// Address that the others reach this node by; needed where it has several.
+    /// Address at which other nodes reach this one; required if the host has several.
     #[arg(long, value_name = "IP[:PORT]")]
     advertise_addr: Option<String>,
-    /// Also if a manager of that cluster answers. Two clusters then claim the same nodes.
+    /// Restore even if a manager of that cluster still answers. Two clusters then claim the same nodes.
     #[arg(long)]
     force: bool,
     /// How long to wait for netd.
@@ -74,7 +74,7 @@ fn failed(what: &str, path: &Path, e: &io::Error) -> ApiError {
 }
 
 impl Secret {
-    /// Base64.
+    /// Returns the secret in Base64.
     fn read(&self) -> Result<String, ApiError> {
         if let Some(path) = &self.key_file {
             let mut key = Vec::new();
@@ -135,7 +135,7 @@ fn decode(text: &str) -> Result<Vec<u8>, ApiError> {
         .map_err(|e| ApiError::new(Code::Internal, format!("netd's answer is not valid base64: {e}"), ""))
 }
 
-/// Whole or not at all, and for its owner alone.
+/// Writes the file atomically, readable only by its owner.
 fn write(path: &Path, octets: &[u8]) -> io::Result<()> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".new");

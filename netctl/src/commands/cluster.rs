@@ -17,12 +17,13 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a cluster with this node as its manager.
+    /// Create a cluster with this node as its first manager.
     #[command(
         after_help = "Example:\n  netctl cluster init --advertise-addr 198.51.100.1\n\nPrints the command that the other nodes join with. When most managers are lost for good, one that is\nleft goes on alone with all that it knows: netctl cluster init --force-new"
     )]
     Init {
-        /// Begin the cluster that this manager is in anew, with this manager alone: for when most managers are lost for good.
+        /// Recover the cluster with this node as its only manager. Use this when the majority of managers is
+        /// permanently lost.
         #[arg(long, conflicts_with_all = ["advertise_addr", "default_addr_pool", "default_addr_pool_mask_length", "set"])]
         force_new: bool,
         #[command(flatten)]
@@ -30,56 +31,56 @@ pub(crate) enum Verb {
         /// UDP port of VXLAN on all nodes; default: 4789.
         #[arg(long, value_name = "PORT")]
         data_path_port: Option<u16>,
-        /// Pool that networks without a subnet are cut from; default: 10.64.0.0/11.
+        /// Address pool for networks created without --subnet; default: 10.64.0.0/11.
         #[arg(long, value_name = "CIDR", alias = "default-pool")]
         default_addr_pool: Option<Ipv4Net>,
-        /// Prefix length of what is cut from it; default: 16.
+        /// Prefix length of the subnets taken from the pool; default: 16.
         #[arg(long, value_name = "LENGTH")]
         default_addr_pool_mask_length: Option<u8>,
-        /// Seal managers' keys on disk; after a restart a manager asks for the key that is printed here.
+        /// Encrypt the managers' keys on disk. A restarted manager then needs the unlock key that this command prints.
         #[arg(long)]
         autolock: bool,
-        /// A setting that the cluster begins with, as netctl cluster update takes it; may be repeated.
+        /// Initial cluster setting, as for netctl cluster update; may be repeated.
         #[arg(long, value_name = "KEY=VALUE", value_parser = settings::pair)]
         set: Vec<(String, String)>,
         /// How long to wait for netd.
         #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// Make this node a member of a cluster.
+    /// Join this node to a cluster.
     #[command(
         after_help = "Example:\n  netctl cluster join TOKEN 198.51.100.1:2377\n  netctl cluster join TOKEN --discover etcd://198.51.100.9/production\n\nA manager prints the token: netctl cluster token worker. It pins the cluster's CA:\nnothing secret is sent before the manager has proved that it holds it."
     )]
     Join {
-        /// Token, from netctl cluster token worker; - reads it from standard input.
+        /// Join token, from netctl cluster token worker; - reads it from standard input.
         token: String,
-        /// A manager.
+        /// Address of a manager.
         #[arg(value_name = "HOST[:PORT]", conflicts_with = "discover")]
         addr: Option<String>,
-        /// Where managers can be found: nodes://a,10.0.0.[1:9], file:///path, dns://name, token://host/TOKEN,
-        /// etcd://host/path, consul://host/path or zk://host/path. Each that is found is tried.
+        /// Find the managers in a registry and try each one: nodes://a,10.0.0.[1:9], file:///path, dns://name,
+        /// token://host/TOKEN, etcd://host/path, consul://host/path or zk://host/path.
         #[arg(long, value_name = "URL")]
         discover: Option<String>,
         #[command(flatten)]
         addresses: AddressArgs,
-        /// Whether it is given tasks from the beginning: active, pause or drain; a node that is known keeps what it has.
+        /// Initial availability: active, pause or drain. A node that the cluster already knows keeps its own.
         #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::word)]
         availability: Availability,
         /// How long to wait for the manager.
         #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// Take this node out of its cluster; its tasks are stopped and placed elsewhere.
+    /// Leave the cluster; this node's tasks are stopped and placed elsewhere.
     #[command(after_help = "Example:\n  netctl cluster leave")]
     Leave {
-        /// Also when this is the last manager, or when managers cannot be told.
+        /// Leave even if this is the last manager, or the managers are unreachable.
         #[arg(long)]
         force: bool,
         /// How long to wait for netd.
         #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// List the members with their part in gossip and log.
+    /// List the members with their state in gossip and Raft.
     #[command(after_help = "Example:\n  netctl cluster members --filter role=manager")]
     Members(ListArgs),
     /// Print the token that new nodes join with.
@@ -87,17 +88,17 @@ pub(crate) enum Verb {
         after_help = "Example:\n  netctl cluster token worker\n  netctl cluster token worker -q     the token alone\n  netctl cluster token manager --rotate"
     )]
     Token(identity::Token),
-    /// Hand the lead over to another manager.
+    /// Transfer leadership to another manager.
     #[command(
         after_help = "Example:\n  netctl cluster transfer n2\n\nA manager that is stopped or leaves does so by itself."
     )]
     Transfer(managers::TransferArgs),
-    /// Write all that the managers know, keys included, into a sealed file.
+    /// Write the cluster's state, including its keys, to an encrypted file.
     #[command(
         after_help = "Example:\n  head -c 32 /dev/urandom > backup.key\n  netctl cluster backup cluster.netd --key-file backup.key"
     )]
     Backup(backup::BackupArgs),
-    /// Make a cluster of this node alone from such a file; its nodes come back by themselves.
+    /// Restore a cluster from a backup, with this node as its only manager; the other nodes reconnect automatically.
     #[command(
         after_help = "Example:\n  netctl cluster restore cluster.netd --key-file backup.key\n\nThis node must be in no cluster, and best has the address of a former manager: there the nodes look for one."
     )]
@@ -107,46 +108,48 @@ pub(crate) enum Verb {
         after_help = "Example:\n  netctl cluster inspect\n  netctl cluster inspect -o wide     ranges and what each setting does"
     )]
     Inspect(ListArgs),
-    /// Change settings of the cluster, on all nodes, live.
+    /// Change cluster settings on all nodes, without a restart.
     #[command(
         after_help = "Example:\n  netctl cluster update cert-expiry=720h node-grace=30s\n\nAll of them are changed, or none. Keys and their ranges: netctl cluster inspect -o wide"
     )]
     Update(settings::Update),
-    /// The cluster's CA: look at it, change it.
+    /// Show or rotate the cluster's certificate authority (CA).
     #[command(subcommand)]
     Ca(identity::Ca),
-    /// Open this manager after a restart, where autolock is on; the key is read from standard input.
+    /// Unlock this manager after a restart with autolock on; reads the key from standard input.
     #[command(
         after_help = "Example:\n  netctl cluster unlock              asks for the key\n  netctl cluster unlock < FILE\n\nUntil then what this node forwards and answers goes on as it was last known."
     )]
     Unlock,
-    /// Print the key that opens managers after a restart.
+    /// Print the key that unlocks managers after a restart.
     #[command(
         after_help = "Example:\n  netctl cluster unlock-key\n  netctl cluster unlock-key --rotate\n\nTo get one: netctl cluster update autolock=true"
     )]
     UnlockKey(identity::UnlockKey),
-    /// Prove this node anew by a token, when it was away for too long to come back by itself. Its tasks stay.
+    /// Renew this node's certificate with a join token, if it was offline too long to renew automatically. Its tasks
+    /// keep running.
     #[command(after_help = "Example:\n  netctl cluster renew TOKEN 198.51.100.1:2377")]
     Renew(identity::Renew),
 }
 
-/// Where a node is: options of init and join.
+/// Address options of init and join.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddressArgs {
-    /// Address that the others reach this node by, or its device; needed where it has several. It may be one that only
-    /// the others see (NAT). Without it, it follows the host's address.
+    /// Address or interface at which other nodes reach this one; required if the host has several. Behind NAT, give the
+    /// external address. By default the node follows changes of the host's address.
     #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
     advertise_addr: Option<String>,
-    /// Where the managers' RPC listens; default: 0.0.0.0:2377, or [cluster] listen.
+    /// Listen address for manager RPC; default: 0.0.0.0:2377, or [cluster] listen.
     #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
     listen_addr: Option<String>,
-    /// Where the others send VXLAN to: IPv4, with IPVS also IPv6; default: the advertised address.
+    /// Address at which this node receives VXLAN traffic (IPv6 needs the IPVS data path); default: the advertised
+    /// address.
     #[arg(long, value_name = "ADDR|DEVICE")]
     data_path_addr: Option<String>,
     /// TCP and UDP port of gossip; default: 7946, or [cluster] gossip_port.
     #[arg(long, value_name = "PORT")]
     gossip_port: Option<u16>,
-    /// Registry that this node is announced in while it is a manager: etcd://, consul:// or zk://, with ?ttl=30s.
+    /// Announce this node in a registry while it is a manager: etcd://, consul:// or zk://, optionally with ?ttl=30s.
     #[arg(long, value_name = "URL")]
     announce: Option<String>,
 }
@@ -156,7 +159,7 @@ pub(crate) struct AddressArgs {
     after_help = "Example:\n  netctl discover etcd://198.51.100.9/production\n  netctl discover nodes://10.0.0.[1:9]:2377"
 )]
 pub(crate) struct Discovery {
-    /// As for netctl cluster join --discover.
+    /// Registry URL, as for netctl cluster join --discover.
     url: String,
     #[command(flatten)]
     list: ListArgs,

@@ -5,10 +5,10 @@ use model::{ApiError, Code};
 
 use crate::Run;
 
-/// The variable by which a shell asks.
+/// The shell sets this variable to request completions.
 pub(crate) const ASKED: &str = "NETCTL_COMPLETE";
 
-/// Prints what makes a shell ask.
+/// Prints the script that registers completion with a shell.
 pub(crate) fn script(shell: clap_complete::Shell) -> Run {
     let fault = |why: String| ApiError::new(Code::Internal, why, "");
     let shells = Shells::builtins();

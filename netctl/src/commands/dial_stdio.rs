@@ -1,4 +1,4 @@
-//! `netctl dial-stdio`: the far end of `--socket ssh://host`.
+//! `netctl dial-stdio`: the remote end of `--socket ssh://host`.
 
 use model::{ApiError, Code, client::Target};
 use tokio::{
@@ -29,7 +29,7 @@ pub(crate) async fn run(cx: &Context) -> Run {
     let stream = UnixStream::connect(path).await.map_err(failed)?;
     let (mut from, mut to) = stream.into_split();
     let up = tokio::spawn(async move {
-        // The end of the input is the end of the request, not of the answer.
+        // EOF on stdin ends the request; the response may still follow.
         let _ = copy(&mut stdin(), &mut to).await;
         let _ = to.shutdown().await;
     });

@@ -1,4 +1,4 @@
-//! `netctl endpoint ...`: what is attached on this node.
+//! `netctl endpoint ...`: namespaces attached on this node.
 
 use std::path::PathBuf;
 
@@ -27,16 +27,16 @@ pub(crate) enum Verb {
         after_help = "Example:\n  netctl endpoint ls --filter network=app"
     )]
     Ls(ListArgs),
-    /// Show all about an endpoint of this node, as JSON.
+    /// Show the details of an endpoint on this node, as JSON.
     #[command(after_help = "Example:\n  netctl endpoint inspect web.1")]
     Inspect {
-        /// Id.
+        /// Endpoint id.
         id: EndpointId,
     },
-    /// Detach a namespace; the namespace itself stays unless netd made it.
+    /// Detach a namespace; it is deleted only if netd created it.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl endpoint rm db")]
     Rm {
-        /// Id.
+        /// Endpoint id.
         id: EndpointId,
     },
 }
@@ -47,11 +47,11 @@ pub(crate) struct Add {
     id: Option<EndpointId>,
     #[command(flatten)]
     target: Target,
-    /// Network to attach to; may be repeated: the first one has the default route, and on each further one the
-    /// namespace has an endpoint ID.NETWORK.
+    /// Network to attach to; may be repeated. The first provides the default route; each further one adds an endpoint
+    /// named ID.NETWORK.
     #[arg(long = "network", required = true, value_name = "NAME")]
     networks: Vec<Name>,
-    /// Service whose backend it becomes.
+    /// Add the endpoint to this service as a backend.
     #[arg(long, value_name = "NAME")]
     service: Option<Name>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct Target {
     /// Path of the namespace, e.g. /run/netns/db.
     #[arg(long, value_name = "PATH")]
     netns: Option<PathBuf>,
-    /// A process in the namespace.
+    /// Attach the network namespace of this process.
     #[arg(long, value_name = "PID")]
     pid: Option<u32>,
 }
@@ -86,7 +86,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             cx.out.one(id.as_str(), &view)
         }
         Verb::Rm { id } => {
-            // netd answers alike when there is none, for orchestrators that repeat themselves; a person wants to know.
+            // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
             let path = format!("/v1/endpoints/{id}");
             let _: serde::de::IgnoredAny = cx.client.get(&path).await?;
             let answer: serde_json::Value = cx.client.delete(&path).await?;
@@ -124,7 +124,7 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
     Ok((id, body))
 }
 
-/// netd has another working folder than the user.
+/// netd's working directory differs from the user's.
 fn absolute(path: PathBuf) -> Result<String, ApiError> {
     let bad = |why: String| {
         ApiError::new(
@@ -158,7 +158,6 @@ fn addresses(e: &EndpointView) -> String {
     v4.into_iter().chain(v6).collect::<Vec<_>>().join(",")
 }
 
-/// A life stage in words.
 pub(crate) fn state_cell(state: EndpointState) -> Cell {
     match state {
         EndpointState::Starting => Cell::toned("starting", Tone::Warn),

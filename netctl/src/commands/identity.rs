@@ -1,4 +1,4 @@
-//! `netctl cluster token | ca | unlock | unlock-key | renew`: what proves who a node is.
+//! `netctl cluster token | ca | unlock | unlock-key | renew`: tokens, certificates and keys.
 
 use std::{
     io::{self, BufRead, IsTerminal, Read},
@@ -25,19 +25,18 @@ use crate::{
     progress::Progress,
 };
 
-/// Between two looks at a change of the CA.
+/// Poll interval during a CA rotation.
 const LOOK: Duration = Duration::from_millis(200);
-/// How a token begins.
 const TOKEN_PREFIX: &str = "NETD1-";
-/// Longest certificate that is read from a file, octets.
+/// Maximum size of a certificate file, in bytes.
 const MAX_PEM: u64 = 64 << 10;
 
 #[derive(Debug, Args)]
 pub(crate) struct Token {
-    /// What the new node becomes.
+    /// Role of the nodes that join with this token.
     #[arg(value_enum)]
     role: TokenRole,
-    /// Make the old token worthless first.
+    /// Revoke the current token and print a new one.
     #[arg(long)]
     rotate: bool,
 }
@@ -46,21 +45,21 @@ pub(crate) struct Token {
 enum TokenRole {
     /// Runs tasks.
     Worker,
-    /// Votes on the log.
+    /// Also stores the cluster's state and votes in Raft.
     Manager,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ca {
-    /// Show the CA, the gossip keys and how a change of them stands.
+    /// Show the CA, the gossip keys and the progress of any rotation.
     #[command(after_help = "Example:\n  netctl cluster ca show")]
     Show,
-    /// Change the CA without an outage: all nodes trust both, all renew, the old one is dropped.
+    /// Replace the CA without downtime: nodes trust both CAs, renew their certificates, then drop the old CA.
     #[command(
         after_help = "Example:\n  netctl cluster ca rotate\n  netctl cluster ca rotate --ca-cert root.pem     its key is an external signer's (external-ca)\n\nTokens change with it. A node that is away meanwhile comes back by itself; if it was away for two changes:\n  netctl cluster renew TOKEN ADDR, on that node."
     )]
     Rotate {
-        /// Certificate of a CA whose key the external signer has; without it managers make a new CA.
+        /// Certificate of the new CA, whose key an external signer holds; by default the managers generate a CA.
         #[arg(long, value_name = "FILE")]
         ca_cert: Option<PathBuf>,
         #[command(flatten)]
@@ -70,9 +69,9 @@ pub(crate) enum Ca {
 
 #[derive(Debug, Args)]
 pub(crate) struct Renew {
-    /// Token of this node's role, from netctl cluster token; - reads it from standard input.
+    /// Join token for this node's role, from netctl cluster token; - reads it from standard input.
     token: String,
-    /// A manager.
+    /// Address of a manager.
     #[arg(value_name = "IP[:PORT]")]
     addr: String,
     /// How long to wait for the manager.
@@ -82,7 +81,7 @@ pub(crate) struct Renew {
 
 #[derive(Debug, Args)]
 pub(crate) struct UnlockKey {
-    /// Make another one: the old key is worth nothing on managers that are up.
+    /// Generate a new key; the old one stops working on managers that are up.
     #[arg(long)]
     rotate: bool,
 }
@@ -195,7 +194,7 @@ fn shown(v: &CustodyView) -> String {
     text
 }
 
-/// How a change of the CA stands, if one is under way.
+/// The progress of a CA rotation, if one is running.
 pub(crate) fn change_line(v: &CustodyView) -> Option<String> {
     let phase = match v.ca.phase.as_deref()? {
         "trust" => "nodes learn to trust the new CA",
@@ -256,7 +255,7 @@ pub(crate) async fn unlock_key(cx: &Context, args: UnlockKey) -> Run {
     cx.out.done(&sentence, &answer.key, &answer)
 }
 
-/// A token as it was typed; `-`: from standard input, so that it is not seen in the list of processes.
+/// For `-`, reads the token from standard input, which keeps it out of the process list.
 pub(crate) fn typed_token(text: String) -> Result<String, ApiError> {
     match text.as_str() {
         "-" => secret("token: ", "netctl cluster join - ADDR < FILE"),
@@ -264,8 +263,7 @@ pub(crate) fn typed_token(text: String) -> Result<String, ApiError> {
     }
 }
 
-/// Token and address, whichever was typed first; one text may hold both, as in a `netctl cluster join` command that was
-/// copied whole.
+/// Accepts token and address in either order. One argument may hold both, as in a pasted `netctl cluster join` command.
 pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String, Option<String>) {
     let is_token = |text: &str| text.to_ascii_uppercase().contains(TOKEN_PREFIX);
     match addr {
@@ -283,7 +281,7 @@ pub(crate) fn token_and_address(token: String, addr: Option<String>) -> (String,
     }
 }
 
-/// One line from standard input; typed, it is not shown. Never from the command line: others see that.
+/// Reads a line from standard input without echo. Command-line arguments would be visible to other users.
 fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
     let failed = |e: io::Error| ApiError::new(Code::Invalid, format!("cannot read the input: {e}"), hint);
     let stdin = io::stdin();
@@ -315,7 +313,7 @@ fn secret(prompt: &str, hint: &str) -> Result<String, ApiError> {
     }
 }
 
-/// A terminal that does not show what is typed, until it is dropped.
+/// Disables terminal echo until dropped.
 struct Hidden {
     before: nix::sys::termios::Termios,
 }

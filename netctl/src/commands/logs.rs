@@ -15,21 +15,21 @@ use crate::{
     timestamps,
 };
 
-/// Between two questions while a log is followed.
+/// Poll interval of `--follow`.
 const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
-    /// Go on with what they say from now on.
+    /// Keep printing new output.
     #[arg(short, long)]
     follow: bool,
-    /// Only so many of the last lines of each task.
+    /// Show only this many of the last lines of each task.
     #[arg(short = 'n', long, value_name = "N")]
     tail: Option<u64>,
-    /// Only what was written since then: 10m for the last ten minutes, or 2026-11-28T19:03:11Z (by each node's clock).
+    /// Show only output since this time: 10m for the last ten minutes, or 2026-11-28T19:03:11Z (by each node's clock).
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<u64>,
-    /// Begin each line with the time at which it was written (RFC 3339, UTC; - when it is not known).
+    /// Prefix each line with its timestamp (RFC 3339, UTC; - if unknown).
     #[arg(short, long)]
     timestamps: bool,
 }
@@ -38,7 +38,7 @@ fn since(text: &str) -> Result<u64, String> {
     timestamps::since(text, timestamps::now_ms())
 }
 
-/// Prints a line each; `-o json`: an object each.
+/// Prints log lines, as one object each with `-o json`.
 pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
     let mut ask = LogsRequest {
         tail: args.tail,
@@ -51,7 +51,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
         let piece: Result<Logs, ApiError> = cx.client.post(path, &ask).await;
         let piece = match piece {
             Ok(piece) => piece,
-            // A leader that changes is waited for: what follows is not lost.
+            // Retry through a leader change; no output is lost.
             Err(e) if args.follow && e.retryable => {
                 note(&mut printed, &e.message);
                 tokio::time::sleep(PAUSE).await;
@@ -80,7 +80,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
     }
 }
 
-/// Once each.
+/// Prints each distinct note once.
 fn note(printed: &mut BTreeSet<String>, what: &str) {
     if printed.insert(what.to_owned()) {
         output::stderr(&format!("note: {what}\n"));

@@ -1,4 +1,4 @@
-//! Who manages: promote, demote, hand over, and how the managers stand.
+//! Commands for managers: promotion, demotion, node removal, leadership transfer and quorum status.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,12 +19,12 @@ use crate::{
     words::{health_cell, role_word},
 };
 
-/// Between two looks at the members.
+/// Poll interval for the member list.
 pub(crate) const LOOK: Duration = Duration::from_millis(150);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Promote {
-    /// Ids (@2) or host names.
+    /// Node ids (@2) or host names.
     #[arg(required = true)]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -33,11 +33,11 @@ pub(crate) struct Promote {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Demote {
-    /// Ids (@2) or host names.
+    /// Node ids (@2) or host names.
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Also if too few of the managers that would be left can be reached: then nothing can be changed any more until they
-    /// are back, or the cluster is begun anew from one of them (netctl cluster init --force-new).
+    /// Demote even if the remaining managers have no reachable majority. The cluster then accepts no changes until they
+    /// return, or you recover it on one of them (netctl cluster init --force-new).
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -46,10 +46,10 @@ pub(crate) struct Demote {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Remove {
-    /// Ids (@2) or host names.
+    /// Node ids (@2) or host names.
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Also a node that is alive: it is refused everywhere from then on, and its tasks are placed elsewhere.
+    /// Remove a node even if it is alive. All other nodes then reject it, and its tasks are placed elsewhere.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -58,14 +58,14 @@ pub(crate) struct Remove {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TransferArgs {
-    /// The manager that is to lead (its id, @2, or its host name); default: the one that has most of the log.
+    /// Id (@2) or host name of the new leader; default: the manager with the most complete log.
     node: Option<String>,
     /// How long to wait for netd.
     #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME")]
     timeout: Duration,
 }
 
-/// A node as part of a path, in a form that every netd reads: `@2` or a host name.
+/// Formats a node for a URL path, in a form that every netd release accepts: `@2` or a host name.
 pub(crate) fn in_path(node: &str) -> Result<String, ApiError> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if let Some(id) = NodeId::certain(node) {
@@ -100,7 +100,7 @@ pub(crate) async fn promote(cx: &Context, args: Promote) -> Run {
     print_role_changes(cx, &answers, "a manager", !args.wait.detach)
 }
 
-/// Waits until nodes vote.
+/// Waits until the nodes are Raft voters.
 async fn voters(
     cx: &Context,
     mut ids: BTreeSet<NodeId>,
@@ -120,7 +120,7 @@ async fn voters(
                 let lag = members.iter().filter(|m| ids.contains(&m.id)).map(standing);
                 lag.collect::<Vec<_>>().join("; ")
             }
-            // A leader that changes is waited for.
+            // Retry through a leader change.
             Err(e) if e.retryable => e.message,
             Err(e) => return Err(e),
         };
@@ -139,7 +139,7 @@ async fn voters(
     }
 }
 
-/// How far a new manager is.
+/// Describes the progress of a promotion.
 fn standing(m: &MemberView) -> String {
     let who = format!("{} ({})", m.id, m.hostname);
     let problem = m.problem.as_ref().map(|p| format!(": {p}")).unwrap_or_default();
@@ -177,7 +177,7 @@ fn print_role_changes(cx: &Context, answers: &[RoleAnswer], what: &str, done: bo
         })
         .collect();
     let names: Vec<String> = answers.iter().map(|a| a.node.to_string()).collect();
-    // The last one counts: a pair makes the number odd again.
+    // Only the last warning counts: a second change makes the number of managers odd again.
     if let Some(w) = answers.last().and_then(|a| a.warning.as_ref()) {
         stderr(&format!("warning: {w}\n"));
     }
@@ -215,7 +215,7 @@ pub(crate) async fn members(cx: &Context, list: &ListArgs) -> Run {
     let members: Vec<MemberView> = cx.client.get("/v1/cluster/members").await?;
     cx.out.table(&members_table(&members), &list.filter)?;
     if cx.out.format == Format::Table || cx.out.format == Format::Wide {
-        // Where no manager can be asked the table alone is what there is.
+        // If no manager answers, show only the table.
         if let Ok(q) = cx.client.get::<QuorumView>("/v1/cluster/quorum").await {
             stderr(&quorum_lines(&q));
         }

@@ -36,8 +36,8 @@ Exit codes: 0 done, 1 error, 2 usage, 3 not applied on all nodes in time, 4 netd
 
 /// Networks, names, virtual addresses and published ports over many Linux hosts.
 ///
-/// Verbs that change something wait until every living node has it; --detach does not wait. Tables go to standard
-/// output, progress and errors to standard error.
+/// Commands that change something wait until every live node has applied the change, unless you pass --detach. Tables
+/// go to standard output, progress and errors to standard error.
 #[derive(Debug, Parser)]
 #[command(name = "netctl", version, after_help = EXAMPLES, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -49,29 +49,29 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {
-    /// Make, join, leave and look at the cluster.
+    /// Create, join, leave and manage the cluster.
     #[command(subcommand)]
     Cluster(cluster::Verb),
-    /// The machines of the cluster.
+    /// Manage the nodes of the cluster.
     #[command(subcommand)]
     Node(node::Verb),
-    /// Overlay networks.
+    /// Manage overlay networks.
     #[command(subcommand)]
     Network(network::Verb),
-    /// Namespaces of this node that are attached to networks.
+    /// Attach network namespaces on this node to networks.
     #[command(subcommand)]
     Endpoint(endpoint::Verb),
-    /// Services: tasks behind one name, one virtual address and published ports.
+    /// Manage services: tasks that share a name, a virtual address and published ports.
     #[command(subcommand)]
     Service(service::Verb),
-    /// Tasks of all services.
+    /// List and inspect tasks, and read their logs.
     #[command(subcommand)]
     Task(task::Verb),
-    /// Everything on one screen.
+    /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
-    /// List the managers that a registry knows.
+    /// List the managers in a discovery registry.
     Discover(cluster::Discovery),
-    /// Pass standard input and output on to netd's socket: the far end of ssh://.
+    /// Connect standard input and output to netd's socket; --socket ssh:// runs this on the remote host.
     #[command(
         hide = true,
         after_help = "Example:\n  printf 'GET /v1/healthz HTTP/1.1\\r\\nHost: netd\\r\\nConnection: close\\r\\n\\r\\n' | netctl dial-stdio"
@@ -80,7 +80,7 @@ pub(crate) enum Noun {
     /// Print a completion script for a shell.
     #[command(after_help = "Example:\n  netctl completion bash > /etc/bash_completion.d/netctl")]
     Completion {
-        /// The shell.
+        /// Shell to print the script for.
         shell: clap_complete::Shell,
     },
 }

@@ -17,7 +17,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a network on all nodes.
+    /// Create an overlay network.
     #[command(
         after_help = "Examples:\n  netctl network create app\n  netctl network create app --subnet 10.77.0.0/16 --ipv6"
     )]
@@ -25,7 +25,7 @@ pub(crate) enum Verb {
     /// List the networks.
     #[command(visible_alias = "list", after_help = "Example:\n  netctl network ls -o wide")]
     Ls(ListArgs),
-    /// Show all about a network, as JSON.
+    /// Show the details of a network, as JSON.
     #[command(after_help = "Example:\n  netctl network inspect app")]
     Inspect {
         /// Name.
@@ -43,7 +43,7 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Name: a DNS label.
+    /// Network name; must be a DNS label.
     name: Name,
     /// IPv4 subnet, /8 to /24; default: a free /16 of the cluster's pool.
     #[arg(long, value_name = "CIDR")]
@@ -54,13 +54,13 @@ pub(crate) struct Create {
     /// IPv6 subnet, /48 to /104; implies --ipv6; default: a free /64 of the cluster's ULA prefix.
     #[arg(long, value_name = "CIDR")]
     subnet6: Option<Ipv6Net>,
-    /// Nothing leaves it: no way out through the node, no names but the cluster's.
+    /// Isolate the network: tasks cannot reach the outside or resolve external names.
     #[arg(long)]
     internal: bool,
-    /// MTU inside, octets; default: the underlay's less 50.
+    /// MTU of the network in bytes; default: the underlay's MTU minus 50.
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
-    /// Number on the wire, 1 to 16777215; default: a free one.
+    /// VXLAN network identifier, 1 to 16777215; default: a free one.
     #[arg(long, value_parser = vni, value_name = "NUMBER")]
     vni: Option<Vni>,
     #[command(flatten)]
@@ -102,7 +102,7 @@ async fn create(cx: &Context, args: Create) -> Run {
     cx.out.done(&changed.message, args.name.as_str(), &changed)
 }
 
-/// A subnet with host bits is a slip of the hand: which subnet was meant is asked, not guessed.
+/// Rejects a subnet with host bits set, rather than guessing which subnet was meant.
 fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
     let slip = |flag: &str, given: String, meant: String| {
         ApiError::new(

@@ -17,50 +17,50 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List the nodes as this one sees them; the asterisk marks this one.
+    /// List the nodes as this node sees them; an asterisk marks this node.
     #[command(
         visible_alias = "list",
         after_help = "Examples:\n  netctl node ls\n  netctl node ls --filter health=down -q"
     )]
     Ls(ListArgs),
-    /// Show all about a node, as JSON.
+    /// Show the details of a node, as JSON.
     #[command(after_help = "Example:\n  netctl node inspect n2")]
     Inspect {
-        /// Id (@2) or host name.
+        /// Node id (@2) or host name.
         node: String,
     },
-    /// Change whether nodes are given tasks, how many, and their labels.
+    /// Change the availability, task limit or labels of nodes.
     #[command(
         after_help = "Examples:\n  netctl node update n2 --availability drain\n  netctl node update n2 n3 --max-tasks 50 --label-add zone=a"
     )]
     Update(availability::Update),
-    /// Set labels of a node, or take them away; tasks that may not stay there any more move.
+    /// Set or remove labels of a node; tasks whose constraints no longer match move away.
     #[command(after_help = "Examples:\n  netctl node label n2 zone=a disk=ssd\n  netctl node label n2 zone-")]
     Label(availability::Labels),
-    /// Move all tasks off nodes: each is ready elsewhere before it ends there.
+    /// Move all tasks off nodes; each task stops once its replacement is ready.
     #[command(after_help = "Example:\n  netctl node drain n2")]
     Drain(availability::Nodes),
-    /// Give nodes no new tasks; what runs there goes on.
+    /// Stop placing new tasks on nodes; running tasks stay.
     #[command(after_help = "Example:\n  netctl node pause n2")]
     Pause(availability::Nodes),
-    /// Give nodes tasks again.
+    /// Let paused or drained nodes receive tasks again.
     #[command(after_help = "Example:\n  netctl node activate n2")]
     Activate(availability::Nodes),
-    /// List the tasks of a node, and what became of earlier ones.
+    /// List the current and past tasks of a node.
     #[command(after_help = "Examples:\n  netctl node ps n2\n  netctl node ps n2 --filter wanted=yes")]
     Ps {
-        /// Id (@2) or host name.
+        /// Node id (@2) or host name.
         node: String,
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Make managers of nodes: each gets the log first, then a vote.
+    /// Promote workers to managers; each votes once it has caught up with the log.
     #[command(after_help = "Example:\n  netctl node promote n2 n3")]
     Promote(managers::Promote),
-    /// Make workers of managers.
+    /// Demote managers to workers.
     #[command(after_help = "Example:\n  netctl node demote n3")]
     Demote(managers::Demote),
-    /// Take nodes out of the cluster that will not come back.
+    /// Remove nodes that will not return from the cluster.
     #[command(
         after_help = "Example:\n  netctl node rm n3\n\nA manager is demoted first. A node that is alive leaves by itself: netctl cluster leave."
     )]

@@ -33,7 +33,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Pairs as a request carries them: each key once, certificates by their text.
+/// Prepares settings for a request: unique keys, with certificate files inlined.
 pub(crate) fn collect(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, ApiError> {
     let mut out = BTreeMap::new();
     for (key, value) in pairs {
@@ -52,7 +52,7 @@ pub(crate) fn collect(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, S
     Ok(out)
 }
 
-/// netd may run elsewhere: files are read here.
+/// Reads certificate files here, because netd may run on another host.
 fn with_certificates(value: &str) -> Result<String, ApiError> {
     let signers = value.split(';').map(|signer| {
         let parts = signer.split(',').map(|part| match part.strip_prefix("cacert=") {
@@ -121,7 +121,7 @@ const COLUMNS: &[Column] = &[
 fn table(settings: &[SettingView]) -> Table {
     let mut table = Table::new(COLUMNS);
     for s in settings {
-        // A certificate is read in -o json.
+        // Only `-o json` shows the whole certificate.
         let value = match s.value.split_once(",cacert=") {
             Some((url, _)) => format!("{url},cacert=..."),
             None => s.value.clone(),

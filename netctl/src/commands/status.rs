@@ -23,19 +23,19 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  netctl status\n  netctl status --watch\n  netctl status -o json")]
 pub(crate) struct StatusArgs {
-    /// Show it again whenever it changes, until interrupted.
+    /// Refresh whenever the status changes, until interrupted.
     #[arg(short, long)]
     watch: bool,
 }
 
-/// Pause between two looks of `--watch`.
+/// Poll interval of `--watch`.
 const LOOK: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     if !args.watch {
         let status: Status = cx.client.get("/v1/status").await?;
         output::stdout(&render(&status, cx.out)?)?;
-        // Programs that read the answer judge for themselves.
+        // Only table output signals degradation in the exit code; programs judge the response themselves.
         return match matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
             true => Err(ApiError::new(Code::Degraded, "", "")),
             false => Ok(()),
@@ -44,7 +44,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     let terminal = io::stdout().is_terminal();
     let mut last = String::new();
     loop {
-        // A daemon that restarts is waited for: that is what one watches.
+        // Keep watching while the daemon restarts.
         let text = match cx.client.get::<Status>("/v1/status").await {
             Ok(status) => render(&status, cx.out)?,
             Err(e) if e.retryable => format!("{}\n", e.message),
@@ -60,7 +60,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     }
 }
 
-/// Whether something is not as it should be. The screen says what.
+/// Whether the status screen shows any problem.
 fn is_degraded(s: &Status) -> bool {
     let dead = |n: &NodeView| matches!(n.health, NodeHealth::Down | NodeHealth::DaemonDown);
     let short = |s: &ServiceView| {
@@ -136,7 +136,7 @@ fn section(text: &mut String, title: &str, table: &Table, out: Output) -> Result
     Ok(())
 }
 
-/// `revision 42 applied on 3/3 living nodes`, and who lags or is dead.
+/// `revision 42 applied on 3/3 living nodes`, plus the lagging and dead nodes.
 fn revision(s: &Status) -> (String, Tone) {
     let Some(converged) = s.converged else {
         let line = format!(
@@ -172,7 +172,7 @@ fn revision(s: &Status) -> (String, Tone) {
     (line, tone)
 }
 
-/// Counters by kind: those of dropped packets, or the others. The largest come first.
+/// Formats either the drop counters or the others, largest first.
 fn counters(s: &Status, drops: bool) -> String {
     let mut picked: Vec<(&String, &u64)> = s
         .counters
@@ -202,7 +202,7 @@ fn problems(text: &mut String, s: &Status, out: Output) {
     }
 }
 
-/// All that is wrong, a line each.
+/// One line for each problem.
 fn trouble(s: &Status) -> Vec<String> {
     let own = s.problems.iter().cloned();
     let others = s.nodes.iter().filter(|n| !n.me);
@@ -221,7 +221,7 @@ const SERVICES: &[Column] = &[
     column("WHY OUT"),
 ];
 
-/// A line a service, below it one a backend.
+/// One row for each service, followed by one for each backend.
 fn services(services: &[ServiceView]) -> Table {
     let mut table = Table::new(SERVICES);
     for s in services {

@@ -15,13 +15,13 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List the tasks of all services, and what became of earlier ones.
+    /// List the current and past tasks of all services.
     #[command(
         visible_alias = "list",
         after_help = "Examples:\n  netctl task ls\n  netctl task ls --filter state=failed\n  netctl task ls --filter wanted=yes -q"
     )]
     Ls(ListArgs),
-    /// Show what a task and those before it in its slot have said.
+    /// Show the output of a task and of earlier tasks in its slot.
     #[command(after_help = "Examples:\n  netctl task logs web.1\n  netctl task logs -f --tail 20 web.1")]
     Logs {
         #[command(flatten)]
@@ -29,7 +29,7 @@ pub(crate) enum Verb {
         /// Service and slot, e.g. web.1.
         task: EndpointId,
     },
-    /// Show all about a task and those before it in its slot, as JSON.
+    /// Show the details of a task and of earlier tasks in its slot, as JSON.
     #[command(after_help = "Example:\n  netctl task inspect web.1")]
     Inspect {
         /// Service and slot, e.g. web.1.

@@ -1,4 +1,4 @@
-//! Every command that a message of this project tells to type is one that netctl takes.
+//! Tests that netctl accepts every command that a message suggests.
 
 use std::path::{Path, PathBuf};
 
@@ -6,11 +6,11 @@ use clap::CommandFactory;
 
 use super::*;
 
-/// Folders whose messages reach people.
+/// Directories with user-facing messages.
 const SOURCES: &[&str] = &[
     "netctl", "netd", "model", "cluster", "mesh", "runner", "overlay", "kernel", "dns",
 ];
-/// What may stand for a placeholder.
+/// Sample values for placeholders.
 const VALUES: &[&str] = &[
     "web",
     "80",
@@ -36,7 +36,7 @@ fn files(folder: &Path, out: &mut Vec<PathBuf>) {
     }
 }
 
-/// The texts between quotes in Rust source, with their lines; a module of tests at the end of a file is left out.
+/// String literals in Rust source, with line numbers. Skips a test module at the end of the file.
 fn literals(source: &str) -> Vec<(usize, String)> {
     let end = source.find("\n#[cfg(test)]\nmod tests {").unwrap_or(source.len());
     let source: Vec<char> = source[..end].chars().collect();
@@ -50,7 +50,7 @@ fn literals(source: &str) -> Vec<(usize, String)> {
                 }
                 continue;
             }
-            // A quote as a character is no beginning of a text.
+            // A quote in a character literal starts no string.
             ('\'', '"') => i += 2,
             ('\'', '\\') => i += 3,
             ('"', _) => {
@@ -92,7 +92,7 @@ fn literals(source: &str) -> Vec<(usize, String)> {
     out
 }
 
-/// The commands of netctl in a text: each ends with its line, or where a sentence goes on.
+/// Extracts netctl commands from a text. Each ends with its line, or where the prose resumes.
 fn commands(text: &str) -> Vec<String> {
     let nouns: Vec<String> = Cli::command()
         .get_subcommands()
@@ -130,7 +130,7 @@ fn commands(text: &str) -> Vec<String> {
     out
 }
 
-/// Words of a command; what a message fills in is `{}`.
+/// Splits a command into words. Format arguments become `{}`.
 fn split(command: &str) -> Vec<String> {
     let (mut out, mut word, mut quote, mut filled) = (Vec::new(), None::<String>, false, false);
     for c in command.chars() {
@@ -160,7 +160,7 @@ fn is_placeholder(word: &str) -> bool {
         || (word.len() > 1 && word.chars().all(|c| c.is_ascii_uppercase() || matches!(c, '=' | '_')))
 }
 
-/// Whether netctl takes a command for some values of what it leaves open.
+/// Whether netctl accepts the command for some values of its placeholders.
 fn is_taken(words: &[String]) -> bool {
     let Some(at) = words.iter().position(|w| is_placeholder(w)) else {
         return parses(words);
@@ -193,7 +193,7 @@ fn every_command_in_a_message_is_one() {
                     bad.push(format!("{path}:{line}: netctl {command}"));
                 }
             }
-            // What begins like a command is shown as one: all of the line is typed.
+            // A line that starts like a command is shown as one, so all of it must parse.
             let behind_try = text.match_indices("try: ").map(|(at, word)| &text[at + word.len()..]);
             for shown in text.lines().chain(behind_try.flat_map(|rest| rest.lines().next())) {
                 let Some(command) = shown.strip_prefix("netctl ") else {

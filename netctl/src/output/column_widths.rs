@@ -1,11 +1,11 @@
-//! Tables on a terminal: no line is longer than the terminal is wide.
+//! Fits tables to the width of the terminal.
 
 use std::borrow::Cow;
 
 /// Blanks between two columns.
 pub(super) const GAP: usize = 2;
 
-/// A text on one line: what is between control characters, with a blank between.
+/// Replaces control characters with spaces, so that the text stays on one line.
 pub(super) fn one_line(text: &str) -> Cow<'_, str> {
     if !text.contains(char::is_control) {
         return Cow::Borrowed(text);
@@ -14,8 +14,8 @@ pub(super) fn one_line(text: &str) -> Cow<'_, str> {
     Cow::Owned(parts.collect::<Vec<_>>().join(" "))
 }
 
-/// Narrows columns until a line has at most `room` characters: the widest ones first, the first one (names) last, none below
-/// its heading.
+/// Narrows columns until a line fits in `room` characters. Shrinks the widest first and the name column last, never
+/// below the heading's width.
 pub(super) fn narrow(widths: &mut [usize], heads: &[usize], room: usize) {
     let gaps = GAP * widths.len().saturating_sub(1);
     for (first, least) in [(1, 20_usize), (1, 12), (1, 0), (0, 0)] {
@@ -30,7 +30,7 @@ pub(super) fn narrow(widths: &mut [usize], heads: &[usize], room: usize) {
     }
 }
 
-/// At most `width` characters of a cell; of a list as many whole items as fit, and how many more there are.
+/// Truncates a cell to `width` characters. A list keeps whole items and shows how many were omitted.
 pub(super) fn cut(text: &str, width: usize) -> Cow<'_, str> {
     if text.chars().count() <= width {
         return Cow::Borrowed(text);

@@ -34,7 +34,7 @@ fn a_service_is_ready_when_all_its_tasks_are() {
     tasks[0].state = TaskState::Failed;
     let v = service_progress(&service, &tasks);
     assert_eq!((v.done, v.ready), (false, 1));
-    // A job that has ended well is no endpoint any more, and none is missed.
+    // A completed job has no endpoint and needs none.
     tasks[0].state = TaskState::Complete;
     service.backends.remove(0);
     let v = service_progress(&service, &tasks);
@@ -60,7 +60,7 @@ fn a_port_that_nobody_listens_on_is_waited_for_while_tasks_are_young() {
     let e = unready(&service.name, Duration::ZERO, &v);
     assert_eq!(e.code.exit(), 5);
     assert!(e.message.ends_with("\n  nothing listens on 443/tcp"), "{e}");
-    // While anything else is missing that is waited for.
+    // Keep waiting while anything else is missing.
     service.backends[0].in_use = false;
     assert!(!service_progress(&service, &tasks).hopeless);
 }

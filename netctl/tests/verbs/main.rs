@@ -1,4 +1,4 @@
-//! The binary against a socket that plays netd: what is asked, what is printed, and the exit codes.
+//! Runs the netctl binary against a mock netd, and checks requests, output and exit codes.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod ssh;
@@ -33,7 +33,7 @@ struct Play {
     asked: Vec<(String, Value)>,
 }
 
-/// A played netd.
+/// A mock netd.
 struct Netd {
     folder: PathBuf,
     play: Arc<Mutex<Play>>,
@@ -296,7 +296,7 @@ fn an_interrupt_ends_the_waiting_and_says_what_was_accepted() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // The second question shows that it waits.
+    // A second poll shows that netctl is waiting.
     while netd.count(CONVERGENCE) < 2 {
         std::thread::yield_now();
     }
@@ -353,7 +353,7 @@ fn services_wait_for_their_tasks() {
     assert_eq!(spec["command"], json!(["srv", "-v"]));
     assert_eq!(spec["env"], json!({ "A": "1" }));
 
-    // Half of it: degraded. Nothing of it: not converged.
+    // Half ready means degraded; none ready means not converged.
     netd.on("GET /v1/services/web", &[service(2, &[true, false])]);
     let o = netd.run("service scale web=2 --timeout 100ms");
     assert_eq!(o.code, 5, "{}", o.err);

@@ -1,8 +1,8 @@
-//! Another host's socket.
+//! Tests of `--socket ssh://`.
 
 use super::*;
 
-/// `ssh` of these tests runs what it is told on this very host, and writes down how it was called.
+/// Installs a fake `ssh` that records its arguments and runs the command locally.
 fn fake_ssh(netd: &Netd, script: &str) -> PathBuf {
     use std::os::unix::fs::PermissionsExt;
     let bin = netd.folder.join("bin");
@@ -13,8 +13,7 @@ fn fake_ssh(netd: &Netd, script: &str) -> PathBuf {
         format!("#!/bin/sh\necho \"$@\" >>{}/ssh.log\n{script}\n", netd.folder.display()),
     )
     .unwrap();
-    // Copied by another process: one that a test beside this one forks just now may hold what is written here, and a file
-    // that somebody may write to is not executed.
+    // Copy in another process to avoid ETXTBSY: a concurrent test's fork could inherit our writable descriptor.
     assert!(Command::new("cp").arg(&text).arg(&path).status().unwrap().success());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     // The far end's netctl.
@@ -39,7 +38,7 @@ fn by_ssh(netd: &Netd, bin: &std::path::Path, target: &str, line: &str) -> Outco
 fn another_host_is_asked_through_ssh() {
     let netd = Netd::new();
     netd.on("GET /v1/cluster/members", &[(200, json!([]))]);
-    // What comes behind `--` and the host is the command; there netd's default socket is another one.
+    // The command follows `--` and the host. The remote side has a different default socket.
     let bin = fake_ssh(
         &netd,
         "while [ \"$1\" != -- ]; do shift; done; shift 2; NETD_SOCKET=$FAR_SOCKET exec \"$@\"",
@@ -73,7 +72,7 @@ fn what_ssh_complains_about_is_told() {
         "{}",
         refused.err
     );
-    // There, netd does not run.
+    // netd is not running on the remote side.
     let bin = fake_ssh(&netd, "while [ \"$1\" != -- ]; do shift; done; shift 2; exec \"$@\"");
     let refused = by_ssh(&netd, &bin, "ssh://far/nowhere.sock", "node ls");
     assert_eq!(refused.code, 4);

@@ -1,7 +1,7 @@
-//! The newest assignments that a runner on this node has read.
+//! Remembers the revision of the newest assignments that a runner has read.
 //!
-//! After a restart netd may know an older intent than before, until a manager answers. A runner that gets the older list
-//! would end the tasks that are missing in it, so netd waits for an intent that is at least as new.
+//! After a restart, netd may hold an older intent until a manager answers. A runner would stop the tasks missing from
+//! it, so netd waits for an intent at least as new.
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +11,7 @@ use std::{
 use model::Intent;
 use serde::{Deserialize, Serialize};
 
-/// In the run folder, which a reboot empties: no task runs then, and any intent will do.
+/// In the run directory. A reboot clears it, but then no task runs and any intent is safe.
 const FILE: &str = "assigned.json";
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,6 @@ struct LatestAssignments {
     revision: u64,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub struct AssignmentWatch {
     file: PathBuf,
@@ -38,13 +37,13 @@ impl AssignmentWatch {
         }
     }
 
-    /// Whether the intent is new enough to be read by a runner. Another cluster counts from its own beginning.
+    /// Whether the intent is new enough for a runner. Revisions of another cluster are not compared.
     pub fn allows(&self, intent: &Intent) -> bool {
         let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         intent.revision > 0 && (newest.cluster != intent.cluster || newest.revision <= intent.revision)
     }
 
-    /// A runner is about to read this intent's assignments.
+    /// Call before sending this intent's assignments to a runner.
     pub fn note(&self, intent: &Intent) {
         let now = LatestAssignments {
             cluster: intent.cluster.clone(),

@@ -31,7 +31,6 @@ fn unknown(what: &str, have: Vec<String>, list: &str) -> ApiError {
     ApiError::new(Code::NotFound, format!("no {what}; {have}"), list)
 }
 
-/// An endpoint that is asked for.
 struct RequestedEndpoint {
     id: EndpointId,
     network: Name,
@@ -39,7 +38,6 @@ struct RequestedEndpoint {
 }
 
 impl Agent {
-    /// Endpoints of this node.
     pub fn endpoint_views(&self) -> Vec<EndpointView> {
         let table = self.endpoints();
         table.all().iter().map(|(id, e)| self.endpoint_view(id, e)).collect()
@@ -76,8 +74,7 @@ impl Agent {
         why.map(|why| format!("no names: {why}"))
     }
 
-    /// Attaches a namespace to its networks; when it returns the kernel holds it all. The same request again gives the
-    /// same answer. All of it is done, or nothing.
+    /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
         let _turn = self.attaching.lock().await;
         let wanted = self.may_attach(&id, &req)?;
@@ -147,7 +144,7 @@ impl Agent {
         match added.await {
             Ok(view) => Ok(view),
             Err(e) => {
-                // Nothing is half-made.
+                // Roll back the partial attachment.
                 if let Err(undo) = self.forget(&id).await {
                     tracing::warn!(endpoint = %id, "undoing an attach: {}", undo.message);
                 }
@@ -159,14 +156,14 @@ impl Agent {
         }
     }
 
-    /// The endpoints that a request is about, the first network's first.
+    /// Validates a request and returns its endpoints, the primary network's first.
     fn may_attach(&self, id: &EndpointId, req: &EndpointCreate) -> Result<Vec<RequestedEndpoint>, ApiError> {
         let intent = self.intent();
         let mut parts: Vec<RequestedEndpoint> = Vec::new();
         for network in [&req.network].into_iter().chain(&req.further) {
             let id = match parts.is_empty() {
                 true => id.clone(),
-                // What the client chose may be long already.
+                // The client's id may be too long to take a suffix.
                 false => id.on(network).as_str().parse()?,
             };
             let vni = self.may_join(&intent, network, req)?;
@@ -222,7 +219,7 @@ impl Agent {
         Ok(network.vni)
     }
 
-    /// The namespace asked for, or one of ours. `true`: ours.
+    /// Returns the requested namespace or creates one. The flag is `true` if netd owns it.
     async fn namespace(&self, req: &EndpointCreate, id: &EndpointId) -> Result<(PathBuf, bool), ApiError> {
         let (path, ours) = match (&req.netns, req.pid) {
             (Some(_), Some(_)) => {
@@ -341,7 +338,7 @@ impl Agent {
         ))
     }
 
-    /// Waits until the kernel holds an endpoint, or says why not.
+    /// Waits until an endpoint is programmed in the kernel.
     async fn settled(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
         self.reconciler.look();
         let mut status = self.reconcile_changes();
@@ -380,7 +377,7 @@ impl Agent {
         first.ok_or_else(|| ApiError::internal("the endpoint", "no network was named"))
     }
 
-    /// Detaches an endpoint and those that belong to it; `false`: there was none.
+    /// Detaches an endpoint and its secondary endpoints. Returns `false` if it did not exist.
     pub async fn detach(&self, id: &EndpointId) -> Result<bool, ApiError> {
         let _turn = self.attaching.lock().await;
         let Some(e) = self.by_itself(id)? else {
@@ -393,7 +390,7 @@ impl Agent {
         Ok(true)
     }
 
-    /// An endpoint, if there is one; refused when it belongs to another one.
+    /// Looks an endpoint up. Refuses a secondary endpoint.
     pub(crate) fn by_itself(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
         let found = self.endpoints().get(id).cloned();
         match found.as_ref().and_then(|e| e.of.as_ref()) {
@@ -423,7 +420,7 @@ impl Agent {
     }
 
     async fn remove_namespace(&self, path: PathBuf) {
-        // The sockets of names are let go first: they would keep the namespace alive.
+        // Close the DNS sockets first: they would keep the namespace alive.
         self.names_follow().await;
         let done = tokio::task::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(Err(e)) = done {

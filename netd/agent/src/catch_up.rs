@@ -15,9 +15,8 @@ const MEET: Duration = Duration::from_millis(1500);
 /// Longest wait between a manager's greeting and its first increment.
 const GREETING: Duration = Duration::from_millis(200);
 
-/// Asks the nodes that were known last for what this node has missed, before anything is compared with the kernel: the
-/// view on disk may lack the last second, and what it lacks would be withdrawn. One answer is enough; none means that the
-/// last view is the best there is.
+/// Syncs with the last known peers before the first reconciler pass. The view on disk may lack the last second, and the
+/// pass would withdraw whatever is missing. One answer suffices; with none, the saved view is used.
 pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
     let known = facts
         .rows
@@ -47,8 +46,8 @@ pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[So
     }
 }
 
-/// Waits a moment for what managers decided while this node was away: its last view may still give it slots that run
-/// elsewhere by now. Without managers the last view is the best there is.
+/// Waits briefly for the current intent, because the saved one may assign slots that have since moved. Without
+/// managers, the saved one is used.
 pub(crate) async fn newest_intent(uplink: &DispatcherClient, mut intent: watch::Receiver<Arc<Intent>>) {
     intent.mark_unchanged();
     let mut connected = uplink.connected();

@@ -18,51 +18,41 @@ use tokio::sync::watch;
 
 use crate::endpoints::Endpoints;
 
-/// What a pass works from.
 pub struct DatapathInputs {
-    /// This node.
     pub me: NodeId,
-    /// Settings.
     pub config: Config,
-    /// Where this node is.
     pub addresses: watch::Receiver<NodeAddresses>,
-    /// Intent.
     pub intent: watch::Receiver<Arc<Intent>>,
-    /// Facts.
     pub facts: watch::Receiver<Arc<Facts>>,
     /// Endpoints of this node.
     pub endpoints: Arc<Mutex<Endpoints>>,
-    /// The view may be older than what the kernel holds, and nobody tells of a newer one: what is missing is added, and
-    /// nothing is taken away or replaced.
+    /// Only add missing objects; never remove or replace any. For a view that may be older than the kernel's state and
+    /// cannot be refreshed.
     pub only_add: bool,
 }
 
-/// What the last pass came to.
+/// The result of the last pass.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Reconciled {
-    /// Revision of the intent that the kernel holds, problems aside; 0: no pass yet.
+    /// The last revision applied without problems, or 0.
     pub applied: u64,
     /// Revision of the intent that was tried last.
     pub tried: u64,
     /// Highest version of each owner's rows that the kernel holds.
     pub held: BTreeMap<NodeId, u64>,
-    /// Writes.
     pub writes: KernelWrites,
-    /// What could not be done.
     pub problems: Vec<String>,
-    /// What could not be done for an endpoint.
+    /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
-    /// Host side interfaces of the endpoints that are fully there.
+    /// Host-side interface index of each fully attached endpoint.
     pub attached: BTreeMap<EndpointId, u32>,
-    /// MTU inside the overlay, octets.
+    /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host.
     pub addresses: BTreeSet<IpAddr>,
-    /// Where it all is.
     pub places: RuleLocations,
 }
 
-/// Where the data path of this node is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleLocations {
     /// In the host's namespace; none: nothing is there yet.
@@ -71,12 +61,11 @@ pub struct RuleLocations {
     pub networks: BTreeMap<Vni, DatapathLocation>,
 }
 
-/// The data path in use. It stays for as long as netd runs: a node is wholly in one.
+/// The data path in use. A node has exactly one, fixed while netd runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChosenDatapath {
-    /// Which.
     pub datapath: Datapath,
-    /// Why, for people.
+    /// The reason, for display.
     pub why: String,
 }
 

@@ -1,4 +1,4 @@
-//! Which data path a node uses.
+//! Chooses the node's data path, and remembers it across restarts.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,28 +14,26 @@ use netd_config::{Config, Mode};
 
 use crate::datapath::ChosenDatapath;
 
-/// What the kernel has for it.
+/// The kernel's capabilities for the chosen data path.
 pub enum DatapathSupport {
     Ebpf,
     Ipvs(Abilities),
 }
 
-/// What is here when a data path is chosen.
+/// The existing state that influences the choice.
 #[derive(Debug, Clone, Copy)]
 pub struct DatapathLeftovers {
-    /// What was in use last.
+    /// The previous data path.
     pub last: Datapath,
-    /// Endpoints whose namespaces are here.
+    /// Number of endpoints whose namespaces still exist.
     pub endpoints: usize,
-    /// Nothing may be taken away: this manager is locked.
+    /// Nothing may be removed, because this manager is locked.
     pub only_add: bool,
 }
 
 impl ChosenDatapath {
-    /// What the settings ask for and the kernel has.
-    ///
-    /// # Errors
-    /// IPVS is asked for, and the kernel lacks what is named.
+    /// Chooses from the settings and the kernel's capabilities. If IPVS is required but unsupported, the error names
+    /// what the kernel lacks.
     pub fn new(mode: Mode, before: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
         Self::of(mode, before, offers)
     }
@@ -55,7 +53,7 @@ impl ChosenDatapath {
         );
         match before.last {
             Datapath::Ebpf => Ok(Self::ebpf(why)),
-            // The kernel may be another one than then.
+            // The kernel may have changed since then.
             Datapath::Ipvs => Ok(ask().map_or((chosen, offers), |has| Self::ipvs(why, has))),
         }
     }
@@ -70,7 +68,7 @@ impl ChosenDatapath {
             Mode::Ebpf => Ok(Self::ebpf("datapath.mode is ebpf".to_owned())),
             Mode::Ipvs => ask().map(|has| Self::ipvs(said("ipvs", &has), has)),
             Mode::Auto => Ok(match ask() {
-                // A new version, or a module that came, is no reason to cut what runs.
+                // Do not cut running connections just because an upgrade or a new module enabled IPVS.
                 Ok(has) if before.last == Datapath::Ebpf && before.endpoints > 0 => Self::ebpf(format!(
                     "datapath.mode is auto, and this node used eBPF when its {} endpoints came, so it stays with it although the kernel has {has}; hint: restart netd when no task is left: netctl node drain NODE",
                     before.endpoints
@@ -92,10 +90,7 @@ impl ChosenDatapath {
     }
 }
 
-/// Whether this kernel has what the settings ask for, to be told before anything else is begun. Nothing is written.
-///
-/// # Errors
-/// [`KernelError::NoIpvs`].
+/// Checks early, without writing, that the kernel supports the configured mode. Fails with [`KernelError::NoIpvs`].
 pub fn possible(mode: Mode) -> Result<(), String> {
     match mode {
         Mode::Ipvs => offers().map(drop),
@@ -103,8 +98,8 @@ pub fn possible(mode: Mode) -> Result<(), String> {
     }
 }
 
-/// Whether the data path that the settings lead to has tunnels over IPv6. Reads the disk, and may ask the kernel, once: what
-/// `auto` takes is decided when netd starts.
+/// Whether the configured data path can tunnel over IPv6. Reads the disk, and probes the kernel at most once, since
+/// `auto` is resolved at startup.
 pub fn carries_ipv6(config: &Config) -> bool {
     static OFFERED: OnceLock<bool> = OnceLock::new();
     let datapath = match config.datapath.mode {
@@ -116,16 +111,16 @@ pub fn carries_ipv6(config: &Config) -> bool {
     datapath.supports(model::Feature::Ipv6Underlay)
 }
 
-/// Which data path this node used last, so that a change of mode leaves nothing of the other one.
+/// Records the data path on disk, so that a switch can clean up the previous one.
 pub struct LastDatapath {
     file: PathBuf,
     last: Datapath,
-    /// The one before, until nothing of it is left.
+    /// The previous data path, until it is fully removed.
     leaving: Option<Datapath>,
 }
 
 impl LastDatapath {
-    /// One that was never written stands for eBPF, which was the only one.
+    /// A missing file means eBPF, the only data path of releases that do not write the file.
     pub fn open(state_dir: &Path) -> LastDatapath {
         let file = state_dir.join("datapath");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
@@ -139,12 +134,12 @@ impl LastDatapath {
         self.last
     }
 
-    /// The data path of which something may be left.
+    /// The data path that still needs cleanup.
     pub fn leaving(&self) -> Option<Datapath> {
         self.leaving
     }
 
-    /// To be told before anything is made in the kernel.
+    /// Call before creating anything in the kernel.
     pub fn begin(&mut self, now: Datapath) -> Result<(), LastDatapathError> {
         if now == self.last {
             return Ok(());
@@ -152,7 +147,7 @@ impl LastDatapath {
         self.write(now, Some(self.last))
     }
 
-    /// Nothing of the one before is left.
+    /// Records that the previous data path is fully removed.
     pub fn left(&mut self) -> Result<(), LastDatapathError> {
         self.write(self.last, None)
     }
@@ -169,7 +164,7 @@ impl LastDatapath {
     }
 }
 
-/// As it is in the settings.
+/// The spelling used in the configuration.
 pub fn word(datapath: Datapath) -> &'static str {
     match datapath {
         Datapath::Ebpf => "ebpf",
@@ -181,7 +176,7 @@ fn parse(text: &str) -> Option<Datapath> {
     [Datapath::Ebpf, Datapath::Ipvs].into_iter().find(|d| word(*d) == text)
 }
 
-/// Why this host cannot have the IPVS data path; none: it can, and what IPVS offers.
+/// Probes the kernel's IPVS capabilities. The error says why this data path is unavailable.
 fn offers() -> Result<Abilities, String> {
     let offers = ipvs::probe().map_err(|e| chain(&e))?;
     let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
@@ -251,7 +246,7 @@ mod tests {
             chosen.why
         );
         assert_eq!(of(Mode::Auto, before(Datapath::Ipvs, 3)).datapath, Datapath::Ipvs);
-        // Who asks gets it.
+        // An explicit mode always wins.
         assert_eq!(of(Mode::Ipvs, before(Datapath::Ebpf, 3)).datapath, Datapath::Ipvs);
         assert_eq!(of(Mode::Ebpf, before(Datapath::Ipvs, 3)).datapath, Datapath::Ebpf);
         // The kernel has no IPVS any more: there is no choice.
@@ -290,7 +285,7 @@ mod tests {
         memory.begin(Datapath::Ebpf).unwrap();
         assert_eq!(seen(), (Datapath::Ebpf, None));
         memory.begin(Datapath::Ipvs).unwrap();
-        // A netd that was killed here is followed by one that does the rest, or goes back.
+        // If netd is killed here, the next start finishes the switch or reverts it.
         assert_eq!(seen(), (Datapath::Ipvs, Some(Datapath::Ebpf)));
         memory.begin(Datapath::Ipvs).unwrap();
         assert_eq!(seen(), (Datapath::Ipvs, Some(Datapath::Ebpf)));

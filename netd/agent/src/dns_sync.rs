@@ -12,13 +12,13 @@ use crate::{
     name_table::{self, NodeNames},
 };
 
-/// How soon a namespace where names cannot be answered is tried again: nothing tells when its port is free.
+/// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
 const NAMES_AGAIN: Duration = Duration::from_secs(5);
 
 impl Agent {
-    /// Names are answered in exactly the namespaces of this node's endpoints.
+    /// Makes the DNS server serve exactly the namespaces of this node's endpoints.
     pub(crate) async fn names_follow(&self) {
-        // What was read first must not be carried out last.
+        // Keep an older snapshot from being applied after a newer one.
         let _turn = self.naming.lock().await;
         let address = self.config.dns.address;
         let views = name_table::views(self.endpoints().all());
@@ -26,11 +26,11 @@ impl Agent {
             .into_iter()
             .map(|(path, view)| (EndpointNs { path, address }, view))
             .collect();
-        // Told in the endpoint's status and the node's.
+        // Failures appear in the status of the endpoint and of the node.
         let _ = self.names.sync(wanted).await;
     }
 
-    /// Namespaces of endpoints without names, as problems of this node.
+    /// One problem for each namespace without DNS service.
     pub fn nameless(&self) -> Vec<String> {
         let problems = self.names.problems();
         let told = |(path, why): (&PathBuf, &String)| format!("{} has no names: {why}", path.display());
@@ -59,7 +59,7 @@ impl Agent {
     }
 }
 
-/// Names follow intent and facts.
+/// Keeps the name table in step with intent and facts.
 pub(crate) async fn keep_table(
     mut names: NodeNames,
     table: watch::Sender<Arc<dns::NameTable>>,

@@ -13,16 +13,16 @@ use model::{
 
 use crate::Agent;
 
-/// How long established flows may go on where no service says.
+/// Drain timeout if no service sets one.
 const DRAIN: Duration = Duration::from_secs(10);
 
-/// Longest that they may, whoever says so.
+/// Upper limit of any drain timeout.
 const LONGEST_DRAIN: Duration = Duration::from_secs(24 * 3600);
 
-/// Between two looks at the flows of an endpoint that drains.
+/// Poll interval for a draining endpoint's connections.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Connections from outside to ports of a namespace; one that cannot be looked into has none.
+/// Counts inbound connections to these ports. Returns 0 if the namespace cannot be read.
 async fn connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
     let looked = tokio::task::spawn_blocking(move || {
         let netns = Netns::open(&netns).ok()?;
@@ -32,8 +32,9 @@ async fn connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
 }
 
 impl Agent {
-    /// Takes an endpoint and those that belong to it out of new flows on every living node, and waits until its established ones have ended, as long
-    /// as its service allows (CONTRACTS, Draining). TCP and SCTP: an UDP flow has no end that anybody could see.
+    /// Stops new connections to an endpoint and its secondary endpoints on every live node. Then waits for established
+    /// TCP and SCTP connections, up to the drain timeout; UDP has no visible end. See docs/design/contracts.md,
+    /// "Draining".
     pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
         let Some(e) = self.by_itself(id)? else {
             return Err(ApiError::new(
@@ -51,7 +52,7 @@ impl Agent {
             let spec = spec.map(|s| e.slot.map_or(&s.spec, |slot| s.template(slot).0));
             let limit = req.timeout_ms.or(spec.map(|s| s.drain_timeout_ms));
             let limit = limit.map_or(DRAIN, |ms| Duration::from_millis(ms).min(LONGEST_DRAIN));
-            // The VIP leads to every port that is listened on.
+            // The VIP forwards to every listening port.
             let asked = spec.map(|s| s.publish.iter().map(|p| (p.proto, p.target)).collect());
             let asked: Vec<(Proto, u16)> = asked.unwrap_or_default();
             let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&asked).copied().collect();
@@ -68,7 +69,7 @@ impl Agent {
             .await;
         let end = tokio::time::Instant::now() + limit;
         let cut = loop {
-            // Who detached it meanwhile does not wait for anything.
+            // Stop waiting if the endpoint was detached meanwhile.
             if self.endpoints().get(id).is_none_or(|e| !e.draining) {
                 break 0;
             }

@@ -1,4 +1,4 @@
-//! What of this host the view needs: addresses, the underlay's MTU, the ways out. And whether the kernel can do it.
+//! Reads the host's addresses, underlay MTU, uplinks and kernel capabilities.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +9,8 @@ use std::{
 use ipnet::IpNet;
 use kernel::rtnl::{Address, Link, PolicyRule, Route, Rtnl, RtnlError};
 
-/// Documentation address (RFC 5737): asking for the way there sends nothing and yields the default route's source.
+/// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
+/// anything.
 pub(crate) const ANYWHERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
 /// The same for IPv6 (RFC 3849).
@@ -20,7 +21,7 @@ fn ours(name: &str) -> bool {
     name == overlay::names::VXLAN || name.starts_with("nv")
 }
 
-/// Whether this kernel has IPv6. It stays so until the host is started again.
+/// Whether the kernel has IPv6. Constant until reboot.
 pub fn has_ipv6() -> bool {
     static HAS: OnceLock<bool> = OnceLock::new();
     *HAS.get_or_init(|| kernel::fabric::abilities().ipv6)
@@ -51,8 +52,8 @@ pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
     way.source.filter(|s| !s.is_loopback())
 }
 
-/// Every address that a packet for this host may bear, 127.0.0.1 among them. One that is still being checked for a
-/// duplicate (RFC 4862, 5.4) is none yet: the kernel tells when it is.
+/// All local addresses, including 127.0.0.1. Omits tentative ones (RFC 4862 5.4); the kernel sends an event when they
+/// become valid.
 fn addresses(links: &[Link], all: &[Address]) -> BTreeSet<IpAddr> {
     devices(links, all).into_values().flatten().collect()
 }
@@ -79,9 +80,9 @@ fn devices(links: &[Link], all: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>
 pub struct Host {
     /// See [`addresses`].
     pub addresses: BTreeSet<IpAddr>,
-    /// Those of each device.
+    /// Addresses by device.
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Device that holds the data-path address, and its MTU in octets.
+    /// The device with the data-path address, and its MTU in bytes.
     pub underlay: Option<(String, u32)>,
     /// Devices of default routes, and the underlay's.
     pub uplinks: BTreeSet<String>,
@@ -91,9 +92,8 @@ pub struct Host {
     pub netdevs: BTreeSet<u32>,
 }
 
-/// Devices that packets for tasks may come by: all that have an address or a route, except loopback and ours. Replies to a
-/// task arrive by the device that leads to the peer, which needs no default route. One without an address of its own
-/// (unnumbered, as for BGP) has routes alone.
+/// Devices on which packets for tasks may arrive: all with an address or a route, except loopback and ours. Replies may
+/// arrive on a device without a default route, and an unnumbered one (as for BGP) has only routes.
 fn ways(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
     let inner: BTreeSet<&str> = links.iter().filter(|l| l.loopback).map(|l| l.name.as_str()).collect();
     let mut out: BTreeSet<String> = devices(links, all).into_keys().collect();
@@ -108,7 +108,6 @@ fn ways(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
     out
 }
 
-/// Looks at the host.
 pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     let links = rtnl.links()?;
     let all = rtnl.addresses()?;
@@ -140,8 +139,8 @@ pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     })
 }
 
-/// Addresses of this host whose packets policy rules send to another table than `main`, with that table: asked of the kernel,
-/// for a destination that only default routes lead to.
+/// Local addresses that policy rules route through a table other than `main`, with that table. Found by a route lookup
+/// for a destination that only default routes match.
 pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap<IpAddr, u32>, RtnlError> {
     let by_source = |r: &PolicyRule| r.from.prefix_len() > 0 && r.protocol != kernel::rtnl::PROTOCOL;
     if !rtnl.rules()?.iter().any(by_source) {
@@ -149,7 +148,7 @@ pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap
     }
     let mut table = |a: &IpAddr| {
         let to = if a.is_ipv4() { ANYWHERE.into() } else { ANYWHERE6.into() };
-        // Without a way from there no reply leaves at all.
+        // Without a route from that address, no reply leaves anyway.
         rtnl.way_from(Some(*a), to).ok().map(|way| way.table)
     };
     let of = addresses.iter().filter(|a| !a.is_loopback());
@@ -157,8 +156,8 @@ pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap
     Ok(all.filter(|(_, table)| *table != kernel::rtnl::TABLE_MAIN).collect())
 }
 
-/// What no network may overlap: subnets that this host routes, but default routes, loopback and our own; and its addresses,
-/// which no route need lead to (Google Cloud gives out single ones).
+/// Ranges that no network may overlap: the host's routed subnets, except default routes, loopback and ours. Includes
+/// its addresses, which may have no route (Google Cloud assigns /32s).
 pub fn routed_subnets() -> Result<BTreeSet<IpNet>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let links: BTreeMap<u32, Link> = rtnl.links()?.into_iter().map(|l| (l.index, l)).collect();
@@ -181,9 +180,8 @@ pub fn routed_subnets() -> Result<BTreeSet<IpNet>, RtnlError> {
 /// An address of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalAddress {
-    /// Device.
     pub interface: String,
-    /// Address: not of loopback, not link-local, not of a device of ours.
+    /// Never loopback, link-local, or on one of netd's devices.
     pub address: IpAddr,
 }
 
@@ -233,15 +231,15 @@ mod tests {
             (5, "ff00::/8"),
             (7, "10.64.0.5/32"),
         ];
-        // Neither the port of somebody's bridge, which has what each device has, nor our own.
+        // Excludes our own devices, and a bridge port that has only what every device has.
         assert_eq!(
             ways(&links, &all, &to.map(route)),
             ["eth0", "eth1", "eth2"].map(str::to_owned).into()
         );
     }
 
-    /// Who follows addresses is told by what is here that differs: had a tentative one been here all the time, nobody would
-    /// be told that it may be used now.
+    /// Subscribers are notified only when the set changes. If it included tentative addresses, they would miss one
+    /// becoming usable.
     #[test]
     fn an_address_under_check_is_none_yet() {
         let links = [Link {

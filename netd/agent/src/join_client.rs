@@ -20,24 +20,17 @@ use tokio::{net::TcpStream, sync::watch, time::timeout};
 
 use crate::dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 
-/// How long the log may take to let a node in, and the first snapshot to come.
+/// Timeout for admission by the log, and for the first snapshot.
 const ANSWER: Duration = Duration::from_secs(15);
 
-/// Why a node could not join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// No manager answers there, or it is not the token's.
+    /// No manager answers, or its CA does not match the token.
     #[error("no manager of this cluster at {addr}: {why}; hint: on a manager: netctl cluster token worker")]
-    Connect {
-        /// Where.
-        addr: SocketAddr,
-        /// Cause.
-        why: String,
-    },
-    /// The manager says no.
+    Connect { addr: SocketAddr, why: String },
     #[error("the manager refuses: {0}")]
     Refused(ApiError),
-    /// What came back makes no sense.
+    /// The response is invalid.
     #[error("the manager's answer cannot be used: {0}; hint: run the same version of netd on all nodes")]
     Answer(String),
     /// A certificate cannot be made or used.
@@ -60,7 +53,7 @@ impl From<JoinError> for ApiError {
     }
 }
 
-/// What a node has after it joined. Nothing is on disk yet: save the credentials first.
+/// The result of a join. Nothing is on disk yet, so save the credentials first.
 #[derive(Debug, Clone)]
 pub struct Joined {
     /// Certificate, CA, ids, gossip keys.
@@ -73,14 +66,13 @@ pub struct Joined {
     pub gossip: Vec<SocketAddr>,
 }
 
-/// What a node says of itself when it joins.
+/// The details that a joining node sends.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinOffer<'a> {
-    /// Host name.
     pub hostname: &'a str,
-    /// Where it would be a manager.
+    /// Its RPC address, should it become a manager.
     pub rpc: SocketAddr,
-    /// What it begins with, if it is new.
+    /// Applies only to a new node.
     pub availability: Availability,
 }
 
@@ -106,7 +98,7 @@ pub async fn join(
     })
 }
 
-/// The first half of it: a certificate for a token. For a node whose key the cluster knows it is that node's.
+/// Exchanges a token for a certificate, the first half of a join. A known key keeps its node id.
 pub async fn prove_anew(
     token: &JoinToken,
     addr: SocketAddr,
@@ -142,7 +134,7 @@ pub async fn prove_anew(
     Ok((answer.into_credentials(addr), seen, gossip))
 }
 
-/// The managers' addresses, as the one at `addr` knows them. Nothing changes there.
+/// Asks the manager at `addr` for all managers' addresses. Read-only.
 pub async fn managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>, JoinError> {
     let connect = |why: String| JoinError::Connect { addr, why };
     let late = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
@@ -165,7 +157,7 @@ pub async fn managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>
     }
 }
 
-/// Asks to be taken out of a cluster that was just joined: what this node found out afterwards forbids it.
+/// Undoes a join, when a later check shows that this node cannot stay.
 pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiError> {
     let (uplink, _asked) = DispatcherClient::start(DispatcherClientConfig {
         me: credentials.node,
@@ -200,7 +192,7 @@ fn pinned(ca: &str, token: &JoinToken) -> bool {
     roots.any(|root| root.is_ok_and(|d| digest(&SHA256, &d).as_ref() == token.pin))
 }
 
-/// The start of a stream: gossip keys and the whole intent.
+/// Opens a stream and reads the gossip keys and the full intent.
 async fn first(tls: &Tls, addr: SocketAddr) -> std::io::Result<(Vec<cluster::seal::GossipKey>, Intent)> {
     let tcp = TcpStream::connect(addr).await?;
     tcp.set_nodelay(true)?;

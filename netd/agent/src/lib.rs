@@ -67,7 +67,7 @@ use tokio::{
 /// Longest wait for the first intent after joining.
 const FIRST_INTENT: Duration = Duration::from_secs(15);
 
-/// Between two looks at which address blocks are not used.
+/// Interval between checks for unused address blocks.
 const RELEASE: Duration = Duration::from_secs(60);
 
 /// The values that an agent starts from.
@@ -91,9 +91,7 @@ pub(crate) type Questions = mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswe
 
 /// The parts that run on every node of a cluster, whatever its role.
 pub struct Agent {
-    /// This node.
     pub me: NodeId,
-    /// Settings.
     pub config: Config,
     pub known: IntentWatch,
     pub tls: Arc<Tls>,
@@ -104,9 +102,9 @@ pub struct Agent {
     pub addresses: watch::Sender<NodeAddresses>,
     pub gossip: Gossip,
     pub reconciler: Arc<dyn Reconcile>,
-    /// Attach and detach come one after the other.
+    /// Serialises attach and detach.
     pub(crate) attaching: tokio::sync::Mutex<()>,
-    /// Names follow endpoints one change after the other.
+    /// Serialises updates of the DNS server's namespaces.
     pub(crate) naming: tokio::sync::Mutex<()>,
     pub uplink: DispatcherClient,
     pub(crate) intent: watch::Receiver<Arc<Intent>>,
@@ -116,13 +114,13 @@ pub struct Agent {
     endpoints_version: watch::Sender<u64>,
     pub tasks: watch::Sender<LocalTasks>,
     pub names: DnsServer,
-    /// What this node holds of certificates and keys.
+    /// The certificates and keys that this node holds.
     pub holding: watch::Sender<Holding>,
-    /// The role that its certificate says.
+    /// The role in this node's certificate.
     pub certified: watch::Sender<Role>,
-    /// Why its certificate cannot be kept fresh.
+    /// Why certificate renewal is failing.
     trouble: watch::Sender<Option<String>>,
-    /// A certificate that this node got by a token, to be taken.
+    /// A certificate obtained with a token, waiting to be installed.
     pub renewed: watch::Sender<Option<Issued>>,
     pub vault: Arc<Vault>,
     running: Mutex<JoinSet<()>>,
@@ -200,7 +198,7 @@ impl Agent {
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
         endpoints.recall(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
-        // Before anything is compared: what still listens here, and what the managers have decided meanwhile.
+        // Before reconciling, refresh the listening ports and fetch the newest intent.
         look_who_listens(&endpoints).await;
         if !has_log {
             newest_intent(&uplink, intent.clone()).await;
@@ -290,12 +288,11 @@ impl Agent {
         }
     }
 
-    /// Why this node's certificate cannot be kept fresh, if it cannot.
+    /// Why certificate renewal is failing, if it is.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.borrow().clone()
     }
 
-    /// Where this node is now.
     pub fn addresses(&self) -> NodeAddresses {
         self.addresses.borrow().clone()
     }
@@ -305,7 +302,6 @@ impl Agent {
         self.intent.borrow().clone()
     }
 
-    /// Changes of it.
     pub fn intent_changes(&self) -> watch::Receiver<Arc<Intent>> {
         self.intent.clone()
     }
@@ -315,29 +311,27 @@ impl Agent {
         self.facts.borrow().clone()
     }
 
-    /// Changes of them.
     pub fn facts_changes(&self) -> watch::Receiver<Arc<Facts>> {
         self.facts.clone()
     }
 
-    /// Why this node's data path is the one that it is.
+    /// Why this data path was chosen.
     pub fn datapath_why(&self) -> String {
         self.reconciler.chosen().why.clone()
     }
 
-    /// What the last pass came to.
+    /// The result of the last reconciler pass.
     pub fn reconciled(&self) -> Arc<Reconciled> {
         self.reconciled.borrow().clone()
     }
 
-    /// Changes of it.
     pub fn reconcile_changes(&self) -> watch::Receiver<Arc<Reconciled>> {
         self.reconciled.clone()
     }
 
     /// Endpoints of this node. Never held over an await.
     pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
-        // No code panics while it holds the lock; if one did, the table would still be whole.
+        // A panic under the lock would leave the table consistent.
         self.endpoints.lock().unwrap_or_else(|e| e.into_inner())
     }
 
@@ -354,7 +348,7 @@ impl Agent {
         view::node_row(facts, node)
     }
 
-    /// How the intent has come from managers.
+    /// Counts of full and incremental intent transfers.
     pub fn taken(&self) -> model::api::IntentTransfers {
         self.uplink.taken()
     }
@@ -363,7 +357,7 @@ impl Agent {
         self.uplink.need_block(vni).await
     }
 
-    /// Gives address blocks back that nothing here uses, until the cluster is left.
+    /// Returns unused address blocks to the log, until the node leaves the cluster.
     async fn release_blocks(self: Arc<Self>) {
         let mut unused = UnusedBlocks::default();
         let mut every = tokio::time::interval(RELEASE);
@@ -371,12 +365,12 @@ impl Agent {
             every.tick().await;
             let (intent, facts) = (self.intent(), self.facts());
             let known = known_to_managers(&intent, &facts, Release(0, 2), "giving address blocks back");
-            // What is set aside while nobody takes it would only be missed here.
+            // Without a manager to take it back, setting a block aside would only waste it.
             if known.is_err() || !*self.uplink.connected().borrow() {
                 continue;
             }
             let due = {
-                // Between the choice of an address and the endpoint that has it.
+                // Do not run between an attach choosing an address and recording it.
                 let _turn = self.attaching.lock().await;
                 self.endpoints()
                     .release(&mut unused, &intent, self.me, std::time::Instant::now())
@@ -402,7 +396,7 @@ impl Agent {
         )
     }
 
-    /// What a task's runner reported. The task's endpoints are fit for new flows, or not, from now on.
+    /// Records a runner's task report, which decides whether the task's endpoints get new connections.
     pub fn task_reported(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
         let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
         let mut taken = Ok(());
@@ -421,7 +415,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether a task runs, as far as its runner has told.
+    /// Whether a task is running, according to its runner.
     pub(crate) fn task_runs(&self, id: &EndpointId) -> Option<bool> {
         self.tasks.borrow().get(id).map(|t| t.state == TaskState::Running)
     }
@@ -454,7 +448,7 @@ impl Agent {
         Ok(())
     }
 
-    /// What this node tells of itself depends on the cluster's settings.
+    /// Republishes this node's row when the cluster settings change.
     pub(crate) async fn follow_settings(self: Arc<Self>) {
         let mut intent = self.intent_changes();
         let mut port = intent.borrow_and_update().settings.data_path_port;

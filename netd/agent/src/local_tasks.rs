@@ -1,4 +1,4 @@
-//! Tasks of this node, as their runner told them.
+//! This node's tasks, as their runner reported them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,12 +9,12 @@ use model::{
 };
 use netd_rpc::task_reports::{PastTasks, follows, unix_s};
 
-/// Ended tasks that a report to the managers tells of at most, the newest.
+/// Maximum ended tasks in a report to the managers. The newest are sent.
 const TOLD: usize = 256;
-/// Longest message that is kept, characters.
+/// Maximum length of a status message, in characters.
 const MESSAGE: usize = 300;
 
-/// What this node knows of its tasks; in memory alone, the runner tells it again.
+/// Held only in memory; the runner reports again after a restart.
 #[derive(Debug, Default)]
 pub struct LocalTasks {
     now: BTreeMap<EndpointId, TaskStatus>,
@@ -22,7 +22,7 @@ pub struct LocalTasks {
 }
 
 impl LocalTasks {
-    /// As last told.
+    /// The last reported status.
     pub fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
         self.now.get(id)
     }
@@ -33,8 +33,7 @@ impl LocalTasks {
         self.now.get(id).into_iter().chain(past).find_map(|t| t.log.as_deref())
     }
 
-    /// Takes what a runner tells; `keep` ended ones are kept of a slot. One that makes no sense after the last one is
-    /// refused.
+    /// Records a runner's report, keeping `keep` ended tasks per slot. Refuses an invalid transition.
     pub fn take(&mut self, id: &EndpointId, mut status: TaskStatus, keep: usize) -> Result<(), ApiError> {
         if !status.state.is_told_by_nodes() {
             return Err(ApiError::new(
@@ -44,7 +43,7 @@ impl LocalTasks {
             ));
         }
         status.message = status.message.chars().take(MESSAGE).collect();
-        // The runner remembers it over a restart of netd.
+        // Prefer the runner's timestamp, which survives a restart of netd.
         status.at = match (status.at, unix_s()) {
             (0, now) => now,
             (told, now) => told.min(now),
@@ -74,7 +73,7 @@ impl LocalTasks {
         Ok(())
     }
 
-    /// Drops what belongs to services that are gone, and what was last told of slots that are elsewhere by now.
+    /// Forgets removed services, and the current status of slots that have moved away.
     pub fn prune(&mut self, intent: &Intent, me: NodeId) {
         let service = |id: &EndpointId| id.slot().is_some_and(|(s, _)| intent.services.contains_key(&s));
         self.past.retain(|id, _| service(id));
@@ -82,7 +81,7 @@ impl LocalTasks {
             .retain(|id, t| service(id) && (!t.state.is_end() || here(intent, me, id)));
     }
 
-    /// What managers are told: every task placed here, also those that no runner has taken yet, and those that ended.
+    /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
     pub fn report(&self, intent: &Intent, me: NodeId) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
         let mut now = BTreeMap::new();
         for (name, nodes) in intent.placements.iter().chain(&intent.leaving) {

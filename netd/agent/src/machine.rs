@@ -1,17 +1,17 @@
-//! What this machine is, as placement asks.
+//! Describes this machine for placement.
 
 use std::{net::IpAddr, sync::OnceLock};
 
 use model::{intent::Machine, spec::Resources};
 
-/// What this machine is; it is looked at once. `address`: where its data path is reached now.
+/// Describes this machine, reading the hardware only once. `address` is the current data-path address.
 pub(crate) fn look(address: IpAddr) -> Machine {
     static SEEN: OnceLock<Machine> = OnceLock::new();
     let seen = SEEN.get_or_init(|| Machine {
         os: std::env::consts::OS.into(),
         arch: std::env::consts::ARCH.into(),
         capacity: Resources {
-            // Of the CPUs that this process may use: its tasks get no others.
+            // Count only the CPUs that this process may use; its tasks get no others.
             cpu_milli: std::thread::available_parallelism().map_or(0, |n| n.get() as u64 * 1000),
             memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| memory(&text)),
         },
@@ -23,7 +23,7 @@ pub(crate) fn look(address: IpAddr) -> Machine {
     }
 }
 
-/// Octets of memory in all; 0: it is not told.
+/// Total memory in bytes, or 0 if unknown.
 fn memory(meminfo: &str) -> u64 {
     let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"));
     let kib = line.and_then(|l| l.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());

@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl Agent {
-    /// Answers what managers ask.
+    /// Answers requests from managers.
     pub async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
         self: Arc<Self>,
         mut asked: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
@@ -44,7 +44,7 @@ impl Agent {
             } = ask
             {
                 let limits = ReadLimits { since_ms, max, follow };
-                // It may take a while: the next question does not wait for it.
+                // Reading logs may be slow and must not block the next request.
                 tokio::spawn(read_logs(self.log_paths(from), limits, tell));
                 continue;
             }
@@ -64,7 +64,7 @@ impl Agent {
         }
     }
 
-    /// Where the logs of tasks are, as their runner told.
+    /// The log paths that the runner reported for these tasks.
     fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
         let tasks = self.tasks.borrow();
         let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from);
@@ -103,7 +103,7 @@ async fn read_logs(
     let _ = tell.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }
 
-/// Subnets as an answer carries them.
+/// Wraps subnets in a `NodeAnswer`.
 pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Display>) -> NodeAnswer {
     match routes {
         Ok(r) => NodeAnswer::Routes {

@@ -1,4 +1,4 @@
-//! Names as this node answers them.
+//! Builds this node's DNS name table from the view.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -10,7 +10,7 @@ use model::{EndpointId, Intent};
 
 use crate::endpoints::Endpoint;
 
-/// The table of names, and what it was made from: a change costs the names of the services that it is about.
+/// The name table and its inputs, so that an update touches only the changed services.
 pub struct NodeNames {
     intent: Arc<Intent>,
     facts: Arc<Facts>,
@@ -19,7 +19,6 @@ pub struct NodeNames {
 }
 
 impl NodeNames {
-    /// Makes the table.
     pub fn new(intent: Arc<Intent>, facts: Arc<Facts>) -> NodeNames {
         NodeNames {
             index: EndpointIndex::new(&facts),
@@ -29,7 +28,6 @@ impl NodeNames {
         }
     }
 
-    /// The table.
     pub fn table(&self) -> Arc<dns::NameTable> {
         self.table.clone()
     }
@@ -52,7 +50,7 @@ impl NodeNames {
     }
 }
 
-/// Every name of the cluster: endpoints of dead nodes have none (stale DNS is what people left Swarm for).
+/// Builds the whole table. Omits endpoints of dead nodes, to avoid stale answers.
 pub fn names(intent: &Intent, facts: &Facts) -> dns::NameTable {
     dns::NameTable::new(
         intent,
@@ -62,7 +60,7 @@ pub fn names(intent: &Intent, facts: &Facts) -> dns::NameTable {
     )
 }
 
-/// Which namespaces are answered, and what each may see: the networks of its endpoints, the first interface's first.
+/// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
 pub fn views(endpoints: &BTreeMap<EndpointId, Endpoint>) -> BTreeMap<PathBuf, dns::View> {
     let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached).collect();
     sorted.sort_by_key(|e| (e.interface.len(), &e.interface));

@@ -1,4 +1,4 @@
-//! This node's own rows: kept equal to what is attached here and what listens there.
+//! Keeps this node's gossip rows in step with its endpoints and their listening ports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,15 +19,15 @@ use crate::{
     host::has_ipv6,
 };
 
-/// Between two looks at who listens, while an endpoint is about to.
+/// Poll interval for listening ports while an endpoint is starting.
 const SOON: Duration = Duration::from_millis(100);
-/// The same otherwise: what stops listening is out of new flows that much later.
+/// Poll interval otherwise. A closed port may get new connections for this long.
 const CALM: Duration = Duration::from_millis(500);
-/// So long after a change of the endpoints one that does not listen as it should is about to.
+/// For this long after endpoints change, one that is not listening counts as starting.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
 impl Agent {
-    /// Tells the others about this node.
+    /// Publishes this node's row.
     pub fn publish_node(&self) {
         let now = self.addresses();
         let row = NodeRow {
@@ -44,7 +44,7 @@ impl Agent {
         }
     }
 
-    /// Tells the others about an endpoint; the version that says so, 0: there is none.
+    /// Publishes an endpoint's row. Returns its version, or 0 if there is no row.
     pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
         let endpoint = self.endpoints().get(id).cloned();
         match endpoint.and_then(|e| self.row(&e)) {
@@ -74,7 +74,7 @@ impl Agent {
         })
     }
 
-    /// Keeps the rows, until the cluster is left. It begins when the kernel has been looked at once: a restart withdraws
+    /// Maintains the rows until the node leaves. Starts after the first reconciler pass, so that a restart withdraws
     /// nothing.
     pub(crate) async fn keep_rows(self: Arc<Self>) {
         let mut reconciled = self.reconcile_changes();
@@ -85,7 +85,7 @@ impl Agent {
         let mut endpoints = self.endpoint_changes();
         let mut changed = Instant::now();
         loop {
-            // Before the look: what changes during it is looked at again.
+            // Mark the intent as seen first, so that a change during the poll triggers another.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
             reconciled.mark_unchanged();
@@ -96,7 +96,7 @@ impl Agent {
             let again = {
                 let here = self.endpoints();
                 let waits = changed.elapsed() < STARTS_WITHIN && here.all().values().any(|e| e.is_silent(&now));
-                // Without endpoints there is nobody who could begin or end to listen.
+                // Without endpoints there is nothing to poll.
                 (!here.all().is_empty()).then_some(if waits { SOON } else { CALM })
             };
             tokio::select! {
@@ -128,7 +128,7 @@ impl Agent {
     }
 }
 
-/// Asks every namespace which ports are listened on.
+/// Reads the listening ports of every namespace.
 pub async fn look_who_listens(endpoints: &Mutex<Endpoints>) {
     let table = || endpoints.lock().unwrap_or_else(|e| e.into_inner());
     let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What runs for as long as this node is in a cluster, and carries news from one room to another.
+//! Background tasks that carry updates between the subsystems of a cluster member.
 
 use std::{
     sync::Arc,
@@ -12,11 +12,11 @@ use crate::{
     runner_presence::{self, NOBODY},
 };
 
-/// Between a change and the report of it, so that a burst is one report.
+/// Delay before a report, to coalesce a burst of changes.
 const REPORTS_APART: Duration = Duration::from_millis(5);
 
 impl Agent {
-    /// Keeps managers informed: what this kernel holds, and how the tasks are.
+    /// Reports the kernel's progress and the task states to the managers.
     pub(crate) async fn report(self: Arc<Self>) {
         let (mut reconciled, mut tasks, mut intent) =
             (self.reconciled.clone(), self.tasks.subscribe(), self.intent.clone());
@@ -30,7 +30,7 @@ impl Agent {
             let missed = missed_in == Some(Duration::ZERO);
             let now = reconciled.borrow_and_update().clone();
             let placed = intent.borrow_and_update().clone();
-            // Of a service that is gone nobody wants to know.
+            // Forget the tasks of removed services.
             self.tasks.send_if_modified(|t| {
                 t.prune(&placed, self.me);
                 false
@@ -71,12 +71,12 @@ impl Agent {
             if r.is_err() {
                 return;
             }
-            // Changes come in bursts: a report tells of all that came by then.
+            // Coalesce a burst of changes into one report.
             tokio::time::sleep(REPORTS_APART).await;
         }
     }
 
-    /// What is wrong here for want of a runner.
+    /// The problem to report if a runner is needed but missing.
     pub fn runner_problem(&self) -> Option<String> {
         let missed = self.runners.missed_in(Instant::now()) == Some(Duration::ZERO);
         missed

@@ -1,4 +1,4 @@
-//! Whether somebody runs this node's tasks: netd-run, or another orchestrator that reads the assignments.
+//! Tracks whether a runner, netd-run or another orchestrator, is watching this node's assignments.
 
 use std::{
     sync::Arc,
@@ -8,25 +8,24 @@ use std::{
 use model::{Intent, NodeId, intent::Availability};
 use tokio::sync::watch;
 
-/// A runner that is away for longer is missed. A restart takes less.
+/// A runner counts as missing after this long, which exceeds a restart.
 pub const MISSED: Duration = Duration::from_secs(10);
 
-/// What people read of a task that nobody looks after.
+/// The status message of a task without a runner.
 pub const NOBODY: &str = "netd-run does not run on this node; try: systemctl start netd-run";
 
-/// The readers of this node's assignments. Clones are the same.
+/// A shared count of the clients that watch this node's assignments.
 #[derive(Debug, Clone)]
 pub struct Runners(Arc<watch::Sender<RunnerState>>);
 
-/// How many read.
 #[derive(Debug, Clone, Copy)]
 pub struct RunnerState {
     readers: usize,
-    /// When the number was 0 first, or netd started.
+    /// When the count fell to 0, or netd started.
     since: Instant,
 }
 
-/// A reader, for as long as it reads.
+/// Counts as one runner until dropped.
 #[derive(Debug)]
 pub struct RunnerReader(Runners);
 
@@ -38,18 +37,18 @@ impl Default for Runners {
 }
 
 impl Runners {
-    /// One more reads.
+    /// Registers a runner.
     pub fn enter(&self) -> RunnerReader {
         self.0.send_modify(|s| s.readers += 1);
         RunnerReader(self.clone())
     }
 
-    /// Tells when one comes or goes.
+    /// Notifies when a runner connects or disconnects.
     pub fn changes(&self) -> watch::Receiver<RunnerState> {
         self.0.subscribe()
     }
 
-    /// How long until a runner is missed; zero: it is. `None`: one reads.
+    /// Time until the runner counts as missing; zero if it already does. `None` while one is connected.
     pub fn missed_in(&self, now: Instant) -> Option<Duration> {
         let RunnerState { readers, since } = *self.0.borrow();
         (readers == 0).then(|| MISSED.saturating_sub(now.saturating_duration_since(since)))
@@ -65,8 +64,7 @@ impl Drop for RunnerReader {
     }
 }
 
-/// What is wrong with a node on which no runner runs. A cluster whose services have no commands needs none, and neither
-/// does a node that is given no tasks.
+/// The problem to report for a missing runner. `None` if no service has a command, or this node gets no tasks.
 pub fn problem(intent: &Intent, me: NodeId) -> Option<String> {
     let node = intent.nodes.get(&me)?;
     let runs = intent.services.values().any(|s| !s.spec.command.is_empty());

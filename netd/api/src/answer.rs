@@ -1,4 +1,4 @@
-//! Answers and errors in the one shape that clients know.
+//! JSON responses, errors and request bodies of the API.
 
 use axum::{
     body::Bytes,
@@ -9,10 +9,10 @@ use axum::{
 use model::{ApiError, Code};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Largest request body, octets: a service with a long environment fits many times.
+/// In bytes. Ample for a service with a large environment.
 pub(crate) const MAX_BODY: usize = 1 << 20;
 
-/// The same where it carries a backup.
+/// The limit for a body that carries a backup.
 pub(crate) const MAX_RESTORE: usize = 256 << 20;
 
 /// A successful answer as JSON.
@@ -32,12 +32,10 @@ impl<T: Serialize> IntoResponse for Answer<T> {
     }
 }
 
-/// A failed request.
 #[derive(Debug)]
 pub(crate) struct Fail(pub ApiError);
 
 impl Fail {
-    /// A failure with a hint.
     pub(crate) fn new(code: Code, message: impl Into<String>, hint: impl Into<String>) -> Fail {
         Fail(ApiError::new(code, message, hint))
     }

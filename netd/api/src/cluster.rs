@@ -135,7 +135,7 @@ pub(crate) async fn members(State(d): State<ApiState>) -> Result<Answer<Vec<Memb
     Ok(Answer(member_views(&c)))
 }
 
-/// Every node, and what is known of the managers' part in Raft: by this manager, or by nobody.
+/// Lists every node. Includes Raft status only if this node is a manager.
 pub(crate) fn member_views(c: &Cluster) -> Vec<MemberView> {
     let (intent, facts) = (c.intent(), c.facts());
     let manager = c.manager_now();
@@ -193,7 +193,7 @@ pub(crate) fn member_views(c: &Cluster) -> Vec<MemberView> {
     views.collect()
 }
 
-/// Said where a manager's disk has no room.
+/// The message for a manager whose disk is full.
 pub(crate) const DISK_FULL: &str =
     "the disk of the managers' log is full: nothing can be changed until there is room; hint: free some: df -h";
 
@@ -202,7 +202,7 @@ pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumVie
     Ok(Answer(quorum_of(&c, &*c.manager()?)))
 }
 
-/// What this manager knows of the majority.
+/// This manager's view of the quorum.
 pub(crate) fn quorum_of(c: &Cluster, m: &Manager) -> QuorumView {
     let (status, peers) = (m.store.status(), m.peers.views());
     let heard = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);

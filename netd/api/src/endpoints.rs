@@ -1,4 +1,4 @@
-//! `/v1/endpoints`: what orchestrators use.
+//! `/v1/endpoints`, used by orchestrators.
 
 use axum::extract::{Path, State};
 use model::{
@@ -36,7 +36,7 @@ pub(crate) async fn attach(
     Ok(Answer(d.cluster()?.attach(id, req).await?))
 }
 
-/// Succeeds also when there is none: an orchestrator that repeats itself is answered alike.
+/// Succeeds even if the endpoint does not exist, so that orchestrators can retry.
 pub(crate) async fn detach(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<serde_json::Value>, Fail> {
     let id: EndpointId = segment(path)?;
     let existed = d.cluster()?.detach(&id).await?;

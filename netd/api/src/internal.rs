@@ -10,7 +10,7 @@ use crate::{
     answer::{Answer, Fail},
 };
 
-/// Octets of a body.
+/// Maximum body size, in bytes.
 pub(crate) const MAX: usize = MAX_COMMAND + 64;
 
 pub(crate) async fn command(State(d): State<ApiState>, body: Bytes) -> Result<Answer<(u64, Applied)>, Fail> {
@@ -28,7 +28,7 @@ pub(crate) async fn command(State(d): State<ApiState>, body: Bytes) -> Result<An
     ))
 }
 
-/// Index of the last entry of all that was acknowledged so far.
+/// Returns a log index that covers all acknowledged writes.
 pub(crate) async fn settled(State(d): State<ApiState>) -> Result<Answer<u64>, Fail> {
     let c = d.cluster()?;
     let m = c.manager()?;

@@ -36,10 +36,10 @@ use crate::{
 /// Longest wait for a leader.
 const LEADER: Duration = Duration::from_secs(10);
 
-/// Longest wait of a read for a leader: then what is known here is shown, and that it may be old.
+/// After this long without a leader, a read returns local state marked as stale.
 const READ: Duration = Duration::from_millis(1500);
 
-/// Between two tries, when nothing tells that another one makes sense.
+/// Retry delay, unless an event prompts a retry.
 const AGAIN: Duration = Duration::from_millis(50);
 
 /// The node that answers a route. Every route declares one.
@@ -190,7 +190,7 @@ async fn as_worker(c: &Cluster, access: Access, req: &Repeatable, next: Next) ->
     answer
 }
 
-/// Waits until this manager holds what was acknowledged so far, or says why it cannot know.
+/// Waits until this manager has applied all acknowledged writes. The error says why that cannot be confirmed.
 async fn settle(m: &Manager) -> Result<(), String> {
     let until = Instant::now() + READ;
     let mut status = m.store.watch_status();

@@ -1,7 +1,7 @@
-//! The Unix socket: HTTP/1.1 and JSON below `/v1`. Root alone may connect in this version.
+//! The API on the Unix socket: HTTP/1.1 and JSON under `/v1`. Only root may connect.
 //!
-//! Handlers check, call the rooms, and wait for nothing but the answer; waiting for convergence is the client's, by
-//! `/v1/convergence`.
+//! Handlers validate a request, call the daemon's subsystems and respond. They do not wait for convergence; clients
+//! poll `/v1/convergence` for that.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -34,5 +34,4 @@ pub use routes::router;
 pub use socket::{listen, serve};
 pub use stream_query::query;
 
-/// State of every handler.
 pub type ApiState = Arc<Daemon>;

@@ -22,7 +22,7 @@ use crate::{
     answer::{Answer, Body, Fail, segment},
 };
 
-/// Longest wait for tasks of removed services to leave a network: shorter than clients wait for an answer.
+/// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
 const LEAVING: Duration = Duration::from_secs(25);
 
 /// A network as clients see it.
@@ -99,7 +99,7 @@ pub(crate) async fn create(
             ));
         }
     }
-    // Every living node is asked which subnets it routes: overlapping one would cut that host off from it.
+    // Ask every live node for its routes: an overlapping network would cut that host off from the subnet.
     let (routes, top_level) = tokio::join!(m.host_routes(), c.is_top_level(&name));
     let routes = routes?;
     if let Some(asked) = spec.subnet
@@ -121,7 +121,7 @@ pub(crate) async fn create(
         ));
     }
     let avoid = routes.into_iter().map(|(_, r)| r);
-    // Also of nodes that are away and cannot be asked.
+    // Also avoid the addresses of offline nodes, which cannot be asked.
     let avoid: BTreeSet<IpNet> = avoid.chain(members.into_keys().map(IpNet::from)).collect();
     let (revision, _) = m
         .propose(Command::CreateNetwork {
@@ -149,7 +149,7 @@ pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Res
     let c = d.cluster()?;
     let m = c.manager()?;
     let intent = c.intent();
-    // The log refuses what a service uses, and says which.
+    // The state machine refuses to remove a network in use, and names the service.
     let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
     if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
         unused(&c, &name, network.vni).await?;
@@ -161,7 +161,7 @@ pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Res
     }))
 }
 
-/// Addresses that members are reached by, as far as the log and their rows tell, with the node's name.
+/// Maps each member address known from the log or gossip to its node's name.
 fn addresses(c: &Cluster) -> BTreeMap<IpAddr, String> {
     let facts = c.facts();
     let mut out = BTreeMap::new();

@@ -10,8 +10,8 @@ pub(crate) fn find(c: &Cluster, text: &str) -> Result<NodeId, Fail> {
     named(&c.intent(), text)
 }
 
-/// The node that a text means: `@2`, a host name, or `n2`, as ids were written before. A text that means several nodes is
-/// refused: a command must not reach another host than the one that was meant.
+/// Resolves `@2`, a host name, or the alternative id form `n2`. Refuses ambiguous input, so that a command never
+/// reaches the wrong host.
 fn named(intent: &Intent, text: &str) -> Result<NodeId, Fail> {
     let unknown = || Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls");
     let known = |id: &NodeId| intent.nodes.contains_key(id);

@@ -29,7 +29,7 @@ use crate::{
     stream_query::from_leader,
 };
 
-/// Every node as seen from here; what only managers know is filled in where a manager answers.
+/// Lists every node. Fills in manager-only fields if a manager answers.
 pub(crate) async fn views(c: &Cluster) -> Vec<NodeView> {
     let (intent, facts) = (c.intent(), c.facts());
     let progress = progress(c, 0).await;
@@ -81,7 +81,7 @@ pub(crate) async fn views(c: &Cluster) -> Vec<NodeView> {
         .collect()
 }
 
-/// Tasks that the log wants a node to have no longer, and whose endpoints are still there.
+/// Counts tasks that are no longer placed on a node but still have endpoints there.
 fn ending(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
     let rows = facts.rows.get(&node).into_iter().flat_map(|rows| rows.values());
     let ending = rows.filter(|r| match &r.body {
@@ -94,7 +94,7 @@ fn ending(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
     u32::try_from(ending.count()).unwrap_or(u32::MAX)
 }
 
-/// What is on each node: also what goes on there until it runs elsewhere.
+/// The load of each node, including slots that are moving away.
 fn loads(intent: &Intent) -> BTreeMap<NodeId, NodeLoad> {
     let mut loads: BTreeMap<NodeId, NodeLoad> = BTreeMap::new();
     for (name, placed) in intent.placements.iter().chain(&intent.leaving) {
@@ -189,7 +189,7 @@ pub(crate) async fn role(
     let (done, becomes) = match req.role {
         Role::Manager => (m.promote(id).await, "a manager"),
         Role::Worker if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
-            // The leader cannot take itself out: whoever leads next does.
+            // The leader cannot remove itself; its successor does that.
             m.transfer(&c.intent(), None).await?;
             return Ok(not_leader());
         }
@@ -197,7 +197,7 @@ pub(crate) async fn role(
     };
     let revision = match done {
         Ok(revision) => revision,
-        // The lead was lost meanwhile: whoever has it goes on from what is there.
+        // Leadership was lost. The new leader continues from the current state.
         Err(_) if !m.leads() => return Ok(not_leader()),
         Err(e) => return Err(e.into()),
     };
@@ -218,8 +218,8 @@ fn role_answer(c: &Cluster, node: NodeId, hostname: &str, becomes: &str, revisio
     Answer(answer).into_response()
 }
 
-/// Answers a request to make a worker of this very node, which is one by now. It was carried out by the leader, whose
-/// answer was cut off with this manager's connections.
+/// Answers a request to demote this node, which has already succeeded. The leader's response was lost when the demotion
+/// closed this manager's connections.
 pub(crate) fn demoted(c: &Cluster, path: &str, body: &[u8]) -> Option<Response> {
     let text = path.strip_prefix("/v1/nodes/")?.strip_suffix("/role")?;
     let asked: RoleChange = serde_json::from_slice(body).ok()?;
@@ -229,7 +229,7 @@ pub(crate) fn demoted(c: &Cluster, path: &str, body: &[u8]) -> Option<Response> 
     done.then(|| role_answer(c, c.me, &me.hostname, "a worker", intent.revision))
 }
 
-/// What is better than so many voters.
+/// Advice if this number of voters is a poor choice.
 pub(crate) fn warning(voters: usize) -> Option<String> {
     (voters > 0 && voters.is_multiple_of(2)).then(|| {
         format!(

@@ -10,7 +10,7 @@ pub(crate) fn not_leader() -> Response {
     elsewhere((StatusCode::SERVICE_UNAVAILABLE, "").into_response())
 }
 
-/// Marks an answer that is none for the client.
+/// Marks a response as "retry at another manager", not meant for the client.
 pub(crate) fn elsewhere(mut answer: Response) -> Response {
     answer.headers_mut().insert(NOT_LEADER, HeaderValue::from_static("1"));
     answer

@@ -1,4 +1,4 @@
-//! Placements that are asked for, or only looked at: `/v1/services/NAME/rebalance` and `/preview`.
+//! `/v1/services/NAME/rebalance` and `/preview`.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ pub(crate) async fn rebalance(
     }
 }
 
-/// What the leader would make of it now.
+/// Computes the placement that a change would produce now.
 pub(crate) async fn preview(
     State(d): State<ApiState>,
     path: Path<String>,
@@ -47,7 +47,7 @@ pub(crate) async fn preview(
     };
     let m = d.cluster()?.manager()?;
     let store = m.store.clone();
-    // A million tasks may be placed: that is no work for a thread that others wait for.
+    // Placing up to a million tasks must not block an async thread.
     let seen = tokio::task::spawn_blocking(move || {
         let state = store.with(cluster::state::State::clone);
         let intent = state.intent();

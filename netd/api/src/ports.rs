@@ -24,7 +24,7 @@ use crate::{
 
 /// How long a task may take from its start to its first open port.
 const START_UP: Duration = Duration::from_secs(5);
-/// Between two looks at services that start.
+/// Poll interval while services start.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Picks tasks that may still open their first port: no endpoint of their service listens on any, and they started less
@@ -41,7 +41,7 @@ fn starting(intent: &Intent, facts: &Facts) -> impl Fn(&TaskView) -> bool {
     }
 }
 
-/// The service that `publish PORT` without a name means. Services that are about to listen are waited for.
+/// Chooses the service for `publish PORT` without a name. Waits for services that are about to listen.
 async fn choose(c: &Cluster, m: &Manager, port: PortSpec) -> Result<Name, Fail> {
     let until = Instant::now() + START_UP;
     loop {
@@ -120,7 +120,7 @@ pub(crate) async fn publish(
     }))
 }
 
-/// The port as the log knows it: an automatic one has its number.
+/// The published port, with an automatic number filled in.
 fn given(applied: Applied, asked: PortSpec) -> PortSpec {
     match applied {
         Applied::Published(port) => port,

@@ -64,7 +64,7 @@ impl Repeatable {
     pub(crate) fn rebuild(&self) -> Request {
         let mut req = Request::new(Body::from(self.body.clone()));
         *req.method_mut() = self.method.clone();
-        // It came from a request line.
+        // The path came from a request line, so it parses.
         *req.uri_mut() = self.path.parse().unwrap_or_default();
         *req.headers_mut() = self.headers.clone();
         *req.extensions_mut() = self.extensions.clone();

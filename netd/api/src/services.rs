@@ -26,7 +26,7 @@ use crate::{
     stream_query::{STUCK, TROUBLE, from_leader},
 };
 
-/// Why changes and moves of some services do not get on: what the leader's memory alone holds.
+/// Why rollouts or moves of these services are stalled. Only the leader knows.
 async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n Name>) -> BTreeMap<Name, String> {
     let moves = |(name, s): (&Name, &Service)| Rollouts::concerns(s, intent.leaving.contains_key(name));
     let mut known = names.filter_map(|n| intent.services.get_key_value(n));
@@ -37,7 +37,7 @@ async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n
     }
 }
 
-/// Adds what only the leader has heard of tasks, where some are missing.
+/// For services with missing tasks, adds the task reports that only the leader holds.
 async fn explain(c: &Cluster, intent: &Intent, views: &mut [ServiceView]) {
     if views.iter().all(|v| v.ready >= v.wanted) {
         return;
@@ -67,7 +67,7 @@ fn seen(
     let wanted = match service.spec.mode {
         _ if service.spec.command.is_empty() => 0,
         Mode::Replicated => service.spec.replicas,
-        // Those beside them while they are replaced are not asked for.
+        // Surge slots do not count as desired.
         Mode::Global => {
             let surge = service.rollout.as_ref().map_or(0, |r| r.surge.len());
             placed.saturating_sub(surge)
@@ -129,7 +129,8 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     Ok(Answer(view))
 }
 
-/// What is asked for anew and would not be done on some node is refused: the log does not know data paths.
+/// Refuses newly requested features that some node's data path lacks. The state machine cannot, since it does not know
+/// the data paths.
 fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
     if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
@@ -174,7 +175,7 @@ fn require(c: &Cluster, feature: Feature, what: &str) -> Result<(), Fail> {
     ))
 }
 
-/// As [`can_serve`], of one more published port.
+/// Like [`can_serve`], for one additional published port.
 pub(crate) fn can_publish(c: &Cluster, port: PortSpec) -> Result<(), Fail> {
     let spec = ServiceSpec {
         publish: vec![port],
@@ -281,7 +282,7 @@ pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Res
     }))
 }
 
-/// Tasks whose endpoints are still there although the log has taken their place.
+/// Tasks that are no longer placed but still have endpoints.
 fn ending_tasks(intent: &Intent, facts: &Facts, me: NodeId, name: &Name) -> BTreeSet<EndingTask> {
     let of_service = view::endpoints(intent, facts).filter(|e| e.row.service.as_ref() == Some(name));
     let ending = of_service.filter_map(|e| {
@@ -309,7 +310,7 @@ pub(crate) async fn ending(
     Ok(Answer(ending_tasks(&c.intent(), &c.facts(), c.me, &name)))
 }
 
-/// What its tasks have said, a piece at a time.
+/// Returns the next chunk of a service's logs.
 pub(crate) async fn logs(
     State(d): State<ApiState>,
     path: Path<String>,

@@ -1,4 +1,4 @@
-//! The accept loop: who may connect, how many, and how long a head may take.
+//! The socket's accept loop: peer credentials, connection limit and header timeout.
 
 use std::{
     io::ErrorKind,
@@ -24,10 +24,10 @@ const MAX_CONNECTIONS: usize = 256;
 /// Longest time for a request's head to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a daemon that was killed may take to be gone.
+/// How long a killed daemon may keep its socket.
 const DYING: Duration = Duration::from_secs(3);
 
-/// Makes the socket. A socket file that nobody answers on is a dead daemon's and replaced; a living one is an error.
+/// Binds the socket, replacing a stale socket file. Fails if another daemon answers on it.
 pub async fn listen(path: &Path) -> std::io::Result<UnixListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
@@ -40,8 +40,8 @@ pub async fn listen(path: &Path) -> std::io::Result<UnixListener> {
                 std::fs::remove_file(path)?;
                 break;
             }
-            // A daemon that was killed keeps its socket until its last thread has come back from the kernel; when it
-            // lets go of it just now, the connection is reset.
+            // A killed daemon keeps its socket until its last thread leaves the kernel. If it closes the socket just
+            // now, the connection is reset.
             _ if Instant::now() < until => tokio::time::sleep(Duration::from_millis(50)).await,
             Ok(_) => {
                 return Err(std::io::Error::other(format!(
@@ -67,13 +67,13 @@ pub async fn serve(listener: UnixListener, router: Router) {
         let stream = match listener.accept().await {
             Ok((s, _)) => s,
             Err(e) => {
-                // Out of descriptors, say: the listener stays, the next round may succeed.
+                // For example, out of descriptors. A later accept may succeed.
                 tracing::warn!("the socket cannot accept: {e}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        // The file's mode keeps others out; this holds where a copy of the descriptor was handed on.
+        // The file mode already keeps other users out. This check covers a descriptor that was passed on.
         match stream.peer_cred() {
             Ok(c) if c.uid() == 0 || c.uid() == nix::unistd::geteuid().as_raw() => {}
             _ => continue,
@@ -85,7 +85,7 @@ pub async fn serve(listener: UnixListener, router: Router) {
             let served = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_TIMEOUT)
-                // A client that has sent its request may end its side before the answer: `printf ... | socat`.
+                // A client may shut down its write side before the response: `printf ... | socat`.
                 .half_close(true)
                 .serve_connection(TokioIo::new(stream), service);
             tokio::select! {
@@ -98,14 +98,14 @@ pub async fn serve(listener: UnixListener, router: Router) {
     }
 }
 
-/// Ends when the client has closed its socket. hyper does not notice that between a request and its answer when a client
-/// may end its side early, and a watch would keep its place until something changes.
+/// Completes when the client closes its socket. With half-close enabled, hyper misses that during a request, so a watch
+/// would hold its connection slot until the next change.
 #[expect(
     deprecated,
     reason = "its successor is an unsafe function that asks for what an OwnedFd promises: one open descriptor for life"
 )]
 fn peer_gone(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
-    // Nobody sends urgent data on a Unix socket: what remains of this interest is EPOLLHUP, both sides closed.
+    // Nobody sends urgent data on a Unix socket, so this interest reports only EPOLLHUP: both directions closed.
     let own = stream.as_fd().try_clone_to_owned();
     let polled = own.and_then(|fd| AsyncFd::with_interest(fd, Interest::PRIORITY));
     async move {
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// A route that answers after a moment, and one that never does; how many of those run.
+    /// Serves one slow route and one that never answers. The semaphore tracks the running handlers.
     async fn served() -> (std::path::PathBuf, Arc<Semaphore>) {
         static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let next = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -177,7 +177,7 @@ mod tests {
             .write_all(b"GET /never HTTP/1.1\r\nHost: netd\r\n\r\n")
             .await
             .unwrap();
-        // The request is being answered when its client goes.
+        // The client disconnects while its request is being handled.
         tokio::time::sleep(Duration::from_millis(50)).await;
         drop(client);
         let ended = tokio::time::timeout(Duration::from_secs(5), ended.acquire()).await;
@@ -193,7 +193,7 @@ mod tests {
         for n in 0..40 {
             let _ = std::fs::remove_file(&path);
             let dying = std::os::unix::net::UnixListener::bind(&path).unwrap();
-            // At the moment of the look, at some time before or after it, or in the middle of it.
+            // Close before, during or after the probe.
             let end = std::thread::spawn(move || {
                 let until = Instant::now() + Duration::from_micros(n * 5);
                 while Instant::now() < until {}

@@ -102,7 +102,7 @@ pub(crate) async fn convergence(
     Ok(Answer(c.manager()?.progress(q.revision, &c.intent(), &c.facts(), c.me)))
 }
 
-/// A change of the CA that takes longer than it should.
+/// A warning if a CA rotation is overdue.
 fn ca_waits(v: &model::api::CustodyView) -> Option<String> {
     /// A change is usually over in seconds.
     const LONG_S: u64 = 20;

@@ -12,7 +12,7 @@ use crate::{
     node_ref::find,
 };
 
-/// What the tasks of a slot have said, a piece at a time.
+/// Returns the next chunk of a slot's logs.
 pub(crate) async fn logs(
     State(d): State<ApiState>,
     path: Path<String>,

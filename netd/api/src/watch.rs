@@ -1,4 +1,4 @@
-//! `/v1/watch` and what an orchestrator reports.
+//! `/v1/watch`, and the task reports of orchestrators.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
@@ -26,11 +26,10 @@ use crate::{
     answer::{Answer, Body, Fail, segment},
 };
 
-/// What can be watched.
 #[derive(Deserialize, Clone, Copy)]
 #[serde(rename_all = "lowercase")]
 enum Resource {
-    /// What should run on this node.
+    /// The tasks that should run on this node.
     Assignments,
     /// Every node's health.
     Nodes,
@@ -43,7 +42,7 @@ pub(crate) struct WatchQuery {
     resource: String,
 }
 
-/// What should run on a node.
+/// The tasks that should run on node `me`.
 fn assignments(me: NodeId, intent: &Intent) -> Assignments {
     let hostname = intent.nodes.get(&me).map(|n| n.hostname.as_str()).unwrap_or_default();
     let tasks = intent.tasks_on(me).map(|(name, service, slot)| {
@@ -63,7 +62,7 @@ fn assignments(me: NodeId, intent: &Intent) -> Assignments {
             env: filled(&spec.env, &fill),
             published: Some(spec.publish.clone()),
             hostname: spec.hostname.as_deref().map(|h| template::hostname(h, &fill)),
-            // How a task is watched, restarted and ended is not what it is made from: the newest counts.
+            // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
             restart: service.spec.restart.clone(),
             health: spec.health.clone(),
             stop_grace_ms: service.spec.stop_grace_ms,
@@ -86,7 +85,7 @@ fn filled(env: &BTreeMap<String, String>, fill: &Fill<'_>) -> BTreeMap<String, S
     pairs.collect()
 }
 
-/// What the reader of a stream knows by now.
+/// The state that a stream has sent so far.
 enum WatchPosition {
     Assignments(Option<Assignments>),
     Nodes(Option<NodesUpdate>),
@@ -94,12 +93,12 @@ enum WatchPosition {
 }
 
 impl WatchPosition {
-    /// The next line, if there is something to tell.
+    /// Returns the next line if anything has changed.
     fn line(&mut self, c: Option<&Cluster>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
             WatchPosition::Assignments(last) => {
                 let intent = c.map(|c| c.intent());
-                // Nothing is known yet, or less than before a restart: that is not the same as nothing to run.
+                // The intent is missing, or older than before the restart. That must not look like an empty assignment.
                 if intent.as_ref().is_some_and(|i| !assigned.allows(i)) {
                     return None;
                 }
@@ -146,7 +145,7 @@ impl WatchPosition {
     }
 }
 
-/// What `now` says of endpoints that `last` did not; without `last`: everything.
+/// The endpoint changes from `last` to `now`, or all endpoints without `last`.
 fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
     let mut seen = EndpointsUpdate {
         snapshot: last.is_none(),
@@ -196,7 +195,7 @@ fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
     })
 }
 
-/// A stream of NDJSON lines, one at each change of what they say. It ends with netd, and the client comes again.
+/// Streams one NDJSON line for each change. The stream ends when netd stops, and the client reconnects.
 pub(crate) async fn watch(State(d): State<ApiState>, Query(q): Query<WatchQuery>) -> Result<Response, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
     let known = match resource {
@@ -215,7 +214,7 @@ pub(crate) async fn watch(State(d): State<ApiState>, Query(q): Query<WatchQuery>
     let reader = (!facts_too).then(|| d.runners.enter());
     let lines = stream::unfold((d, known, reader), move |(d, mut known, reader)| async move {
         loop {
-            // Marked before it is looked, so that no change is missed.
+            // Subscribe before reading, so that no change is missed.
             let mut joined = d.cluster_changes();
             joined.mark_unchanged();
             let c = d.cluster_now();
@@ -232,8 +231,8 @@ pub(crate) async fn watch(State(d): State<ApiState>, Query(q): Query<WatchQuery>
                 f.mark_unchanged();
             }
             if c.is_none() && d.is_apart() {
-                // What is to run here is not known, which is not the same as nothing. Who has heard it comes again, as
-                // after a restart, and tells the new rooms of its tasks.
+                // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
+                // after a restart, and reports its tasks to the new subsystems.
                 if matches!(known, WatchPosition::Assignments(Some(_))) || joined.changed().await.is_err() {
                     return None;
                 }

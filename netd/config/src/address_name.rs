@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum AddressName {
-    /// This one; it need not be here (a node behind NAT is reached by another one).
+    /// Need not be local: a node behind NAT advertises its external address.
     Address(IpAddr),
-    /// The first of a device, whichever that is.
+    /// The interface's first address.
     Interface(String),
 }
 
@@ -47,7 +47,7 @@ impl FromStr for AddressName {
         let bad = |why| BadValue::new("address", s, why, "198.51.100.1 or eth0");
         if let Ok(a) = s.parse::<IpAddr>() {
             let a = a.to_canonical();
-            // A link-local one is told apart by its device, which others do not know.
+            // A link-local address needs an interface scope, which other nodes do not know.
             let local = matches!(a, IpAddr::V6(a) if a.is_unicast_link_local());
             return match local || a.is_unspecified() || a.is_multicast() || a == IpAddr::V4(Ipv4Addr::BROADCAST) {
                 true => Err(bad("is no address of one host")),

@@ -1,4 +1,4 @@
-//! Small files that must be whole or absent.
+//! Atomic writes of small files.
 
 use std::{
     fs::{File, OpenOptions},

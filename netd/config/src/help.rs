@@ -1,4 +1,4 @@
-//! What each setting of the file takes, for the message about a value that it does not take.
+//! The accepted values of each configuration key, for error messages.
 
 const HELP: &[(&str, &str)] = &[
     ("node.name", "a name for people, such as \"n1\""),
@@ -42,10 +42,10 @@ const HELP: &[(&str, &str)] = &[
     ("log.format", "\"text\" or \"json\""),
 ];
 
-/// An error of the reader on one line, with what its key takes.
+/// Formats a parse error on one line, with the values that its key accepts.
 pub(crate) fn explain(e: &toml::de::Error) -> String {
     let text = e.to_string();
-    // The reader names the key on a line of its own: "in `datapath.port`".
+    // The parser names the key on a separate line: "in `datapath.port`".
     let key = text.lines().find_map(|l| l.strip_prefix("in `")?.strip_suffix('`'));
     let takes = key.and_then(|key| HELP.iter().find(|(known, _)| *known == key));
     match (key, takes) {
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    /// A table as a value can be no setting: the reader names each key that there is.
+    /// No setting accepts a table, so assigning one provokes an error for each key.
     #[test]
     fn every_key_says_what_it_takes() {
         for (key, takes) in HELP {
@@ -70,7 +70,7 @@ mod tests {
             let told = explain(&e);
             assert!(told.starts_with(&format!("{key}: ")) && told.ends_with(takes), "{told}");
         }
-        // The reader lists the keys of a section when it meets an unknown one.
+        // The parser lists a section's keys when it meets an unknown one.
         for section in ["node", "cluster", "datapath", "dns", "log"] {
             let table: toml::Table = format!("[{section}]\nnothing = 1").parse().unwrap();
             let e = toml::Value::Table(table).try_into::<Config>().unwrap_err();

@@ -1,4 +1,5 @@
-//! Settings: a TOML file, then the environment (`NETD_<SECTION>__<KEY>`), then defaults. Unknown keys are errors.
+//! Node configuration, read from a TOML file and the environment (`NETD_<SECTION>__<KEY>`), with defaults for the rest.
+//! Unknown keys are errors.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -21,21 +22,12 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 pub use address_name::AddressName;
 pub use atomic_file::write_atomic;
 
-/// Why the settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("cannot read the configuration {path}")]
-    Read {
-        /// File.
-        path: PathBuf,
-        /// Cause.
-        source: std::io::Error,
-    },
-    /// The file is no TOML.
+    Read { path: PathBuf, source: std::io::Error },
     #[error("configuration {path} is not TOML")]
     Syntax {
-        /// File.
         path: PathBuf,
         /// Cause, with line and column.
         source: Box<toml::de::Error>,
@@ -48,26 +40,19 @@ pub enum ConfigError {
     Value {
         /// Dotted key.
         key: &'static str,
-        /// What is wrong.
         why: String,
-        /// A good value.
+        /// An example of a valid value.
         hint: &'static str,
     },
 }
 
-/// All settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// This node and its places.
     pub node: NodeSection,
-    /// Control plane.
     pub cluster: ClusterSection,
-    /// Overlay and balancing.
     pub datapath: DatapathSection,
-    /// Names.
     pub dns: DnsSection,
-    /// Logs.
     pub log: LogSection,
 }
 
@@ -75,14 +60,14 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeSection {
-    /// Name shown to people; default: the host name.
+    /// Display name. Default: the host name.
     pub name: Option<String>,
-    /// What must survive a reboot. Default `/var/lib/netd`.
+    /// Directory for state that survives a reboot. Default `/var/lib/netd`.
     pub state_dir: PathBuf,
-    /// Socket, namespaces: what need not. Default `/run/netd`.
+    /// Directory for the socket and namespaces. Default `/run/netd`.
     pub run_dir: PathBuf,
-    /// Folder on a bpffs for maps and links. Default `/sys/fs/bpf/netd`. Where there is no bpffs yet, the eBPF data path
-    /// mounts one on the folder above it: nothing else of netd's may be there.
+    /// Directory on a bpffs for maps and links. Default `/sys/fs/bpf/netd`. If there is no bpffs, the eBPF data path
+    /// mounts one on the parent directory, which must hold no other netd files.
     pub bpffs_dir: PathBuf,
 }
 
@@ -92,25 +77,25 @@ pub struct NodeSection {
 pub struct ClusterSection {
     /// Address and TCP port of the managers' RPC. Default `0.0.0.0:2377`.
     pub listen: SocketAddr,
-    /// Address that others reach this node by, or the device that has it. Default: the only address that is not loopback,
-    /// or, of several, the one that leads to the manager joined; it is chosen anew when the host's addresses change.
+    /// Address or interface at which other nodes reach this one. Default: the only non-loopback address, or the one
+    /// that routes to the joined manager. Chosen again when the host's addresses change.
     pub advertise: Option<AddressName>,
     /// UDP and TCP port of gossip. Default 7946.
     pub gossip_port: u16,
-    /// Managers to join at, at first boot, with the token in `token_file`: addresses, or URLs as `netctl discover` takes
-    /// them. Each is tried, again and again. A node that is in a cluster joins none. Default: none.
+    /// Managers to join at first boot, using `token_file`: addresses, or URLs as for `netctl discover`. netd keeps
+    /// retrying all of them. Ignored once the node is in a cluster. Default: none.
     pub join: Vec<String>,
     /// File with the token. Default: none.
     pub token_file: Option<PathBuf>,
     /// Registry that this node is announced in while it is a manager: `etcd://`, `consul://` or `zk://`. Default: none.
     pub announce: Option<String>,
-    /// Folder of the managers' log: a disk of its own makes changes faster. Default `raft` in the state folder.
+    /// Directory of the Raft log. A dedicated disk speeds up writes. Default: `raft` in the state directory.
     pub log_dir: Option<PathBuf>,
-    /// From a node's confirmed death to its slots being placed elsewhere. Default `10s`. This and the next two are what a
-    /// cluster made on this node begins with; later `netctl cluster update` changes them for all nodes.
+    /// Delay between a node's confirmed death and moving its slots. Default `10s`. This and the next two only seed a
+    /// cluster created on this node; change them later with `netctl cluster update`.
     #[serde(deserialize_with = "duration")]
     pub node_grace: Duration,
-    /// The same when only its daemon is silent. Default `10m`.
+    /// Like `node_grace`, when only the daemon is down. Default `10m`.
     #[serde(deserialize_with = "duration")]
     pub daemon_grace: Duration,
     /// Longest wait for all living nodes to acknowledge a drain. Default `5s`.
@@ -122,12 +107,12 @@ pub struct ClusterSection {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DatapathSection {
-    /// `auto` (IPVS where the kernel has it, else eBPF), `ebpf` or `ipvs`. A change counts from netd's next start on.
-    /// Under endpoints that are here an explicit one cuts their connections through services for a moment, and `auto`
-    /// changes nothing: drain the node before.
+    /// `auto` (IPVS if the kernel has it, else eBPF), `ebpf` or `ipvs`. Takes effect at the next start. Drain the node
+    /// first: while it has endpoints, an explicit change briefly cuts their service connections, and `auto` does not
+    /// switch.
     pub mode: Mode,
-    /// Address that VXLAN is sent to, or the device that has it: IPv4, or with IPVS either family, the same on all nodes.
-    /// Default: the advertised one.
+    /// Address or interface that receives VXLAN traffic. IPv6 needs IPVS, and all nodes must use the same family.
+    /// Default: the advertised address.
     pub address: Option<AddressName>,
     /// UDP port of VXLAN in a cluster made on this node. Default 4789 (RFC 7348). Later `netctl cluster update
     /// data-path-port=N` changes it, on all nodes.
@@ -138,10 +123,9 @@ pub struct DatapathSection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// IPVS where the kernel offers it, else eBPF; on a node that used eBPF last, once it is drained.
+    /// IPVS if the kernel has it, else eBPF. A node that last used eBPF switches only once drained.
     #[default]
     Auto,
-    /// eBPF programs.
     Ebpf,
     /// IPVS and MARK rules.
     Ipvs,
@@ -171,7 +155,6 @@ pub struct LogSection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Lines for people.
     #[default]
     Text,
     /// One JSON object a line.
@@ -273,8 +256,8 @@ impl Config {
         Ok(config)
     }
 
-    /// What is wrong although netd starts with it: an upgrade must not stop a node that ran. `netd --check` refuses it,
-    /// `netctl status` shows it.
+    /// Errors that do not prevent a start, because an upgrade must not stop a working node. `netd --check` rejects
+    /// them, and `netctl status` shows them.
     pub fn faults(&self) -> Vec<ConfigError> {
         let fault = |key, why: String, hint| ConfigError::Value { key, why, hint };
         let name = self.node.name.as_deref();
@@ -293,7 +276,7 @@ impl Config {
         [bad_name, bad_level].into_iter().flatten().collect()
     }
 
-    /// What is wrong with the token that this node would join with now. While netd runs, the file may come later.
+    /// Checks the join token file. Not fatal for a running netd, since the file may appear later.
     pub fn bad_token<T>(&self, read: impl FnOnce(&Path) -> Result<T, String>) -> Option<ConfigError> {
         let joined = self.node.state_dir.join("identity/credentials.json").exists();
         let file = self.cluster.token_file.as_ref();
@@ -355,8 +338,8 @@ impl Config {
         }
     }
 
-    /// What would be hidden by the bpffs that the eBPF data path mounts where there is none, which `auto` may come to at any
-    /// start. Found out later it is an EPERM for a file whose folder was there a moment ago.
+    /// Finds a netd path that the eBPF data path's bpffs mount would hide; `auto` may choose eBPF at any start. Without
+    /// this check, the symptom is a puzzling EPERM later.
     fn hidden(&self) -> Option<String> {
         if self.datapath.mode == Mode::Ipvs {
             return None;
@@ -384,7 +367,7 @@ impl Config {
     }
 }
 
-/// A path without symbolic links, as far as it exists.
+/// Resolves symbolic links in the part of the path that exists.
 fn real(path: &Path) -> PathBuf {
     let known = path.ancestors().find_map(|a| {
         let rest = path.strip_prefix(a).ok()?;
@@ -419,7 +402,7 @@ fn overlay(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>)
     Ok(())
 }
 
-/// A time as text, or a number of seconds.
+/// Accepts a duration string or a number of seconds.
 fn duration<'de, D: Deserializer<'de>>(d: D) -> Result<Duration, D::Error> {
     let value = toml::Value::deserialize(d)?;
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -428,13 +411,13 @@ fn duration<'de, D: Deserializer<'de>>(d: D) -> Result<Duration, D::Error> {
         .ok_or_else(|| D::Error::custom(format!("{text:?} is not a time; use {}", units::TIME_EXAMPLES)))
 }
 
-/// Whether managers let a node with this name in, and people can type it.
+/// Whether managers accept this node name, and users can type it.
 fn is_host_name(name: &str) -> bool {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     (1..=253).contains(&name.len()) && name.chars().all(good)
 }
 
-/// Whether a filter of the log says a level, or names modules: a word that is neither would silence everything.
+/// Whether a log filter names a level or modules. Any other word would silence all logging.
 fn is_log_level(filter: &str) -> bool {
     let is_level = |word: &str| word.parse::<tracing_subscriber::filter::LevelFilter>().is_ok();
     let says = |part: &str| match part.trim().rsplit_once('=') {

@@ -1,4 +1,4 @@
-//! URLs of registries and ranges of addresses, as Swarm wrote them. Pure.
+//! Parses registry URLs and address ranges in Swarm's syntax, without I/O.
 
 use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
 
@@ -6,22 +6,21 @@ use model::settings::parse_time;
 
 /// Most addresses that a URL, a file or a registry may yield.
 pub const MAX_ADDRESSES: usize = 4096;
-/// Longest URL, octets.
+/// In bytes.
 const MAX_URL: usize = 2048;
-/// Managers' port, where none is said.
+/// Default port of managers.
 const PORT: u16 = 2377;
-/// Time to live in a registry, where none is said (Swarm v1's).
+/// Default TTL of an announcement, as in Swarm v1.
 const TTL: Duration = Duration::from_secs(180);
 
-/// Why a text is no URL of a registry.
+/// Why a registry URL is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} {why}")]
 pub struct BadUrl {
     /// The offending part, cut to 80 characters.
     pub text: String,
-    /// Why.
     pub why: &'static str,
-    /// A good one.
+    /// An example of a valid URL.
     pub hint: &'static str,
 }
 
@@ -33,22 +32,17 @@ pub fn bad(text: &str, why: &'static str, hint: &'static str) -> BadUrl {
     }
 }
 
-/// Kind of registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
-    /// The URL itself.
+    /// The URL itself lists the addresses.
     Nodes,
-    /// A file.
     File,
-    /// Names.
     Dns,
-    /// A manager.
+    /// A manager lists the others.
     Token,
     /// etcd v3.
     Etcd,
-    /// Consul.
     Consul,
-    /// ZooKeeper.
     Zk,
 }
 
@@ -63,7 +57,7 @@ const SCHEMES: [(&str, Scheme); 7] = [
 ];
 
 impl Scheme {
-    /// Port of the registry's hosts, where none is said.
+    /// Default port of the registry's hosts.
     pub const fn port(self) -> u16 {
         match self {
             Scheme::Etcd => 2379,
@@ -77,15 +71,14 @@ impl Scheme {
 /// A registry's URL: `scheme://host[:port],host.../path?ttl=30s`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Url {
-    /// Kind.
     pub scheme: Scheme,
-    /// Registry's hosts with ports; for `nodes` all that is said, for `file` none.
+    /// The registry's hosts, with ports. For `nodes`, the managers themselves; for `file`, empty.
     pub hosts: Vec<String>,
-    /// A port was said (`dns`).
+    /// The URL has an explicit port. Used by `dns`.
     pub port_said: bool,
-    /// Path, without slashes at its ends; of `file` as it is.
+    /// Without leading and trailing slashes, except for `file`.
     pub path: String,
-    /// How long an announcement holds.
+    /// Lifetime of an announcement.
     pub ttl: Duration,
 }
 
@@ -96,7 +89,7 @@ impl fmt::Debug for Url {
 }
 
 impl fmt::Display for Url {
-    /// As people may see it: a token's path is its secret.
+    /// Hides the path of a `token` URL, which is a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = SCHEMES.iter().find(|(_, s)| *s == self.scheme).map_or("", |(n, _)| n);
         let hosts = self.hosts.join(",");
@@ -122,7 +115,7 @@ impl FromStr for Url {
         let scheme = SCHEMES.iter().find(|(n, _)| n.eq_ignore_ascii_case(name));
         let scheme = scheme.map(|(_, s)| *s);
         let scheme = scheme.ok_or_else(|| bad(name, "is no way to discover managers", HINT))?;
-        // Paths of files may have blanks, and lists have them behind their commas.
+        // File paths may contain spaces, and lists may have them after commas.
         if !matches!(scheme, Scheme::File | Scheme::Nodes) && rest.contains(char::is_whitespace) {
             return Err(bad(s, "has blanks", HINT));
         }
@@ -181,8 +174,8 @@ impl FromStr for Url {
     }
 }
 
-/// `host[:port]` with a port: an IPv4 address, a name, or an IPv6 address (in brackets when a port follows). Tells whether
-/// the port was said.
+/// Adds the default port to `host[:port]`, and returns whether the port was explicit. The host is a name or an IP
+/// address; IPv6 needs brackets before a port.
 fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
     let wrong = |why| bad(s, why, "198.51.100.1:2377, [2001:db8::1]:2377 or host.example.net");
     if let Ok(ip) = s.parse::<Ipv6Addr>() {
@@ -229,7 +222,7 @@ pub fn address(s: &str) -> Result<String, BadUrl> {
     with_port(s, PORT).map(|(a, _)| a)
 }
 
-/// Addresses of one entry: each `[a:b]` in it stands for the numbers from `a` to `b`.
+/// Expands each `[a:b]` in an entry to the numbers from `a` to `b`.
 pub fn addresses(entry: &str) -> Result<Vec<String>, BadUrl> {
     let hint = "10.0.0.[1:9]:2377";
     let Some((before, from, to, after)) = range(entry) else {
@@ -267,7 +260,7 @@ fn range(s: &str) -> Option<(&str, usize, usize, &str)> {
     None
 }
 
-/// Addresses of entries with commas between them.
+/// Expands a comma-separated list of entries.
 pub fn ranges(text: &str) -> Result<Vec<String>, BadUrl> {
     let mut out = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {

@@ -107,20 +107,20 @@ fn nothing_of_ours_is_hidden_by_the_bpffs() {
         assert!(e.contains("node.bpffs_dir") && e.contains(hidden), "{text}: {e}");
         assert!(e.contains("use /sys/fs/bpf/netd"), "{text}: {e}");
     };
-    // Beside the rest of it: what is easily written.
+    // Next to netd's other files: an easy mistake.
     refused(
         "[node]\nbpffs_dir = \"/var/lib/netd/bpf\"",
         "node.state_dir = /var/lib/netd;",
     );
     refused("[node]\nbpffs_dir = \"/run/netd/bpf\"", "node.run_dir = /run/netd;");
-    // Beneath, however that is written.
+    // Below the mount point, however the path is spelled.
     refused(
         "[node]\nstate_dir = \"/run/one/state\"\nbpffs_dir = \"/run//one/./bpf\"",
         "node.state_dir",
     );
     refused("[node]\nbpffs_dir = \"/netd\"", "node.state_dir");
     refused("[node]\nbpffs_dir = \"/\"", "node.state_dir");
-    // Other places of ours.
+    // netd's other directories.
     refused(
         "[cluster]\nlog_dir = \"/fast/log\"\n[node]\nbpffs_dir = \"/fast/bpf\"",
         "cluster.log_dir = /fast/log;",
@@ -133,11 +133,11 @@ fn nothing_of_ours_is_hidden_by_the_bpffs() {
 
     for good in [
         "",
-        // A folder of its own is what it is mounted on.
+        // A dedicated mount point is fine.
         "[node]\nbpffs_dir = \"/run/netd/bpf/netd\"",
-        // Whose name begins with the same letters is elsewhere.
+        // A shared name prefix does not make it the same directory.
         "[node]\nstate_dir = \"/run/one-state\"\nbpffs_dir = \"/run/one/bpf\"",
-        // It mounts none.
+        // IPVS mounts no bpffs.
         "[datapath]\nmode = \"ipvs\"\n[node]\nbpffs_dir = \"/run/netd/bpf\"",
     ] {
         load(good, &[]).expect(good);

@@ -1,4 +1,4 @@
-//! The cluster's CA: makes roots, certificates of nodes, and the certificate by which an old root vouches for a new one.
+//! The cluster's CA: creates roots, node certificates and cross-certificates.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,17 +21,17 @@ use x509_parser::{
 
 use crate::{IdentityError, certificate, random};
 
-/// Name in every node's certificate. Which node it is stands in the URI, and is checked after the handshake: callers
-/// often know an address only.
+/// The DNS name in every node certificate, since callers often know only an address. The URI identifies the node and is
+/// checked after the handshake.
 pub(crate) const SERVER_NAME: &str = "node.netd.internal";
 
-/// How long a node's certificate is valid for when nothing else is set: 90 days.
+/// Default validity of a node certificate.
 pub const CERTIFICATE_LIFE: Duration = Duration::from_secs(90 * 24 * 3600);
-/// How long a root is.
+/// Validity of a root certificate.
 const CA_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// A certificate is valid this much before it was made, or its own life if that is shorter: for hosts whose clocks lag.
+/// Certificates are backdated by this much, at most by their lifetime, for hosts whose clocks lag.
 const BACKDATE: Duration = Duration::from_secs(3600);
-/// Roots between a root and a node's certificate that vouch for each other.
+/// Maximum cross-certificates between a root and a node's certificate.
 const CROSS_DEPTH: u8 = 4;
 /// `SubjectPublicKeyInfo` of an Ed25519 key (RFC 8410 4) less the key.
 const ED25519_SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
@@ -42,7 +42,7 @@ fn bad(what: &'static str, why: impl Into<String>) -> IdentityError {
     IdentityError::Certificate { what, why: why.into() }
 }
 
-/// A certificate's request whose signature was checked.
+/// A certificate request with a verified signature.
 #[derive(Debug, Clone)]
 pub struct Csr {
     pem: String,
@@ -50,8 +50,8 @@ pub struct Csr {
 }
 
 impl Csr {
-    /// Reads and checks one. Only Ed25519 keys are taken: the same key signs rows. Of the rest nothing counts: names and
-    /// usages are the CA's to say.
+    /// Parses and verifies a request. Accepts only Ed25519, because the same key signs rows. Ignores requested names
+    /// and usages.
     pub fn parse(pem: &str) -> Result<Csr, IdentityError> {
         const WHAT: &str = "the certificate's request";
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
@@ -74,30 +74,27 @@ impl Csr {
         })
     }
 
-    /// The public key, 32 octets.
+    /// The 32-byte public key.
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// As it came.
+    /// The original request.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 }
 
-/// Who a certificate is for.
+/// The identity in a node certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    /// Id of the cluster.
     pub cluster: String,
-    /// Node.
     pub node: NodeId,
-    /// Role.
     pub role: Role,
 }
 
 impl Subject {
-    /// What stands in the certificate.
+    /// The URI in the certificate.
     pub fn uri(&self) -> String {
         format!("netd://{}/{}/{}", self.cluster, self.node.plain(), role_name(self.role))
     }
@@ -109,7 +106,7 @@ fn validity(params: &mut CertificateParams, life: Duration) {
     params.not_after = (now + life).into();
 }
 
-/// When a certificate was made, from its limits: the reverse of what [`Root::sign`] writes.
+/// Derives the time of issue from the validity period, undoing the backdating of [`Root::sign`].
 pub(crate) fn made_at(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
     let all = not_after.duration_since(not_before).unwrap_or_default();
     not_before + (all / 2).min(BACKDATE)
@@ -122,7 +119,7 @@ fn serial() -> Result<SerialNumber, IdentityError> {
     Ok(SerialNumber::from_slice(&serial))
 }
 
-/// A root: its certificate, and its key unless somebody else keeps that.
+/// A root certificate, with its key unless an external signer holds that.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     cert: String,
@@ -174,7 +171,7 @@ impl Root {
         if !x.validity().is_valid() {
             return Err(bad(WHAT, "it has expired, or is not valid yet"));
         }
-        // What has to be written again when an older root vouches for it.
+        // Cross-signing must be able to reproduce this name.
         distinguished_name(x.subject())?;
         public_key(&x)?;
         Ok(Root {
@@ -188,12 +185,11 @@ impl Root {
         &self.cert
     }
 
-    /// Whether its key is here.
+    /// Whether the private key is available.
     pub fn signs(&self) -> bool {
         self.key.is_some()
     }
 
-    /// The same, the key forgotten.
     pub fn without_key(self) -> Root {
         Root { key: None, ..self }
     }
@@ -221,7 +217,7 @@ impl Root {
         Issuer::from_ca_cert_pem(&self.cert, pair).map_err(&err)
     }
 
-    /// A certificate (PEM) for a node that is valid for `life`. Of the request only the key counts.
+    /// Issues a node certificate (PEM) valid for `life`. Takes only the key from the request.
     pub fn sign(&self, csr: &Csr, who: &Subject, life: Duration) -> Result<String, IdentityError> {
         let err = certificate("a node's certificate");
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).map_err(&err)?;
@@ -241,8 +237,7 @@ impl Root {
         Ok(params.signed_by(&key, &self.issuer()?).map_err(&err)?.pem())
     }
 
-    /// A certificate (PEM) by which this root vouches for another one: who knows only this one may trust what the other
-    /// has signed.
+    /// Cross-signs `new` (PEM), so that nodes that know only this root can verify the new root's certificates.
     pub fn vouch(&self, new: &Root) -> Result<String, IdentityError> {
         const WHAT: &str = "the new CA's certificate";
         let err = certificate(WHAT);
@@ -270,7 +265,7 @@ fn public_key(x: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityE
     SubjectPublicKeyInfo::from_der(x.public_key().raw).map_err(certificate("the new CA's certificate"))
 }
 
-/// Only what can be written again as it was: one attribute a step, UTF-8 or printable.
+/// Accepts only names that re-encode identically: one attribute per RDN, UTF-8 or printable.
 fn distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, IdentityError> {
     let odd = || bad("the new CA's certificate", "its subject has attributes of an odd kind");
     let mut dn = DistinguishedName::new();
@@ -298,7 +293,7 @@ pub(crate) fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// SHA-256 of the first certificate of a PEM, hexadecimal; empty: it has none.
+/// Hex SHA-256 of the first certificate in a PEM, or empty if there is none.
 pub fn fingerprint(pem: &str) -> String {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
     der.ok()
@@ -316,7 +311,7 @@ pub(crate) fn pin_of(der: &CertificateDer<'_>) -> Option<[u8; 32]> {
     digest(&SHA256, der).as_ref().try_into().ok()
 }
 
-/// Compares without telling where two texts differ.
+/// Compares in constant time.
 pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }

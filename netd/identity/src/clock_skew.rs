@@ -1,4 +1,4 @@
-//! Certificates that are refused because a clock is wrong.
+//! Explains certificate errors caused by a wrong clock.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use x509_parser::time::ASN1Time;
 
 use crate::IdentityError;
 
-/// Names the clocks in the error of a handshake, if they are what it is about.
+/// Adds both times to a handshake error that concerns a certificate's validity period.
 pub(crate) fn named(e: io::Error) -> io::Error {
     let about = match e.get_ref().and_then(|e| e.downcast_ref::<Error>()) {
         Some(Error::InvalidCertificate(about)) => wrong_clock(about),

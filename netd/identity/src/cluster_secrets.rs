@@ -56,13 +56,13 @@ impl Ca {
         Ok(Ca(CaRoots::new(Root::create(cluster, 1)?)))
     }
 
-    /// Begins a change to a new root of our own, or to one whose key an external signer keeps.
+    /// Starts a rotation, to a generated root or to one whose key an external signer holds.
     pub fn begin(&mut self, cluster: &str, given: Option<Root>, now_ms: u64) -> Result<(), IdentityError> {
         let new = match given {
             Some(root) => root,
             None => Root::create(cluster, self.next_number())?,
         };
-        // Without the old key nobody can vouch: nodes that are away meanwhile need a token to come back.
+        // Cross-signing needs the old key. Without it, nodes that miss the rotation need a token to return.
         let cross = self.root().signs().then(|| self.root().vouch(&new)).transpose()?;
         match self.0.rotate_to(new, cross, now_ms) {
             true => Ok(()),
@@ -75,7 +75,7 @@ impl Ca {
         self.trusted().into_iter().map(Root::cert).collect()
     }
 
-    /// What is handed out with a node's certificate (PEM).
+    /// Bundles a node's certificate (PEM) with the CA's certificates.
     pub fn issued(&self, certificate: &str, role: Role) -> Issued {
         let chain = std::iter::once(certificate).chain(self.crosses().iter().map(String::as_str));
         Issued {
@@ -92,14 +92,12 @@ impl Ca {
     }
 }
 
-/// What only managers know.
+/// Secrets that only managers hold.
 #[derive(Clone)]
 pub struct ClusterSecrets {
-    /// The CA.
     pub ca: Ca,
-    /// Gossip keys.
     pub gossip: GossipKeys,
-    /// Key that managers' disks are sealed with; none: they are not.
+    /// Seals the managers' disks; `None` without autolock.
     pub unlock: Option<UnlockKey>,
     worker: [u8; SECRET],
     manager: [u8; SECRET],
@@ -123,7 +121,7 @@ impl ClusterSecrets {
         })
     }
 
-    /// As named octets, for the log; `None`: there is no such secret.
+    /// Encodes the secrets by name, for the log. `None` marks an absent one.
     pub fn to_map(&self) -> Result<BTreeMap<String, Option<Vec<u8>>>, IdentityError> {
         let json = |r: serde_json::Result<Vec<u8>>| r.map_err(|e| unreadable("the managers' secrets", &e.to_string()));
         let map = [
@@ -136,7 +134,7 @@ impl ClusterSecrets {
         Ok(map.map(|(name, v)| (name.to_owned(), v)).into())
     }
 
-    /// From named octets.
+    /// The inverse of `to_map`.
     pub fn from_map<'a>(get: impl Fn(&str) -> Option<&'a [u8]>) -> Result<Self, IdentityError> {
         let octets = |name| get(name).ok_or_else(|| unreadable(name, "it is missing"));
         let secret = |name| {
@@ -161,7 +159,7 @@ impl ClusterSecrets {
         })
     }
 
-    /// What all nodes are told.
+    /// The public part, which all nodes receive.
     pub fn trust(&self) -> Trust {
         self.rotation().trust()
     }
@@ -179,7 +177,7 @@ impl ClusterSecrets {
         Ok(())
     }
 
-    /// The token to join with in a role.
+    /// The join token for a role.
     pub fn token(&self, role: Role) -> Result<JoinToken, IdentityError> {
         Ok(JoinToken {
             pin: self.ca.root().pin()?,
@@ -190,7 +188,7 @@ impl ClusterSecrets {
         })
     }
 
-    /// The role that a secret opens. Takes the same time whatever the secret is.
+    /// The role that a token's secret grants. Runs in constant time.
     pub fn role_of(&self, secret: &[u8]) -> Option<Role> {
         let worker = same(secret, &self.worker);
         let manager = same(secret, &self.manager);
@@ -201,7 +199,7 @@ impl ClusterSecrets {
         }
     }
 
-    /// New secrets for a role: the old token is worth nothing.
+    /// Replaces a role's secret, which revokes its token.
     pub fn rotate_token(&mut self, role: Role) -> Result<(), IdentityError> {
         let new = random()?;
         match role {

@@ -1,4 +1,4 @@
-//! What a node keeps of its identity: its key and what it got when it joined.
+//! A node's stored identity: its key, and the credentials that it got when joining.
 
 use cluster::{rows::RowSigner, seal::GossipKey};
 use model::{ids::NodeId, intent::Role};
@@ -29,7 +29,6 @@ impl std::fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Reads the key, or makes one and keeps it.
     pub fn load_or_create(vault: &Vault) -> Result<NodeKey, IdentityError> {
         let Some(pem) = vault.read(KEY)? else {
             let key = NodeKey::generate()?;
@@ -44,14 +43,14 @@ impl NodeKey {
             .ok_or_else(|| spoilt(KEY, "it is no Ed25519 key"))
     }
 
-    /// A key that is on no disk.
+    /// Generates a key without saving it.
     pub fn generate() -> Result<NodeKey, IdentityError> {
         KeyPair::generate_for(&PKCS_ED25519)
             .map(NodeKey)
             .map_err(certificate("the node's key"))
     }
 
-    /// The public key, 32 octets: what the intent holds for this node.
+    /// The 32-byte public key, as listed in the intent.
     pub fn public(&self) -> &[u8] {
         self.0.public_key_raw()
     }
@@ -68,7 +67,6 @@ impl NodeKey {
         Ok(RowSigner::new(cluster, self.pair()?))
     }
 
-    /// Signs octets.
     pub fn sign(&self, octets: &[u8]) -> Result<Vec<u8>, IdentityError> {
         Ok(self.pair()?.sign(octets).as_ref().to_vec())
     }
@@ -88,30 +86,28 @@ impl NodeKey {
     }
 }
 
-/// What a node got when it joined. Without it a node is in no cluster.
+/// Received when joining. A node without credentials is in no cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
-    /// Id of the cluster.
     pub cluster: String,
     /// Id of this node.
     pub node: NodeId,
-    /// Its role.
     pub role: Role,
-    /// Its certificate, PEM, and those by which older roots vouch for the one that it is from.
+    /// The node's certificate and the cross-certificates of its root, in PEM.
     pub certificate: String,
     /// The CA's certificate, PEM; two while the CA changes.
     pub ca: String,
-    /// Fingerprint of the root that the certificate is from.
+    /// Fingerprint of the issuing root.
     #[serde(default)]
     pub issuer: String,
-    /// Gossip keys, the one to seal with first.
+    /// The first key encrypts.
     #[serde(default)]
     pub gossip: Vec<GossipKey>,
     /// Managers' RPC addresses known when it joined, `ip:port`; newer ones are in the intent.
     pub managers: Vec<String>,
 }
 
-/// What a manager hands out when it certifies a node.
+/// A certificate as a manager issues it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
     /// As in [`Credentials`].
@@ -125,7 +121,7 @@ pub struct Issued {
 }
 
 impl Credentials {
-    /// Takes a new certificate.
+    /// Installs a new certificate.
     pub fn take(&mut self, issued: Issued) {
         self.certificate = issued.certificate;
         self.ca = issued.ca;
@@ -133,20 +129,19 @@ impl Credentials {
         self.role = issued.role;
     }
 
-    /// Reads them; `None`: this node is in no cluster.
+    /// Returns `None` if this node is in no cluster.
     pub fn load(vault: &Vault) -> Result<Option<Credentials>, IdentityError> {
         let json = vault.read(CREDENTIALS)?;
         let read = |json: Vec<u8>| serde_json::from_slice(&json).map_err(|e| spoilt(CREDENTIALS, e));
         json.map(read).transpose()
     }
 
-    /// Keeps them.
     pub fn save(&self, vault: &Vault) -> Result<(), IdentityError> {
         let json = serde_json::to_vec_pretty(self).map_err(|e| spoilt(CREDENTIALS, e))?;
         vault.write(CREDENTIALS, &json)
     }
 
-    /// Forgets them, and the key: a node that joins again is a new one.
+    /// Deletes the credentials and the key, so a node that joins again has a new identity.
     pub fn remove(vault: &Vault) -> Result<(), IdentityError> {
         vault.remove(CREDENTIALS)?;
         vault.remove(KEY)

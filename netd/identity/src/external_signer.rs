@@ -1,9 +1,8 @@
-//! An external signer: it gets a node's request over HTTPS and answers with a certificate, in the JSON of cfssl's `/sign`
-//! that Swarm's external CAs speak.
+//! Client for external signers. It uses cfssl's `/sign` JSON API over HTTPS, as Swarm's external CAs do.
 //!
-//! Its HTTPS must be certified by the cluster's own CA, or by the certificate that is set beside its URL; this manager
-//! shows its own certificate. What comes back counts only if it is what was asked for: this key, these names, this role,
-//! signed by the root that the cluster trusts.
+//! The signer's TLS certificate must come from the cluster's CA, or from the CA configured with its URL. This manager
+//! presents its own certificate. The result must have the requested key, names and role, and chain to the cluster's
+//! trusted root.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,7 +31,7 @@ use crate::{
 
 /// Longest wait for one signer.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Longest answer, octets.
+/// In bytes.
 const MAX_ANSWER: usize = 64 << 10;
 
 /// `signer.SignRequest` of cfssl.
@@ -79,16 +78,15 @@ struct Complaint {
     message: String,
 }
 
-/// What became of a request.
 enum SignerAnswer {
-    /// A certificate of the root that signs now.
+    /// A certificate from the current signing root.
     Good(String),
-    /// A good certificate of another root.
+    /// An otherwise valid certificate from another root.
     Other,
 }
 
-/// Has a certificate signed outside; the signers are asked one after the other until one signs. `None`: they sign for
-/// another root than the cluster's, whose key is here: the change to theirs has yet to come.
+/// Tries the external signers in turn. Returns `None` if they sign for another root while the cluster still holds its
+/// own key: the rotation to their root is still to come.
 pub(crate) async fn sign_outside(
     signers: &[ExternalCa],
     tls: &Tls,
@@ -150,7 +148,7 @@ async fn ask(signer: &ExternalCa, tls: &Tls, ca: &Ca, csr: &Csr, who: &Subject) 
     let trusted = ca.root().cert();
     match check_issued(&pem, [trusted].into_iter(), who, csr.key()) {
         Ok(()) => Ok(SignerAnswer::Good(pem)),
-        // Is it all right but for the root?
+        // Check whether only the root is wrong.
         Err(e) => {
             let theirs = signer.ca.as_deref().unwrap_or_default();
             let roots = ca.known().chain(std::iter::once(theirs)).filter(|r| !r.is_empty());
@@ -208,9 +206,9 @@ async fn exchange(
         Some(r) if signed.success => Ok(r.certificate),
         _ => {
             let why: Vec<String> = signed.errors.into_iter().map(|c| c.message).collect();
-            // What it says is shown to people: bounded, and no control characters.
+            // Users see this text, so bound it and strip control characters.
             let why: String = why.join("; ").chars().filter(|c| !c.is_control()).take(200).collect();
-            // In the words of cfssl 1.2 about an Ed25519 request.
+            // cfssl 1.2 rejects Ed25519 requests with this message.
             let old = match why.contains("algorithm unimplemented") {
                 true => {
                     " (nodes have Ed25519 keys, which this version of the signer does not know: a newer one is needed)"
@@ -222,7 +220,7 @@ async fn exchange(
     }
 }
 
-/// Who issued a certificate, and the root's name, where these differ: a CA below the root signs.
+/// Returns the issuer's and the root's names if they differ, which means that an intermediate CA signed.
 fn issued_below(pem: &str, root: &str) -> Option<(String, String)> {
     let read = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).ok();
     let (leaf, root) = (read(pem)?, read(root)?);
@@ -236,15 +234,13 @@ fn refused(e: &hyper::Error) -> String {
     format!("it ended the connection (it may not take this manager's certificate): {e}")
 }
 
-/// Where the managers' own signatures and those of external signers come together.
+/// Issues certificates with the managers' own key or through external signers.
 pub struct CertificateSigner<'a> {
-    /// The CA.
     pub ca: &'a Ca,
-    /// This manager's TLS settings.
     pub tls: &'a Arc<Tls>,
     /// External signers, from the settings.
     pub outside: &'a [ExternalCa],
-    /// Life of a certificate that is signed here.
+    /// Validity of locally signed certificates.
     pub life: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! The token that a node joins with: `NETD1-<pin>-<secret>`. The pin is the SHA-256 of the CA's certificate, so that the
-//! joining node knows the manager before it tells the secret; which secret it is decides the role.
+//! Join tokens: `NETD1-<pin>-<secret>`. The pin is the SHA-256 of the CA's certificate, so a node can verify the
+//! manager before sending the secret. The secret determines the role.
 
 use std::{
     collections::BTreeMap,
@@ -12,27 +12,26 @@ use std::{
 
 use crate::IdentityError;
 
-/// Octets of a token's secret: 160 bits.
+/// In bytes: 160 bits.
 pub(crate) const SECRET: usize = 20;
-/// Octets of a pin (SHA-256).
+/// In bytes: a SHA-256 digest.
 const PIN: usize = 32;
 const PREFIX: &str = "NETD1";
-/// Digits of both in base32.
+/// Lengths of pin and secret in base32.
 const PIN_DIGITS: usize = (PIN * 8).div_ceil(5);
 const SECRET_DIGITS: usize = (SECRET * 8).div_ceil(5);
-/// The hyphen, and what word processors make of it.
+/// The hyphen, and the dashes that word processors substitute for it.
 const DASHES: [char; 4] = ['-', '\u{2010}', '\u{2011}', '\u{2013}'];
-/// Longest text in which a token is looked for, octets.
+/// Maximum length of pasted text to search, in bytes.
 const MAX_TEXT: usize = 4096;
 /// RFC 4648 6, in lower case, without padding.
 const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-/// A token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// SHA-256 of the CA's certificate (DER).
     pub pin: [u8; PIN],
-    /// What is told to the manager.
+    /// Sent to the manager.
     pub secret: [u8; SECRET],
 }
 
@@ -51,8 +50,8 @@ impl fmt::Display for JoinToken {
 
 impl FromStr for JoinToken {
     type Err = IdentityError;
-    /// Finds the token in what people paste: with quotes or comments around it, broken over lines, or the whole
-    /// `netctl cluster join` command.
+    /// Extracts the token from pasted text. Tolerates quotes, comments, line breaks and a whole `netctl cluster join`
+    /// command.
     fn from_str(s: &str) -> Result<Self, IdentityError> {
         if s.len() > MAX_TEXT {
             return Err(IdentityError::Token("is too long to be one"));
@@ -72,7 +71,7 @@ impl FromStr for JoinToken {
     }
 }
 
-/// What follows each `NETD1-` of a text.
+/// Yields the text after each `NETD1-`.
 fn starts(text: &str) -> impl Iterator<Item = &str> {
     text.char_indices().filter_map(|(at, _)| {
         let (prefix, rest) = text.get(at..)?.split_at_checked(PREFIX.len())?;
@@ -81,7 +80,7 @@ fn starts(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A token behind its `NETD1-`.
+/// Parses the part of a token after `NETD1-`.
 fn read(mut rest: &str) -> Result<JoinToken, IdentityError> {
     let mut digits = |length| take_digits(&mut rest, length);
     let (pin, dash, secret) = (digits(PIN_DIGITS), digits(1), digits(SECRET_DIGITS));
@@ -99,12 +98,12 @@ fn read(mut rest: &str) -> Result<JoinToken, IdentityError> {
     })
 }
 
-/// At most `length` characters, over line breaks.
+/// Takes at most `length` characters, skipping line breaks.
 pub(crate) fn take_digits(rest: &mut &str, length: usize) -> String {
     (0..length).map_while(|_| next(rest)).collect()
 }
 
-/// The next character; a line break, with the blanks and backslashes around it, is passed over.
+/// Returns the next character, skipping a line break and the spaces and backslashes around it.
 fn next(rest: &mut &str) -> Option<char> {
     let after = rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\\');
     if rest.get(..rest.len() - after.len())?.contains('\n') {
@@ -116,7 +115,7 @@ fn next(rest: &mut &str) -> Option<char> {
 }
 
 impl JoinToken {
-    /// Whether one of the certificates (PEM) is the CA's that the token pins.
+    /// Whether the token pins one of these certificates (PEM).
     pub fn pins(&self, ca: &str) -> bool {
         use ring::digest::{SHA256, digest};
         use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -164,7 +163,7 @@ pub(crate) fn decode(s: &str) -> Option<Vec<u8>> {
     (buffer & ((1 << bits) - 1) == 0).then_some(out)
 }
 
-/// Whom a try is counted for: in IPv6 one host has a whole /64.
+/// The rate limiter's key. For IPv6 it is the /64, which one host may own entirely.
 fn source(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(a) => IpAddr::V6((u128::from(a) & !u128::from(u64::MAX)).into()),
@@ -172,8 +171,8 @@ fn source(from: IpAddr) -> IpAddr {
     }
 }
 
-/// Bounds how fast secrets can be guessed: an address is let in again a minute after its last failures. So are all, after
-/// very many, which bounds the memory; a few attackers must not keep good nodes out.
+/// Limits token guessing: too many failures block an address for a minute. A global limit bounds the memory; it is
+/// high, so that a few attackers cannot lock out real nodes.
 #[derive(Debug, Default)]
 pub struct TokenLimiter {
     failed: BTreeMap<IpAddr, (u32, Instant)>,
@@ -181,14 +180,13 @@ pub struct TokenLimiter {
 }
 
 impl TokenLimiter {
-    /// Failures of one address within [`Gate::WINDOW`].
+    /// Failures allowed per address within `WINDOW`.
     pub const PER_ADDRESS: u32 = 5;
-    /// Failures of all together within [`Gate::WINDOW`].
+    /// Failures allowed in total within `WINDOW`.
     pub const TOTAL: u32 = 4096;
-    /// See above.
     pub const WINDOW: Duration = Duration::from_secs(60);
 
-    /// Whether a try from this address may be looked at now.
+    /// Whether this address may make an attempt now.
     pub fn open(&mut self, now: Instant, from: IpAddr) -> bool {
         let from = source(from);
         let fresh = |since: &Instant| now.saturating_duration_since(*since) < Self::WINDOW;
@@ -198,7 +196,7 @@ impl TokenLimiter {
             && self.failed.get(&from).is_none_or(|(n, _)| *n < Self::PER_ADDRESS)
     }
 
-    /// Counts a failure. The map stays small: [`Gate::TOTAL`] failures close the gate for all.
+    /// Counts a failure. The map stays small, because `TOTAL` failures block everyone.
     pub fn failed(&mut self, now: Instant, from: IpAddr) {
         let entry = self.failed.entry(source(from)).or_insert((0, now));
         *entry = (entry.0 + 1, now);
@@ -207,7 +205,7 @@ impl TokenLimiter {
     }
 }
 
-/// The token in a file; also what `netd --check` looks at.
+/// Reads a token file. Also used by `netd --check`.
 pub fn read_token(path: &Path) -> Result<JoinToken, String> {
     let about = |why: &dyn std::fmt::Display| format!("the token file {}: {why}", path.display());
     let bytes = std::fs::read(path).map_err(|e| about(&e))?;

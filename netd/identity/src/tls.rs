@@ -36,23 +36,20 @@ use crate::{
     credentials::{Credentials, NodeKey},
 };
 
-/// Who a peer is, from its certificate. Made only of certificates that the handshake has verified.
+/// A peer's identity. Built only from verified certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerId {
-    /// Cluster.
     pub cluster: String,
-    /// Node.
     pub node: NodeId,
     /// Role when the certificate was made.
     pub role: Role,
-    /// Public key, 32 octets.
+    /// The 32-byte public key.
     pub key: Vec<u8>,
-    /// End of the certificate.
+    /// Certificate expiry.
     pub until: SystemTime,
 }
 
-/// Whether a peer counts as a node of the cluster now, with the rights of a worker at least: it is in the log with this
-/// key, and its certificate has not ended.
+/// Admits a peer with at least a worker's rights: the log must list its key, and its certificate must not have expired.
 pub fn admit_node(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     admit_node_at(intent, peer, SystemTime::now())
 }
@@ -66,15 +63,14 @@ pub fn admit_node_at(intent: &Intent, peer: &PeerId, now: SystemTime) -> Result<
     }
 }
 
-/// Whether a peer counts as a manager now: by its certificate and by the log. One that was demoted keeps its old
-/// certificate for a while, and the rights of a worker.
+/// Admits a peer as a manager if both its certificate and the log agree. A demoted node keeps its old certificate for a
+/// while, but has only a worker's rights.
 pub fn admit_manager(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     admit_node(intent, peer)?;
     manages(intent, peer)
 }
 
-/// Whether a node is in the log with this key, whenever its certificate ends: for a server that was proved when the
-/// connection was made.
+/// Checks that the log lists the node with this key, ignoring expiry. For a server that was verified at the handshake.
 pub(crate) fn known(intent: &Intent, peer: &PeerId) -> Result<(), IdentityError> {
     if peer.cluster != intent.cluster {
         return Err(IdentityError::NotOurs("its certificate names another cluster"));
@@ -108,7 +104,7 @@ struct Bundle {
     life: (SystemTime, SystemTime),
 }
 
-/// This node's TLS settings; [`Tls::replace`] swaps them under connections that go on.
+/// This node's TLS settings. [`Tls::replace`] swaps them without closing connections.
 pub struct Tls {
     bundle: ArcSwap<Bundle>,
     refused: Notify,
@@ -146,7 +142,7 @@ impl Bundle {
             .and_then(|leaf| X509Certificate::from_der(leaf).ok())
             .and_then(|(_, x)| Some((time(x.validity().not_before)?, time(x.validity().not_after)?)))
             .ok_or(IdentityError::NotOurs("its certificate cannot be read"))?;
-        // A node that joins knows only the CA's digest: the CA goes along.
+        // Send the CA too, because a joining node knows only its digest.
         chain.extend(cas);
         let verifier = |open: bool| {
             let b = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
@@ -161,7 +157,7 @@ impl Bundle {
                 .with_protocol_versions(&[&TLS13])?
                 .with_client_cert_verifier(verifier(open)?)
                 .with_single_cert(chain.clone(), key.der())?;
-            // No resumption: each connection shows the certificate anew, so that a removed node is out at once.
+            // No resumption: each connection presents its certificate, so a removed node is refused at once.
             s.session_storage = Arc::new(NoServerSessionStorage {});
             s.send_tls13_tickets = 0;
             Ok(Arc::new(s))
@@ -192,7 +188,6 @@ fn server_name() -> Result<ServerName<'static>, IdentityError> {
 }
 
 impl Tls {
-    /// Settings from what the node got when it joined.
     pub fn new(c: &Credentials, key: &NodeKey) -> Result<Tls, IdentityError> {
         Ok(Tls {
             bundle: ArcSwap::from_pointee(Bundle::new(c, key)?),
@@ -208,18 +203,17 @@ impl Tls {
         Ok(())
     }
 
-    /// Rises with each [`Tls::replace`]: what was refused may be accepted now.
+    /// Increments with each [`Tls::replace`], after which refused connections may succeed.
     pub fn replaced(&self) -> watch::Receiver<u64> {
         self.replaced.subscribe()
     }
 
-    /// When this node's certificate was made, and when it ends.
+    /// Issue and expiry times of this node's certificate.
     pub fn life(&self) -> (SystemTime, SystemTime) {
         let (from, until) = self.bundle.load().life;
         (made_at(from, until), until)
     }
 
-    /// When this node's certificate ends.
     pub fn not_after(&self) -> SystemTime {
         self.bundle.load().life.1
     }
@@ -229,7 +223,7 @@ impl Tls {
         self.bundle.load().client.clone()
     }
 
-    /// The same for a signer outside of the cluster, which may speak TLS 1.2, and be certified by another CA (PEM).
+    /// Client settings for an external signer, which may use TLS 1.2 and another CA (PEM).
     pub(crate) fn client_of_signer(&self, ca: Option<&str>) -> Result<Arc<ClientConfig>, IdentityError> {
         let roots = match ca {
             None => self.bundle.load().roots.clone(),
@@ -249,17 +243,17 @@ impl Tls {
         Ok(Arc::new(config))
     }
 
-    /// Accepts nodes alone.
+    /// Accepts only clients with a node certificate.
     pub fn acceptor(&self) -> TlsAcceptor {
         self.bundle.load().mutual.clone().into()
     }
 
-    /// Accepts nodes, and those that have no certificate yet, or none that counts: for joining and coming back.
+    /// Also accepts clients without a valid certificate, for joining and renewal.
     pub fn open_acceptor(&self) -> TlsAcceptor {
         self.bundle.load().open.clone().into()
     }
 
-    /// Does the handshake as a client and tells who answered.
+    /// Performs the client handshake and returns the peer's identity.
     pub async fn connect(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
         let done = handshake(self.client(), tcp).await;
         if let Err(e) = &done {
@@ -268,13 +262,13 @@ impl Tls {
         done
     }
 
-    /// The same without showing a certificate.
+    /// Like `connect`, without a client certificate.
     pub async fn connect_bare(&self, tcp: TcpStream) -> std::io::Result<(client::TlsStream<TcpStream>, PeerId)> {
         handshake(self.bundle.load().bare.clone(), tcp).await
     }
 
-    /// Looks whether a connection has failed because the other side does not take this node's certificate, or is not
-    /// trusted here. With TLS 1.3 a client hears of that when it reads first, so whoever reads tells.
+    /// Records whether an error means that either side rejected the other's certificate. A TLS 1.3 client learns that
+    /// only on its first read, so readers must call this.
     pub fn note(&self, e: &std::io::Error) {
         use rustls::{AlertDescription as A, Error::*};
         let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
@@ -298,12 +292,12 @@ impl Tls {
         }
     }
 
-    /// This node was told that it does not count as what its certificate says.
+    /// Records that a peer rejected the identity or role in this node's certificate.
     pub fn disowned(&self) {
         self.refused.notify_one();
     }
 
-    /// Waits for the next [`Tls::note`] or [`Tls::disowned`] that says so.
+    /// Waits until [`Tls::note`] or [`Tls::disowned`] records a rejection.
     pub async fn refused(&self) {
         self.refused.notified().await;
     }
@@ -322,7 +316,7 @@ async fn handshake(
     Ok((stream, peer))
 }
 
-/// What a verifier of ours says, without the library's words before it.
+/// Strips the rustls prefix from our own verifier's errors.
 fn plain(e: std::io::Error) -> std::io::Error {
     match e.get_ref().and_then(|e| e.downcast_ref()) {
         Some(rustls::Error::General(ours)) => std::io::Error::other(ours.clone()),
@@ -330,14 +324,13 @@ fn plain(e: std::io::Error) -> std::io::Error {
     }
 }
 
-/// Octets that only the two ends of this connection know (RFC 8446 7.5): who signs them is at its other end, now.
+/// Exported keying material (RFC 8446 7.5). Signing it proves possession of a key on this very connection.
 pub fn binding<D>(connection: &rustls::ConnectionCommon<D>) -> Result<[u8; 32], IdentityError> {
     // RFC 5705 4: labels for experiments need no registration.
     Ok(connection.export_keying_material([0; 32], b"EXPERIMENTAL netd return", None)?)
 }
 
-/// Who a certificate (PEM, with those that vouch for its root) was for, whether it has ended or not. It must be signed
-/// by one of `roots` (PEM).
+/// Returns the identity in a certificate chain (PEM), even if it has expired. It must chain to one of `roots` (PEM).
 pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<PeerId, IdentityError> {
     let chain = pem_list(pem)?;
     let (leaf, rest) = chain
@@ -353,7 +346,7 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider())
         .build()
         .map_err(|_| IdentityError::NotOurs("no root is known"))?;
-    // As of its last second: that it has ended is judged by who asks.
+    // Verify as of its last valid second. The caller judges the expiry.
     let last = peer.until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let last = UnixTime::since_unix_epoch(last.saturating_sub(Duration::from_secs(1)));
     verifier
@@ -362,8 +355,8 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
     Ok(peer)
 }
 
-/// Checks a certificate (PEM, with intermediate ones) that somebody else has signed: by one of `roots`, for this subject
-/// and key, good for both ends of a connection, now.
+/// Verifies an externally signed chain (PEM). It must lead to one of `roots`, match the subject and key, and be valid
+/// now for client and server use.
 pub(crate) fn check_issued<'a>(
     pem: &str,
     roots: impl Iterator<Item = &'a str>,
@@ -452,8 +445,8 @@ impl PeerId {
     }
 }
 
-/// Connects to a manager of which only the digest of its CA is known. Gives the CA's certificate (DER) too. The peer
-/// must be a manager.
+/// Connects to a manager, knowing only its CA's digest. Also returns the CA's certificate (DER). Fails if the peer is
+/// not a manager.
 pub async fn connect_pinned(
     addr: SocketAddr,
     pin: [u8; 32],
@@ -502,7 +495,7 @@ impl ServerCertVerifier for PinnedCa {
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?
-            // While the CA changes the pinned root may only vouch for the one that signs.
+            // During a CA rotation, the pinned root may only have cross-signed the signing root.
             .verify_server_cert(leaf, chain, name, ocsp, now)
     }
 

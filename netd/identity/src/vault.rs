@@ -1,9 +1,7 @@
-//! Where a node's secrets lie on disk: `<state_dir>/identity` (0700, files 0600), on managers of a cluster with `autolock`
-//! sealed with a key that only the log and a person hold.
+//! A node's secrets on disk, in `<state_dir>/identity` (0700, files 0600). With `autolock`, managers seal them.
 //!
-//! The person's [`UnlockKey`] seals one small file, `lock`, which holds the key that seals all others: changing the unlock
-//! key, or a crash while files are sealed one by one, never leaves a set that no single key opens. A locked vault reads
-//! nothing and says so.
+//! The operator's [`UnlockKey`] seals only the file `lock`, which holds the key for all other files. So one key always
+//! opens everything, even after a crash during sealing or key rotation. Reading from a locked vault fails.
 
 use std::{
     fs,
@@ -28,26 +26,24 @@ use crate::{
     random,
 };
 
-/// File of the key.
 pub(crate) const KEY: &str = "key.pem";
 
-/// File of the rest.
 pub(crate) const CREDENTIALS: &str = "credentials.json";
 
 const FOLDER: &str = "identity";
 const LOCK: &str = "lock";
-/// What is sealed when the vault is.
+/// The files that `autolock` seals.
 const SEALED: [&str; 3] = [KEY, CREDENTIALS, LOG_KEY];
 /// Key of the managers' log.
 pub const LOG_KEY: &str = "log.key";
-/// First octets of a sealed file.
+/// First bytes of a sealed file.
 const MAGIC: &[u8] = b"NETD-SEALED-1\n";
 const PREFIX: &str = "NETDKEY-1-";
 const CHECK: usize = 4;
 /// Digits of a key in base32.
 const KEY_DIGITS: usize = ((32 + CHECK) * 8).div_ceil(5);
 
-/// The key that a person keeps: 256 random bits, so it needs no stretching.
+/// The operator's key for `autolock`. It has 256 random bits, so it needs no stretching.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnlockKey([u8; 32]);
 
@@ -58,7 +54,6 @@ impl std::fmt::Debug for UnlockKey {
 }
 
 impl UnlockKey {
-    /// A new one.
     pub fn create() -> Result<UnlockKey, IdentityError> {
         random().map(UnlockKey)
     }
@@ -71,7 +66,7 @@ impl UnlockKey {
         &self.0
     }
 
-    /// What a person types: `NETDKEY-1-...`, with a check of 32 bits against slips.
+    /// The text form, `NETDKEY-1-...`, with a 32-bit checksum against typos.
     pub fn reveal(&self) -> String {
         let text = [&self.0[..], &self.check()].concat();
         format!("{PREFIX}{}", encode(&text))
@@ -82,7 +77,7 @@ impl UnlockKey {
         *sum.as_ref().first_chunk().unwrap_or(&[0; CHECK])
     }
 
-    /// Tells keys apart without telling anything of them.
+    /// An identifier that reveals nothing about the key.
     pub fn name(&self) -> String {
         let sum = digest(&SHA256, &[b"netd unlock name", &self.0[..]].concat());
         hex(sum.as_ref().get(..4).unwrap_or_default())
@@ -93,7 +88,7 @@ impl FromStr for UnlockKey {
     type Err = IdentityError;
     fn from_str(s: &str) -> Result<Self, IdentityError> {
         const FORM: IdentityError = IdentityError::UnlockKey("is not of the form NETDKEY-1-...");
-        // As it was saved: with quotes, a comment, or all that netctl printed with it.
+        // Tolerate quotes, a comment, or netctl's whole output.
         let (_, mut rest) = s.split_once(PREFIX).ok_or(FORM)?;
         let digits = take_digits(&mut rest, KEY_DIGITS);
         if rest.starts_with(|c: char| c.is_ascii_alphanumeric()) {
@@ -109,10 +104,9 @@ impl FromStr for UnlockKey {
     }
 }
 
-/// What a locked manager still knows of itself; no secret.
+/// The non-secret identity of a locked manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockedNode {
-    /// Id of the cluster.
     pub cluster: String,
     /// Id of this node.
     pub node: NodeId,
@@ -130,17 +124,16 @@ struct LockFile {
 enum VaultState {
     /// Nothing is sealed.
     Plain,
-    /// All is sealed, and the key is not here.
+    /// Sealed, and the key is not available.
     Locked(Box<LockFile>),
-    /// All is sealed with this key, which the unlock key of this name seals.
+    /// Sealed with `key`, which in turn is sealed by the unlock key `name`.
     Open { key: [u8; 32], name: String },
 }
 
-/// See the module.
 pub struct Vault {
     dir: PathBuf,
-    /// Held by whoever seals, unseals or opens, from the first look to the last file: two at once would each choose a key for
-    /// the files, and the lock would open those of one. Taken before `state`.
+    /// Held throughout sealing, unsealing and unlocking. Concurrent calls would each pick a file key, and the lock file
+    /// holds only one. Acquire before `state`.
     change: Mutex<()>,
     state: Mutex<VaultState>,
 }
@@ -172,7 +165,7 @@ fn cipher(key: &[u8; 32]) -> Result<LessSafeKey, IdentityError> {
     Ok(LessSafeKey::new(key))
 }
 
-/// Nonce, ciphertext, tag. `name` binds it to its place.
+/// Returns nonce, ciphertext and tag. Authenticates `name`, so that files cannot be swapped.
 fn seal(key: &[u8; 32], name: &str, plain: &[u8]) -> Result<Vec<u8>, IdentityError> {
     let nonce: [u8; NONCE_LEN] = random()?;
     let mut body = plain.to_vec();
@@ -198,7 +191,7 @@ fn open(key: &[u8; 32], name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl Vault {
-    /// The vault of a state folder; it is locked when a lock lies in it.
+    /// Opens a state directory's vault. It starts locked if it has a lock file.
     pub fn open(state_dir: &Path) -> Result<Vault, IdentityError> {
         let dir = state_dir.join(FOLDER);
         let path = dir.join(LOCK);
@@ -225,7 +218,7 @@ impl Vault {
         self.change.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Whom it belongs to, if it is locked.
+    /// The node's identity, if the vault is locked.
     pub fn locked(&self) -> Option<LockedNode> {
         match &*self.lock() {
             VaultState::Locked(l) => Some(l.about.clone()),
@@ -233,12 +226,11 @@ impl Vault {
         }
     }
 
-    /// Whether its files are sealed.
     pub fn is_sealed(&self) -> bool {
         !matches!(&*self.lock(), VaultState::Plain)
     }
 
-    /// Whether they are, and this unlock key opens them.
+    /// Whether the files are sealed under this unlock key.
     pub fn is_sealed_with(&self, key: &UnlockKey) -> bool {
         matches!(&*self.lock(), VaultState::Open { name, .. } if *name == key.name())
     }
@@ -258,11 +250,11 @@ impl Vault {
         let name = l.key.clone();
         *state = VaultState::Open { key: inner, name };
         drop(state);
-        // A crash may have come between two files.
+        // Finish any sealing that a crash interrupted.
         self.rewrite()
     }
 
-    /// Reads a file; `None`: there is none.
+    /// Returns `None` if the file does not exist.
     pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>, IdentityError> {
         let path = self.dir.join(name);
         let Some(bytes) = read(&path)? else { return Ok(None) };
@@ -285,7 +277,7 @@ impl Vault {
     /// Writes a file, sealed if the vault is.
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
         let path = self.dir.join(name);
-        // Held until it is on disk: what is sealed with a key that goes meanwhile could never be read.
+        // Hold the lock until the write is done. If the key changed meanwhile, the file would be unreadable.
         let state = self.lock();
         let sealed = match &*state {
             VaultState::Plain => None,
@@ -306,7 +298,7 @@ impl Vault {
         }
     }
 
-    /// Forgets everything, the lock too.
+    /// Deletes all files, including the lock file.
     pub fn wipe(&self) -> Result<(), IdentityError> {
         let _change = self.change();
         match fs::remove_dir_all(&self.dir) {
@@ -317,7 +309,7 @@ impl Vault {
         Ok(())
     }
 
-    /// Makes it so that the files are sealed under this unlock key, or (`None`) not at all. Does nothing when they are.
+    /// Seals the files under `unlock`, or unseals them for `None`. Idempotent.
     pub fn keep_sealed(&self, unlock: Option<&UnlockKey>, about: &LockedNode) -> Result<(), IdentityError> {
         let _change = self.change();
         let inner = match (&*self.lock(), unlock) {
@@ -337,7 +329,7 @@ impl Vault {
                     write_atomic(&path, &plain, 0o600).map_err(failed(&path))?;
                 }
             }
-            // Last: until then the lock opens what is still sealed.
+            // Remove the lock file last: files that are still sealed need its key.
             self.remove(LOCK)?;
             *state = VaultState::Plain;
             return Ok(());
@@ -451,7 +443,7 @@ mod tests {
         again.unlock(&key).unwrap();
         assert_eq!(again.read(LOG_KEY).unwrap().as_deref(), Some(&b"anew"[..]));
 
-        // Another key: the old one is worth nothing, the files are as they were.
+        // Rotation invalidates the old key and leaves the files unchanged.
         let new = UnlockKey::create().unwrap();
         again.keep_sealed(Some(&new), &about()).unwrap();
         let third = Vault::open(&dir.0).unwrap();
@@ -474,7 +466,7 @@ mod tests {
                 vault.write(name, SECRET).unwrap();
             }
             let key = UnlockKey::create().unwrap();
-            // A request, and the custodian that has seen the same entry of the log.
+            // An API request races with the background task that saw the same log entry.
             std::thread::scope(|s| {
                 let both = [(); 2].map(|()| s.spawn(|| vault.keep_sealed(Some(&key), &about())));
                 for one in both {
@@ -496,7 +488,7 @@ mod tests {
         let key = UnlockKey::create().unwrap();
         vault.write(LOG_KEY, b"other").unwrap();
         vault.keep_sealed(Some(&key), &about()).unwrap();
-        // As if the credentials had not been reached.
+        // Simulate a crash before the credentials were sealed.
         fs::write(dir.0.join(FOLDER).join(super::CREDENTIALS), SECRET).unwrap();
         let again = Vault::open(&dir.0).unwrap();
         again.unlock(&key).unwrap();

@@ -1,4 +1,4 @@
-//! An external signer that is one: HTTPS with a certificate of its own, cfssl's JSON, real signatures.
+//! Tests against a local external signer with real HTTPS, cfssl's JSON and real signatures.
 #![allow(clippy::unwrap_used, reason = "a helper of tests: what fails here is a failed test")]
 #![allow(clippy::disallowed_methods, reason = "certificates are made for now")]
 
@@ -38,29 +38,29 @@ use tokio_rustls::TlsAcceptor;
 
 const CLUSTER: &str = "c1";
 
-/// What the signer does with a request.
+/// The signer's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mood {
     Good,
-    /// Says no, with words.
+    /// Returns an error message.
     Refuses,
-    /// Does not know Ed25519, in the words of cfssl 1.2.
+    /// Rejects Ed25519 with the message of cfssl 1.2.
     TooOld,
     /// Makes DNS names of URIs, as cfssl 1.2 does.
     DnsNames,
-    /// Signs with a CA below the root.
+    /// Signs with an intermediate CA.
     Below,
     /// Signs for the role of a manager, whatever was asked.
     Promotes,
     /// Signs another key than the request's.
     OtherKey,
-    /// Signs a certificate that is over.
+    /// Issues an expired certificate.
     Expired,
-    /// Answers what is no JSON.
+    /// Returns invalid JSON.
     Garbage,
-    /// Answers more than anybody reads.
+    /// Returns an oversized response.
     Endless,
-    /// Takes the request and says nothing.
+    /// Never responds.
     Silent,
 }
 
@@ -233,7 +233,6 @@ impl Outside {
     }
 }
 
-/// A manager's part.
 struct Manager {
     secrets: ClusterSecrets,
     tls: Arc<Tls>,
@@ -272,7 +271,7 @@ fn manager() -> Manager {
 }
 
 impl Manager {
-    /// Moves the cluster to the CA outside.
+    /// Rotates the cluster to the external CA.
     fn moved_to(&mut self, outside: &Outside) {
         self.secrets
             .ca
@@ -292,7 +291,7 @@ impl Manager {
         let issued = signer.certify(&csr, &subject(7, Role::Worker)).await?;
         assert_eq!(issued.issuer, self.secrets.ca.root().fingerprint());
         assert_eq!(issued.role, Role::Worker);
-        // What is handed out works.
+        // The issued certificate is usable.
         let credentials = Credentials {
             cluster: CLUSTER.into(),
             node: NodeId(7),
@@ -328,7 +327,7 @@ async fn a_signer_outside_signs_what_is_asked_for() {
         (peer.node, peer.role, peer.key.as_slice()),
         (NodeId(7), Role::Worker, key.public())
     );
-    // The JSON of cfssl, and the manager's own certificate to go by.
+    // The request has cfssl's format, and the manager authenticates with its own certificate.
     let asked = outside.last.lock().unwrap().clone().unwrap();
     assert_eq!(asked["hosts"][1], "netd://c1/n7/worker");
     assert_eq!(asked["subject"]["CN"], "n7");
@@ -386,7 +385,7 @@ async fn what_was_not_asked_for_is_refused() {
 async fn its_https_is_trusted_by_the_clusters_ca_or_by_the_one_that_is_set() {
     let (outside, stranger) = (Outside::new(), Outside::new());
     let mut m = manager();
-    // Served with a certificate of somebody else's.
+    // The signer presents an untrusted certificate.
     let addr = outside.serve(&stranger.issuer(), &m.secrets.ca.bundle()).await;
     m.moved_to(&outside);
     let key = NodeKey::generate().unwrap();
@@ -396,7 +395,7 @@ async fn its_https_is_trusted_by_the_clusters_ca_or_by_the_one_that_is_set() {
     }
     assert_eq!(outside.asked.load(Ordering::SeqCst), 0, "nothing was told to it");
     assert!(m.certify(&[at(addr, Some(&stranger.cert))], &key).await.is_ok());
-    // Of several the first that signs counts.
+    // With several signers, the first success wins.
     let closed = {
         let l = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         l.local_addr().unwrap()
@@ -418,7 +417,7 @@ async fn before_the_cluster_has_moved_its_own_key_signs() {
     let signers = [at(addr, Some(&outside.cert))];
     // The signer is set and signs for its own root, which is not the cluster's yet.
     assert!(m.certify(&signers, &key).await.is_ok());
-    // But a refusal is a refusal.
+    // A refusal still fails the request.
     *outside.mood.lock().unwrap() = Mood::Refuses;
     assert!(m.certify(&signers, &key).await.is_err());
 }

@@ -1,5 +1,4 @@
-//! What changes while this node is in a cluster and every room must hear of: its address, the managers' addresses, the
-//! cluster's settings.
+//! Propagates changes of this node's address, the managers' addresses and the cluster settings to all subsystems.
 
 use std::{
     collections::BTreeMap,
@@ -19,9 +18,9 @@ use crate::{
     resolve,
 };
 
-/// No manager is reached for this long: they are looked for.
+/// After this long without a manager, the node runs discovery again.
 const LOST: Duration = Duration::from_secs(5);
-/// Between two tries to put this manager's address into the log.
+/// Retry interval for writing this manager's address to the log.
 const AGAIN: Duration = Duration::from_secs(1);
 
 async fn find(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<SocketAddr>, ApiError> {
@@ -31,11 +30,11 @@ async fn find(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<
 
 impl Cluster {
     fn place(&self) -> MutexGuard<'_, NodeAddress> {
-        // No code panics while it holds the lock; if one did, the place would still be whole.
+        // A panic under the lock would leave the value consistent.
         self.place.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Looks where this node is whenever the host's addresses change, and tells everybody.
+    /// Recomputes and publishes this node's addresses whenever the host's addresses change.
     pub(crate) async fn follow_addresses(self: Arc<Self>) {
         let mut reconciled = self.reconcile_changes();
         let mut seen = None;
@@ -64,7 +63,7 @@ impl Cluster {
 
     fn moved(&self, now: NodeAddresses) {
         let old = self.addresses.send_replace(now.clone());
-        // First what carries the news, then the news.
+        // Move gossip first, because it carries the announcement.
         if old.gossip != now.gossip {
             self.gossip.moved(now.gossip);
         }
@@ -78,7 +77,7 @@ impl Cluster {
         }
     }
 
-    /// A manager's address is in the log: nodes that have never met it find it there.
+    /// Writes this manager's address to the log, for nodes that have not met it through gossip.
     async fn tell_log(&self) {
         loop {
             let rpc = Some(self.addresses().rpc.to_string());
@@ -102,8 +101,8 @@ impl Cluster {
         }
     }
 
-    /// Tells whoever speaks to managers where they are now, as gossip knows it: a manager that has moved must be reached
-    /// before the log can say so.
+    /// Passes the managers' addresses from gossip to the RPC clients. A manager that has moved must be reachable before
+    /// the log can record the move.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
         let (mut facts, mut intent) = (self.facts.clone(), self.intent_changes());
         loop {
@@ -172,8 +171,8 @@ impl Cluster {
         }
     }
 
-    /// All managers may be elsewhere while this node was away, or before it heard of it: then it looks for them where it
-    /// has found the first one.
+    /// Repeats the discovery used at join when no manager is reachable. All managers may have moved without this node
+    /// noticing.
     pub(crate) async fn look_for_managers(self: Arc<Self>) {
         let place = self.place().discover.clone();
         let sources: Vec<String> = place

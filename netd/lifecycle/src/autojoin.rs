@@ -12,11 +12,11 @@ use crate::Daemon;
 
 /// First and longest pause between two rounds over all addresses.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// The setting, in problems.
+/// The setting's name, for problem reports.
 const ABOUT: &str = "cluster.join";
 
-/// Tries every address again and again until this node is in a cluster. One that is in a cluster is left there; if it is
-/// not the token's, that is told.
+/// Retries every address until this node is in a cluster. An existing member stays, and reports a problem if the token
+/// is for another cluster.
 pub(crate) async fn run(daemon: Weak<Daemon>) {
     let mut pause = PAUSE.0;
     loop {
@@ -102,7 +102,7 @@ fn token(d: &Daemon) -> Result<JoinToken, ApiError> {
     read_token(path).map_err(wrong)
 }
 
-/// Whether the token's pin is of another CA than this node's. A token that cannot be read says nothing.
+/// Whether the token pins a different CA than this node's. `false` if the token is unreadable.
 fn another_cluster(d: &Daemon) -> bool {
     let Ok(token) = token(d) else { return false };
     match Credentials::load(&d.vault) {

@@ -14,7 +14,7 @@ use netd_identity::NodeKey;
 use crate::Daemon;
 
 impl Daemon {
-    /// Makes a one-manager cluster of this node.
+    /// Creates a cluster with this node as its only manager.
     pub async fn init(self: &Arc<Self>, req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
         let _turn = self.changing.lock().await;
         self.refuse_second()?;
@@ -64,7 +64,7 @@ impl Daemon {
         })
     }
 
-    /// What a new cluster begins with: this node's configuration, then what the request says.
+    /// A new cluster's settings: this node's configuration, overridden by the request.
     fn first_settings(&self, req: &ClusterInit) -> Result<ClusterSettings, ApiError> {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let cluster = &self.config.cluster;

@@ -1,8 +1,7 @@
-//! The last view of the intent, on disk for a start without managers.
+//! Stores the last intent on disk, for a start without managers.
 //!
-//! One file holds all of it, another one the changes since, a line each: what a change costs the disk does not grow with the
-//! cluster. A line that begins at another revision than the one before it ends at is passed over, so a crash between two
-//! writes loses nothing but the last change.
+//! One file holds a snapshot, another one line for each later change. So the cost of a change does not grow with the
+//! cluster. Reading skips lines that do not continue the current revision, so a crash loses at most the last change.
 
 use std::{
     fs::{File, OpenOptions},
@@ -17,14 +16,14 @@ use model::{Intent, intent::IntentDelta};
 use netd_manager::Manager;
 use tokio::sync::watch;
 
-/// All of it.
+/// The snapshot.
 pub(crate) const WHOLE: &str = "intent.json";
-/// What has changed since.
+/// Changes since the snapshot.
 pub(crate) const CHANGES: &str = "intent-changes.json";
-/// Changes of so many octets are kept whatever the whole has.
+/// The changes may grow to this many bytes, however small the snapshot is.
 const FEW: usize = 64 << 10;
 
-/// The last view; none: there is none, or it cannot be read.
+/// Returns `None` if the last view is missing or unreadable.
 pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
     let bytes = std::fs::read(state.join(WHOLE)).ok()?;
     let mut intent: Intent = serde_json::from_slice(&bytes)
@@ -43,18 +42,18 @@ pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
     Some(Arc::new(intent))
 }
 
-/// Writes it.
+/// Writes the snapshot and its changes.
 pub(crate) struct IntentFile {
     state: PathBuf,
-    /// What the disk holds; the default: not known.
+    /// The intent on disk; the default value if unknown.
     held: Arc<Intent>,
-    /// Octets of the whole, and of the changes behind it.
+    /// Sizes of the snapshot and of the changes, in bytes.
     whole: usize,
     changes: usize,
 }
 
 impl IntentFile {
-    /// Begins with a whole one: what is there may end in half a line.
+    /// The first write is a snapshot, because the existing changes may end in a partial line.
     pub(crate) fn new(state: PathBuf) -> IntentFile {
         IntentFile {
             state,
@@ -93,7 +92,7 @@ impl IntentFile {
     }
 }
 
-/// Between two writes of the last view on a worker.
+/// Minimum interval between writes of the last view on a worker.
 const KEEP: Duration = Duration::from_millis(200);
 
 /// The same on a manager.
@@ -113,7 +112,7 @@ pub(crate) async fn keep_intent(
             written = now.revision;
             let disk = disk.clone();
             let done = tokio::task::spawn_blocking(move || {
-                // After a panic the disk would be written whole.
+                // After a panic, the next write is a full one.
                 disk.lock().unwrap_or_else(|e| e.into_inner()).write(&now)
             });
             if let Ok(Err(e)) = done.await {
@@ -121,8 +120,8 @@ pub(crate) async fn keep_intent(
                 written = 0;
             }
         }
-        // A burst of changes is one write. A manager's disk has the log to sync, and its log has all of it; but what a
-        // locked manager has is this view alone.
+        // Coalesce bursts. A manager writes less often, since its disk is busy with the log, which holds everything. It
+        // still needs this view while locked.
         let written_at = tokio::time::Instant::now();
         loop {
             tokio::time::sleep(KEEP).await;
@@ -137,12 +136,12 @@ pub(crate) async fn keep_intent(
     }
 }
 
-/// Keeps the last view on disk: a node that reboots without managers goes on from it.
+/// Saves the last view, so that the node can reboot without managers.
 pub(crate) async fn keep_view(state: PathBuf, known: watch::Receiver<Arc<model::Intent>>, manager: ManagerRole) {
     keep_intent(state, known, move || manager.borrow().is_some()).await;
 }
 
-/// Whether this node has a manager's part.
+/// Watches the local manager, if there is one.
 pub(crate) type ManagerRole = watch::Receiver<Option<Arc<Manager>>>;
 
 #[cfg(test)]
@@ -188,7 +187,7 @@ mod tests {
         let (same, changes) = octets();
         assert_eq!(same, whole);
         assert!(changes > 0 && changes < whole / 50, "{changes} of {whole}");
-        // Many changes are a whole one again.
+        // Many changes trigger a new snapshot.
         for n in 2011..=4000 {
             now = with(&now, n, &format!("s{n}"));
             last.write(&now).unwrap();
@@ -210,12 +209,12 @@ mod tests {
         last.write(&two).unwrap();
         last.write(&three).unwrap();
         let changes = std::fs::read(state.join(CHANGES)).unwrap();
-        // The power went while the last line was written.
+        // Power failed while the last line was being written.
         std::fs::write(state.join(CHANGES), &changes[..changes.len() - 9]).unwrap();
         assert_eq!(read(&state).unwrap(), two);
         IntentFile::new(state.clone()).write(&three).unwrap();
         assert_eq!(read(&state).unwrap(), three);
-        // It went before the changes behind a former whole were dropped.
+        // Power failed before the previous snapshot's changes were deleted.
         std::fs::write(state.join(CHANGES), &changes).unwrap();
         assert_eq!(read(&state).unwrap(), three);
         // Another cluster's.

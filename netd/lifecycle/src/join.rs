@@ -17,7 +17,8 @@ use netd_rpc::NodeAddresses;
 
 use crate::{Daemon, discover, resolve};
 
-/// Refuses a place that the members could not reach: an address of a network is a task's to them.
+/// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
+/// node.
 fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
     let all = [now.advertise, now.data_path, now.source];
     let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
@@ -33,7 +34,7 @@ fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
 }
 
 impl Daemon {
-    /// Joins the cluster of a manager: the one at the address, or the first of those discovered that lets this node in.
+    /// Joins through the given manager, or through the first discovered one that admits this node.
     pub async fn join(self: &Arc<Self>, req: ClusterJoin) -> Result<ClusterJoinAnswer, ApiError> {
         let _turn = self.changing.lock().await;
         self.refuse_second()?;
@@ -125,7 +126,7 @@ impl Daemon {
         })
     }
 
-    /// The log has this node already: it is asked to forget it again.
+    /// Asks the managers to remove this node again after a failed join.
     async fn unjoin(&self, credentials: &Credentials, key: &NodeKey) {
         if let Some(c) = self.cluster_now() {
             if let Err(e) = c.tell_leaving().await {

@@ -7,11 +7,11 @@ use tower::ServiceExt;
 
 use crate::{Daemon, member::Cluster};
 
-/// Longest wait for this node to have heard that it is no manager any more.
+/// Longest wait for this node to see its own demotion.
 const DEMOTED: Duration = Duration::from_secs(15);
 
 impl Daemon {
-    /// Leaves: the managers forget this node, the kernel is cleared of what is ours, the state is wiped.
+    /// Leaves the cluster: deregisters from the managers, removes netd's kernel objects and wipes the state.
     pub async fn leave(self: &Arc<Self>, force: bool) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
         if force && self.vault.locked().is_some() {
@@ -32,7 +32,7 @@ impl Daemon {
         cleared.map_err(|e| ApiError::internal("left the cluster, but the kernel still holds objects of ours", e))
     }
 
-    /// Tells the managers. A manager is demoted first, so that the others can still agree without it.
+    /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
     async fn say_goodbye(self: &Arc<Self>, c: &Arc<Cluster>, force: bool) -> Result<(), ApiError> {
         let intent = c.intent();
         let others = intent.nodes.keys().filter(|n| **n != c.me).count();
@@ -71,7 +71,7 @@ impl Daemon {
         let request = axum::http::Request::post(format!("/v1/nodes/{}/role", c.me.in_path()))
             .body(axum::body::Body::from(body))
             .map_err(|e| ApiError::internal("demoting this node", e))?;
-        // As if it had come on the socket: it goes to whoever leads.
+        // Go through the API router, which forwards to the leader.
         let answer = match (self.plugins.router)(self.clone()).oneshot(request).await {
             Ok(answer) => answer,
             Err(never) => match never {},

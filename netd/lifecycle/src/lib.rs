@@ -1,7 +1,7 @@
-//! Life of the daemon: alone, in a cluster, and the ways between.
+//! The daemon's lifecycle: start, init, join and leave.
 //!
-//! [`Daemon`] is what the socket talks to. While this node is in a cluster it holds a [`Cluster`], which owns every
-//! running room; leaving drops it whole.
+//! The API talks to `Daemon`. While this node is a member, that holds a `Cluster`, which owns all running subsystems.
+//! Leaving drops it.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -56,32 +56,30 @@ pub struct Plugins {
     pub query: netd_manager::QueryHandler,
 }
 
-/// The daemon.
 pub struct Daemon {
-    /// Settings.
     pub config: Config,
-    /// Name shown to people.
+    /// Display name.
     pub hostname: String,
     plugins: Plugins,
     cluster: watch::Sender<Option<Arc<Cluster>>>,
-    /// Set before the cluster is dropped at the daemon's end: from then on its absence says nothing.
+    /// Set before shutdown drops the cluster, so that its absence is not mistaken for leaving.
     stopping: AtomicBool,
-    /// Whether this node has left the rooms of its cluster to enter them again at once.
+    /// Set while the cluster's subsystems are being restarted.
     between: AtomicBool,
     /// The newest assignments that a runner on this node has read.
     pub assigned: AssignmentWatch,
-    /// Who reads them.
+    /// The runners that watch the assignments.
     pub runners: Runners,
     vault: Arc<Vault>,
     locked: tokio::sync::Mutex<Option<Locked>>,
     /// The first pass of a locked manager is over.
     stands: watch::Sender<bool>,
     tries: Mutex<TokenLimiter>,
-    /// Init, join and leave come one after the other.
+    /// Serialises init, join and leave.
     changing: tokio::sync::Mutex<()>,
     problems: Mutex<BTreeMap<&'static str, String>>,
     fatal: mpsc::Sender<String>,
-    /// Held while netd runs: two daemons on one state would each believe their own.
+    /// Keeps a second daemon from using the same state directory.
     _lock: Flock<std::fs::File>,
 }
 
@@ -94,7 +92,7 @@ fn no_cluster() -> ApiError {
 }
 
 impl Daemon {
-    /// Starts, and goes on in the cluster that this node is in. The receiver yields why the daemon must end.
+    /// Starts the daemon and resumes its membership, if any. The receiver yields fatal errors.
     pub async fn start(config: Config, plugins: Plugins) -> anyhow::Result<(Arc<Daemon>, mpsc::Receiver<String>)> {
         use std::os::unix::fs::DirBuilderExt;
         let state = &config.node.state_dir;
@@ -163,13 +161,13 @@ impl Daemon {
         self.vault.locked().is_some()
     }
 
-    /// Whether this node belongs to a cluster whose rooms it is not in now: it is locked, or about to enter them. Ask after
-    /// [`Daemon::cluster_now`], and look whether that has changed: it may have entered meanwhile.
+    /// Whether this node is a member whose subsystems are not running: locked, or about to start. Call this after
+    /// [`Daemon::cluster_now`], then check that again, since they may have started meanwhile.
     pub fn is_apart(&self) -> bool {
         self.is_locked() || self.between.load(Ordering::Acquire)
     }
 
-    /// Whether the daemon is about to end. Ask after [`Daemon::cluster_now`]: a node that stops is still in its cluster.
+    /// Call this after [`Daemon::cluster_now`]: a stopping node is still a member.
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
@@ -188,7 +186,6 @@ impl Daemon {
         }
     }
 
-    /// The cluster, if any.
     pub fn cluster_now(&self) -> Option<Arc<Cluster>> {
         self.cluster.borrow().clone()
     }
@@ -216,7 +213,7 @@ impl Daemon {
         }
     }
 
-    /// What is wrong beside the reconciler's problems.
+    /// Problems other than the reconciler's.
     pub fn problems(&self) -> Vec<String> {
         let problems = self.problems.lock().map(|p| p.values().cloned().collect::<Vec<_>>());
         let cluster = self.cluster_now();
@@ -234,14 +231,13 @@ impl Daemon {
         }
     }
 
-    /// What registries of managers need of this host.
     pub fn discovery(&self) -> discover::DiscoverContext {
         discover::DiscoverContext {
             resolv_conf: self.config.dns.resolv_conf.clone(),
         }
     }
 
-    /// Stops every room; the kernel keeps its state.
+    /// Stops all subsystems and leaves the kernel state in place.
     pub async fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         if let Some(c) = self.cluster.send_replace(None) {
@@ -279,7 +275,7 @@ impl Daemon {
         Ok(c)
     }
 
-    /// Where this node is to be, as flags and configuration say.
+    /// Chooses this node's addresses from the flags and the configuration.
     async fn place(&self, flags: AddressFlags<'_>) -> Result<(NodeAddress, NodeAddresses), ApiError> {
         let mut place = NodeAddress::asked(flags, &self.config).await?;
         let now = place.look(&place.effective(&self.config)).await?;
@@ -287,7 +283,7 @@ impl Daemon {
         Ok((place, now))
     }
 
-    /// Says who holds the ports that this node is going to need.
+    /// Fails if a port that this node needs is in use, and names the holder.
     async fn refuse_taken(
         &self,
         rpc: Option<SocketAddr>,
@@ -317,7 +313,7 @@ impl Daemon {
         }
     }
 
-    /// From now on this node is in the cluster. What was renewed meanwhile stays.
+    /// Saves the credentials, which makes this node a member. Keeps any that were renewed meanwhile.
     fn begin_with(&self, credentials: &Credentials) -> Result<(), ApiError> {
         match Credentials::load(&self.vault)? {
             Some(newer) if newer.cluster == credentials.cluster => Ok(()),
@@ -325,7 +321,7 @@ impl Daemon {
         }
     }
 
-    /// Nothing is half-made: after a failed init or join this node is in no cluster.
+    /// Rolls back a failed init or join, leaving this node in no cluster.
     async fn undo(&self) {
         if let Some(c) = self.cluster.send_replace(None)
             && let Err(e) = c.clear().await
@@ -337,13 +333,13 @@ impl Daemon {
         }
     }
 
-    /// A log without credentials is what an init left that did not come to its end.
+    /// Deletes a log without credentials, left by an interrupted init.
     fn wipe_log(&self) -> Result<(), ApiError> {
         log_dir::forget_log(&self.config, &self.vault)
     }
 
     fn wipe(&self) -> Result<(), ApiError> {
-        // Nothing is left to enter.
+        // There is no cluster to re-enter.
         self.between.store(false, Ordering::Release);
         let state = &self.config.node.state_dir;
         self.wipe_log()?;

@@ -1,9 +1,8 @@
-//! A manager that was restarted and waits for its unlock key: what it forwards and answers goes on as it was last known.
+//! A restarted manager that waits for its unlock key. It keeps forwarding and answering DNS from its last view.
 //!
-//! The log, the node's key and the gossip keys are sealed, so there is no control plane here: no RPC, no gossip. The
-//! kernel's state is adopted, and what is missing of it is added from the last view on disk; names are answered. That view
-//! may lack the last moment before the restart, so nothing is withdrawn here: the unlocked manager does that, when it has
-//! heard what counts.
+//! The log, node key and gossip keys are sealed, so neither RPC nor gossip runs. The reconciler adopts the kernel's
+//! state and adds what is missing. It removes nothing until the unlock, because the view on disk may lack the last
+//! changes.
 
 use std::{
     collections::BTreeMap,
@@ -28,13 +27,13 @@ use tokio::{sync::watch, task::JoinSet};
 
 use crate::intent_file;
 
-/// Running rooms of a locked manager.
+/// The running subsystems of a locked manager.
 pub(crate) struct Locked {
     reconciler: Arc<dyn Reconcile>,
     reconciled: watch::Receiver<Arc<Reconciled>>,
     names: Arc<DnsServer>,
     running: JoinSet<()>,
-    /// Never changed; the rooms end when they are dropped.
+    /// Never updated. Dropping the senders stops the subsystems.
     _intent: watch::Sender<Arc<Intent>>,
     _facts: watch::Sender<Arc<Facts>>,
     _addresses: watch::Sender<NodeAddresses>,
@@ -84,7 +83,7 @@ impl Locked {
         running.spawn({
             let (names, address, mut reconciled) = (names.clone(), config.dns.address, reconciled.clone());
             async move {
-                // Held for as long as names are answered.
+                // Must live as long as the DNS server.
                 let _table = table;
                 loop {
                     let views = {
@@ -95,7 +94,7 @@ impl Locked {
                         .into_iter()
                         .map(|(path, view)| (EndpointNs { path, address }, view))
                         .collect();
-                    // It logs what cannot be served.
+                    // `sync` logs its own failures.
                     let _ = names.sync(wanted).await;
                     if reconciled.changed().await.is_err() {
                         return;
@@ -119,13 +118,13 @@ impl Locked {
         self.reconciled.clone()
     }
 
-    /// Ends the rooms; the kernel keeps its state.
+    /// Stops the subsystems and leaves the kernel state in place.
     pub(crate) async fn stop(mut self) {
         self.running.shutdown().await;
         let _ = tokio::task::spawn_blocking(move || self.reconciler.stop()).await;
     }
 
-    /// Ends the rooms and takes what is ours out of the kernel.
+    /// Stops the subsystems and removes netd's kernel objects.
     pub(crate) async fn clear(mut self) -> Result<(), String> {
         self.running.shutdown().await;
         let _ = self.names.sync(BTreeMap::<EndpointNs, _>::new()).await;

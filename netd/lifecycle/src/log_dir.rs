@@ -1,4 +1,4 @@
-//! What this node keeps on disk beside log, identity, gossip and place: when the last intent is written, the log's key.
+//! Opens and wipes the Raft log and its key, and schedules writes of the last intent to disk.
 
 use std::{
     ffi::OsString,
@@ -18,7 +18,7 @@ use netd_manager::{
 
 use crate::intent_file;
 
-/// Where the log is: another `log_dir` later is told from a log that is lost.
+/// Records the log's directory, to distinguish a changed `log_dir` from a lost log.
 const LOG_PLACE: &str = "log-dir";
 
 /// An open log, and where its messages to other managers will go.
@@ -27,9 +27,9 @@ pub(crate) struct OpenLog {
     pub(crate) transport: Arc<OnceLock<RaftTransport>>,
 }
 
-/// The log that is here; none: this node has no manager's part now.
+/// Opens the local log. Returns `None` if this node has no manager state.
 ///
-/// One that is damaged while there are other managers is laid aside: this node gets theirs, as a new voter.
+/// Sets a damaged log aside if other managers exist. This node then copies theirs as a new voter.
 pub(crate) async fn open_log(
     config: &Config,
     vault: &Vault,
@@ -59,7 +59,7 @@ pub(crate) async fn open_log(
     }
 }
 
-/// Writes down where the log is.
+/// Records the log's directory.
 fn keep_place(config: &Config) -> Result<(), ApiError> {
     let (file, dir) = (config.node.state_dir.join(LOG_PLACE), config.log_dir());
     let text = dir.as_os_str().as_encoded_bytes();
@@ -69,8 +69,8 @@ fn keep_place(config: &Config) -> Result<(), ApiError> {
     netd_config::write_atomic(&file, text, 0o600).map_err(|e| ApiError::internal("the log's place cannot be kept", e))
 }
 
-/// Refuses a configuration that looks for the log where it is not: without it this node would begin an empty one, or, as
-/// the only manager, have none.
+/// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the
+/// only manager, have none.
 fn not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
     let last = std::fs::read(state.join(LOG_PLACE)).map(|text| PathBuf::from(OsString::from_vec(text)));
     let last = last.unwrap_or_else(|_| state.join("raft"));
@@ -92,7 +92,7 @@ fn holds_log(dir: &Path) -> bool {
         .any(|f| f.file_name().as_encoded_bytes().starts_with(b"log-"))
 }
 
-/// An empty log under an id that has never voted; what lies there is wiped.
+/// Replaces any existing log with an empty one. `id` must never have voted.
 pub(crate) async fn join_log(config: &Config, vault: &Vault, id: u64) -> Result<OpenLog, ApiError> {
     forget_log(config, vault)?;
     let dir = config.log_dir();
@@ -105,14 +105,14 @@ pub(crate) async fn join_log(config: &Config, vault: &Vault, id: u64) -> Result<
     Ok(OpenLog { store, transport })
 }
 
-/// Wipes the log of a node that is no manager, or that begins anew, and its key.
+/// Deletes the log and its key, after a demotion or before a fresh start.
 pub(crate) fn forget_log(config: &Config, vault: &Vault) -> Result<(), ApiError> {
     Store::wipe(&config.log_dir()).map_err(|e| ApiError::internal("the old log cannot be wiped", e))?;
     let _ = std::fs::remove_file(config.node.state_dir.join(LOG_PLACE));
     Ok(vault.remove(LOG_KEY)?)
 }
 
-/// The log's messages go to whoever is put here.
+/// A sender for Raft messages, and the cell in which to install its transport later.
 fn transport() -> (Arc<OnceLock<RaftTransport>>, RaftSender) {
     let to: Arc<OnceLock<RaftTransport>> = Arc::default();
     let send: RaftSender = Box::new({
@@ -132,7 +132,7 @@ fn others_manage(state: &std::path::Path) -> bool {
     intent_file::read(state).is_some_and(|i| managers(&i) > 1)
 }
 
-/// Renames a damaged log: nothing that might still be read by a person is deleted.
+/// Renames a damaged log instead of deleting it, so that an operator can inspect it.
 fn lay_aside(dir: &std::path::Path) -> Result<(), StoreError> {
     let mut aside = dir.as_os_str().to_owned();
     aside.push(".damaged");
@@ -147,7 +147,7 @@ fn lay_aside(dir: &std::path::Path) -> Result<(), StoreError> {
     })
 }
 
-/// Key that the log's records are sealed with: made once, beside the node's own key.
+/// The key that encrypts log records. Created once and stored beside the node's key.
 pub(crate) fn log_key(vault: &Vault) -> Result<[u8; 32], ApiError> {
     match vault.read(LOG_KEY)? {
         Some(bytes) => bytes
@@ -177,12 +177,12 @@ mod tests {
         assert!(e.message.contains("raft") && e.message.contains("fast"), "{e:?}");
         assert!(e.hint.contains("move the folder"), "{e:?}");
         not_moved(&state, &old).unwrap();
-        // Moved as was said, and moved on from there.
+        // Move it as the error advises, then move it again.
         std::fs::rename(&old, &new).unwrap();
         not_moved(&state, &new).unwrap();
         std::fs::write(state.join(LOG_PLACE), new.as_os_str().as_encoded_bytes()).unwrap();
         not_moved(&state, &state.join("other")).unwrap_err();
-        // One that is gone is gone: the others have it.
+        // A lost log is not a moved one; the other managers have a copy.
         std::fs::remove_dir_all(&new).unwrap();
         not_moved(&state, &state.join("other")).unwrap();
         std::fs::remove_dir_all(&state).unwrap();

@@ -1,4 +1,4 @@
-//! This node in a cluster: every running room, and the few questions that the socket asks of them together.
+//! The subsystems that run while this node is in a cluster, and the queries that the API makes across them.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,17 +22,17 @@ use crate::{
     log_dir::open_log,
 };
 
-/// What a node enters a cluster with.
+/// The inputs that a node needs to start as a cluster member.
 pub(crate) struct ClusterEntry {
     /// The intent that it got when it joined.
     pub(crate) known: Option<Arc<Intent>>,
-    /// Where its secrets lie.
+    /// Stores the node's secrets.
     pub(crate) vault: Arc<Vault>,
     pub(crate) open_datapath: OpenDatapath,
     pub(crate) runners: Runners,
     pub(crate) router: axum::Router,
     pub(crate) query: QueryHandler,
-    /// Told why the daemon must end.
+    /// Receives errors that must stop the daemon.
     pub(crate) fatal: mpsc::Sender<String>,
 }
 
@@ -42,11 +42,11 @@ pub struct Cluster {
     /// This node, as its own manager part sees it.
     pub(crate) node: Arc<NodeView>,
     pub(crate) manager: watch::Sender<Option<Arc<Manager>>>,
-    /// Why it does not do what its role asks for.
+    /// Why this node cannot assume its role.
     pub(crate) role_problem: watch::Sender<Option<String>>,
     pub(crate) fatal: mpsc::Sender<String>,
     pub(crate) place: Mutex<NodeAddress>,
-    /// The intent, with managers at the addresses that gossip tells.
+    /// The intent, with manager addresses updated from gossip.
     pub(crate) reach: watch::Sender<Arc<Intent>>,
     announcer: Mutex<Option<Announcer>>,
 }
@@ -60,7 +60,7 @@ impl std::ops::Deref for Cluster {
 }
 
 impl Cluster {
-    /// Starts every room. `first`: this node founds the cluster.
+    /// Starts all subsystems. `first` is set if this node creates the cluster.
     pub(crate) async fn start(
         config: &Config,
         hostname: &str,
@@ -88,7 +88,7 @@ impl Cluster {
             None => None,
         };
 
-        // Intent: from this manager's own log, from a stream to another one, and at first from the disk.
+        // The intent comes from disk at first, then from the local log or a manager's stream.
         let log = open_log(config, &vault, first).await?;
         let last = enter.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
         if log.is_none() {
@@ -156,12 +156,12 @@ impl Cluster {
         Ok(c)
     }
 
-    /// Why this manager is not announced where it should be.
+    /// Why announcing this manager in the registry is failing.
     pub fn announce_problem(&self) -> Option<String> {
         self.announcer.lock().ok()?.as_ref()?.problem()
     }
 
-    /// A manager is announced, a worker is not: nobody can join at it.
+    /// Announces this node only while it is a manager, since nodes cannot join through a worker.
     pub(crate) fn announce(&self) {
         let addr = self.manager_now().map(|_| self.addresses().rpc.to_string());
         if let Ok(a) = self.announcer.lock()
@@ -179,7 +179,7 @@ impl Cluster {
         }
     }
 
-    /// Ends every room; the kernel keeps its state.
+    /// Stops all subsystems and leaves the kernel state in place.
     pub async fn stop(self: &Arc<Self>) {
         if let Some(m) = self.manager_now() {
             m.step_down().await;
@@ -189,7 +189,7 @@ impl Cluster {
         let _ = tokio::task::spawn_blocking(move || c.reconciler.stop()).await;
     }
 
-    /// Ends every room and takes what is ours out of the kernel.
+    /// Stops all subsystems and removes netd's kernel objects.
     pub(crate) async fn clear(self: &Arc<Self>) -> Result<(), String> {
         self.end_rooms().await;
         self.unload().await
@@ -201,7 +201,7 @@ impl Cluster {
             self.local.send_replace(None);
             m.stop().await;
         }
-        // The port is free for what comes next, whoever still looks at this cluster.
+        // Free the port now, even if other tasks still hold this `Cluster`.
         if let Err(e) = self.gossip.stop().await {
             tracing::warn!("the last view of gossip is not kept: {e}");
         }

@@ -1,4 +1,4 @@
-//! A cluster that goes on with one manager alone: from what survived of a lost majority, or from a backup.
+//! Recovers a cluster with one manager, from a survivor's log or from a backup.
 
 use std::{
     net::SocketAddr,
@@ -29,7 +29,7 @@ const QUORUM: Duration = Duration::from_secs(3);
 /// How long a manager of a backup's cluster has to answer.
 const ALIVE: Duration = Duration::from_secs(2);
 
-/// A sealed copy of all that the managers know.
+/// Creates an encrypted backup of the managers' state.
 pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
     let secret = decode(secret, "the passphrase")?;
     let (index, cluster, state) = m.store.with(|s| (s.applied(), s.intent().cluster.clone(), s.encode()));
@@ -53,7 +53,7 @@ fn decode(text: &str, what: &str) -> Result<Vec<u8>, ApiError> {
         .map_err(|e| ApiError::new(Code::Invalid, format!("{what} is no base64: {e}"), ""))
 }
 
-/// The managers beside one node, as people know them.
+/// Display names of all managers except `me`.
 fn others(intent: &Intent, me: Option<NodeId>) -> Vec<String> {
     let managers = intent
         .nodes
@@ -63,7 +63,7 @@ fn others(intent: &Intent, me: Option<NodeId>) -> Vec<String> {
 }
 
 impl Daemon {
-    /// Begins the cluster anew with this manager alone, from what its log holds.
+    /// Restarts the cluster from this manager's log, with no other managers.
     pub async fn recover(self: &Arc<Self>) -> Result<AloneAnswer, ApiError> {
         let _turn = self.changing.lock().await;
         let c = self.cluster()?;
@@ -87,7 +87,7 @@ impl Daemon {
         };
         drop(m);
         tracing::warn!(?former, "the cluster is begun anew with this manager alone");
-        // What runs here goes on: nobody is to hear that it is nothing.
+        // Local tasks keep running, so watchers must not see empty assignments.
         self.between.store(true, Ordering::Release);
         self.cluster.send_replace(None);
         c.stop().await;
@@ -95,7 +95,7 @@ impl Daemon {
         let (dir, key) = (self.config.log_dir(), log_dir::log_key(&self.vault)?);
         let rebuilt = tokio::task::spawn_blocking(move || Store::recover(&dir, key, &me));
         let rebuilt = rebuilt.await.map_err(|e| ApiError::internal("the log", e))?;
-        // Also when that failed: the old log is as it was, and this node goes on with it.
+        // Resume even after a failure: the old log is unchanged.
         let credentials =
             Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
         let c = self.enter(credentials, None, None).await?;
@@ -108,7 +108,7 @@ impl Daemon {
         })
     }
 
-    /// Makes a one-manager cluster of this node from a backup.
+    /// Restores a backup, with this node as the only manager.
     pub async fn restore(self: &Arc<Self>, req: Restore) -> Result<AloneAnswer, ApiError> {
         let _turn = self.changing.lock().await;
         if let Some(c) = self.cluster_now() {
@@ -191,7 +191,7 @@ impl Daemon {
         })
     }
 
-    /// A cluster must not live twice: whoever proves to be a manager of it is a reason to stop.
+    /// Refuses to restore if an authenticated manager of that cluster answers, because the cluster would exist twice.
     async fn refuse_living(&self, intent: &Intent, tls: &Tls, mine: SocketAddr) -> Result<(), ApiError> {
         let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
         let addrs: Vec<SocketAddr> = managers.filter_map(|n| n.rpc.as_ref()?.parse().ok()).collect();

@@ -1,4 +1,4 @@
-//! Of many addresses those where somebody answers, the quickest first.
+//! Probes many addresses concurrently and yields the reachable ones, fastest first.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -47,7 +47,7 @@ pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAdd
     }
 }
 
-/// Each address as it answers, or why it does not.
+/// Yields each address with its probe result, in order of completion.
 pub(crate) fn answering(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
     let one = |addr: SocketAddr| async move {
         let reached = match timeout(ANSWER, TcpStream::connect(addr)).await {
@@ -60,7 +60,7 @@ pub(crate) fn answering(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr,
     Box::pin(stream::iter(all).map(one).buffer_unordered(AT_ONCE))
 }
 
-/// None of them let this node in. The first few say why.
+/// The error for when no manager admitted this node. Lists the first few reasons.
 pub(crate) fn nobody(why: &[String]) -> ApiError {
     const SHOWN: usize = 5;
     let mut lines: Vec<&str> = why.iter().take(SHOWN).map(String::as_str).collect();

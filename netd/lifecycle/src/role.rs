@@ -1,5 +1,4 @@
-//! The role that the log gives this node, carried out: a manager's part begins when the node is promoted and ends when it
-//! is demoted, while everything else goes on.
+//! Starts this node's manager on promotion and stops it on demotion, while the other subsystems keep running.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,18 +13,18 @@ use crate::{
     member::Cluster,
 };
 
-/// Between two tries to do what the role asks for.
+/// Retry interval for a failed role change.
 const RETRY: Duration = Duration::from_secs(1);
 /// Longest wait for a certificate with a new role.
 const CERTIFIED: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// This node's part as a manager, while it has one.
+    /// The local manager, if one is running.
     pub fn manager_now(&self) -> Option<Arc<Manager>> {
         self.manager.borrow().clone()
     }
 
-    /// This node's part as a manager, or who the managers are.
+    /// The local manager, or an error that names the managers.
     pub fn manager(&self) -> Result<Arc<Manager>, ApiError> {
         self.manager_now().ok_or_else(|| {
             let intent = self.intent();
@@ -61,19 +60,18 @@ impl Cluster {
         self.intent().nodes.get(&self.me).map_or(Role::Worker, |n| n.role)
     }
 
-    /// Waits until this node has a role, and carries it out.
+    /// Waits until this node has assumed `role`.
     pub(crate) async fn has_role(&self, role: Role, limit: Duration) -> bool {
         let mut manager = self.manager.subscribe();
         let done = manager.wait_for(|m| m.is_some() == (role == Role::Manager));
         matches!(tokio::time::timeout(limit, done).await, Ok(Ok(_)))
     }
 
-    /// Why this node does not do what its role asks for.
+    /// Why this node cannot assume its role.
     pub fn role_problem(&self) -> Option<String> {
         self.role_problem.borrow().clone()
     }
 
-    /// Who leads the managers, when it is known.
     pub fn leader(&self) -> Option<NodeId> {
         match self.manager_now() {
             Some(m) => match m.leader().borrow().clone() {
@@ -85,7 +83,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a manager's part run around its log.
+    /// Starts the local manager on an open log.
     pub(crate) fn install(self: &Arc<Self>, log: OpenLog, listener: TcpListener) {
         let parts = ManagerParts {
             store: log.store,
@@ -173,12 +171,12 @@ impl Cluster {
 
     async fn adapt(self: &Arc<Self>) -> Result<(), ApiError> {
         let intent = self.intent();
-        // Removed, or not known yet: neither is a role.
+        // A removed or not yet known node has no role.
         let Some(node) = intent.nodes.get(&self.me) else {
             return Ok(());
         };
         match (node.raft.filter(|_| node.role == Role::Manager), self.manager_now()) {
-            // The log may give this node a newer id than its last intent tells, never an older one.
+            // The manager's Raft id may be newer than the one in the last intent, but never older.
             (Some(raft), Some(m)) if m.raft() >= raft => Ok(()),
             (Some(raft), Some(m)) => {
                 tracing::warn!(
@@ -198,7 +196,7 @@ impl Cluster {
         }
     }
 
-    /// Waits for a certificate that says the role; it is asked for as soon as the log gives another one.
+    /// Waits for a certificate with this role. Renewal starts by itself when the role in the log changes.
     async fn certify(&self, role: Role) -> Result<(), ApiError> {
         let mut certified = self.certified.subscribe();
         let done = tokio::time::timeout(CERTIFIED, certified.wait_for(|r| *r == role)).await;
@@ -225,7 +223,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the manager's part, and forgets the log: whoever is a worker knows no secret of the cluster.
+    /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
     async fn end(&self, m: &Arc<Manager>) -> Result<(), ApiError> {
         self.manager.send_replace(None);
         self.local.send_replace(None);
@@ -235,10 +233,10 @@ impl Cluster {
         self.unseal().await
     }
 
-    /// What this node says when it is asked where its managers' RPC would be.
+    /// Returns the address at which this node would serve manager RPC.
     pub(crate) async fn may_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
         if self.manager_now().is_none() {
-            // Taken and let go: whether it can be had is found out before anything is promised.
+            // Bind and release the port, to check it before promising it.
             listen(self.rpc_listen()).await.map_err(|e| e.message)?;
         }
         Ok(self.rpc_addr())

@@ -1,4 +1,4 @@
-//! Locking and unlocking of a manager, and proving a node anew.
+//! Locks and unlocks a manager, and renews a node's certificate with a token.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -17,14 +17,14 @@ use tokio::time::timeout;
 
 use crate::{Daemon, locked::Locked, member::Cluster, resolve};
 
-/// Tries at the unlock key are counted as if they came from one place: whoever reaches the socket is one person.
+/// The rate limiter counts all unlock attempts under this address: the socket has only one user.
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Until a new certificate is in use.
+/// Longest wait for a new certificate to be installed.
 const TAKEN: Duration = Duration::from_secs(5);
 
 impl Daemon {
-    /// Keeps what stands standing, and waits for the unlock key.
+    /// Keeps forwarding while waiting for the unlock key.
     pub(crate) async fn stay_locked(self: &Arc<Self>, about: &LockedNode) -> anyhow::Result<()> {
         tracing::warn!(node = %about.node, cluster = %about.cluster, "this manager is locked; try: netctl cluster unlock");
         let rooms = Locked::start(&self.config, about, self.plugins.open_datapath)
@@ -41,7 +41,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Opens this manager's secrets and goes on in the cluster. A wrong key changes nothing.
+    /// Unseals this manager's secrets and resumes its membership. A wrong key changes nothing.
     pub async fn unlock(self: &Arc<Self>, req: ClusterUnlock) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
         if self.vault.locked().is_none() {
@@ -61,7 +61,7 @@ impl Daemon {
         }
         let key: UnlockKey = req.key.parse()?;
         let vault = self.vault.clone();
-        // From the moment that it is open until it is in its cluster.
+        // Covers the gap between unsealing and starting the subsystems.
         self.between.store(true, Ordering::Release);
         let opened = tokio::task::spawn_blocking(move || vault.unlock(&key)).await;
         if !matches!(opened, Ok(Ok(()))) {
@@ -85,7 +85,7 @@ impl Daemon {
             )
         })?;
         if let Err(e) = self.enter(credentials, None, None).await {
-            // Neither locked nor in the cluster: a new start begins with the lock.
+            // Neither locked nor running: exit, so that a restart comes up locked.
             let _ = self
                 .fatal
                 .send(format!("unlocked, but not in the cluster: {}", e.message))
@@ -95,25 +95,25 @@ impl Daemon {
         Ok(())
     }
 
-    /// Seals this manager's disk, or takes the seal away, now.
+    /// Seals or unseals this manager's disk immediately.
     pub async fn seal(&self, c: &Cluster, key: Option<UnlockKey>) -> Result<(), ApiError> {
         c.seal(key).await
     }
 
-    /// A locked manager whose key is lost leaves without being able to tell anybody.
+    /// Leaves the cluster without notifying it, for a locked manager whose key is lost.
     pub(crate) async fn leave_locked(&self) -> Result<(), ApiError> {
         let cleared = match self.locked.lock().await.take() {
             Some(rooms) => rooms.clear().await,
             None => Ok(()),
         };
         self.wipe()?;
-        // Whoever watches what is to run here hears that it is nothing.
+        // Watchers of assignments now get an empty list.
         self.cluster.send_replace(None);
         cleared.map_err(|e| ApiError::internal("left the cluster, but the kernel still holds objects of ours", e))
     }
 
-    /// Proves this node anew by a token: for one whose certificate is too old, or from a CA too long gone, to be traded
-    /// in. Everything else stays.
+    /// Gets a new certificate with a token, when the old certificate or its CA is too old for normal renewal. Keeps all
+    /// other state.
     pub async fn renew(&self, req: ClusterRenew) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
         let c = self.cluster()?;
@@ -131,12 +131,12 @@ impl Daemon {
 }
 
 impl Cluster {
-    /// Seals this node's disk under a key, or takes the seal away.
+    /// Seals this node's disk with `key`, or unseals it for `None`.
     pub async fn seal(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
         self.node.seal(key).await
     }
 
-    /// A worker's disk holds nothing that is worth a person's key.
+    /// A worker holds no secrets that justify an unlock key.
     pub(crate) async fn unseal(&self) -> Result<(), ApiError> {
         match self.vault.is_sealed() {
             true => self.seal(None).await,
@@ -144,7 +144,7 @@ impl Cluster {
         }
     }
 
-    /// Takes credentials that are this node's own, newly made.
+    /// Installs newly issued credentials for this node.
     async fn proved(&self, new: Credentials) -> Result<(), ApiError> {
         let old = Credentials::load(&self.vault)?
             .ok_or_else(|| ApiError::internal("this node's credentials", "they are missing"))?;

@@ -1,11 +1,11 @@
-//! The file of a backup: all that the managers know, sealed with a passphrase or a key file.
+//! The backup file: the managers' whole state, encrypted with a passphrase or a key file.
 //!
 //! ```text
 //! "netdbkup" | format u32 | rounds u32 | salt 16 | check 16 | octets u64   | pieces, each 64 KiB + 16 | SHA-256 of it all
 //! ```
 //!
-//! The digest tells damage, the check tells a wrong passphrase, and each piece is sealed with its place and whether it is the
-//! last one, so that none can be left out or moved. Numbers are little endian.
+//! The digest detects damage, and the check detects a wrong passphrase. Each piece authenticates its position and
+//! whether it is the last, so none can be dropped or moved. Numbers are little endian.
 
 use std::num::NonZeroU32;
 
@@ -27,13 +27,12 @@ const DIGEST: usize = 32;
 const ROUNDS: u32 = 600_000;
 /// Most rounds that a file may ask for.
 const MAX_ROUNDS: u32 = 10_000_000;
-/// Shortest passphrase, octets.
+/// Minimum length of a passphrase, in bytes.
 pub const MIN_SECRET: usize = 8;
 
-/// Why a backup cannot be made or read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// Too easy to guess.
+    /// The passphrase is too short.
     #[error("the passphrase has fewer than {MIN_SECRET} characters; hint: use a longer one, or --key-file")]
     Short,
     /// Not a backup.
@@ -42,21 +41,17 @@ pub enum BackupError {
     /// Made by a newer netd.
     #[error("the backup has format {0}, this netd knows {FORMAT}; hint: the netd that wrote it")]
     Newer(u32),
-    /// Not as it was written.
     #[error("the backup is damaged: {0}; hint: another copy of it")]
     Damaged(&'static str),
-    /// Not the one it was sealed with.
     #[error("this is not the passphrase or key file that the backup was sealed with; hint: the right one")]
     WrongSecret,
-    /// Randomness, or a library.
+    /// The random source or a library failed.
     #[error("the backup cannot be sealed; hint: look at the host's log")]
     Seal,
 }
 
-/// What is in it.
 #[derive(Serialize, Deserialize)]
 pub struct BackupContent {
-    /// Id of the cluster.
     pub cluster: String,
     /// Version of the netd that made it.
     pub version: String,
@@ -79,7 +74,7 @@ fn derive(secret: &[u8], salt: &[u8], rounds: u32) -> Option<(LessSafeKey, [u8; 
 }
 
 fn nonce(piece: usize) -> Nonce {
-    // The salt makes a key of its own for every file, so counting is enough.
+    // The salt gives each file its own key, so a counter is a safe nonce.
     let mut n = [0; 12];
     n[..8].copy_from_slice(&(piece as u64).to_le_bytes());
     Nonce::assume_unique_for_key(n)
@@ -89,7 +84,7 @@ fn aad(last: bool) -> Aad<[u8; 1]> {
     Aad::from([u8::from(last)])
 }
 
-/// Seals it. Takes a moment on purpose.
+/// Encrypts a backup. Key derivation is deliberately slow.
 pub fn seal(content: &BackupContent, secret: &[u8]) -> Result<Vec<u8>, BackupError> {
     seal_with(content, secret, ROUNDS)
 }
@@ -120,7 +115,7 @@ fn seal_with(content: &BackupContent, secret: &[u8], rounds: u32) -> Result<Vec<
     Ok(out)
 }
 
-/// A backup that is opened at once, for the fuzzer's door.
+/// A backup that is fast to decrypt, for the fuzzer.
 pub fn example(secret: &[u8]) -> Vec<u8> {
     let content = BackupContent {
         cluster: "c1".into(),
@@ -134,7 +129,6 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Opens it.
 pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
     if file.get(..8) != Some(MAGIC.as_slice()) {
         return Err(BackupError::Foreign);

@@ -1,4 +1,4 @@
-//! A new cluster, decided but not yet written anywhere.
+//! Prepares a new cluster in memory: its secrets and its first log entry.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -7,15 +7,14 @@ use ipnet::{IpNet, Ipv6Net};
 use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, intent::Role};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
 
-/// What makes a cluster begin.
 pub struct FirstCommand {
     /// The first entry of the log.
     pub command: InitCluster,
-    /// With `autolock`: the key that its disk is sealed with.
+    /// Set with `autolock`.
     pub unlock: Option<UnlockKey>,
 }
 
-/// A new cluster, decided but not yet written anywhere.
+/// Prepares a new cluster without writing anything.
 pub fn found(
     hostname: &str,
     key: &NodeKey,

@@ -1,5 +1,4 @@
-//! The managers' view: where each slot is, how its task is there, and how earlier ones ended. It costs by what happened,
-//! not by how many slots there are.
+//! The managers' task board: each slot's node, task status and history. Its cost grows with events, not with slots.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,25 +15,23 @@ use model::{
 };
 use netd_rpc::task_reports::{PastTasks, unix_s};
 
-/// Ends that are made up for slots in one change of the placement at most.
+/// Maximum task ends synthesised for one placement change.
 const MADE: usize = 10_000;
-/// Slots of one service that ends are kept of, the ones with the newest.
+/// Maximum slots of one service with a history. The most recent are kept.
 const SLOTS: usize = 10_000;
 
-/// What nodes have reported of their tasks.
+/// Task statuses by reporting node.
 pub(crate) type ReportedTasks = BTreeMap<NodeId, BTreeMap<EndpointId, TaskStatus>>;
 
-/// The end of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TaskEnd {
     node: NodeId,
     hostname: String,
     status: TaskStatus,
-    /// The board's own word, until the node says how it was.
+    /// Inferred from the placement, until the node reports the real end.
     made: bool,
 }
 
-/// The board.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterTasks {
     seen: Arc<Intent>,
@@ -43,17 +40,17 @@ pub(crate) struct ClusterTasks {
     past: BTreeMap<Name, BTreeMap<u32, Vec<TaskEnd>>>,
     /// Why slots whose restarts are used up stay where they are.
     stuck: BTreeMap<(Name, NodeId), String>,
-    /// Nodes that have started nothing: what leaves them has no story.
+    /// Nodes that have started no task. Slots that leave them get no history entry.
     idle: BTreeSet<NodeId>,
 }
 
 impl ClusterTasks {
-    /// Takes the nodes that have started nothing.
+    /// Sets the nodes that have started no task.
     pub(crate) fn idle(&mut self, nodes: BTreeSet<NodeId>) {
         self.idle = nodes;
     }
 
-    /// Follows the placement: what is no longer where it was has ended there.
+    /// Applies a new placement. A slot that left a node counts as ended there.
     pub(crate) fn place(&mut self, intent: &Arc<Intent>, now: Instant) {
         if self.seen.revision == intent.revision {
             return;
@@ -75,7 +72,7 @@ impl ClusterTasks {
             if old != new {
                 self.placed.insert(name.clone(), now);
             }
-            // What went on at its old place has ended there when it leaves no more.
+            // A moving slot ends on its old node once it is no longer listed as leaving.
             for (node, slots) in old.into_iter().chain(left_before).flatten() {
                 let stays = new.and_then(|n| n.get(node));
                 let leaves = leaving.and_then(|n| n.get(node));
@@ -119,7 +116,7 @@ impl ClusterTasks {
         self.keep(name, slot, line);
     }
 
-    /// Takes the ends that a node tells of.
+    /// Records the ended tasks in a node's report.
     pub(crate) fn ended(&mut self, node: NodeId, past: &PastTasks) {
         let hostname = self
             .seen
@@ -131,7 +128,7 @@ impl ClusterTasks {
             let Some((name, slot)) = id.slot().filter(|(n, _)| self.seen.services.contains_key(n)) else {
                 continue;
             };
-            // The oldest first: so the newest stands in front.
+            // Insert the oldest first, so that the newest ends up in front.
             for status in ends
                 .iter()
                 .rev()
@@ -161,7 +158,7 @@ impl ClusterTasks {
             return;
         }
         if !line.made {
-            // The node tells how that ended which the board has only seen to go.
+            // The node's report replaces an inferred end.
             let (node, at) = (line.node, line.status.at);
             lines.retain(|l| !(l.made && l.node == node && l.status.at <= at.saturating_add(1)));
         }
@@ -178,7 +175,7 @@ impl ClusterTasks {
         }
     }
 
-    /// Slots whose restarts are used up where they are: by service and node.
+    /// Slots that have used up their restarts, by service and node.
     pub(crate) fn used_up(&self, reported: &ReportedTasks) -> BTreeMap<(Name, NodeId), SlotSet> {
         let mut out: BTreeMap<(Name, NodeId), Vec<u32>> = BTreeMap::new();
         for (node, tasks) in reported {
@@ -195,7 +192,7 @@ impl ClusterTasks {
             .collect()
     }
 
-    /// Remembers why slots of a service whose restarts are used up on a node stay there; none: they do not.
+    /// Records why slots that have used up their restarts cannot leave `node`. `None` clears the reason.
     pub(crate) fn stays(&mut self, name: &Name, node: NodeId, why: Option<String>) {
         match why {
             Some(why) => self.stuck.insert((name.clone(), node), why),
@@ -203,7 +200,7 @@ impl ClusterTasks {
         };
     }
 
-    /// Lines of a service: by slot, the one that is wanted first, then the newest.
+    /// A service's tasks by slot: the desired one first, then the newest.
     pub(crate) fn view(&self, name: &Name, reported: &ReportedTasks, facts: &Facts, now: Instant) -> Vec<TaskView> {
         let intent = &self.seen;
         let mut lines: BTreeMap<u32, Vec<TaskView>> = BTreeMap::new();
@@ -247,7 +244,7 @@ impl ClusterTasks {
                     t.state.is_end()
                         && (t.node, t.state, t.restarts) == (line.node, line.status.state, line.status.restarts)
                 };
-                // What has ended and is not started again is its slot's present line.
+                // A task that ended without a restart is already its slot's current row.
                 if lines.len() < limit && !lines.iter().any(|t| t.desired && known(t)) {
                     lines.push(shown(name, *slot, line.node, &line.hostname, &line.status, false));
                 }
@@ -288,7 +285,7 @@ fn addresses(facts: &Facts, node: NodeId, id: &EndpointId) -> Vec<String> {
     let first = RowKey::Endpoint(id.clone());
     let further = format!("{id}.");
     let of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e == id || e.as_str().starts_with(&further));
-    // `web.1`, `web.1.app` and `web.1.db` stand side by side.
+    // `web.1`, `web.1.app` and `web.1.db` are adjacent keys.
     rows.range(first..)
         .take_while(|(key, _)| of_task(key))
         .filter_map(|(_, row)| match &row.body {
@@ -366,7 +363,7 @@ mod tests {
         let (t0, mut b) = (Instant::now(), ClusterTasks::default());
         b.place(&intent(1, 1, false), t0);
         assert_eq!(told(&b, &ReportedTasks::new()), [(1, true, Assigned, 0)]);
-        // A node that does not hold the slot is not asked.
+        // A report from a node that does not hold the slot is ignored.
         let mut reported = report(2, status(Failed, 0, 5));
         assert_eq!(told(&b, &reported), [(1, true, Assigned, 0)]);
         reported.extend(report(1, status(Running, 0, 5)));
@@ -374,7 +371,7 @@ mod tests {
         b.place(&intent(2, 2, true), t0);
         let reported = ReportedTasks::new();
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Orphaned, 0)]);
-        // It was only thought lost, and tells how it ended.
+        // The node was only presumed lost, and reports the real end.
         let past = |s: TaskStatus| PastTasks::from([("web.1".parse().unwrap(), vec![s])]);
         b.ended(NodeId(1), &past(status(Shutdown, 0, unix_s() + 1)));
         assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Shutdown, 0)]);
@@ -418,7 +415,7 @@ mod tests {
                 ]
             );
         }
-        // One that ended and is not started again is told once.
+        // A task that ended without a restart is listed once.
         let done = status(Complete, 8, 300);
         b.ended(
             NodeId(1),
@@ -426,7 +423,7 @@ mod tests {
         );
         let lines = told(&b, &report(1, done));
         assert_eq!(lines[..2], [(1, true, Complete, 8), (1, false, Failed, 7)]);
-        // What nodes may not say is not taken from them.
+        // States that nodes may not report are ignored.
         b.ended(
             NodeId(1),
             &PastTasks::from([("web.1".parse().unwrap(), vec![status(Orphaned, 9, 400)])]),
@@ -441,7 +438,7 @@ mod tests {
         let mut gone = status(Failed, 3, 5);
         gone.exhausted = true;
         let mut reported = report(1, gone.clone());
-        // Of a slot that is elsewhere it does not count.
+        // A report about a slot placed elsewhere does not count.
         reported.extend(report(2, gone));
         let web: Name = "web".parse().unwrap();
         let used: Vec<_> = b.used_up(&reported).into_iter().collect();

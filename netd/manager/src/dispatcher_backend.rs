@@ -1,4 +1,4 @@
-//! How the hub reaches the log and the node.
+//! The dispatcher's access to the log and the local node.
 
 use std::{
     net::SocketAddr,
@@ -25,7 +25,6 @@ use crate::{
     store::Store,
 };
 
-/// See the module.
 pub(crate) struct ManagerBackend {
     manager: Weak<Manager>,
     node: Arc<NodeView>,

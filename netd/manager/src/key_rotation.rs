@@ -22,16 +22,15 @@ use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
 
 use crate::{Manager, store::Store};
 
-/// Between two looks when nothing has changed.
+/// Check interval when nothing changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// After a look.
+/// Minimum pause between checks.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Tries against others that change the secrets at the same time.
+/// Attempts when concurrent changes of the secrets conflict.
 const TRIES: usize = 5;
 
-/// What the log knows of the secrets, read at one moment.
+/// A consistent read of the secrets in the log.
 pub struct SecretsSnapshot {
-    /// They.
     pub secrets: ClusterSecrets,
     /// Index of their last change.
     seen: u64,
@@ -40,12 +39,12 @@ pub struct SecretsSnapshot {
     old: BTreeMap<String, Option<Vec<u8>>>,
 }
 
-/// The secrets as they were read last. A thousand nodes that join, or are told of a change, ask for them as often.
+/// Caches the decoded secrets, which every joining or renewing node needs.
 #[derive(Debug, Default)]
 pub(crate) struct LastRead(Mutex<Option<(u64, Arc<ClusterSecrets>)>>);
 
 impl LastRead {
-    /// Reads them; what the log has not changed since is not read again.
+    /// Returns the secrets, decoding them only if they have changed.
     pub(crate) fn now(&self, store: &Store) -> Result<Arc<ClusterSecrets>, ApiError> {
         let mut last = self.0.lock().unwrap_or_else(|e| e.into_inner());
         let read = store.with(|s: &State| match &*last {
@@ -57,7 +56,6 @@ impl LastRead {
     }
 }
 
-/// Reads them.
 pub(crate) fn held(store: &Store) -> Result<SecretsSnapshot, ApiError> {
     let read = store.with(|s: &State| {
         let secrets = ClusterSecrets::from_map(|name| s.secret(name))?;
@@ -72,7 +70,7 @@ pub(crate) fn held(store: &Store) -> Result<SecretsSnapshot, ApiError> {
     Ok(read?)
 }
 
-/// Log time as of now: the log's own, and what has passed here since it was read first.
+/// Estimates current log time: the log's last timestamp plus the local time since it was first read.
 #[derive(Debug)]
 pub(crate) struct LogClock {
     base_ms: u64,
@@ -80,7 +78,6 @@ pub(crate) struct LogClock {
 }
 
 impl LogClock {
-    /// A clock that begins with the log's last time.
     pub(crate) fn new(store: &Store) -> LogClock {
         LogClock {
             base_ms: store.with(State::now_ms),
@@ -88,7 +85,6 @@ impl LogClock {
         }
     }
 
-    /// Now, ms.
     pub(crate) fn now_ms(&self, store: &Store) -> u64 {
         let passed = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         store.with(State::now_ms).max(self.base_ms.saturating_add(passed))
@@ -106,7 +102,7 @@ fn changed(
 }
 
 impl Manager {
-    /// Changes the secrets, whoever else does so at the same time. `Ok(None)` of the change: nothing is to be done.
+    /// Changes the secrets, retrying on conflict. The closure returns `Ok(None)` if no change is needed.
     pub async fn change_secrets<T>(
         &self,
         mut change: impl FnMut(&mut SecretsSnapshot) -> Result<Option<T>, ApiError>,
@@ -132,12 +128,12 @@ impl Manager {
         ))
     }
 
-    /// The token of a role.
+    /// The join token for a role.
     pub fn token(&self, role: Role) -> Result<String, ApiError> {
         Ok(held(&self.store)?.secrets.token(role)?.to_string())
     }
 
-    /// Makes the token of a role worthless, and gives the new one.
+    /// Revokes a role's join token and returns the new one.
     pub async fn rotate_token(&self, role: Role) -> Result<String, ApiError> {
         self.change_secrets(|h| {
             h.secrets.rotate_token(role)?;
@@ -148,7 +144,7 @@ impl Manager {
         self.token(role)
     }
 
-    /// Begins a change of the CA: to a new root of the managers' own, or to one whose key an external signer keeps.
+    /// Starts a CA rotation, to a generated root or to one whose key an external signer holds.
     pub async fn rotate_ca(&self, intent: &Intent, given: Option<&str>) -> Result<(), ApiError> {
         let given = given.map(Root::given).transpose()?;
         if given.is_some() && intent.settings.external_ca.is_empty() {
@@ -182,11 +178,11 @@ impl Manager {
         made.ok_or_else(|| ApiError::internal("the unlock key", "autolock was switched off meanwhile"))
     }
 
-    /// Makes an unlock key if there is none, or another one; managers seal their disks with it as they hear of it.
+    /// Creates an unlock key if there is none or `another` is set. Each manager reseals its disk when it sees the key.
     async fn new_unlock_key(&self, another: bool) -> Result<(), ApiError> {
         let key = UnlockKey::create()?;
         self.change_secrets(|h| {
-            // One that was made meanwhile may have been told to a person.
+            // Keep a key created meanwhile: a user may already have been shown it.
             if h.secrets.unlock.is_some() && !another {
                 return Ok(None);
             }
@@ -197,7 +193,7 @@ impl Manager {
         Ok(())
     }
 
-    /// How the CA, the keys and the certificates stand.
+    /// The status of the CA, gossip keys and certificates.
     pub fn custody(&self) -> Result<CustodyView, ApiError> {
         let (intent, h) = (self.node.intent(), held(&self.store)?);
         let nodes = self.key_holders(&intent);
@@ -238,7 +234,7 @@ impl Manager {
     fn key_holders(&self, intent: &Intent) -> BTreeMap<NodeId, KeyHolder> {
         let (facts, reports) = (self.node.facts(), self.hub.snapshot());
         key_holders(intent, self.node.me, &facts.health, |id| {
-            // What was reported on a stream that has ended may be true no more.
+            // A report from a closed stream may be stale.
             let report = reports.get(&id).filter(|r| r.connected);
             report.map(|r| r.report.holds.clone())
         })
@@ -248,8 +244,8 @@ impl Manager {
         let intent = self.node.intent();
         let mut now = held(&self.store)?;
         if vault_differs(&self.node.vault, now.secrets.unlock.as_ref()) {
-            // A log that was opened just now may lack its end: keys that are sealed are not laid open, nor sealed with the
-            // key of before, because of what it does not know yet. It is looked again.
+            // A freshly opened log may lack its newest entries. Catch up first, or keys could be unsealed, or sealed
+            // with an old key. The next check retries.
             if self.settle().await.is_err() {
                 return Ok(());
             }
@@ -279,7 +275,7 @@ impl Manager {
         let due = |h: &SecretsSnapshot| h.secrets.rotation().next_step(now_ms, &intent, h.removed_at, &nodes);
         let Some(step) = due(&now) else { return Ok(()) };
         self.change_secrets(|h| {
-            // Another look at what is there now: the step may have been taken meanwhile.
+            // Check again: the step may have been taken meanwhile.
             if due(h) != Some(step) {
                 return Ok(None);
             }
@@ -291,7 +287,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Managers' disks need no key any more.
+    /// Removes the unlock key, so that managers unseal their disks.
     pub async fn forget_unlock_key(&self) -> Result<(), ApiError> {
         self.change_secrets(|h| {
             h.secrets.unlock = None;
@@ -302,7 +298,8 @@ impl Manager {
     }
 }
 
-/// Takes the steps that are due, and keeps this manager's disk sealed as the log says. Ends with the manager's part.
+/// Takes rotation steps as they fall due, and seals this manager's disk as the log requires. Ends when the manager
+/// stops.
 pub(crate) async fn keep(m: Weak<Manager>) {
     let Some((mut intents, mut reports)) = m.upgrade().map(|m| (m.store.intent(), m.hub.changed())) else {
         return;
@@ -320,7 +317,7 @@ pub(crate) async fn keep(m: Weak<Manager>) {
         let Some(m) = m.upgrade() else {
             return;
         };
-        // A manager that has just begun has an empty log: it waits for what the others send.
+        // A new manager's log is empty until the leader fills it.
         if m.store.with(|s| !s.is_initialised()) {
             continue;
         }
@@ -328,7 +325,7 @@ pub(crate) async fn keep(m: Weak<Manager>) {
             tracing::warn!("cannot update the cluster's secrets: {}", e.message);
         }
         drop(m);
-        // A burst of reports is one look.
+        // Coalesce a burst of reports.
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -372,7 +369,7 @@ mod tests {
         let store = Store::create(&dir.join("raft"), [5; 32], init, crate::store::nobody()).unwrap();
         let read = LastRead::default();
         let old = read.now(&store).unwrap();
-        // What is no change of the secrets is no reason to read them.
+        // Other log entries do not invalidate the cache.
         let id = model::NodeId(1);
         let availability = model::intent::Availability::Pause;
         let other = Command::UpdateNode {

@@ -1,5 +1,4 @@
-//! Requests of the socket's API that one manager passes on to another: HTTP/1.1 on the managers' port, behind both
-//! certificates.
+//! Forwards API requests between managers, as HTTP/1.1 over mutual TLS on the managers' port.
 
 use std::{
     collections::BTreeMap,
@@ -28,17 +27,17 @@ use tokio::{net::TcpStream, sync::watch, time::timeout};
 
 use crate::dispatcher::PeerStream;
 
-/// In an answer: the request must go to another manager.
+/// Response header: retry at another manager.
 pub const NOT_LEADER: HeaderName = HeaderName::from_static("netd-not-leader");
 
 /// Connections kept open to one manager between requests.
 const MAX_IDLE: usize = 64;
-/// Longest time for an answer: what a change may take, and a little.
+/// Response timeout; a little longer than a write may take.
 const ANSWER: Duration = Duration::from_secs(15);
 /// Longest time for a request's head to arrive; an idle connection ends after it.
 const HEAD: Duration = Duration::from_secs(60);
 
-/// A request that has come this way, and from whom: it is passed on no further.
+/// Marks a forwarded request with its sender. Such a request is not forwarded again.
 #[derive(Debug, Clone)]
 pub struct Forwarded(pub PeerId);
 
@@ -55,12 +54,12 @@ pub async fn serve_http(stream: PeerStream, peer: PeerId, router: Router) -> Res
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// Passes requests on; keeps connections for the next ones.
+/// Forwards requests over pooled connections.
 pub struct LeaderClient {
     tls: Arc<Tls>,
     intent: watch::Receiver<Arc<Intent>>,
     idle: Mutex<BTreeMap<SocketAddr, Vec<Sender>>>,
-    /// With which of this node's certificates the idle connections were made: they end with it.
+    /// The certificate generation of the idle connections. They are dropped when it changes.
     made_with: AtomicU64,
 }
 
@@ -79,12 +78,12 @@ impl LeaderClient {
         self.idle.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// This node's own address has changed: connections that hang on the old one are of no use.
+    /// Drops the connections after this node's address changed.
     pub fn anew(&self) {
         self.idle().clear();
     }
 
-    /// Sends a request to a manager and reads the whole answer. After an error nobody knows whether it was carried out.
+    /// Sends a request and reads the whole response. After an error, the request may or may not have been executed.
     pub async fn send(&self, node: NodeId, addr: SocketAddr, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
         let exchange = async {
             let mut sender = match self.take(addr) {
@@ -109,7 +108,7 @@ impl LeaderClient {
             answer = timeout(ANSWER, exchange) => {
                 answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "no answer")))
             }
-            // Nothing comes from there any more.
+            // No response will come from the old address.
             Ok(_) = intent.wait_for(elsewhere) => Err(Error::new(ErrorKind::NotConnected, "it has moved")),
         }
     }
@@ -131,7 +130,7 @@ impl LeaderClient {
 
     fn put(&self, addr: SocketAddr, sender: Sender) {
         let mut idle = self.idle();
-        // Those of former leaders are of no use.
+        // Drop connections to former leaders.
         idle.retain(|a, _| *a == addr);
         let all = idle.entry(addr).or_default();
         if all.len() < MAX_IDLE {
@@ -162,20 +161,20 @@ impl LeaderClient {
             .await
             .map_err(Error::other)?;
         tokio::spawn(async move {
-            // Its error reaches the one who waits for the answer, too.
+            // The caller waiting for the response gets the error too.
             let _ = connection.await;
         });
         Ok(sender)
     }
 }
 
-/// Where it is answered, on the managers' port alone.
+/// Served only on the managers' port.
 pub const COMMAND_PATH: &str = "/internal/command";
 
-/// Where the leader tells how far all that was acknowledged reaches, on the managers' port alone.
+/// Returns the read index. Served only on the managers' port.
 pub const SETTLED_PATH: &str = "/internal/settled";
 
-/// The body of such a request.
+/// Encodes the body of a request to [`PATH`].
 pub(crate) fn encode_command(request: u128, command: &Command) -> std::result::Result<Vec<u8>, ApiError> {
     postcard::to_allocvec(&(request, command))
         .map_err(|e| ApiError::new(Code::Internal, format!("a command cannot be passed on: {e}"), ""))

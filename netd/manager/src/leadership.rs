@@ -1,4 +1,4 @@
-//! Who leads, and how the lead is handed over.
+//! Tracks the leader and transfers leadership.
 
 use std::{
     sync::{Arc, Weak},
@@ -13,12 +13,12 @@ use crate::{Manager, dispatcher::Leader};
 
 /// Longest wait for another manager to lead.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// Until the heir is asked again.
+/// Retry interval of a leadership transfer.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// The same when netd stops: somebody will be elected anyway.
+/// Transfer timeout at shutdown. Short, because an election follows anyway.
 const IN_PASSING: Duration = Duration::from_millis(1500);
 
-/// `reach`: the intent, with managers where they can be reached.
+/// Tracks the leader. `reach` is the intent with the managers' current addresses.
 pub(crate) async fn follow(m: Weak<Manager>, mut reach: watch::Receiver<Arc<Intent>>) {
     let Some(mut status) = m.upgrade().map(|m| m.store.watch_status()) else {
         return;
@@ -62,17 +62,16 @@ impl Manager {
         });
     }
 
-    /// Who leads; its changes.
+    /// Watches the current leader.
     pub fn leader(&self) -> watch::Receiver<Leader> {
         self.leader.subscribe()
     }
 
-    /// Whether this manager leads.
     pub fn leads(&self) -> bool {
         *self.leader.borrow() == Leader::Me
     }
 
-    /// Hands the lead to a manager, or to the one that is nearest to having everything. Returns who leads.
+    /// Transfers leadership to `to`, or to the most up-to-date manager. Returns the new leader.
     pub async fn transfer(&self, intent: &Intent, to: Option<NodeId>) -> Result<NodeId, ApiError> {
         let raft = match to {
             Some(node) => Some(self.voter(intent, node)?),
@@ -122,12 +121,12 @@ impl Manager {
         raft_members::successor(&self.store.status())
     }
 
-    /// Hands over to one manager, or to whoever can take it.
+    /// Transfers leadership to `to`, or to any suitable voter.
     async fn hand_over(&self, to: Option<u64>, until: Instant) -> bool {
         let mut status = self.store.watch_status();
         loop {
-            // Raft gives up after an election timeout, e.g. when the heir was busy writing, or is dead and not missed yet:
-            // then one is asked again.
+            // Retry, because Raft abandons a transfer after an election timeout, e.g. if the target is busy or has just
+            // died.
             if let Some(to) = to.or_else(|| self.successor()) {
                 self.store.input(Input::Transfer { to });
             }
@@ -141,7 +140,7 @@ impl Manager {
         }
     }
 
-    /// Why nothing can be changed now. `last`: what the last try came to.
+    /// The error for a write without a leader. `last` is the result of the last attempt.
     pub fn no_leader(&self, last: &str) -> ApiError {
         let (status, peers) = (self.store.status(), self.peers.views());
         let heard = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
@@ -161,7 +160,7 @@ impl Manager {
         ApiError::new(Code::Unavailable, message, hint)
     }
 
-    /// Hands the lead to whoever can take it, before this manager stops.
+    /// Transfers leadership before this manager stops.
     pub async fn step_down(&self) {
         if self.leads() && self.successor().is_some() {
             let done = self.hand_over(None, Instant::now() + IN_PASSING).await;

@@ -1,5 +1,5 @@
-//! What a manager does beside carrying its own node: founds the cluster, answers the hub, keeps Raft's members as the log
-//! wants them, and, where it leads, decides what becomes of dead nodes' slots.
+//! The manager role: creates the cluster, serves nodes' streams and maintains Raft's membership. The leader also moves
+//! the slots of dead nodes.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -65,17 +65,16 @@ pub use request_id::{REQUEST, RequestId};
 const ASK: Duration = Duration::from_secs(3);
 /// Longest wait for a leader to carry a command out.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries, when nothing tells that another one makes sense.
+/// Retry delay, unless an event prompts a retry.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Between two times that the rooms of this node are told of newer intents: a dozen of them wake up, on every manager, and
-/// would take the processors from the next write of a burst. The first of a burst is told at once.
+/// Minimum interval between notifications of a new intent; the first of a burst goes out at once. Each wakes a dozen
+/// tasks on every manager, which would compete with the next write for CPU.
 const TOLD_APART: Duration = Duration::from_millis(5);
 
-/// A manager's part: it begins when the node becomes a manager and ends, whole, when it is one no more.
+/// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {
     /// The node that this manager runs on.
     pub node: Arc<NodeView>,
-    /// The log.
     pub store: Store,
     /// Nodes' streams.
     pub hub: Dispatcher,
@@ -84,7 +83,6 @@ pub struct Manager {
     /// Requests to the leader.
     pub forwarder: LeaderClient,
     known: IntentWatch,
-    /// Log time.
     pub(crate) clock: LogClock,
     tls: Arc<Tls>,
     board: Mutex<ClusterTasks>,
@@ -96,21 +94,18 @@ pub struct Manager {
     running: Mutex<JoinSet<()>>,
 }
 
-/// What a manager is made of.
 pub struct ManagerParts {
-    /// The log.
     pub store: Store,
-    /// Where the log's messages to other managers go: filled in here.
+    /// The manager installs its Raft transport here.
     pub transport: Arc<OnceLock<RaftTransport>>,
     /// The managers' port.
     pub listener: TcpListener,
     /// Where others reach this node.
     pub addresses: watch::Receiver<NodeAddresses>,
-    /// This node's TLS settings.
     pub tls: Arc<Tls>,
     /// The newest intent known on this node.
     pub known: IntentWatch,
-    /// The same, with managers at the addresses that gossip tells.
+    /// The intent, with manager addresses updated from gossip.
     pub reach: watch::Receiver<Arc<Intent>>,
 }
 
@@ -124,7 +119,6 @@ impl From<ProposeError> for ApiError {
 }
 
 impl Manager {
-    /// Starts a manager around its log.
     pub fn start(parts: ManagerParts, node: Arc<NodeView>) -> Arc<Manager> {
         let ManagerParts {
             store,
@@ -193,7 +187,7 @@ impl Manager {
         self.running.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Ends: no port, no streams, no log open.
+    /// Closes the port, the streams and the log.
     pub async fn stop(&self) {
         let mut running = std::mem::take(&mut *self.running());
         running.shutdown().await;
@@ -219,7 +213,7 @@ impl Manager {
             let now = leader.borrow_and_update().clone();
             let failed = match now {
                 Leader::Other { node, addr } => self.pass_on(node, &addr, request, &command).await,
-                // Nobody may be known yet although this manager was elected just now.
+                // This manager may have just been elected without knowing it yet.
                 Leader::Me | Leader::Nobody => self.store.propose_as(request, command.clone()).await,
             };
             let e = match failed {
@@ -271,13 +265,13 @@ impl Manager {
         }
     }
 
-    /// Waits until this manager has applied a revision, so that who asked here sees it here.
+    /// Waits until this manager has applied `revision`, so that clients read their own writes.
     async fn has(&self, revision: u64) {
         let _ = tokio::time::timeout(PATIENCE, self.store.reached(revision)).await;
         self.catch_up();
     }
 
-    /// What this node shows is not older than what its log holds; who follows it is told within [`TOLD_APART`].
+    /// Makes the log's newest intent visible on this node. Subscribers are notified within [`TOLD_APART`].
     fn catch_up(&self) {
         let newest = self.store.intent().borrow().clone();
         self.known.show(&newest);
@@ -288,7 +282,7 @@ impl Manager {
         self.addresses.borrow().rpc.to_string()
     }
 
-    /// How far every node has come.
+    /// Each node's progress towards `revision`.
     pub fn progress(&self, revision: u64, intent: &Intent, facts: &Facts, me: NodeId) -> Convergence {
         let reports = self.hub.snapshot();
         let nodes: Vec<NodeProgress> = intent
@@ -317,7 +311,7 @@ impl Manager {
         }
     }
 
-    /// The story of a service's tasks.
+    /// A service's current and past tasks.
     pub fn tasks(&self, service: &Name, facts: &Facts) -> Vec<TaskView> {
         let told = self
             .hub
@@ -325,12 +319,12 @@ impl Manager {
         self.with_board(|b| b.view(service, &told, facts, Instant::now()))
     }
 
-    /// What nodes report of each service's tasks, summed up.
+    /// Summarises the nodes' task reports by service.
     pub fn told(&self, intent: &Intent) -> BTreeMap<Name, TaskTrouble> {
         task_trouble::told(intent, &self.hub.tasks(|_, status| says_something(status)))
     }
 
-    /// The tasks of all services that `wanted` says, at most [`MAX_TASKS`] of them.
+    /// Up to [`MAX_TASKS`] tasks of any service that match `wanted`.
     pub fn all_tasks(&self, intent: &Intent, facts: &Facts, wanted: impl Fn(&TaskView) -> bool) -> Vec<TaskView> {
         let told = self.hub.tasks(|_, _| true);
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! What tasks say, gathered from their nodes.
+//! Collects task logs from their nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,15 +18,15 @@ use netd_rpc::{
 
 use crate::Manager;
 
-/// Octets of one answer, about.
+/// Approximate size of one response, in bytes.
 const PIECE: usize = 512 << 10;
-/// Tasks, earlier ones and other places included, that one request may be about.
+/// Maximum tasks per request, including past ones on any node.
 const MAX_TASKS: usize = 500;
 /// How long a node has to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 impl Manager {
-    /// A piece of the logs of a service's tasks, or of those of one slot.
+    /// Returns the next chunk of the logs of a service, or of one slot.
     pub async fn logs(
         &self,
         service: &Name,

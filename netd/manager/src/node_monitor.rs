@@ -1,4 +1,5 @@
-//! Keeps the board, and moves the slots of nodes that are dead for longer than their grace. The leader alone does that.
+//! The leader's node monitor: updates the task board, and moves the slots of nodes that stay dead beyond their grace
+//! period.
 
 use std::{
     collections::BTreeSet,
@@ -16,9 +17,9 @@ use model::{ApiError, Code, Intent, intent::Machine};
 
 use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader};
 
-/// Between two looks at who is dead for how long.
+/// Interval between checks for dead nodes.
 const OVERSEE: Duration = Duration::from_millis(500);
-/// Between two rounds: under many changes a round sees all that came by then.
+/// Minimum interval between rounds, to coalesce bursts of changes.
 const ROUNDS_APART: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(m: Weak<Manager>) {
@@ -40,7 +41,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             return;
         };
         if *leader.borrow_and_update() != Leader::Me {
-            // Who leads next begins with what the nodes report to it.
+            // The next leader starts afresh from the nodes' reports.
             monitor = NodeMonitor::default();
             m.with_board(|b| *b = ClusterTasks::default());
             continue;
@@ -83,7 +84,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     }
 }
 
-/// Slots whose restarts are used up where they are go elsewhere, if they may.
+/// Moves slots that have used up their restarts to other nodes, where possible.
 async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor, now: Duration) {
     let reported = m.hub.tasks(|_, t| t.exhausted);
     let used_up = m.with_board(|b| b.used_up(&reported));
@@ -107,12 +108,12 @@ async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor,
 
 impl Manager {
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {
-        // No code panics while it holds the lock; if one did, the board would still be whole.
+        // A panic under the lock would leave the board consistent.
         f(&mut self.board.lock().unwrap_or_else(|e| e.into_inner()))
     }
 }
 
-/// What nodes say of their machines goes into the log when it differs from what is there.
+/// Writes changed machine details from the nodes' reports to the log.
 async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     for (id, r) in m.hub.snapshot() {
         let (reported, node) = (&r.report.machine, intent.nodes.get(&id));
@@ -127,7 +128,7 @@ async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A node that calls itself otherwise than when it joined gets its new name in the log.
+/// Writes changed host names to the log.
 async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
     for (id, node) in intent.nodes.iter() {
         let Some(row) = view::node_row(facts, *id).filter(|row| row.hostname != node.hostname) else {
@@ -140,7 +141,7 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
             rpc: node.rpc.clone(),
         };
         tracing::info!(node = %id, was = node.hostname, name = row.hostname, "a node's hostname changed");
-        // The command of a node that joins again with its key. If the node was removed meanwhile, it made a new entry.
+        // `AddNode` with a known key updates that node. If the node was removed meanwhile, it creates a new one.
         if let (_, Applied::Node(made)) = m.propose(Command::AddNode(renamed)).await?
             && made != *id
         {
@@ -150,7 +151,7 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Tells the log which nodes may have tasks.
+/// Records in the log which nodes may have tasks.
 async fn mark_nodes(m: &Manager, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
     for action in actions {
         match action {

@@ -1,4 +1,4 @@
-//! What a manager sees and uses of the node that it runs on.
+//! The manager's interface to the node that it runs on.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl NodeView {
         view::node_row(facts, node)
     }
 
-    /// Seals this manager's keys on disk with an unlock key, or opens them for good without one.
+    /// Seals this manager's keys on disk with `key`, or unseals them permanently for `None`.
     pub async fn seal(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
         let about = LockedNode {
             cluster: self.intent().cluster.clone(),

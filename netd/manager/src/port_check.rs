@@ -1,4 +1,4 @@
-//! Whether ports can be published: what the hosts of living nodes say, before the log is asked.
+//! Asks live nodes whether a port is free before publishing it.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +9,15 @@ use netd_rpc::message::{NodeAnswer, NodeQuery};
 use crate::{Manager, node_view::NodeView};
 
 impl Manager {
-    /// Refuses a port that a process of any living node uses, and an address that none has. Of an automatic port the log
-    /// is told which ones hosts use, so that it gives none of these.
+    /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
+    /// the hosts' used ports in the log instead.
     pub async fn port_free(&self, port: PortSpec) -> Result<(), ApiError> {
         if port.is_auto() {
             self.see_ports().await?;
             if port.on == PublishAddress::All {
                 return Ok(());
             }
-        // One that is ours already is the log's to refuse.
+        // The state machine handles conflicts with ports that are already published.
         } else if self.store.with(|state| state.is_published(&port)) {
             return Ok(());
         }
@@ -53,7 +53,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Tells the log which ports it must not give. Always one command: a request that is done again has as many.
+    /// Records the ports that must not be allocated. Always proposes exactly one command, so that a retried request
+    /// proposes the same number.
     async fn see_ports(&self) -> Result<(), ApiError> {
         let mut seen = BTreeSet::new();
         for (node, answer) in self.ask_all(NodeQuery::PortsInUse).await {

@@ -18,7 +18,7 @@ use netd_rpc::{
 
 use crate::{ASK, Manager, store::ProposeError};
 
-/// Between two looks.
+/// Check interval.
 const LOOK: Duration = Duration::from_millis(500);
 
 pub(crate) async fn keep(m: Weak<Manager>, known: IntentWatch) {
@@ -38,7 +38,7 @@ pub(crate) async fn keep(m: Weak<Manager>, known: IntentWatch) {
         if !m.leads() {
             continue;
         }
-        // What the log says, not what this node has heard: they are the same at the leader, and this is never behind.
+        // Read the log directly: the node's copy of the intent may lag.
         let wanted = m.store.intent().borrow().clone();
         let view = ManagersView {
             intent: &wanted,
@@ -70,7 +70,8 @@ impl Manager {
         self.members.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Makes a manager of a node: the log gives it an id in Raft, the rest follows. Returns the revision.
+    /// Promotes a node in the log, which assigns its Raft id. Membership follows in the background. Returns the
+    /// revision.
     pub async fn promote(&self, node: NodeId) -> Result<u64, ApiError> {
         let intent = self.node.intent();
         let n = known_node(&intent, node)?;
@@ -112,7 +113,7 @@ impl Manager {
         Ok(self.propose(command).await?.0)
     }
 
-    /// Makes a worker of a manager other than this one: out of Raft's voters first, then out of the log's managers.
+    /// Demotes another manager: removes it from Raft first, then changes its role.
     pub async fn demote(&self, intent: &Intent, node: NodeId, force: bool) -> Result<u64, ApiError> {
         known_node(intent, node)?;
         let view = ManagersView {
@@ -145,9 +146,9 @@ impl Manager {
         }
     }
 
-    /// A manager has no log: it is to begin one under an id that has never voted.
+    /// Gives a manager without a log a Raft id that has never voted.
     pub(crate) async fn raft_id(&self, node: NodeId, old: u64) -> Result<u64, ApiError> {
-        // The members that are asked for below are those that were agreed on last.
+        // The checks below need the latest committed membership.
         self.store.settle().await?;
         if !self.leads() {
             return Err(ApiError::new(

@@ -1,4 +1,4 @@
-//! Reads that see all that was acknowledged before them, on any manager.
+//! Linearizable reads on any manager.
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -7,8 +7,8 @@ use model::NodeId;
 use crate::{Manager, dispatcher::Leader, leader_client::SETTLED_PATH, store::ProposeError};
 
 impl Manager {
-    /// Waits until this node shows all that was acknowledged before, by whatever manager. The leader asks a majority whether
-    /// it still leads; another manager asks the leader how far that is, and waits until it has come there itself.
+    /// Waits until this node shows every write acknowledged so far. The leader confirms its leadership with a majority.
+    /// A follower gets the read index from the leader and waits to apply it.
     pub async fn settle(&self) -> Result<(), ProposeError> {
         let leader = self.leader().borrow().clone();
         match leader {
@@ -16,14 +16,14 @@ impl Manager {
                 let index = self.settled_at(node, &addr).await.map_err(ProposeError::Unavailable)?;
                 self.store.reached(index).await;
             }
-            // Nobody may be known yet although this manager was elected just now.
+            // This manager may have just been elected without knowing it yet.
             Leader::Me | Leader::Nobody => drop(self.store.settle().await?),
         }
         self.catch_up();
         Ok(())
     }
 
-    /// Index of the last entry that the leader holds and a majority has agreed on.
+    /// Asks the leader for its commit index.
     async fn settled_at(&self, node: NodeId, addr: &str) -> Result<u64, String> {
         let to = addr.parse().map_err(|_| format!("{addr} is no address"))?;
         let http = hyper::Request::get(SETTLED_PATH)

@@ -1,10 +1,9 @@
-//! Under which id a request of the API puts its commands into the log: the same request done again, after a change of
-//! leader, changes things once.
+//! Derives command ids from an API request's id, so that a retry after a leader change takes effect once.
 
 use std::cell::Cell;
 
 tokio::task_local! {
-    /// Set while a request that may be done again is carried out.
+    /// Set while a retryable request is being handled.
     pub static REQUEST: RequestId;
 }
 
@@ -16,7 +15,6 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    /// From the request's own id.
     pub fn new(first: u128) -> RequestId {
         RequestId {
             first,
@@ -25,7 +23,7 @@ impl RequestId {
     }
 }
 
-/// The id of the next command of the request that is carried out in this task; none: it is nobody's.
+/// The id for the current request's next command, or `None` outside a request.
 pub(crate) fn next() -> Option<u128> {
     REQUEST
         .try_with(|r| {

@@ -1,5 +1,4 @@
-//! Carries rollouts and moves on: what is seen of the tasks goes into [`cluster::rollout`], what it decides into the log.
-//! The leader alone does that.
+//! Drives rollouts and moves on the leader. Feeds task observations to the rollout core and proposes its decisions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,9 +21,9 @@ use tokio::time::sleep_until;
 
 use crate::{Manager, dispatcher::Leader};
 
-/// Between two rounds: under many changes a round sees all that came by then.
+/// Minimum interval between rounds, to coalesce bursts of changes.
 const ROUNDS_APART: Duration = Duration::from_millis(20);
-/// After a command that could not be put into the log.
+/// Retry delay after a failed proposal.
 const AGAIN: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(m: Weak<Manager>) {
@@ -52,7 +51,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         };
         due = None;
         if *leader.borrow_and_update() != Leader::Me {
-            // Who leads next goes on from what is.
+            // The next leader continues from the current state.
             (rollouts, open) = (Rollouts::default(), OpenRollouts::default());
             served.clear();
             m.stuck.lock().clear();
@@ -92,7 +91,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
     }
 }
 
-/// Services that [`Rollouts`] has something to decide for.
+/// Services with a rollout or move in progress.
 #[derive(Default)]
 struct OpenRollouts {
     seen: Arc<Intent>,
@@ -100,7 +99,7 @@ struct OpenRollouts {
 }
 
 impl OpenRollouts {
-    /// Follows the log at the cost of what has changed. Gives those that there is nothing to decide for any more.
+    /// Updates the set incrementally. Returns the services that have finished.
     fn follow(&mut self, intent: &Arc<Intent>) -> Vec<Name> {
         let before = std::mem::replace(&mut self.seen, intent.clone());
         let services = before.services.diff(&intent.services).map(|(name, _, _)| name);
@@ -118,7 +117,7 @@ impl OpenRollouts {
     }
 }
 
-/// Services whose next step the log did not take, and why.
+/// Services whose next step could not be committed, with the reason.
 #[derive(Default)]
 pub(crate) struct StuckServices(Mutex<BTreeMap<Name, String>>);
 
@@ -127,7 +126,7 @@ impl StuckServices {
         self.0.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// A step was tried.
+    /// Records the result of a step.
     fn note(&self, name: &Name, service: &Service, failed: Option<&ApiError>) {
         let Some(e) = failed else {
             self.lock().remove(name);
@@ -146,14 +145,14 @@ impl StuckServices {
 }
 
 impl Manager {
-    /// Services whose change, or a move of whose tasks, does not get on, and why.
+    /// Services whose rollout or move is stalled, with the reason.
     pub fn stuck(&self) -> BTreeMap<Name, String> {
         self.stuck.lock().clone()
     }
 }
 
-/// Every place of a service's slots, and what is seen there. `served`: published ports that its tasks have served since the
-/// change or move began. A new task is ready when it serves them too; a port that nobody listened on holds nothing up.
+/// Observes each of a service's slots on each node. `served` holds the published ports that its tasks have served since
+/// the rollout or move began. A new task must serve those to be ready; other ports do not block it.
 fn places(
     m: &Manager,
     me: NodeId,
@@ -211,8 +210,8 @@ fn seen(service: Option<&Service>, status: &TaskStatus, ready: bool) -> Observed
     }
 }
 
-/// Slots of a service that have endpoints on a node, and the published ports that they serve; none: not all of its endpoints
-/// take new flows.
+/// Maps a service's slots on `node` to the published ports that they serve. `None` means that some endpoint of the slot
+/// is not ready.
 fn ready_slots(intent: &Intent, facts: &Facts, node: NodeId, name: &Name) -> BTreeMap<u32, Option<BTreeSet<PortKey>>> {
     let mut out = BTreeMap::new();
     for row in facts.rows.get(&node).into_iter().flat_map(|rows| rows.values()) {

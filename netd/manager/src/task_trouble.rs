@@ -1,4 +1,4 @@
-//! What nodes report of a service's tasks that their endpoints do not tell: why they do not run, and which have ended well.
+//! Summarises task reports by service: why tasks are not running, and how many have completed.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster_tasks::ReportedTasks;
 
-/// Of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskTrouble {
-    /// Tasks that have ended well and are not started again.
+    /// Tasks that succeeded and will not restart.
     pub complete: u32,
     /// The first task with a reason not to be ready.
     pub failing: Option<String>,
-    /// Further ones.
+    /// The number of further failing tasks.
     pub more: u32,
 }
 
 impl TaskTrouble {
-    /// The reason for people.
+    /// The reason, for display.
     pub fn reason(&self) -> Option<String> {
         let first = self.failing.as_ref()?;
         Some(match self.more {
@@ -32,18 +31,18 @@ impl TaskTrouble {
     }
 }
 
-/// Whether a report has a place in [`told`].
+/// Whether a report is relevant to [`told`].
 pub(crate) fn says_something(status: &TaskStatus) -> bool {
     status.state == TaskState::Complete || fails(status)
 }
 
 fn fails(s: &TaskStatus) -> bool {
-    // A healthy task may have a failed probe behind it; one that drains says so.
+    // Ignore the message of a healthy task (one failed probe) and of a draining one.
     let held_up = || s.state <= TaskState::Running && s.health != Some(true) && s.message != "draining";
     s.state.is_failure() || (!s.message.is_empty() && held_up())
 }
 
-/// Sums reports up by service. Only tasks that are wanted where they are count.
+/// Summarises reports by service. Counts only tasks that are placed on the reporting node.
 pub(crate) fn told(intent: &Intent, reported: &ReportedTasks) -> BTreeMap<Name, TaskTrouble> {
     let mut out: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
     for (node, tasks) in reported {

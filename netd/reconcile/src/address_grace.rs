@@ -1,23 +1,23 @@
-//! The data-path address has gone: another one is mostly about to come, and what would be written for the old one takes
-//! longer than to wait for it.
+//! Delays a pass when the data-path address disappears. A new address usually arrives sooner than a pass for the old
+//! one would finish.
 
 use std::time::{Duration, Instant};
 
-/// How long an address that has gone is waited for.
+/// Longest wait for a new address.
 const MOVING: Duration = Duration::from_millis(500);
 
 /// Whether a device of this host has the data-path address.
 #[derive(Debug, Default)]
 pub(crate) struct AddressGrace {
-    /// One had it when it was last written for.
+    /// The address was present at the last write.
     had: bool,
-    /// First seen to be gone then.
+    /// When the address was first seen missing.
     since: Option<Instant>,
 }
 
 impl AddressGrace {
-    /// Takes down what a pass saw. `Some`: it is not to write yet, and for how long at most. Nobody need ask before that: the
-    /// kernel tells of an address that comes.
+    /// Records whether the address is present. Returns the maximum time to hold off writes, if any. No polling is
+    /// needed, because the kernel reports new addresses.
     pub(crate) fn wait(&mut self, is_there: bool, now: Instant) -> Option<Duration> {
         if !is_there && self.had {
             let since = *self.since.get_or_insert(now);
@@ -47,13 +47,13 @@ mod tests {
         let mut it = AddressGrace::default();
         assert_eq!(it.wait(false, begin), None, "it was never here");
         assert_eq!(it.wait(true, begin), None);
-        // However many events ask for a pass meanwhile: it is the first one that counts.
+        // Further passes do not extend the deadline.
         assert_eq!(it.wait(false, begin + 100 * MS), Some(500 * MS));
         assert_eq!(it.wait(false, begin + 300 * MS), Some(300 * MS));
         assert_eq!(it.wait(false, begin + 599 * MS), Some(MS));
         assert_eq!(it.wait(false, begin + 600 * MS), None, "it goes on as it is");
         assert_eq!(it.wait(false, begin + 700 * MS), None);
-        // The next time is a new one, also after one that came in time.
+        // Each new absence gets a full grace period.
         assert_eq!(it.wait(true, begin + 800 * MS), None);
         assert_eq!(it.wait(false, begin + 900 * MS), Some(500 * MS));
         assert_eq!(it.wait(true, begin + 950 * MS), None);

@@ -1,5 +1,5 @@
-//! How full the kernel's table of connections is: where it is full, new connections through published ports are dropped by
-//! the kernel without a word to anybody but its log.
+//! Monitors the conntrack table. When it is full, the kernel drops new connections to published ports and reports that
+//! only in its own log.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,12 @@ use kernel::sysctl::{self, SysctlError};
 /// Entries of this namespace, and how many each namespace may have (Documentation/networking/nf_conntrack-sysctl.rst).
 const COUNT: &str = "net/netfilter/nf_conntrack_count";
 const MAX: &str = "net/netfilter/nf_conntrack_max";
-/// From here on it is told, parts of a hundred: there is time left to do something.
+/// Warning threshold in percent, which leaves time to react.
 const NEARLY: u64 = 95;
-/// Between two looks: a burst of passes needs but one.
+/// Minimum interval between reads, so that a burst of passes shares one.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// What was seen last.
+/// The last reading.
 #[derive(Debug, Default)]
 pub(crate) struct Conntrack {
     looked: Option<Instant>,
@@ -27,7 +27,7 @@ struct Fill {
 }
 
 impl Conntrack {
-    /// Looks at the calling thread's namespace if the last look is old; the trouble, if there is one.
+    /// Returns a warning if the table is nearly full. Refreshes an old reading from the calling thread's namespace.
     pub(crate) fn problem(&mut self) -> Result<Option<String>, SysctlError> {
         if self.looked.is_none_or(|at| at.elapsed() >= PAUSE) {
             self.looked = Some(Instant::now());
@@ -37,7 +37,7 @@ impl Conntrack {
     }
 }
 
-/// None: this kernel does not track connections, yet.
+/// Returns `None` if connection tracking is not loaded.
 fn fill() -> Result<Option<Fill>, SysctlError> {
     let number = |key| Ok(sysctl::read(key)?.and_then(|n| n.trim().parse().ok()));
     Ok(match (number(COUNT)?, number(MAX)?) {

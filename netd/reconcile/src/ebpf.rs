@@ -1,4 +1,4 @@
-//! The eBPF data path: objects, rows, programs, and the maps of balancing.
+//! Reconciles the eBPF data path: network objects, programs, and the overlay and balancing maps.
 
 use std::{
     collections::BTreeMap,
@@ -28,32 +28,32 @@ use crate::{
 /// Index of the loopback in every namespace (LOOPBACK_IFINDEX of linux/net_namespace.h).
 const LO: u32 = 1;
 
-/// Handles of what only this data path has.
+/// Kernel handles of the eBPF data path.
 pub(crate) struct Ebpf {
     bpffs: PathBuf,
-    /// Where the other data path has its sandboxes.
+    /// Directory of the IPVS data path's sandboxes.
     folder: PathBuf,
-    /// None: it was taken out of the kernel.
+    /// `None` once unloaded.
     path: Option<DataPath>,
     stale: bool,
-    /// What the last pass came to, if it left no problem.
+    /// The last pass, if it had no problems.
     last: Option<CleanPass>,
-    /// The next pass looks at all objects, whatever the last one came to.
+    /// Forces the next pass to resync all objects.
     look: bool,
 }
 
-/// A pass that left no problem: the kernel holds what its view asked for.
+/// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
     basis: ViewInputs,
     mtu: u16,
-    /// What was told of the objects.
+    /// Warnings about the objects.
     notes: Vec<String>,
     index: EndpointIndex,
     held: AppliedMaps,
 }
 
 impl Ebpf {
-    /// Opens the data path below a folder of a bpffs, adopting what is there. In the calling thread's namespace.
+    /// Opens the data path in the calling thread's namespace, adopting existing pins under `bpffs`.
     pub(crate) fn open(bpffs: &Path, folder: &Path) -> Result<Ebpf, KernelError> {
         let (path, report) = DataPath::open(bpffs)?;
         tracing::info!(
@@ -71,12 +71,12 @@ impl Ebpf {
         })
     }
 
-    /// The next pass reads the maps anew instead of trusting what was written.
+    /// Makes the next pass read the maps instead of trusting its cached copy.
     pub(crate) fn forget_mirrors(&mut self) {
         self.stale = true;
     }
 
-    /// The next pass looks at all objects.
+    /// Makes the next pass resync all objects.
     pub(crate) fn look_again(&mut self) {
         self.look = true;
     }
@@ -94,7 +94,6 @@ impl Ebpf {
             .collect())
     }
 
-    /// Where it is.
     pub(crate) fn places(&self, intent: &Intent) -> RuleLocations {
         let Some(_) = &self.path else {
             return RuleLocations::default();
@@ -106,14 +105,14 @@ impl Ebpf {
         }
     }
 
-    /// Takes what it left in the kernel out of it; what could not be taken.
+    /// Removes this data path's leftovers from the kernel. Returns the failures.
     pub(crate) fn remains(bpffs: &Path) -> Result<Vec<String>, KernelError> {
-        // Programs go first: what they lead to is still there.
+        // Remove programs first, while their targets still exist.
         bpf::remove(bpffs)?;
         Ok(failures(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
     }
 
-    /// Takes everything of it out of the kernel.
+    /// Removes this data path from the kernel.
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.last = None;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
@@ -126,9 +125,9 @@ impl Ebpf {
         Ok(())
     }
 
-    /// Links, addresses, routes, neighbours, settings, filter; then who is here, before who may be reached, before what is
-    /// balanced. Objects are looked at when they should be others, or when it is time ([`Self::look_again`]); of services
-    /// those alone that have changed since a pass that left no problem.
+    /// Applies links, addresses, routes, neighbours, sysctls and the filter; then local endpoints, remote routes and
+    /// balancing, in that order. Reads objects only if they should change or a resync is due ([`Self::look_again`]).
+    /// After a clean pass, handles only changed services.
     pub(crate) fn pass(&mut self, world: &mut PassInputs<'_>, done: &mut PassOutcome) -> Result<(), KernelError> {
         if self.path.is_none() {
             self.path = Some(DataPath::open(&self.bpffs)?.0);
@@ -138,7 +137,7 @@ impl Ebpf {
         };
         let vtep = world.here.vtep;
         if vtep.is_ipv6() && !world.here.datapath.supports(model::Feature::Ipv6Underlay) {
-            // What the kernel holds stays: it carried what it could until now.
+            // Leave the kernel as it is, so that working traffic continues.
             done.problems.push(format!(
                 "the data-path address {vtep} is IPv6, and this node's data path, eBPF, sends to IPv4 alone; hint: set datapath.address to an IPv4 address or device, or datapath.mode = \"ipvs\""
             ));
@@ -147,7 +146,7 @@ impl Ebpf {
         let only_add = world.inputs.only_add;
         let again = std::mem::take(&mut self.stale);
         let look = std::mem::take(&mut self.look);
-        // Whatever goes wrong from here on, the next pass looks at all.
+        // After any failure below, the next pass is a full one.
         let mut last = self.last.take().filter(|_| !only_add && !again);
         if again {
             refresh(dp)?;
@@ -194,7 +193,8 @@ impl Ebpf {
     }
 }
 
-/// What networks ask for and a kernel without IPv6 cannot do. Nobody waits for it: only a restart of the host changes it.
+/// A warning if networks need IPv6 and the kernel lacks it. It does not block convergence, since only a reboot can fix
+/// it.
 fn without_ipv6(intent: &Intent) -> Option<String> {
     let asked = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
     let names: Vec<&str> = asked.map(|(name, _)| name.as_str()).collect();
@@ -209,7 +209,7 @@ fn without_ipv6(intent: &Intent) -> Option<String> {
 }
 
 impl CleanPass {
-    /// Changes the services that are others now. `false`: all are to be looked at.
+    /// Updates only the changed services. Returns `false` if a full pass is needed.
     fn patch(&mut self, dp: &mut DataPath, now: &ViewInputs, done: &mut PassOutcome) -> Result<bool, KernelError> {
         let Some(services) = now.services_changed(&self.basis) else {
             return Ok(false);
@@ -230,7 +230,7 @@ impl CleanPass {
     }
 }
 
-/// Objects, who is here, and who may be reached. Gives what an operator should look at.
+/// Applies network objects, local endpoints and remote routes. Returns warnings for the operator.
 fn objects(
     dp: &mut DataPath,
     folder: &Path,
@@ -239,7 +239,7 @@ fn objects(
     done: &mut PassOutcome,
 ) -> Result<Vec<String>, KernelError> {
     let mut notes = Vec::new();
-    // In doubt the host's stack sees every packet, and so do its policies.
+    // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let transforms = kernel::xfrm::has_policies().unwrap_or_else(|e| {
         done.problems.push(chain(&e));
         true
@@ -284,7 +284,7 @@ fn objects(
     Ok(notes)
 }
 
-/// The routes of VIPs that one intent has and the other has not; the number of writes.
+/// Updates the VIP routes that differ between two intents. Returns the number of writes.
 fn vips(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfError> {
     let routes = |intent: &Intent, service: Option<&Service>| -> BTreeMap<RouteKey, RouteVal> {
         let all = service.into_iter().flat_map(|s| &s.vips);
@@ -311,7 +311,7 @@ fn vips(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfErro
     Ok(writes)
 }
 
-/// The rows of endpoints, nodes and routes; the number of writes.
+/// Writes the map entries of endpoints, nodes and routes. Returns the number of writes.
 fn rows_into(dp: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
     let wrote = |n: kernel::bpf::SyncCount| (n.added + n.changed + n.removed) as u64;
     if only_add {
@@ -358,7 +358,7 @@ fn refresh(dp: &mut DataPath) -> Result<(), BpfError> {
     Ok(())
 }
 
-/// Programs on every device that needs one, and (unless `only_add`) on no other.
+/// Attaches programs to every device that needs one. Detaches them elsewhere, unless `only_add`.
 fn attach(
     dp: &mut DataPath,
     rows: &overlay::OverlayRows,
@@ -387,7 +387,7 @@ fn attach(
     Ok(writes)
 }
 
-/// All services, backends and their table; what the maps hold then.
+/// Writes all services, backends and lookup tables. Returns the resulting map contents.
 fn balance(
     dp: &mut DataPath,
     wanted: &mesh::DesiredMesh,
@@ -405,7 +405,7 @@ fn balance(
     Ok(observed)
 }
 
-/// Carries a step out; the number of writes.
+/// Applies a step. Returns the number of writes.
 fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
     tracing::debug!("mesh: {}", brief(step));
     Ok(match step {
@@ -462,7 +462,7 @@ fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
     })
 }
 
-/// A step for the log: rows are long.
+/// Summarises a step for logging, since rows are long.
 fn brief(step: &MapStep) -> String {
     match step {
         MapStep::Lut { off, cells } => format!("lut: {} cells from {off}", cells.len()),

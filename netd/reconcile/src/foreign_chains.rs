@@ -1,4 +1,4 @@
-//! Other programs' packet filters: what passes here has to pass them too.
+//! Keeps other programs' packet filters from dropping netd's traffic.
 
 use std::{
     sync::{
@@ -13,35 +13,35 @@ use kernel::firewall::{
     foreign_chains::{self, RequiredTraffic},
 };
 
-/// Changes that nothing tells of are found after this time at the latest.
+/// Resync interval, for changes that raise no event.
 const IDLE: Duration = Duration::from_secs(10);
-/// The same where others use iptables-legacy, which tells of no change.
+/// Poll interval if other programs use iptables-legacy, which has no events.
 const LEGACY: Duration = Duration::from_millis(500);
 
-/// Keeps ways through other programs' chains.
+/// Maintains accept rules in other programs' chains.
 #[derive(Default)]
 pub(crate) struct ForeignChains {
-    /// Somebody has changed a chain since the last look.
+    /// A chain has changed since the last check.
     changed: Arc<AtomicBool>,
-    /// What the last look was for, and when it was.
+    /// The input and time of the last check.
     last: Option<(RequiredTraffic, Instant)>,
     legacy: bool,
-    /// Chains where there is no way.
+    /// Chains that still block our traffic.
     obstacles: Vec<String>,
 }
 
 impl ForeignChains {
-    /// To be raised when somebody has changed a chain.
+    /// The flag to set when a chain changes.
     pub(crate) fn flag(&self) -> Arc<AtomicBool> {
         self.changed.clone()
     }
 
-    /// Whether they are to be asked for every now and then ([`Self::look`]).
+    /// Whether [`Self::look`] must be called periodically.
     pub(crate) fn polls(&self) -> bool {
         self.legacy
     }
 
-    /// Looks at the chains if there is a reason to; the number of writes.
+    /// Updates the chains if a check is due. Returns the number of writes.
     pub(crate) fn keep(&mut self, ways: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
         let rest = if self.legacy { LEGACY } else { IDLE };
@@ -57,7 +57,8 @@ impl ForeignChains {
         Ok(writes)
     }
 
-    /// The same for what was asked for last; whether other chains are in the way now.
+    /// Repeats `keep` with its last input. Returns whether a pass is needed, because that failed or the blocking chains
+    /// changed.
     pub(crate) fn look(&mut self) -> bool {
         let Some((ways, _)) = self.last.clone() else {
             return true;
@@ -66,12 +67,12 @@ impl ForeignChains {
         self.keep(ways).is_err() || self.obstacles != before
     }
 
-    /// What an operator has to know.
+    /// Chains that still block our traffic, for the status.
     pub(crate) fn obstacles(&self) -> &[String] {
         &self.obstacles
     }
 
-    /// Leaves nothing of ours in others' chains.
+    /// Removes our rules from other programs' chains.
     pub(crate) fn leave(&mut self) -> Result<(), FirewallError> {
         self.last = None;
         foreign_chains::keep(&RequiredTraffic::default()).map(drop)

@@ -1,5 +1,5 @@
-//! The IPVS data path: objects, then in each network's namespace what balances and the rules that mark for it, then the
-//! rules of the host's namespace.
+//! Reconciles the IPVS data path: network objects, then each sandbox's virtual servers and marking rules, then the
+//! host's rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,38 +29,38 @@ use crate::{
     rule_locations,
 };
 
-/// Handles of what only this data path has.
+/// Kernel handles of the IPVS data path.
 pub(crate) struct Ipvs {
     /// Folder of the sandboxes.
     folder: PathBuf,
     offers: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
     networks: BTreeMap<Vni, SandboxHandles>,
-    /// Schedulers that the kernel does not have, with the number of virtual servers that do without.
+    /// Schedulers that the kernel lacks, with the number of virtual servers affected.
     replaced: BTreeMap<Scheduler, usize>,
-    /// Published ports of SCTP that are left out, as the packet filter has no match for it.
+    /// Published SCTP ports omitted because the packet filter cannot match SCTP.
     unmatched: Vec<MeshProblem>,
     conntrack: Conntrack,
-    /// What the last pass came to, if it left no problem.
+    /// The last pass, if it had no problems.
     last: Option<CleanPass>,
-    /// The next pass looks at all objects, whatever the last one came to.
+    /// Forces the next pass to resync all objects.
     look: bool,
 }
 
-/// A pass that left no problem: the kernel holds what its view asked for.
+/// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
     basis: ViewInputs,
     desired: Arc<DesiredOverlay>,
-    /// Networks whose namespace is there.
+    /// Networks whose sandbox exists.
     there: BTreeSet<Vni>,
     index: EndpointIndex,
 }
 
-/// A network's namespace. The handles keep it alive, so they go before it does.
+/// Handles into a network's namespace. They keep it alive, so drop them before deleting it.
 struct SandboxHandles {
     id: NetnsId,
     ipvs: ipvs::Ipvs,
-    /// What IPVS holds; none: it is to be looked at.
+    /// The cached IPVS table; `None` forces a read.
     table: Option<IpvsTable>,
     filter: NamespaceFirewall<rules::SandboxRules>,
 }
@@ -68,7 +68,7 @@ struct SandboxHandles {
 /// The packet filter of a namespace.
 struct NamespaceFirewall<T> {
     firewall: Firewall,
-    /// What its rules are about; none: they are to be looked at.
+    /// The input of the installed rules; `None` forces a resync.
     holds: Option<T>,
 }
 
@@ -90,9 +90,9 @@ impl Ipvs {
         })
     }
 
-    /// Takes what it left in the kernel out of it; what could not be taken.
+    /// Removes this data path's leftovers from the kernel. Returns the failures.
     pub(crate) fn remains(folder: &Path) -> Result<Vec<String>, KernelError> {
-        // Whichever filter it was: the kernel may be another one than then.
+        // Clean either kind of filter, since the kernel may have changed.
         let mut host = Firewall::open(&Netns::current()?)?;
         host.remove()?;
         host.remove_other()?;
@@ -104,12 +104,12 @@ impl Ipvs {
         Ok(failures(&round))
     }
 
-    /// The next pass reads anew instead of trusting what was written.
+    /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub(crate) fn forget_mirrors(&mut self) {
         if !self.replaced.is_empty()
             && let Ok(offers) = ipvs::probe()
         {
-            // Somebody may have loaded what was missing.
+            // A missing module may have been loaded since.
             self.offers = offers;
         }
         self.host.holds = None;
@@ -118,7 +118,7 @@ impl Ipvs {
         }
     }
 
-    /// Whether somebody touched our rules since the last pass, which is then due.
+    /// Whether another program changed our rules, so that a pass is due.
     pub(crate) fn is_disturbed(&mut self) -> bool {
         let mut any = self.host.is_disturbed();
         for network in self.networks.values_mut() {
@@ -127,12 +127,11 @@ impl Ipvs {
         any
     }
 
-    /// Whether the host's rules stand in the chains that others use too.
+    /// Whether our host rules are in chains shared with other programs.
     pub(crate) fn is_in_their_chains(&self) -> bool {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
-    /// Where it is.
     pub(crate) fn places(&self) -> RuleLocations {
         let of = |(vni, n): (&Vni, &SandboxHandles)| {
             let kind = n.filter.firewall.kind();
@@ -147,7 +146,7 @@ impl Ipvs {
         }
     }
 
-    /// What IPVS has counted for the services that are there now, as far as it is not 0.
+    /// The non-zero IPVS counters of the current services.
     pub(crate) fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
         let mut sum = ipvs::Counted::default();
         for network in self.networks.values_mut() {
@@ -164,17 +163,17 @@ impl Ipvs {
         Ok(some.map(|(name, n)| (name.to_owned(), n)).collect())
     }
 
-    /// The next pass looks at all objects.
+    /// Makes the next pass resync all objects.
     pub(crate) fn look_again(&mut self) {
         self.look = true;
     }
 
-    /// Takes everything of it out of the kernel.
+    /// Removes this data path from the kernel.
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.networks.clear();
         self.last = None;
         self.host.holds = None;
-        // Published ports first: what they lead to is still there.
+        // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
         let wanted = self.shape().want(&DesiredOverlay::default());
         let round = fabric::reconcile_wanted(wanted, None, Extent::All)?;
@@ -191,14 +190,14 @@ impl Ipvs {
         }
     }
 
-    /// Objects are looked at when they should be others, or when it is time ([`Self::look_again`]); of services those alone
-    /// whose view has changed since a pass that left no problem.
+    /// Reads objects only if they should change or a resync is due ([`Self::look_again`]). After a clean pass, handles
+    /// only changed services.
     pub(crate) fn pass(&mut self, world: &mut PassInputs<'_>, done: &mut PassOutcome) -> Result<(), KernelError> {
         let extent = match world.inputs.only_add {
             true => Extent::Additions,
             false => Extent::All,
         };
-        // Whatever goes wrong from here on, the next pass looks at all.
+        // After any failure below, the next pass is a full one.
         let last = self.last.take().filter(|_| extent == Extent::All);
         let look = std::mem::replace(&mut self.look, false);
         let mut now = world.basis();
@@ -230,7 +229,7 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Objects as they should be, and the networks whose namespace is there.
+    /// Applies the network objects. Returns the networks whose sandbox exists.
     fn objects(
         &mut self,
         world: &mut PassInputs<'_>,
@@ -259,7 +258,7 @@ impl Ipvs {
         Ok((Arc::new(desired), there))
     }
 
-    /// Services, and the rules that mark for them: all of them.
+    /// Applies all services and their marking rules.
     fn balance(
         &mut self,
         world: &PassInputs<'_>,
@@ -301,8 +300,7 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Makes the changes since the last pass, where they are of backends alone: no rule is about those. `false`: all has to
-    /// be looked at.
+    /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
     fn patch(&mut self, last: &mut CleanPass, now: &ViewInputs, done: &mut PassOutcome) -> bool {
         let is_held = |n: &SandboxHandles| n.table.is_some() && n.filter.holds.is_some();
         let mut networks = last.there.iter().map(|vni| self.networks.get(vni));
@@ -344,7 +342,8 @@ impl Ipvs {
         true
     }
 
-    /// Closes what is about to go, or has gone: a namespace of which a handle is open stays, and its VXLAN device with it.
+    /// Closes the handles of unwanted or vanished sandboxes. An open handle keeps a namespace and its VXLAN device
+    /// alive.
     fn let_go(&mut self, desired: &DesiredOverlay) {
         let folder = &self.folder;
         self.networks.retain(|vni, network| {
@@ -353,7 +352,7 @@ impl Ipvs {
         });
     }
 
-    /// Does without what this kernel does not have.
+    /// Adapts the table to what this kernel supports.
     fn settle(&mut self, table: &mut IpvsTable) {
         if !self.offers.ipv6 {
             table.services.retain(|key, _| key.family == Family::V4);
@@ -363,7 +362,7 @@ impl Ipvs {
         }
     }
 
-    /// One network's namespace: what balances before what is marked for it.
+    /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
     fn network(
         &mut self,
         vni: Vni,
@@ -399,7 +398,7 @@ impl Ipvs {
 }
 
 impl SandboxHandles {
-    /// Tells IPVS what leads from one table to another; whether it holds that now.
+    /// Applies the difference between two tables. Returns whether IPVS now holds `wanted`.
     fn tell(&mut self, vni: Vni, seen: &IpvsTable, wanted: &IpvsTable, extent: Extent, done: &mut PassOutcome) -> bool {
         let mut steps = mesh::ipvs::plan(seen, wanted);
         if extent == Extent::Additions {
@@ -433,12 +432,12 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         })
     }
 
-    /// Makes the namespace hold the rules of `wanted`; the number of writes.
+    /// Installs the rules for `wanted`. Returns the number of writes.
     fn apply(&mut self, wanted: T, extent: Extent, rules: impl Fn(&T) -> rules::Rules) -> Result<u64, KernelError> {
         if self.holds.as_ref() == Some(&wanted) {
             return Ok(0);
         }
-        // A view that may be old replaces nothing that is there.
+        // A possibly stale view must not replace existing rules.
         if extent == Extent::Additions && self.firewall.is_there()? {
             return Ok(0);
         }

@@ -1,8 +1,7 @@
 //! Makes the kernel match the view: observe, plan, apply, status.
 //!
-//! One thread owns everything that writes to the kernel. It runs a pass whenever intent, facts, endpoints or the kernel
-//! itself changed, and now and then without a reason. What failed stays in the status and is tried again; a second pass
-//! over an unchanged world writes nothing.
+//! One thread does all kernel writes. It runs a pass periodically, and whenever intent, facts, endpoints or the kernel
+//! change. Failures stay in the status and are retried. A second pass with unchanged inputs writes nothing.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -44,19 +43,18 @@ use tokio::sync::watch;
 pub use outcome::PassOutcome;
 pub use pass::KernelHandles;
 
-/// Changes that arrive together are one pass: a burst of rows costs one plan, and nobody notices the wait.
+/// Delay before a pass, so that a burst of changes costs one plan.
 const GATHER: Duration = Duration::from_millis(3);
-/// A look without a reason: what no event told of is found at the latest then.
+/// Interval of the full resync, which finds changes that raised no event.
 const IDLE: Duration = Duration::from_secs(10);
-/// The same for what the maps of the data path hold. They are ours alone and large: reading them was half of what an idle
-/// daemon did.
+/// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
+/// idle daemon's work.
 const MAPS: Duration = Duration::from_secs(60);
-/// Between two looks at whether others changed our rules, where the data path has some.
+/// Poll interval for outside changes to our rules.
 const RULES: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// The running reconciler.
 pub struct Reconciler {
     wake: SyncSender<Wake>,
     bell: ResyncHandle,
@@ -68,27 +66,27 @@ pub struct Reconciler {
 
 enum Wake {
     Look,
-    /// Other nodes have told something.
+    /// The facts have changed.
     Heard,
     /// Another program has changed its packet filter.
     Others,
-    /// There is a newer intent, which may ask for nothing here.
+    /// The intent has changed, perhaps without affecting this kernel.
     Decided,
     Count(SyncSender<()>),
     Stop,
     Unload(SyncSender<Result<(), String>>),
 }
 
-/// Asks for a look at all objects.
+/// Requests a full resync.
 #[derive(Clone)]
 struct ResyncHandle {
     wake: SyncSender<Wake>,
-    /// It was asked for: other wakes may fill the channel.
+    /// Records the request even if the wake channel is full.
     look: Arc<AtomicBool>,
 }
 
 impl ResyncHandle {
-    /// `false`: the reconciler has ended.
+    /// Returns `false` if the reconciler has stopped.
     fn ring(&self) -> bool {
         self.look.store(true, Ordering::Release);
         // Full: a pass is due already.
@@ -99,8 +97,8 @@ impl ResyncHandle {
 impl Reconciler {
     /// Starts the thread.
     pub fn start(inputs: DatapathInputs, kernel: KernelHandles) -> std::io::Result<Reconciler> {
-        // One waiting wake is enough: it stands for all that happened since the pass began. A few more places let
-        // requests (counters, stop) in beside it.
+        // One pending wake covers all changes since the pass began. The extra capacity is for requests (counters,
+        // stop).
         let (wake, woken) = sync_channel(8);
         let (out, status) = watch::channel(Arc::new(Reconciled::default()));
         let counters = Arc::new(Mutex::new(BTreeMap::new()));
@@ -111,7 +109,7 @@ impl Reconciler {
         };
         watch_kernel(bell.clone())?;
         watch_policies(bell.clone())?;
-        // Where passes trust what was written, they ask for changes of theirs themselves.
+        // A data path that caches its rules polls them for changes itself.
         watch_rules(bell.clone(), !kernel.trusts(), kernel.others_changed())?;
         let thread = std::thread::Builder::new().name("reconcile".into()).spawn({
             let counters = counters.clone();
@@ -153,17 +151,17 @@ impl Reconciler {
 }
 
 impl Reconcile for Reconciler {
-    /// Something changed.
+    /// Requests a pass with a full resync.
     fn look(&self) {
         self.bell.ring();
     }
 
-    /// Facts changed: what others may have done to this host's kernel is no reason to look.
+    /// Requests a pass for changed facts, without a full resync.
     fn heard(&self) {
         let _ = self.wake.try_send(Wake::Heard);
     }
 
-    /// The intent changed.
+    /// Signals a new intent.
     fn decided(&self) {
         let _ = self.wake.try_send(Wake::Decided);
     }
@@ -173,7 +171,7 @@ impl Reconcile for Reconciler {
         &self.chosen
     }
 
-    /// What the last pass came to.
+    /// Watches the result of the last pass.
     fn status(&self) -> watch::Receiver<Arc<Reconciled>> {
         self.status.clone()
     }
@@ -187,13 +185,13 @@ impl Reconcile for Reconciler {
         self.counters.lock().map(|c| c.clone()).unwrap_or_default()
     }
 
-    /// Ends the thread after the pass that runs; the kernel keeps what it has. Blocking.
+    /// Stops the thread after the current pass and leaves the kernel state in place. Blocking.
     fn stop(&self) {
         let _ = self.wake.send(Wake::Stop);
         self.join();
     }
 
-    /// Takes everything of ours out of the kernel, and ends. Blocking.
+    /// Removes netd's kernel objects and stops the thread. Blocking.
     fn unload(&self) -> Result<(), String> {
         let (tell, told) = sync_channel(1);
         let sent = self
@@ -237,8 +235,8 @@ fn watch_kernel(bell: ResyncHandle) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Wakes the reconciler when the host's IPsec policies change: packets must not pass by them. The thread ends at the
-/// first event after the reconciler's end.
+/// Wakes the reconciler when the host's IPsec policies change, so that packets never bypass them. The thread exits at
+/// the first event after the reconciler stops.
 fn watch_policies(bell: ResyncHandle) -> std::io::Result<()> {
     let Some(mut events) = kernel::xfrm::Events::open().map_err(std::io::Error::other)? else {
         return Ok(());
@@ -264,8 +262,8 @@ fn watch_policies(bell: ResyncHandle) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Wakes the reconciler when somebody changes nf_tables: rules of ours are put back, and others' may be in the way. The thread
-/// ends at the first event after the reconciler's end.
+/// Wakes the reconciler when nf_tables changes, to restore our rules and check other programs' chains. The thread exits
+/// at the first event after the reconciler stops.
 fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::io::Result<()> {
     let mut events = match kernel::firewall::NftEvents::open() {
         Ok(events) => events,
@@ -289,7 +287,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
             if changed.ours && ours && !bell.ring() {
                 return;
             }
-            // Raised already: a look is due.
+            // If the flag was already set, a check is pending.
             if changed.others
                 && !others.swap(true, Ordering::AcqRel)
                 && matches!(bell.wake.try_send(Wake::Others), Err(TrySendError::Disconnected(_)))
@@ -301,7 +299,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
     Ok(())
 }
 
-/// Said while this node has neither a last view nor a manager.
+/// Reported while this node has neither a saved view nor a manager.
 const NOTHING_KNOWN: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
 
 struct Loop {
@@ -312,9 +310,9 @@ struct Loop {
     counters: Arc<Mutex<BTreeMap<String, u64>>>,
     total: u64,
     runs: u64,
-    /// The next pass looks at all objects.
+    /// Forces the next pass to resync all objects.
     look: Arc<AtomicBool>,
-    /// When one did last.
+    /// Time of the last full resync.
     looked: Instant,
     /// Intent of the last pass, if that left no problem.
     passed: Option<Arc<Intent>>,
@@ -322,24 +320,22 @@ struct Loop {
     read: Instant,
 }
 
-/// What a wake leads to.
 enum WakeEffect {
     Pass,
     Wait,
     End,
 }
 
-/// How a pass ended.
 enum PassEnd {
-    /// With no problem.
+    /// No problems.
     Whole,
-    /// Some of it is to be tried again.
+    /// Some steps failed and need a retry.
     InPart,
-    /// Before it wrote anything, see [`Done::again`].
+    /// Postponed before any write; see `PassOutcome::again`.
     NotYet(Duration),
 }
 
-/// Whether two intents ask for the same of a kernel: settings, keys and the like leave it alone.
+/// Whether two intents need the same kernel state. Many changes, such as new keys, do not affect it.
 fn same_kernel(a: &Intent, b: &Intent) -> bool {
     let parts = |i: &Intent| (i.cluster.is_empty(), i.revision == 0);
     parts(a) == parts(b)
@@ -361,13 +357,13 @@ impl Loop {
                 self.passed = None;
             }
             if self.runs == 1 {
-                // What was needed to load the programs lies about.
+                // Release the memory that loading the programs used.
                 kernel::heap::trim();
             }
             let pause = match passed {
                 PassEnd::Whole => {
                     retry = RETRY.0;
-                    // Passes for what others told put no look off.
+                    // Passes for changed facts do not postpone the full resync.
                     IDLE.saturating_sub(self.looked.elapsed())
                 }
                 PassEnd::InPart => {
@@ -383,7 +379,7 @@ impl Loop {
         }
     }
 
-    /// Waits for a reason to look. `false`: it is over.
+    /// Waits until a pass is due. Returns `false` to stop.
     fn wait(&mut self, pause: Duration) -> bool {
         let until = Instant::now() + pause;
         loop {
@@ -394,7 +390,7 @@ impl Loop {
             match self.woken.recv_timeout(left) {
                 Ok(wake) => match self.heed(wake) {
                     WakeEffect::Pass => break,
-                    // The bell may have found no place for its wake.
+                    // A resync request may have found the channel full.
                     WakeEffect::Wait if self.look.load(Ordering::Acquire) => break,
                     WakeEffect::Wait => {}
                     WakeEffect::End => return false,
@@ -416,7 +412,7 @@ impl Loop {
             }
         }
         std::thread::sleep(GATHER);
-        // What has come meanwhile is seen by the same pass.
+        // One pass handles all pending wakes.
         while let Ok(wake) = self.woken.try_recv() {
             if matches!(self.heed(wake), WakeEffect::End) {
                 return false;
@@ -446,7 +442,7 @@ impl Loop {
         }
     }
 
-    /// A newer intent that asks for nothing new here is applied by saying so: a pass looks at the whole kernel.
+    /// Marks a new intent as applied without a pass, if it needs no kernel change.
     fn decided(&mut self) -> WakeEffect {
         let now = self.inputs.intent.borrow().clone();
         match &self.passed {
@@ -490,7 +486,7 @@ impl Loop {
             .unwrap_or_default();
         let before = self.out.borrow().clone();
         if intent.revision == 0 {
-            // Nothing is known, which is not the same as nothing to be there.
+            // An unknown intent must not be treated as an empty one.
             self.runs += 1;
             let mut status = (*before).clone();
             status.writes.runs = self.runs;
@@ -513,7 +509,7 @@ impl Loop {
             problem_names::name_services(&intent, text);
         }
         if let Some(left) = done.again {
-            // What the last pass came to is still so.
+            // The previous status still holds.
             return PassEnd::NotYet(left);
         }
         self.total += done.writes;
@@ -545,7 +541,7 @@ impl Loop {
             }
         }
         let status = Reconciled {
-            // An endpoint's own trouble (its namespace is gone) is not the intent's.
+            // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
             applied: if clean { intent.revision } else { before.applied },
             tried: intent.revision,
             held: view::held(&facts),

@@ -31,34 +31,30 @@ use crate::{
     sysctl_restore::SysctlRestore,
 };
 
-/// What stops the data path as a whole.
+/// An error that affects the whole data path.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// Maps and programs.
     #[error(transparent)]
     Bpf(#[from] BpfError),
     /// Links, addresses, filter.
     #[error(transparent)]
     Observe(#[from] ObserveError),
-    /// The host could not be looked at.
+    /// Reading the host's network state failed.
     #[error(transparent)]
     Rtnl(#[from] RtnlError),
-    /// Reserved ports.
     #[error(transparent)]
     Sysctl(#[from] SysctlError),
-    /// IPVS.
     #[error(transparent)]
     Ipvs(#[from] IpvsError),
     /// The rules of the IPVS data path.
     #[error(transparent)]
     Firewall(#[from] FirewallError),
-    /// A namespace.
     #[error(transparent)]
     Netns(#[from] NetnsError),
-    /// The data path that is asked for cannot be had.
+    /// IPVS is required but unavailable.
     #[error("datapath.mode is ipvs, and {0}, or datapath.mode = \"auto\"")]
     NoIpvs(String),
-    /// Which data path was in use is not remembered.
+    /// The data path in use could not be recorded on disk.
     #[error(transparent)]
     Memory(#[from] LastDatapathError),
 }
@@ -73,13 +69,12 @@ impl From<KernelError> for ApiError {
     }
 }
 
-/// Steps that were not done, for people.
+/// Describes the failed steps.
 pub(crate) fn failures(round: &Round) -> Vec<String> {
     let failed = round.report.failed.iter();
     failed.map(|(step, e)| format!("{step}: {}", chain(e))).collect()
 }
 
-/// What a pass works from.
 pub(crate) struct PassInputs<'a> {
     pub(crate) inputs: &'a DatapathInputs,
     pub(crate) intent: &'a Arc<Intent>,
@@ -87,12 +82,12 @@ pub(crate) struct PassInputs<'a> {
     pub(crate) endpoints: &'a BTreeMap<EndpointId, Endpoint>,
     pub(crate) seen: Host,
     pub(crate) former: &'a mut SysctlRestore,
-    /// For the view: what a data path finds out is added.
+    /// Host facts for the view. The data path adds its own findings.
     pub(crate) here: HostFacts,
 }
 
 impl PassInputs<'_> {
-    /// Brings the objects of a data path to what is wanted.
+    /// Reconciles a data path's network objects.
     pub(crate) fn objects(&mut self, wanted: WantedObjects, done: &mut PassOutcome) -> Result<Round, KernelError> {
         let extent = match self.inputs.only_add {
             true => Extent::Additions,
@@ -107,7 +102,6 @@ impl PassInputs<'_> {
         Ok(round)
     }
 
-    /// What the view is made of.
     pub(crate) fn basis(&self) -> ViewInputs {
         ViewInputs {
             intent: self.intent.clone(),
@@ -118,32 +112,29 @@ impl PassInputs<'_> {
     }
 }
 
-/// What a pass came to.
 #[derive(Debug, Default)]
 pub struct PassOutcome {
     /// Writes into the kernel.
     pub writes: u64,
-    /// What could not be done.
     pub problems: Vec<String>,
-    /// What was done, and still wants an operator's eye: it is told with the problems, and nothing is tried again for it.
+    /// Warnings for the operator. They are shown with the problems, but cause no retry.
     pub notes: Vec<String>,
-    /// What could not be done for an endpoint.
+    /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
-    /// Host side interfaces of the endpoints that are fully there.
+    /// Host-side interface index of each fully attached endpoint.
     pub attached: BTreeMap<EndpointId, u32>,
-    /// MTU inside the overlay, octets.
+    /// Overlay MTU, in bytes.
     pub mtu: u16,
     /// Addresses of this host, when they could be read.
     pub addresses: Option<BTreeSet<IpAddr>>,
-    /// Where it all is.
     pub places: RuleLocations,
-    /// The data-path address has just gone: nothing was written. The next pass is due when an event asks for it, and after
-    /// this long at the latest.
+    /// Set if the data-path address has just disappeared and nothing was written. The next pass runs on an event, or
+    /// after this long.
     pub again: Option<Duration>,
 }
 
 impl PassOutcome {
-    /// What became of the objects.
+    /// Records the result of reconciling the objects.
     fn round(&mut self, round: &Round, endpoints: &BTreeMap<EndpointId, Endpoint>) {
         self.writes += round.report.done as u64;
         for step in &round.plan.steps {

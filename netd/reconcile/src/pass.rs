@@ -1,4 +1,4 @@
-//! One pass: look, plan, write, and say what came of it.
+//! One reconciler pass: observe, plan, apply, report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ use crate::{
     sysctl_restore::SysctlRestore,
 };
 
-/// Handles of everything that is written to.
+/// Handles to all kernel state that the reconciler writes.
 pub struct KernelHandles {
     rtnl: Rtnl,
     reserve: ReservedPorts,
@@ -46,7 +46,7 @@ pub struct KernelHandles {
     absence: AddressGrace,
 }
 
-/// Where the data paths have what is theirs.
+/// The directories of the data paths.
 struct Folders {
     /// Folder of the sandboxes.
     netns: PathBuf,
@@ -61,12 +61,12 @@ enum DatapathHandles {
 }
 
 impl KernelHandles {
-    /// Opens the data path that the settings and the kernel lead to, adopting what is there. In the calling thread's
-    /// namespace. `only_add`: as in [`Inputs`].
+    /// Chooses and opens the data path in the calling thread's namespace, adopting existing objects. For `only_add`,
+    /// see `ReconcilerInputs`.
     pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {
         let state = &config.node.state_dir;
         let mut memory = LastDatapath::open(state);
-        // A table that cannot be read is told of by who needs it, in a moment.
+        // The table's owner will report a read error shortly.
         let endpoints = Endpoints::open(state).map(|e| e.all().values().filter(|e| e.netns.exists()).count());
         let before = DatapathLeftovers {
             last: memory.last(),
@@ -107,8 +107,8 @@ impl KernelHandles {
         })
     }
 
-    /// Of the data path that was in use before nothing stays: a node is wholly in one. Right before the first pass of the
-    /// other one, so that endpoints that are here are without one for a moment only.
+    /// Removes everything that the previous data path left in the kernel. A node uses exactly one. Runs just before the
+    /// new one's first pass, to keep the outage short.
     fn leave(&mut self, done: &mut PassOutcome) -> Result<(), KernelError> {
         let Some(old) = self.memory.leaving() else {
             return Ok(());
@@ -134,7 +134,7 @@ impl KernelHandles {
         &self.chosen
     }
 
-    /// The next pass reads anew what it trusts itself to have written.
+    /// Makes the next pass read the kernel instead of trusting its cached copy.
     pub fn forget_mirrors(&mut self) {
         match &mut self.way {
             DatapathHandles::Ebpf(e) => e.forget_mirrors(),
@@ -142,7 +142,7 @@ impl KernelHandles {
         }
     }
 
-    /// The next pass looks at all objects, also at those that should be as they were in the last one.
+    /// Makes the next pass resync all objects, including unchanged ones.
     pub fn look_again(&mut self) {
         match &mut self.way {
             DatapathHandles::Ebpf(e) => e.look_again(),
@@ -150,17 +150,17 @@ impl KernelHandles {
         }
     }
 
-    /// Whether passes ask for changes of our own rules themselves ([`Kernel::is_disturbed`]).
+    /// Whether the data path detects changes to its own rules through `is_disturbed`.
     pub fn trusts(&self) -> bool {
         matches!(self.way, DatapathHandles::Ipvs(_))
     }
 
-    /// Whether [`Kernel::is_disturbed`] is to be asked every now and then.
+    /// Whether `is_disturbed` must be polled.
     pub fn watches(&self) -> bool {
         self.trusts() || self.others.polls()
     }
 
-    /// Whether somebody touched what is ours without an event that tells of it.
+    /// Whether another program changed our objects without raising an event.
     pub fn is_disturbed(&mut self) -> bool {
         let others = self.others.polls() && self.others.look();
         let ours = match &mut self.way {
@@ -170,12 +170,12 @@ impl KernelHandles {
         ours || others
     }
 
-    /// To be raised when another program has changed its packet filter.
+    /// The flag to set when another program changes its packet filter.
     pub fn others_changed(&self) -> Arc<AtomicBool> {
         self.others.flag()
     }
 
-    /// Follows such a change; whether a pass is due to tell what came of it.
+    /// Handles such a change. Returns whether a pass is needed to update the status.
     pub fn follow_others(&mut self) -> bool {
         self.others.look()
     }
@@ -188,7 +188,7 @@ impl KernelHandles {
         }
     }
 
-    /// Takes everything of ours out of the kernel.
+    /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
         self.reserve.sync(&BTreeSet::new())?;
         self.reserve_in_tasks
@@ -202,8 +202,8 @@ impl KernelHandles {
         Ok(())
     }
 
-    /// One pass. `tell` hears this host's addresses before anything is written: who follows where this node is waits for
-    /// no rules, which may be about an address that is gone.
+    /// Runs one pass. Calls `tell` with this host's addresses before writing anything, so that subscribers learn of an
+    /// address change without waiting for the firewall.
     pub fn pass(
         &mut self,
         inputs: &DatapathInputs,
@@ -297,7 +297,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(e) => e.pass(&mut world, done),
             DatapathHandles::Ipvs(i) => i.pass(&mut world, done),
         };
-        // Before anybody hears that a task is attached, and its command starts.
+        // Reserve ports before the task is reported as attached and its command starts.
         let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
         for (id, e) in endpoints {
             let devices = tasks.entry(&e.netns).or_default();
@@ -310,7 +310,7 @@ impl KernelHandles {
             DatapathHandles::Ipvs(i) => i.is_in_their_chains(),
         };
         let ways = RequiredTraffic {
-            // Rules of ours stand first in the very chain there.
+            // In a shared chain, our own rules already come first.
             devices: (!in_chain).then(|| overlay::names::VETH_PREFIX.to_owned()),
             tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
         };

@@ -1,8 +1,8 @@
-//! Names in problems: the core of the mesh knows services by number alone.
+//! Adds service names to problem messages, since the mesh core knows services only by number.
 
 use model::{Intent, Name};
 
-/// Writes `service web` for `service #7`, and the first such name for `NAME` in the command behind it.
+/// Replaces `service #7` with `service web`, and `NAME` in the suggested command with the first such name.
 pub(crate) fn name_services(intent: &Intent, text: &mut String) {
     const MARK: &str = "service #";
     let mut first = None;
@@ -13,7 +13,7 @@ pub(crate) fn name_services(intent: &Intent, text: &mut String) {
         let Some(name) = number.parse().ok().and_then(|n| name_of(intent, n)) else {
             continue;
         };
-        // The sign goes too.
+        // Replace the `#` too.
         text.replace_range(from - 1..from + number.len(), name.as_str());
         first.get_or_insert_with(|| name.clone());
     }

@@ -1,4 +1,4 @@
-//! Where a data path is in the kernel, told so that other tools can be pointed at it.
+//! Describes where the data path lives in the kernel, so that operators can inspect it with other tools.
 
 use std::path::Path;
 
@@ -52,7 +52,7 @@ pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: O
     }
 }
 
-/// What the eBPF data path has: one device and one set of maps for all networks.
+/// The eBPF data path has one device and one set of maps for all networks.
 pub(crate) fn ebpf(bpffs: &Path) -> DatapathLocation {
     let folder = bpffs.display();
     DatapathLocation {
@@ -79,7 +79,7 @@ fn rules(kind: FirewallKind) -> String {
     }
 }
 
-/// Each namespace has rules of both families, whatever its network has.
+/// Commands that show the rules. Every namespace has rules for both address families.
 fn look(kind: FirewallKind, enter: &str) -> Vec<String> {
     let commands: &[&str] = match kind {
         FirewallKind::Nftables => &["nft list table inet netd"],

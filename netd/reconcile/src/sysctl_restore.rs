@@ -1,7 +1,7 @@
-//! Settings of the host that one data path wants and the other does not: they get back what they were before.
+//! Restores host sysctls that only one of the data paths needs.
 //!
-//! Of what makes a router of the host (`forwarding`, `accept_ra`) nothing is taken back: others may have come to rely on it
-//! without a word, and both data paths want it. Settings of our own devices go with these.
+//! `forwarding` and `accept_ra` are never restored: both data paths need them, and other software may have come to rely
+//! on them. Sysctls of netd's own devices disappear with the devices.
 
 use std::{
     collections::BTreeMap,
@@ -11,10 +11,10 @@ use std::{
 use kernel::sysctl::{self, SysctlError};
 use overlay::Sysctl;
 
-/// Which ones, by the last part of their key.
+/// The sysctls to restore, by the last part of their key.
 const OWN: [&str; 3] = ["accept_local", "route_localnet", "send_redirects"];
 
-/// What they were. Kept beside the state: it is known after a restart, too.
+/// The original values, saved in the state directory to survive a restart.
 #[derive(Debug)]
 pub(crate) struct SysctlRestore {
     file: PathBuf,
@@ -35,7 +35,7 @@ impl SysctlRestore {
         SysctlRestore { file, was }
     }
 
-    /// To be told what a pass will set, before it does.
+    /// Records the original values. Call before a pass sets `wanted`.
     pub(crate) fn note(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<(), SysctlError> {
         let before = self.was.clone();
         for (key, sysctl) in wanted.iter().filter(|(key, _)| is_own(key)) {
@@ -48,13 +48,13 @@ impl SysctlRestore {
         Ok(())
     }
 
-    /// Gives back those that are not wanted any more; the number of writes.
+    /// Restores sysctls that are no longer wanted. Returns the number of writes.
     pub(crate) fn give_back(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<u64, SysctlError> {
         let due: Vec<String> = self.was.keys().filter(|k| !wanted.contains_key(*k)).cloned().collect();
         let mut writes = 0;
         for key in &due {
             let Some(was) = self.was.get(key) else { continue };
-            // Whoever changed it after us is left alone.
+            // Leave a value that someone else has changed since.
             if sysctl::read(key)?.as_ref() == Some(&was.ours) {
                 writes += u64::from(sysctl::set(key, &was.before)?);
             }
@@ -84,16 +84,16 @@ fn is_own(key: &str) -> bool {
     OWN.contains(&last) && matches!(device, "lo" | "all")
 }
 
-/// What is to be remembered of a setting that is `now` and will be `ours`.
+/// Records the original of a sysctl that changes from `now` to `ours`.
 fn note(was: &mut BTreeMap<String, FormerValue>, key: &str, now: Option<&str>, ours: &str) {
-    // Ours already, or always so; or somebody else's since we set it, which is then what it was before.
+    // An equal value needs no record. Any other is the value to restore, even if it was set after ours.
     if let Some(now) = now.filter(|now| *now != ours) {
         let (before, ours) = (now.to_owned(), ours.to_owned());
         was.insert(key.to_owned(), FormerValue { before, ours });
     }
 }
 
-/// Lines of a key, what it was and what we made of it. One that is none is left out: the file was damaged.
+/// Parses lines of key, original value and our value. Skips damaged lines.
 fn parse(text: &str) -> BTreeMap<String, FormerValue> {
     let line = |line: &str| {
         let mut words = line.split_whitespace().map(str::to_owned);
@@ -115,7 +115,7 @@ mod tests {
             .into()
     }
 
-    /// In a network namespace of its own, whose settings begin as a host's do.
+    /// Runs `f` in a new network namespace with a host's initial sysctls.
     fn alone(f: impl FnOnce(&Path) + Send) {
         let dir = std::env::temp_dir().join(format!("netd-former-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
@@ -129,7 +129,7 @@ mod tests {
             let mut former = SysctlRestore::open(dir);
             former.note(&wanted()).unwrap();
             assert!(sysctl::set(KEY, "1").unwrap());
-            // A pass more, and another netd.
+            // The record survives another pass and a restart.
             former.note(&wanted()).unwrap();
             let mut former = SysctlRestore::open(dir);
             assert_eq!(former.give_back(&wanted()).unwrap(), 0, "it is still wanted");

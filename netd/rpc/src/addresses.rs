@@ -2,19 +2,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// Where this node is now.
+/// This node's current addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
     /// Address that others reach it by.
     pub advertise: IpAddr,
-    /// Device that has it; none: it is not here (NAT).
+    /// The interface with that address; `None` behind NAT.
     pub interface: Option<String>,
     /// Address and port of its managers' RPC, as others reach it.
     pub rpc: SocketAddr,
-    /// The same of gossip.
+    /// The advertised gossip address.
     pub gossip: SocketAddr,
     /// Where the others send VXLAN to.
     pub data_path: IpAddr,
-    /// Address of this host that VXLAN is sent from; the same as `data_path`, but behind NAT.
+    /// The local source address of VXLAN packets. Equals `data_path`, except behind NAT.
     pub source: IpAddr,
 }

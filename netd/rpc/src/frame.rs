@@ -15,17 +15,17 @@ use tokio::{
 
 use crate::{IDLE, MISSED, beat};
 
-/// Largest piece that is allocated before its octets have come.
+/// Maximum allocation ahead of received data, in bytes.
 const PIECE: usize = 64 << 10;
 
-/// Reads a frame of at most `max` octets. Not cancel-safe.
+/// Reads a frame of at most `max` bytes. Not cancel-safe.
 pub async fn read_bytes(from: &mut (impl AsyncRead + Unpin), max: usize) -> Result<Vec<u8>> {
     let len = usize::try_from(from.read_u32().await?).unwrap_or(usize::MAX);
     if len > max {
         let why = format!("a message of {len} octets, {max} are allowed");
         return Err(Error::new(ErrorKind::InvalidData, why));
     }
-    // A hostile length costs nothing: memory grows with what really comes.
+    // Grow with the data received, so that a hostile length costs no memory.
     let mut out = Vec::with_capacity(len.min(PIECE));
     let limit = u64::try_from(len).unwrap_or(u64::MAX);
     from.take(limit).read_to_end(&mut out).await?;
@@ -35,13 +35,11 @@ pub async fn read_bytes(from: &mut (impl AsyncRead + Unpin), max: usize) -> Resu
     Ok(out)
 }
 
-/// Reads a message.
 pub async fn read<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin), max: usize) -> Result<T> {
     let bytes = read_bytes(from, max).await?;
     serde_json::from_slice(&bytes).map_err(|e| Error::new(ErrorKind::InvalidData, e))
 }
 
-/// A message as a frame.
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>> {
     let mut out = vec![0; 4];
     serde_json::to_writer(&mut out, message)?;
@@ -49,7 +47,6 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Octets as a frame.
 pub fn encode_bytes(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut out = vec![0; 4];
     out.extend_from_slice(bytes);
@@ -65,7 +62,6 @@ fn set_length(frame: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// Writes a message.
 pub async fn write<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T) -> Result<()> {
     to.write_all(&encode(message)?).await?;
     to.flush().await
@@ -80,8 +76,8 @@ pub async fn send(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> Result<()
     .await?
 }
 
-/// Reads messages in a task of its own, because reading a frame must not be broken off. Ends with the stream, with
-/// silence of [`MISSED`] heartbeats, or when the receiver is dropped.
+/// Reads messages in a separate task, because reading a frame is not cancel-safe. Stops when the stream ends,
+/// [`MISSED`] heartbeats pass in silence, or the receiver is dropped.
 pub fn read_all<T>(
     mut rd: impl AsyncRead + Unpin + Send + 'static,
     max: usize,
@@ -101,7 +97,7 @@ where
                 let until = silent();
                 tokio::select! {
                     got = &mut read => break Ok(got),
-                    // The setting may have changed while nothing came.
+                    // The heartbeat setting may have changed during the wait.
                     () = sleep_until(until) => if silent() <= until {
                         break Err(());
                     },

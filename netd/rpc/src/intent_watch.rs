@@ -1,4 +1,4 @@
-//! The newest intent known on this node, from wherever it came: the stream from a manager, this manager's own log, the disk.
+//! The newest intent on this node, from any source: a manager's stream, the local log or the disk.
 
 use std::sync::{
     Arc,
@@ -8,19 +8,18 @@ use std::sync::{
 use model::Intent;
 use tokio::sync::watch;
 
-/// Clones are the same one.
+/// A shared handle to the newest intent.
 #[derive(Debug, Clone)]
 pub struct IntentWatch(Arc<LatestIntent>);
 
 #[derive(Debug)]
 struct LatestIntent {
     intent: watch::Sender<Arc<Intent>>,
-    /// It is newer than what those who follow were told of last.
+    /// Subscribers have not yet been notified of the current intent.
     untold: AtomicBool,
 }
 
 impl IntentWatch {
-    /// Begins with what was known last.
     pub fn new(last: Arc<Intent>) -> IntentWatch {
         IntentWatch(Arc::new(LatestIntent {
             intent: watch::Sender::new(last),
@@ -28,8 +27,8 @@ impl IntentWatch {
         }))
     }
 
-    /// Takes an intent if it is newer, and tells those who follow: every source tells of the one log, some earlier than
-    /// others.
+    /// Stores an intent if it is newer, and notifies subscribers. All sources reflect the same log, with different
+    /// delays.
     pub fn offer(&self, intent: &Arc<Intent>) -> bool {
         self.0.intent.send_if_modified(|old| {
             let newer = intent.revision > old.revision;
@@ -40,8 +39,7 @@ impl IntentWatch {
         })
     }
 
-    /// Takes an intent if it is newer. Whoever looks sees it; those who follow are told by the next [`Known::offer`],
-    /// which must come soon.
+    /// Stores an intent if it is newer, without notifying subscribers. The caller must call `offer` soon.
     pub fn show(&self, intent: &Arc<Intent>) {
         self.0.intent.send_if_modified(|old| {
             if intent.revision > old.revision {
@@ -52,12 +50,10 @@ impl IntentWatch {
         });
     }
 
-    /// The newest.
     pub fn now(&self) -> Arc<Intent> {
         self.0.intent.borrow().clone()
     }
 
-    /// Its changes.
     pub fn watch(&self) -> watch::Receiver<Arc<Intent>> {
         self.0.intent.subscribe()
     }

@@ -1,10 +1,10 @@
-//! What managers and nodes say to each other on the managers' RPC port (2377/tcp), in TLS 1.3.
+//! RPC between nodes and managers, over TLS 1.3 on port 2377.
 //!
-//! Without a certificate two things can be said: a token, to join ([`join`]), and an old certificate that does not count
-//! any more, proved by the node's key, to get a new one ([`trade_in`]). With one, a node keeps a stream open
-//! to any manager ([`Uplink`]): intent comes down as increments; reports, requests and answers go up. The manager's side
-//! is the [`Hub`]: it holds what nodes reported in memory (never in the log) and reaches the log through a
-//! [`ManagerPort`]. Messages are JSON in frames with a length; an unknown message of a newer version is skipped.
+//! A client without a valid certificate can present a token, or exchange an old certificate by proving its key. A node
+//! with one keeps a stream open (`DispatcherClient`): intent increments come down; reports, requests and answers go up.
+//! The manager's `Dispatcher` holds the reports in memory, never in the log.
+//!
+//! Messages are length-prefixed JSON. Unknown messages from newer releases are skipped.
 #![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
 #![allow(clippy::disallowed_types, reason = "no decision is taken here")]
 
@@ -37,14 +37,14 @@ pub const MAX_HANDSHAKES: usize = 256;
 pub const MAX_STREAMS: usize = 8192;
 /// Requests of one node under way at once; more are refused.
 pub const MAX_REQUESTS: usize = 64;
-/// Octets of a message of a joining node, and of the answer.
+/// Maximum size of a join request or response, in bytes.
 pub const MAX_JOIN: usize = 64 << 10;
-/// Octets of a message of a node.
+/// Maximum size of a message from a node, in bytes.
 pub const MAX_UP: usize = 4 << 20;
-/// Octets of a message to a node: a snapshot of the intent is the largest.
+/// Maximum size of a message to a node, in bytes. The full intent is the largest.
 pub const MAX_DOWN: usize = 64 << 20;
 
-/// Both sides say something at least this often: the cluster's `dispatcher-heartbeat`.
+/// The heartbeat interval of both sides: the setting `dispatcher-heartbeat`.
 fn beat(intent: &Intent) -> Duration {
     intent.settings.dispatcher_heartbeat()
 }

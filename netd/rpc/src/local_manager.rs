@@ -7,15 +7,15 @@ use model::{error::ApiError, ids::NodeId, intent::Role};
 use netd_identity::{Csr, Issued};
 use tokio::io::DuplexStream;
 
-/// The dispatcher of this node's own manager part, so that a leading manager needs no socket to speak with itself.
+/// The local manager's dispatcher, so that a leader needs no socket to reach itself.
 pub trait LocalDispatcher: Send + Sync {
     /// Opens a stream for this node, which knows the intent of `revision`.
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream;
-    /// Certifies this node, also while no other manager is reached.
+    /// Certifies this node, even if no other manager is reachable.
     fn certify(&self, csr: Csr, node: NodeId, role: Role) -> BoxFuture<'_, Result<Issued, ApiError>>;
 }
 
-/// This node's own manager part.
+/// The manager running on this node.
 #[derive(Clone)]
 pub struct LocalManager {
     pub dispatcher: Arc<dyn LocalDispatcher>,

@@ -1,4 +1,4 @@
-//! The messages.
+//! The messages between nodes and managers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,53 +18,50 @@ use serde::{Deserialize, Serialize};
 
 use crate::task_reports::{LogFrom, LogPart, PastTasks};
 
-/// The one message of a node without a certificate that counts.
+/// The single message that a client without a valid certificate may send.
 #[derive(Serialize, Deserialize)]
 pub enum Opening {
-    /// A new node, or one that proves itself anew by a token.
+    /// Joins, or renews a certificate, with a token.
     Join(JoinRequest),
-    /// A node that was away for too long.
+    /// Exchanges a certificate that is no longer valid.
     Return(ReturnRequest),
-    /// Somebody who looks for managers: the secret of a token. Answered by [`ListAnswer`].
+    /// Lists the managers, given a token's secret. Answered by [`ListAnswer`].
     List(Vec<u8>),
 }
 
-/// Who the managers are.
 #[derive(Serialize, Deserialize)]
 pub struct ListAnswer {
     pub cluster: String,
     pub managers: Vec<String>,
 }
 
-/// A certificate that counts no more is traded in for a new one.
+/// Exchanges a certificate that is no longer valid for a new one.
 #[derive(Serialize, Deserialize)]
 pub struct ReturnRequest {
-    /// The old certificate, PEM, with those that vouch for its root.
+    /// The old certificate and its cross-certificates, in PEM.
     pub certificate: String,
-    /// Certificate's request, PEM.
+    /// Certificate request, in PEM.
     pub csr: String,
-    /// [`binding`](crate::identity::binding) of this connection, signed with the node's key.
+    /// This connection's TLS `binding`, signed with the node's key.
     pub proof: Vec<u8>,
 }
 
-/// A token.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The token's secret.
     pub secret: Vec<u8>,
-    /// Certificate's request, PEM.
+    /// Certificate request, in PEM.
     pub csr: String,
     /// Host name.
     pub hostname: String,
     /// Where it would serve the managers' RPC, `ip:port`.
     #[serde(default)]
     pub rpc: Option<String>,
-    /// What it begins with, if it is new.
+    /// Applies only to a new node.
     #[serde(default)]
     pub availability: Availability,
 }
 
-/// The answer to it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct JoinAnswer {
     pub cluster: String,
@@ -78,30 +75,29 @@ pub struct JoinAnswer {
     pub seen: IpAddr,
 }
 
-/// What a node tells managers about itself; the last one counts.
+/// A node's status. Each report replaces the previous one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeReport {
     /// Revision of the intent that its kernel holds.
     pub applied: u64,
-    /// What it could not apply.
     pub problems: Vec<String>,
-    /// Its tasks: all that are placed there.
+    /// All tasks placed on the node.
     pub tasks: BTreeMap<EndpointId, TaskStatus>,
-    /// Earlier ones that have ended.
+    /// Tasks that have ended.
     #[serde(default)]
     pub past: PastTasks,
-    /// Highest row version of other nodes (and its own) that its kernel holds. Owners that drain something are enough.
+    /// The highest applied row version of each owner, including itself. Only owners with draining endpoints are
+    /// required.
     pub held: BTreeMap<NodeId, u64>,
-    /// What it holds of certificates and keys.
+    /// Its certificates and keys.
     #[serde(default)]
     pub holds: Holding,
-    /// What it is.
     #[serde(default)]
     pub machine: Machine,
-    /// Why its data path is the one that it is.
+    /// Why its data path was chosen.
     #[serde(default)]
     pub datapath: String,
-    /// Nobody starts tasks there, and none runs there.
+    /// The node has no runner and no running task.
     #[serde(default)]
     pub idle: bool,
 }
@@ -109,28 +105,36 @@ pub struct NodeReport {
 /// Node to manager.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToManager {
-    /// First: what it knows already (0: nothing).
-    Hello { revision: u64, version: String },
-    /// See [`Report`].
+    /// The first message. `revision` is that of the node's intent, or 0.
+    Hello {
+        revision: u64,
+        version: String,
+    },
     Report(Box<NodeReport>),
     /// Answered by [`ToNode::Reply`] with the same id.
-    Request { id: u64, request: ManagerRequest },
+    Request {
+        id: u64,
+        request: ManagerRequest,
+    },
     /// Answer to [`ToNode::Ask`].
-    Answer { id: u64, answer: NodeAnswer },
-    /// Nothing to say.
+    Answer {
+        id: u64,
+        answer: NodeAnswer,
+    },
+    /// Heartbeat.
     Ping,
-    /// First, instead of a hello: a stream of Raft's messages between managers follows ([`crate::peers`]).
+    /// Sent instead of `Hello`: a Raft stream between managers follows.
     Raft {
-        /// Id in Raft of the one who says it.
+        /// The sender's Raft id.
         from: u64,
-        /// And of the one whom it means.
+        /// The recipient's Raft id.
         to: u64,
     },
-    /// First, instead of a hello: HTTP follows, requests that another manager passes on.
+    /// Sent instead of `Hello`: forwarded HTTP requests follow.
     Http,
 }
 
-/// What a node may ask for.
+/// A node's request to a manager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ManagerRequest {
     /// One more address block.
@@ -139,16 +143,14 @@ pub enum ManagerRequest {
     Query { path: String },
     /// A new certificate for the same key.
     Renew { csr: String },
-    /// To be taken out.
+    /// Remove this node from the cluster.
     Leave,
-    /// A manager without a log wants to begin one under its id in Raft: it gets that, or, where that id may have voted
-    /// already, a new one.
+    /// Requests the Raft id for an empty log. The reply is `old`, or a new id if `old` may have voted.
     Raft { old: u64 },
-    /// Address blocks go back: this node uses none of them. Releases before 0.2 do not answer.
+    /// Returns unused address blocks. Releases before 0.2 do not answer.
     ReleaseBlocks { vni: Vni, blocks: BTreeSet<u32> },
 }
 
-/// What it gets.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ManagerReply {
     Block { number: u32 },
@@ -164,7 +166,7 @@ pub enum ManagerReply {
 pub enum ToNode {
     /// Answer to [`ToManager::Hello`], and again when the keys change.
     Welcome { keys: Vec<GossipKey> },
-    /// Change of the intent; from 0: all of it.
+    /// An increment of the intent. One from revision 0 is the full intent.
     Delta(Box<IntentDelta>),
     /// Answered by [`ToManager::Answer`].
     Ask { id: u64, ask: NodeQuery },
@@ -177,16 +179,16 @@ pub enum ToNode {
     },
     /// The stream ends, and why.
     Refused(ApiError),
-    /// Who leads the managers now, if it is another one than the sender: what managers hold in memory is there.
+    /// Redirects the node to the leader, which collects the reports.
     Leader { node: NodeId, addr: String },
-    /// Nothing to say.
+    /// Heartbeat.
     Ping,
 }
 
-/// What a manager may ask a node.
+/// A manager's query to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeQuery {
-    /// Whether a port can be published there; of an automatic one, whether its address is there.
+    /// Whether a port can be published on the node. For an automatic port, only whether the node has its address.
     PortFree(PortSpec),
     /// Which ports of [`PortSpec::AUTO`] are in use there.
     PortsInUse,
@@ -194,63 +196,59 @@ pub enum NodeQuery {
     HostRoutes,
     /// Where it would serve the managers' RPC, if it were a manager.
     ManagerAddress,
-    /// What some of its tasks have said.
+    /// Reads task logs.
     Logs {
-        /// From where, each.
+        /// The start position for each task.
         from: BTreeMap<EndpointId, LogFrom>,
-        /// Of those that are not read on: only what was written at this time or later, ms since 1970.
+        /// For logs that are not being continued: the earliest time to include, in ms since 1970.
         #[serde(default)]
         since_ms: Option<u64>,
-        /// Octets in all, about.
+        /// Approximate limit of the total size, in bytes.
         max: usize,
-        /// A last line that has no end yet is left for later.
+        /// Holds back an unterminated last line.
         follow: bool,
     },
 }
 
-/// What the node says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeAnswer {
-    /// It can.
+    /// The port is free.
     Free,
-    /// It cannot.
+    /// The port is in use.
     Taken {
-        /// Who has it, e.g. `nginx (pid 812)`.
+        /// The holder, e.g. `nginx (pid 812)`.
         owner: String,
     },
-    /// It need not: it has no such address or device.
+    /// The node has no such address or device.
     NotHere,
-    /// Answer to [`Ask::PortsInUse`].
+    /// Answers `NodeQuery::PortsInUse`.
     Ports {
         /// Ascending.
         ports: Vec<u16>,
     },
-    /// Subnets of [`Ask::HostRoutes`].
+    /// Answers `NodeQuery::HostRoutes`.
     Routes {
         /// Without default routes, loopback and netd's own.
         subnets: Vec<ipnet::IpNet>,
     },
-    /// Answer to [`Ask::ManagerAddress`].
+    /// Answers `NodeQuery::ManagerAddress`.
     Address {
         /// `ip:port`.
         addr: std::net::SocketAddr,
     },
-    /// Answer to [`Ask::Logs`].
+    /// Answers `NodeQuery::Logs`.
     Logs {
-        /// A piece each.
+        /// One chunk for each task.
         parts: BTreeMap<EndpointId, LogPart>,
-        /// Which cannot be read, and why.
+        /// Unreadable logs, with the reason.
         problems: BTreeMap<EndpointId, String>,
     },
-    /// It could not be found out.
-    Failed {
-        /// Why.
-        why: String,
-    },
+    /// The query failed.
+    Failed { why: String },
 }
 
 impl JoinAnswer {
-    /// What the node keeps; the gossip keys come later.
+    /// The gossip keys are added later.
     pub fn into_credentials(self, addr: SocketAddr) -> Credentials {
         Credentials {
             cluster: self.cluster,

@@ -11,42 +11,39 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// From where a log is read.
+/// The start position of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogFrom {
-    /// Its beginning, as far as it is kept.
+    /// The oldest retained line.
     Start,
-    /// So many lines before its end.
+    /// This many lines before the end.
     Tail(u64),
     /// Where an earlier piece ended.
     At(LogPosition),
 }
 
-/// A line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLine {
     /// When it was written, ms since 1970; none: not known.
     pub at_ms: Option<u64>,
-    /// Without its end.
+    /// Without the line terminator.
     pub text: String,
 }
 
 /// A piece of a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogPart {
-    /// Lines.
     pub lines: Vec<ReadLine>,
     /// Where the next piece begins.
     pub place: LogPosition,
-    /// There is more by now.
+    /// More data is already available.
     pub more: bool,
 }
 
 /// Ended tasks by slot, the newest first.
 pub type PastTasks = BTreeMap<EndpointId, Vec<TaskStatus>>;
 
-/// Whether a report makes sense after the last one of the same slot: the same task goes on as it may, or another one has
-/// begun.
+/// Whether a report may follow the slot's previous one: a valid transition, or a new task.
 pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
     let same = before.restarts == next.restarts;
     let begins = before.state.is_end() && next.state < model::api::TaskState::Running;

@@ -1,23 +1,23 @@
-//! Who may send through a network's VXLAN device, what is remembered of it, and how replies find their way back.
+//! tc filters that check tunnel senders and return replies to the ingress node.
 //!
 //! At the VXLAN device's ingress, in this order:
 //!
-//! 1. a member's frame with a source within the member's own blocks passes: a task of the network;
-//! 2. any other frame with a source within the network is dropped: nobody else has those addresses;
-//! 3. a member's frame gives its connection the member's mark, with each packet: it came from outside by that node, and
-//!    its reply must leave by it;
-//! 4. everything else is dropped: whoever sent it is no member.
+//! 1. Pass a member's frame whose source is in that member's blocks.
+//! 2. Drop any other frame with a source in the network.
+//! 3. For a member's other frames, which are external traffic, set the member's mark on the connection with each
+//!    packet.
+//! 4. Drop the rest: the sender is not a member.
 //!
-//! At its egress a packet with a member's mark gets that member's MAC, and no packet keeps a mark. Each step is one lookup in a table, however many
-//! members there are (one more where single addresses are).
+//! At its egress, a member's mark selects that member's MAC, and all marks are cleared. Each step is one lookup however
+//! many members exist, or two with single addresses.
 //!
-//! At the device of a task, what the task sends to outside the network gets its connection's mark, and with a member's
-//! mark it leaves by the VXLAN device at once. That is not left to routes, because IPVS would see it on its way: it knows
-//! a flow by the same four numbers that the backend sees, and a client that has used a port through this node and then
-//! through another is the same flow to it. So of several nodes the one that sent last gets the reply; what IPVS here
-//! sends to the task takes the connection back (egress). Who sends with another source than its own gets no mark, and is
-//! left to the check of sources. What IPVS leads back to the task that it came from goes to the host, whose connection
-//! tracking gives it another source.
+//! At a task's veth, packets that leave the network get their connection's mark. With a member's mark they are
+//! redirected to the VXLAN device. Routing them would expose them to IPVS, which cannot tell apart equal 4-tuples that
+//! entered through different nodes.
+//!
+//! So the node that sent last gets the reply; a packet from the local IPVS reclaims the connection at egress. A forged
+//! source gets no mark and meets the source check. Hairpin traffic goes to the host, whose conntrack gives it another
+//! source.
 
 use ipnet::IpNet;
 use model::{Mac, Vni};
@@ -58,7 +58,7 @@ fn of_family(net: IpNet, v4: u16, v6: u16) -> u16 {
 }
 
 pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNetwork) -> Vec<Classifier> {
-    // What IPVS sends bears its service's mark still, which has done its work.
+    // Packets from IPVS still have their service's mark, which is no longer needed.
     let balanced = Classifier {
         hook: FilterHook::Egress,
         priority: REST,
@@ -120,10 +120,10 @@ pub(super) fn of_endpoint(
         destination,
     };
     let mut out = Vec::new();
-    // First, as the others look into the packet, which costs each one.
+    // This filter comes first, because the others parse the packet, which costs more.
     let outside = Match::Mark(marks::any(marks::OUTSIDE));
     out.push(at(FilterHook::Egress, FIRST_PRIORITY, outside, FilterAction::Pass));
-    // Within the network nobody is led back, and nothing is tracked.
+    // Traffic within the network needs no return path and is not tracked.
     for pool in network.subnets().map(|p| p.trunc()) {
         let priority = of_family(pool, POOL4, POOL6);
         out.push(at(
@@ -161,7 +161,7 @@ pub(super) fn of_endpoint(
     };
     let by_member = Match::Mark(marks::any(marks::LEAD_BACK));
     out.push(at(FilterHook::Ingress, MARKED, by_member, back));
-    // `ct` would put it together, and the whole is too long for the device. So datagrams in fragments take nothing back.
+    // `ct` would reassemble fragments into a packet too long for the device. So fragments do not reclaim a connection.
     out.push(at(FilterHook::Egress, FRAGMENT, Match::Fragment, FilterAction::Pass));
     let balanced = Match::Mark(marks::any(marks::SERVICE));
     let taken_back = FilterAction::Keep {

@@ -1,18 +1,17 @@
-//! The overlay that the kernel routes by itself, for balancing by IPVS: a sandbox per network.
+//! The kernel-routed overlay of the IPVS data path, with one sandbox per network.
 //!
-//! ```text
-//!  host's namespace          sandbox net-<vni>                     task
-//!  nvh<vni> ---------------- nvup        nv<hash> ---------------- eth0
-//!  pool via fe80::b          default via fe80::a; a route a task
-//!                            nx<vni> (VXLAN) a route a block, via the node's link-local address
-//! ```
+//! | namespace | device | peer | routes |
+//! |---|---|---|---|
+//! | host | `nvh<vni>` | `nvup` | the subnet via fe80::b |
+//! | sandbox `net-<vni>` | `nvup` | `nvh<vni>` | default via fe80::a |
+//! | sandbox | `nv<hash>` | the task's `eth0` | one per task |
+//! | sandbox | `nx<vni>` | VXLAN | one per block, via its node's link-local address |
 //!
-//! Gateways are IPv6 link-local addresses with permanent neighbours, in both families: so a remote node costs one
-//! neighbour and one forwarding entry, whatever it holds. Services' marks are set by the packet filter (`mesh`, not
-//! here); what is here is where marked packets go ([`rules`]), which packets may come in at the VXLAN device, and how
-//! replies are led back to the node that their flow came in by ([`filters`]).
+//! Both families use IPv6 link-local gateways with permanent neighbours. So a remote node costs one neighbour and one
+//! FDB entry, and the kernel needs IPv6 even for IPv4 networks.
 //!
-//! A sandbox needs IPv6 in the kernel, also for a network without it; `kernel::fabric::routed_lacks` tells.
+//! The packet filter in `mesh` sets service marks. This module routes marked packets, checks tunnel senders, and
+//! returns replies to the ingress node.
 
 mod filters;
 pub mod marks;
@@ -47,17 +46,16 @@ pub const SANDBOX_END: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xb);
 pub struct RoutedOptions<'a> {
     /// Folder of the namespaces' files.
     pub folder: &'a Path,
-    /// As for the other shape.
     pub abilities: Abilities,
     /// IPVS is there (`net/ipv4/vs/` exists in new namespaces).
     pub ipvs: bool,
-    /// Filters can be had (`flower`, `fw` and their actions). Without them who sends is not checked, and replies are not
-    /// led back: only for tests on kernels that have none; a node must not run so.
+    /// The kernel has `flower`, `fw` and their actions. Without them, senders go unchecked and replies miss the ingress
+    /// node, so only tests may pass `false`.
     pub classifiers: bool,
 }
 
-/// The kernel objects that make `desired` real in this shape. A sandbox is wanted for every network that is known: a
-/// published port leads through it also where the network has no task.
+/// The kernel objects of the routed overlay. Every known network gets a sandbox, because published ports pass through
+/// it even without local tasks.
 pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObjects {
     let mut out = WantedObjects {
         sandbox_folder: Some(setting.folder.to_owned()),
@@ -67,7 +65,8 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
     let Some(node) = &desired.node else { return out };
     ebpf::forward(&mut out.host, node, setting.abilities);
     if !desired.networks.is_empty() {
-        // A hairpin leaves by the device that it came by; the kernel asks `all` or the device's own setting.
+        // A hairpin leaves through its input device. The kernel sends redirects if either `all` or the device enables
+        // them.
         set(&mut out.host, "ipv4", "all", "send_redirects", Sysctl::is("0"));
     }
     for (address, table) in &node.answers {
@@ -93,7 +92,7 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
         let path = names::sandbox(setting.folder, ep.vni);
         if let (Some(sandbox), Some(network)) = (out.sandboxes.get_mut(&path), desired.networks.get(&ep.vni)) {
             near_side(&mut sandbox.space, node, id, ep, mtu);
-            // Where no task is, nothing is marked but for a VIP, and that is an address of the namespace.
+            // Without tasks, only packets to VIPs are marked, and those are local addresses anyway.
             rules::marked(&mut sandbox.space, network);
             if setting.classifiers {
                 let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0);
@@ -161,7 +160,7 @@ fn host_end(
     }
 }
 
-/// Everything of a sandbox but its tasks.
+/// A sandbox's objects, except those of its tasks.
 fn space(
     desired: &DesiredOverlay,
     node: &OverlayNode,
@@ -194,7 +193,7 @@ fn space(
         mtu,
     };
     out.links.insert(tunnel.clone(), device);
-    // What the tasks ask for with ARP, and what errors to them come from.
+    // The gateway that tasks resolve by ARP, and the source of ICMP errors to them.
     let of_lo = [IpAddr::V4(names::GATEWAY4), IpAddr::V6(node.hairpin6)];
     let of_lo = of_lo.into_iter().filter(|a| a.is_ipv4() || network.subnet6.is_some());
     out.addresses.extend(of_lo.map(|a| ("lo".to_owned(), IpNet::from(a))));
@@ -210,7 +209,7 @@ fn space(
             ebpf::default_of(to.addr()),
             Route::unicast(&up, Some(HOST_END.into()), None),
         );
-        // What neither a block nor a task has is nowhere; without this it would go round between here and the host.
+        // Without this, packets to unassigned addresses would loop between the sandbox and the host.
         route(MAIN, to, Route::ends(RouteKind::Unreachable));
     }
     for vip in &network.vips {
@@ -246,22 +245,22 @@ fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
     write("ipv6/conf/default/disable_ipv6", "0");
     write("ipv6/conf/all/forwarding", "1");
     let (up, tunnel) = (names::SANDBOX_END.to_owned(), names::tunnel(vni));
-    // `default` is for devices to come, and those two may be older than it.
+    // `default` affects only future devices, and these two may already exist.
     for device in ["all", "default", up.as_str(), tunnel.as_str()] {
-        // Clients' packets come by the one and their replies leave by the other.
+        // Clients' packets enter through one device, and replies leave through the other.
         write(&format!("ipv4/conf/{device}/rp_filter"), "0");
         write(&format!("ipv4/conf/{device}/send_redirects"), "0");
     }
-    // Every sandbox tells its errors from the same address, so another one's come from an address of this one. And where
-    // it is not accepted, each packet's source is looked up. (The host lets nobody else send from the network's addresses.)
+    // All sandboxes send ICMP errors from the same address, so remote errors seem to have a local source. Accepting
+    // that also saves a source lookup per packet. The host drops forged sources of the network.
     for device in [&up, &tunnel] {
         write(&format!("ipv4/conf/{device}/accept_local"), "1");
     }
-    // No socket here waits for what passes; both families heed it.
+    // No local socket receives this traffic. The setting covers both families.
     write("ipv4/ip_early_demux", "0");
     if setting.ipvs {
-        // Entries of the packet filter for what IPVS knows already; a backend that is gone ends its flows; a segment in
-        // the middle of a flow that IPVS does not know begins none; what goes back has been routed, for its destination.
+        // No conntrack entries for IPVS flows. Removing a backend ends its flows. An unknown mid-stream segment starts
+        // no flow. Replies are already routed and need no rerouting.
         write("ipv4/vs/conntrack", "0");
         write("ipv4/vs/expire_nodest_conn", "1");
         write("ipv4/vs/sloppy_tcp", "0");
@@ -269,7 +268,7 @@ fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
     }
 }
 
-/// An endpoint's device in the sandbox. Its strict check of the source is the security of the port for IPv4.
+/// Adds an endpoint's veth in the sandbox. Its strict rp_filter stops forged IPv4 sources.
 fn near_side(space: &mut WantedNamespace, node: &OverlayNode, id: &EndpointId, ep: &OverlayEndpoint, mtu: u32) {
     let name = names::veth(id);
     set(space, "ipv4", &name, "rp_filter", Sysctl::is("1"));

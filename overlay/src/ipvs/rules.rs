@@ -1,4 +1,4 @@
-//! Where marked packets go.
+//! Policy routing of marked packets.
 
 use super::marks;
 use crate::{
@@ -8,14 +8,13 @@ use crate::{
     tc_filter::MaskedMark,
 };
 
-/// Table of packets that IPVS takes in.
+/// The routing table that delivers packets locally to IPVS.
 const BALANCED: u32 = 110;
 
-/// Rules and their tables, for the families of a network. In this order:
+/// Adds the policy rules and tables for a network's families, in this order:
 ///
-/// - what IPVS itself sends bears its service's mark still, and goes where its destination lies: the next rule would
-///   lead it round;
-/// - what bears a service's mark is taken in, whatever its destination: there IPVS waits.
+/// - Packets from IPVS are routed by destination. They keep their service mark, so the next rule would loop them.
+/// - Other packets with a service mark are delivered locally, where IPVS takes them.
 pub(super) fn marked(out: &mut WantedNamespace, network: &OverlayNetwork) {
     for subnet in network.subnets() {
         let all = default_of(subnet.addr());

@@ -1,4 +1,4 @@
-//! What exactly is wanted in this shape, told as text.
+//! Tests the exact objects of the routed overlay, as text.
 
 use std::path::PathBuf;
 
@@ -49,7 +49,7 @@ fn a_network_from_nothing() {
     assert!(planned(&d, &mut k).is_empty());
 }
 
-/// A rule of one's own makes each lookup of a route dearer, so a namespace that only passes on has none.
+/// Any policy rule slows every route lookup, so a sandbox without tasks has none.
 #[test]
 fn marked_packets_have_a_way_of_their_own_where_tasks_are() {
     let mut d = cluster();
@@ -86,7 +86,7 @@ fn a_node_that_moves_costs_one_entry_and_one_that_leaves_takes_its_own_along() {
         ]
     );
     k.run(&p).unwrap();
-    // A block goes from one node to another: its packets pass from the one alone, at every moment.
+    // While a block moves between nodes, only one of them is accepted at any moment.
     let remote = d.remotes.values_mut().next().unwrap();
     let mut other = remote.clone();
     remote.blocks.clear();
@@ -154,7 +154,7 @@ fn an_endpoint_in_a_sandbox_of_ours_is_refused_and_a_small_mtu_keeps_the_gateway
     let space = &w.sandboxes[&PathBuf::from("/n/net-4097")].space;
     assert_eq!(space.links["nx4097"].mtu, 1280, "a gateway is an IPv6 address");
     assert_eq!(space.links[&names::veth(&id("y"))].mtu, 1000);
-    // A network without IPv6 has nothing of it but gateways.
+    // A network without IPv6 uses it only for gateways.
     let six = |net: &IpNet| net.addr().is_ipv6();
     assert!(!space.routes.keys().any(|k| six(&k.to)) && !space.rules.iter().any(|r| six(&r.from)));
 }

@@ -1,4 +1,4 @@
-//! Devices and namespaces.
+//! Plans the creation and removal of devices and namespaces.
 
 use super::{Conflict, EMPTY, Planner, Stage};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     step::{LinkUpdate, OverlayStep},
 };
 
-/// Whether the other end of a device lies in a namespace, as far as somebody looked.
+/// Whether the device's peer is in `ns`; `None` if not queried.
 fn lies(device: &ObservedLink, ns: &Ns) -> Option<bool> {
     match &device.peer_in {
         PeerIn::Unasked => None,
@@ -28,8 +28,8 @@ fn paired((a_ns, a): (&Ns, &ObservedLink), (b_ns, b): (&Ns, &ObservedLink)) -> b
     match (lies(a, b_ns), lies(b, a_ns)) {
         (Some(false), _) | (_, Some(false)) => false,
         (Some(true), _) | (_, Some(true)) => true,
-        // Both ends of a veth of ours bear one mark. An end that was made a moment ago may have none yet: then an index
-        // tells the host's devices apart; those of sandboxes have the same few again and again.
+        // Both ends of a netd veth have the same alias, but a new end may lack it. The index then identifies host
+        // devices only, because sandboxes repeat the same few indices.
         (None, None) => match (&a.alias, &b.alias) {
             (Some(a), Some(b)) => a == b,
             (one, other) => {
@@ -55,7 +55,6 @@ fn tunnels_are_wanted(wanted: &WantedObjects) -> bool {
             .any(|l| matches!(l.kind, LinkKind::Vxlan { .. }))
 }
 
-/// What is known of a namespace.
 enum NamespaceState<'a> {
     There(&'a ObservedNamespace),
     Gone,
@@ -92,7 +91,7 @@ fn look<'a>(observed: &'a ObservedObjects, ns: &Ns) -> NamespaceState<'a> {
 }
 
 impl Planner<'_> {
-    /// Namespaces and devices, from the near sides: both ends of a veth at once.
+    /// Plans namespaces and devices. Both ends of a veth are planned from its near side.
     pub(super) fn links(&mut self) {
         let (wanted, observed) = (self.wanted, self.observed);
         for (path, sandbox) in &observed.sandboxes {
@@ -100,8 +99,8 @@ impl Planner<'_> {
                 && !wanted.sandboxes.contains_key(path)
             {
                 let ns = Ns::Sandbox(path.clone());
-                // One by one: what goes with a namespace goes a moment later, and its port and names are in use until then.
-                // (The veth's end to the host may have no mark yet.)
+                // Delete them explicitly: namespace teardown is asynchronous, and keeps their ports and names in use
+                // meanwhile. The veth to the host may have no alias yet.
                 let goes = |name: &str, l: &ObservedLink| name != "lo" && is_ours(l) || name == names::SANDBOX_END;
                 for (name, _) in space.links.iter().filter(|(n, l)| goes(n, l)) {
                     self.condemn(Stage::MakeWay, ns.clone(), name);
@@ -149,7 +148,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Devices of a namespace that near sides of veths lie in.
+    /// Plans the devices of a namespace that holds the near sides of veths.
     fn near(&mut self, ns: &Ns, wanted: &WantedNamespace, seen: &ObservedNamespace) {
         for (name, link) in &wanted.links {
             match &link.kind {
@@ -161,7 +160,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Devices of ours that are not wanted.
+    /// Plans the removal of netd's unwanted devices.
     fn left(&mut self, ns: &Ns, wanted: &WantedNamespace, seen: &ObservedNamespace) {
         for (name, device) in seen.links.iter().filter(|(n, l)| *n != "lo" && is_ours(l)) {
             if !wanted.links.contains_key(name) || self.is_dropped(ns, name) {
@@ -201,7 +200,7 @@ impl Planner<'_> {
             .tasks
             .iter()
             .filter_map(|(path, s)| Some((Ns::Task(path.clone()), s.as_ref()?)));
-        // Of sandboxes' devices it is known where they lead.
+        // For a sandbox's devices, the peer's namespace is known.
         sandboxes
             .chain(std::iter::once((Ns::Host, &self.observed.host)))
             .chain(tasks)
@@ -256,7 +255,7 @@ impl Planner<'_> {
 
     fn tunnel(&mut self, ns: &Ns, seen: &ObservedNamespace, name: &str, link: &Link, tunnel: Tunnel) {
         let Ns::Sandbox(sandbox) = ns else { return };
-        // It is made in the host's namespace, under its name: who has that there is in the way as well.
+        // The device is created in the host's namespace, so the same name there also conflicts.
         let theirs = [(&Ns::Host, &self.observed.host), (ns, seen)]
             .into_iter()
             .find(|(_, space)| space.links.get(name).is_some_and(|l| !is_ours(l)));
@@ -290,7 +289,7 @@ impl Planner<'_> {
         let (here, there) = ((ns.clone(), name.to_owned()), (far.clone(), peer.to_owned()));
         let space = match look(observed, far) {
             NamespaceState::There(space) => space,
-            // The task is gone: its device, if it is left, is not wanted. Likewise where somebody else's namespace is.
+            // The namespace is gone or foreign, so any remaining veth to it is unwanted.
             NamespaceState::Gone | NamespaceState::Foreign => {
                 self.dropped.insert(here);
                 return;
@@ -325,8 +324,8 @@ impl Planner<'_> {
             return self.change(of(far), far, peer, wanted_peer, b);
         }
         if let Some(b) = seen_peer {
-            // The end of another device of ours: that one is wanted elsewhere, or not at all, and goes with this end. An
-            // end whose other end is out of sight is known by its alias.
+            // The name may belong to another netd veth, which is misplaced or unwanted and goes with this end. If its
+            // peer is not visible, the alias identifies it.
             let owner = self.spaces().filter(|(ns, _)| ns != far).find_map(|(ns, space)| {
                 let mut ours = space.links.iter().filter(|(_, l)| is_ours(l));
                 let (name, _) = ours.find(|(_, l)| paired((&ns, l), (far, b)))?;
@@ -362,7 +361,7 @@ impl Planner<'_> {
         self.finish_new(of(far), far, peer, Some(&wanted_peer.alias));
     }
 
-    /// What a new device still needs. It comes up when its settings have been written.
+    /// Finishes a new device. It comes up after its settings are written.
     fn finish_new(&mut self, stage: Stage, ns: &Ns, name: &str, alias: Option<&str>) {
         let change = LinkUpdate {
             alias: alias.map(str::to_owned),

@@ -1,4 +1,4 @@
-//! From what is wanted and what is seen to the steps between them, in order.
+//! Diffs wanted against observed objects and orders the resulting steps.
 
 mod links;
 mod namespace;
@@ -14,14 +14,13 @@ use crate::{
     step::{OverlayStep, device_of},
 };
 
-/// Something foreign stands where one of ours should be. It is not touched.
+/// A foreign object that has the name of a wanted one. netd leaves it alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflict {
-    /// Where.
     pub ns: Ns,
     /// The device's name; empty: the namespace itself.
     pub link: String,
-    /// What it is for.
+    /// The purpose for which netd needs the name.
     pub wanted_as: String,
 }
 
@@ -41,25 +40,23 @@ impl fmt::Display for Conflict {
     }
 }
 
-/// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OverlayPlan {
     /// In this order.
     pub steps: Vec<OverlayStep>,
-    /// Cannot be done.
     pub conflicts: BTreeSet<Conflict>,
     /// Namespaces that endpoints want and that are gone.
     pub gone: BTreeSet<PathBuf>,
 }
 
 impl OverlayPlan {
-    /// The kernel is as it should be, as far as it can be.
+    /// Whether there are no steps. Conflicts may remain.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// What of it only adds to `observed`: nothing that is there goes, or gives way to something else. For a view that may
-    /// be older than what the kernel holds.
+    /// Keeps only the steps that add to `observed`, without removing or replacing anything. Use it when the view may be
+    /// older than the kernel's state.
     pub fn additions(mut self, observed: &ObservedObjects) -> OverlayPlan {
         let devices = |step: &OverlayStep| match step {
             OverlayStep::CreateVxlan { name, .. } => vec![(Ns::Host, name.clone())],
@@ -72,7 +69,7 @@ impl OverlayPlan {
             OverlayStep::DeleteLink { ns, name } => vec![(ns.clone(), name.clone())],
             _ => Vec::new(),
         };
-        // A device in whose place another one would come stays, so that one does not come.
+        // A device that would be replaced stays, so skip its replacement.
         let stays: BTreeSet<(Ns, String)> = self
             .steps
             .iter()
@@ -112,11 +109,11 @@ impl OverlayPlan {
     }
 }
 
-/// When a step's turn comes. What is referred to comes first and is removed last; within a stage the steps of one
-/// namespace stand together, so that they travel in one system call.
+/// The order of steps. Dependencies are created first and removed last. Within a stage, steps are grouped by namespace
+/// to share one system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Devices of ours that are wrong and whose name, network or port is needed.
+    /// Removes netd's outdated devices whose name, VNI or port is needed.
     MakeWay,
     /// Sandboxes that are not wanted any more, emptied by now.
     Clear,
@@ -126,11 +123,11 @@ enum Stage {
     Sandboxes,
     /// Everything inside the tasks.
     Tasks,
-    /// What leads to the tasks of a sandbox.
+    /// The paths from a sandbox to its tasks.
     LeadInside,
-    /// What leads to the tasks, or to the sandboxes.
+    /// The paths from the host to tasks or sandboxes.
     Lead,
-    /// What is not wanted any more.
+    /// Removes unwanted objects.
     Remove,
 }
 
@@ -138,7 +135,7 @@ enum Stage {
 fn rank(step: &OverlayStep) -> u8 {
     match step {
         OverlayStep::CreateSandbox { .. } => 0,
-        // Devices that are made after it take it over.
+        // Devices created afterwards inherit it.
         OverlayStep::SetSysctl {
             ns: Ns::Sandbox(_),
             key,
@@ -146,10 +143,11 @@ fn rank(step: &OverlayStep) -> u8 {
         } if device_of(key).is_none() => 0,
         OverlayStep::CreateVxlan { .. } | OverlayStep::CreateTunnel { .. } => 1,
         OverlayStep::CreateVeth { .. } => 2,
-        // The host stays a host on its uplinks before it becomes a router.
+        // Configure the uplinks before the host becomes a router.
         OverlayStep::SetSysctl { key, .. } if key == "net/ipv6/conf/all/forwarding" => 4,
         OverlayStep::SetSysctl { .. } => 3,
-        // A device comes up with its filters. The kernel holds one filter of each kind of packet, so the old one goes first.
+        // Filters must exist before a device comes up. The kernel allows one filter per match, so the old one goes
+        // first.
         OverlayStep::AddClsact { .. } => 5,
         OverlayStep::DeleteClassifier { .. } => 6,
         OverlayStep::AddClassifier { .. } => 7,
@@ -218,7 +216,7 @@ pub fn plan(wanted: &WantedObjects, observed: &ObservedObjects) -> OverlayPlan {
     out
 }
 
-/// What a namespace holds that is not there yet.
+/// The contents of a namespace that does not exist yet.
 static EMPTY: ObservedNamespace = ObservedNamespace {
     links: BTreeMap::new(),
     addresses: BTreeSet::new(),
@@ -236,16 +234,16 @@ struct Planner<'a> {
     observed: &'a ObservedObjects,
     staged: Vec<(Stage, OverlayStep)>,
     out: OverlayPlan,
-    /// Devices that this plan makes: nothing that was seen on them is there any more.
+    /// Devices that this plan creates. Anything observed on their predecessors will be gone.
     fresh: BTreeSet<(Ns, String)>,
-    /// Wanted devices that cannot be had: nothing is put on them.
+    /// Wanted devices that cannot be created. Nothing is planned on them.
     dropped: BTreeSet<(Ns, String)>,
-    /// Devices of namespaces that could not be looked into, and their other ends: they stay as they are.
+    /// Devices of unreadable namespaces, and their peers. They stay unchanged.
     unknown: BTreeSet<(Ns, String)>,
     /// Devices that get another MAC: the kernel forgets their neighbours, permanent ones too (`neigh_changeaddr()` of
     /// net/core/neighbour.c).
     forgetful: BTreeSet<(Ns, String)>,
-    /// Devices that this plan removes: what hangs on them goes with them.
+    /// Devices that this plan removes, along with everything attached to them.
     condemned: BTreeSet<(Ns, String)>,
 }
 

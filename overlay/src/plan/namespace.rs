@@ -1,4 +1,4 @@
-//! What hangs on devices, and what has none: settings, addresses, neighbours, filters, routes, rules.
+//! Plans a namespace's sysctls, addresses, neighbours, filters, routes and rules.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Planner<'_> {
-    /// Everything of a namespace but its devices.
+    /// Plans everything in a namespace except its devices.
     pub(super) fn space(&mut self, ns: &Ns, wanted: &WantedNamespace, seen: &ObservedNamespace) {
         let (set, add) = match ns {
             Ns::Host => (Stage::Host, Stage::Lead),
@@ -25,7 +25,7 @@ impl Planner<'_> {
         };
         let (fresh, dropped, condemned) = (named(&self.fresh), named(&self.dropped), named(&self.condemned));
         let (unknown, forgetful) = (named(&self.unknown), named(&self.forgetful));
-        // A device that is made anew starts empty; one that is removed takes along what hangs on it.
+        // A recreated device starts empty, and a removed one takes its objects with it.
         let stays = |link: &String| !fresh.contains(link) && !condemned.contains(link) && !unknown.contains(link);
         let usable = |link: &String| !dropped.contains(link) && !unknown.contains(link);
         let at = || ns.clone();
@@ -127,7 +127,7 @@ impl Planner<'_> {
             }
         }
 
-        // One that sends by another device names it by its number: a new device has another one.
+        // A redirect filter holds its target's ifindex, which changes when that device is recreated.
         let leads = |c: &Classifier, holds: &dyn Fn(&String) -> bool| c.verdict.device().is_none_or(|d| holds(&d));
         let mut held: BTreeSet<(&String, &Classifier)> = BTreeSet::new();
         for (place, classifier) in seen.classifiers.iter().filter(|(p, _)| stays(&p.link)) {
@@ -146,7 +146,7 @@ impl Planner<'_> {
             }
         }
         let mut hooked: BTreeSet<&String> = seen.clsact.iter().filter(|l| stays(l)).collect();
-        // The last filter is what drops the rest, so it comes first.
+        // Install the final drop-all filter first.
         let can = |link: &String, c: &Classifier| usable(link) && leads(c, &usable);
         for (link, classifier) in wanted.classifiers.iter().rev().filter(|(l, c)| can(l, c)) {
             if hooked.insert(link) {
@@ -169,7 +169,7 @@ impl Planner<'_> {
         for (key, route) in wanted.routes.iter().filter(|(_, r)| usable(&r.link)) {
             let now = seen.routes.get(key).filter(|r| stays(&r.link));
             if now != Some(route) {
-                // Ours may still hang on a device that goes only at the end.
+                // netd's old route may still use a device that is removed only at the end.
                 let replace = seen.routes.contains_key(key);
                 steps.push((
                     add,

@@ -66,7 +66,7 @@ impl Kernel {
         }
     }
 
-    /// A look at what is wanted: of sandboxes that are not there it says so.
+    /// Simulates an observation, which reports missing sandboxes as absent.
     pub(crate) fn look(&mut self, wanted: &WantedObjects) {
         for path in wanted.sandboxes.keys() {
             self.seen
@@ -76,8 +76,7 @@ impl Kernel {
         }
     }
 
-    /// Somebody takes a sandbox's name away while it lives on: its VXLAN device is out of sight, and so are the other ends
-    /// of its veths.
+    /// Unmounts a sandbox that stays alive, which hides its VXLAN device and its veth ends.
     pub(crate) fn lose(&mut self, path: &PathBuf) {
         let Some(ObservedSandbox::Ours(space)) = self.seen.sandboxes.remove(path) else {
             return;

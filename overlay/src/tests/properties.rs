@@ -1,5 +1,5 @@
-//! For any two states of the view, any accident in between and anything foreign: the plan can be carried out in its
-//! order, afterwards nothing is left to do, what is wanted is there, and what is foreign is untouched.
+//! Property tests over arbitrary views, faults and foreign objects. Each plan must apply in order, reach the wanted
+//! state, leave nothing to do, and keep foreign objects.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -24,7 +24,7 @@ enum Accident {
     Emptied,
     /// Somebody flushes the rules.
     Flushed,
-    /// Somebody takes a sandbox's name away while it lives on.
+    /// A sandbox is unmounted but stays alive.
     Lost(usize),
     /// Somebody takes the filters' hooks away, and changes what is left.
     Unhooked,
@@ -106,7 +106,7 @@ fn sandboxes(k: &mut Kernel) -> impl Iterator<Item = &mut ObservedNamespace> {
     })
 }
 
-/// In either shape.
+/// The wanted objects for either data path.
 fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects {
     let folder = Path::new(FOLDER);
     match routed {
@@ -281,7 +281,7 @@ proptest! {
 
         let wanted = wish(&second, routed.1, abilities);
         if wanted.filter_elsewhere {
-            // Whoever it belongs to then removes or replaces it.
+            // The filter's new owner removes or replaces it.
             (k.seen.filter, k.seen.filter_present) = (None, false);
         }
         k.look(&wanted);

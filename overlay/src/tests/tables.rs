@@ -1,4 +1,4 @@
-//! What exactly is wanted, told as text.
+//! Tests the exact wanted objects and map rows, as text.
 
 use ebpf_abi::{
     Addr, EP_BACKEND, EP_EXTRA, EpExtraKey, PoolKey, ROUTE_LOCAL, ROUTE_NODE, ROUTE_NONE, ROUTE_VIP, RouteKey,
@@ -227,7 +227,7 @@ fn rows_of_a_node_with_one_endpoint() {
         r.members.keys().map(|k| k.to_ne_bytes()).collect::<Vec<_>>(),
         [[198, 18, 0, 2]]
     );
-    // What the programs cannot say is not said: nothing of a node at an IPv6 address, no member at one.
+    // The maps cannot hold IPv6 data-path addresses, so such nodes get no rows.
     let mut six = d.clone();
     six.remotes.values_mut().for_each(|r| r.vtep = ip("fd18::2"));
     let far = rows(&six, &k.seen);
@@ -331,7 +331,7 @@ fn an_old_view_adds_and_takes_nothing_away() {
     );
     made.steps.iter().for_each(|s| k.apply(s).unwrap());
 
-    // It knows neither the endpoint nor the other node, and one that has come since is missing from the kernel.
+    // A stale view lacks the endpoint and the other node, and has an endpoint that the kernel lacks.
     let mut old = cluster();
     old.remotes.clear();
     old.networks.remove(&vni(4097));

@@ -1,4 +1,4 @@
-//! Logs of services that had the same name one after the other.
+//! Separates the logs of successive services with the same name.
 
 use std::{fs, io, path::PathBuf};
 
@@ -7,9 +7,8 @@ use model::{EndpointId, stamps};
 use super::{Logs, there};
 
 impl Logs {
-    /// Notes whose log a task's file is. If it is an earlier service's, renames it with all that belongs to it to
-    /// `<id>.earlier.log`, where nobody but a person looks, and gives `true`. It is swept like the log of any task that is
-    /// gone.
+    /// Records which service owns a task's log. If an earlier service did, renames its files to `<id>.earlier.log` and
+    /// returns `true`. Those are only for manual reading, and are swept like any old log.
     pub(super) fn take_over(&self, id: &EndpointId, service: &str) -> io::Result<bool> {
         let mark = self.mark(id);
         let had = there(fs::read_to_string(&mark))?;
@@ -18,7 +17,7 @@ impl Logs {
         }
         let aside = match (&had, format!("{id}.earlier").parse::<EndpointId>()) {
             (Some(_), Ok(aside)) => aside,
-            // Without a mark, it may be the same service's from before an upgrade.
+            // An unmarked log may be this service's, from before an upgrade.
             _ => return fs::write(mark, service).map(|()| false),
         };
         for (from, to) in self.files(id).into_iter().zip(self.files(&aside)) {
@@ -29,7 +28,7 @@ impl Logs {
         Ok(true)
     }
 
-    /// The file that says whose log it is.
+    /// The file that names the log's owner.
     pub(super) fn mark(&self, id: &EndpointId) -> PathBuf {
         self.0.folder.join(stamps::FOLDER).join(format!("{id}.service"))
     }

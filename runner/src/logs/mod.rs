@@ -1,7 +1,7 @@
-//! Output of tasks: a file each, bounded, with the times at which its lines were written, and swept when its task is gone.
+//! Task logs: one bounded, timestamped file per task, swept after the task is gone.
 //!
-//! Tasks write to their files themselves, so that they need nobody for it. What is written when is seen from outside
-//! ([`watch`]) and kept beside the log ([`model::stamps`]).
+//! Tasks write directly to their files, so logging needs no daemon. netd-run watches the files grow and records the
+//! times separately.
 
 mod log_owner;
 mod rotation;
@@ -26,8 +26,7 @@ pub(crate) struct Logs(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     folder: PathBuf,
-    /// Logs of tasks that there are, and how long each was when it was looked at last. Who changes a log or its times
-    /// holds the lock.
+    /// The last seen length of each current task's log. Hold this lock to change a log or its timestamps.
     known: Mutex<Known>,
 }
 
@@ -62,11 +61,11 @@ impl Logs {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        // No code panics while it holds the lock; if one did, the lengths would be looked at anew.
+        // After a panic under the lock, the lengths would simply be read again.
         self.0.known.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// A task is about to write to its log, or was met writing.
+    /// Starts tracking the log of a new or adopted task.
     pub(crate) fn begin(&self, id: &EndpointId) {
         let mut known = self.known();
         match times::begin(&self.path(id)) {
@@ -75,8 +74,7 @@ impl Logs {
         }
     }
 
-    /// As [`Logs::begin`], of a task that is about to start. What a task of an earlier service of the same name has written
-    /// goes aside.
+    /// Like [`Logs::begin`], for a new task. First sets aside the log of an earlier service with the same name.
     pub(crate) fn begin_for(&self, id: &EndpointId, service: &str) {
         {
             let mut known = self.known();
@@ -89,14 +87,14 @@ impl Logs {
         self.begin(id);
     }
 
-    /// A task is gone: nothing writes to its log any more.
+    /// Stops tracking the log of a task that is gone.
     pub(crate) fn end(&self, id: &EndpointId) {
         let mut known = self.known();
         self.look(&mut known, id);
         known.remove(id);
     }
 
-    /// Looks how long a log is by now.
+    /// Records a log's current length.
     fn see(&self, id: &EndpointId) {
         self.look(&mut self.known(), id);
     }
@@ -115,7 +113,7 @@ impl Logs {
         }
     }
 
-    /// Cuts a log that is too long.
+    /// Rotates a log that is too large.
     pub(crate) fn trim(&self, id: &EndpointId) {
         let mut known = self.known();
         self.look(&mut known, id);
@@ -129,8 +127,7 @@ impl Logs {
         }
     }
 
-    /// Looks after all of it, from time to time: cuts what is too long, and sweeps what tasks have left that are not among
-    /// the `living`.
+    /// Periodic maintenance: rotates large logs, and sweeps those of tasks not in `living`.
     pub(crate) fn tend(&self, living: &BTreeSet<EndpointId>) {
         self.see_all();
         for id in living {
@@ -144,7 +141,7 @@ impl Logs {
     }
 }
 
-/// What a call came to, if the file was not simply absent.
+/// Maps "not found" to `None`.
 fn there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(v) => Ok(Some(v)),
@@ -153,7 +150,7 @@ fn there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// `FILE` with something at the end of its name.
+/// Appends a suffix to a file name.
 fn beside(path: &Path, end: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(end);

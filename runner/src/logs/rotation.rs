@@ -1,4 +1,4 @@
-//! Bounding a log while it is written.
+//! Rotates a log while its task keeps writing.
 
 use std::{fs, io, path::Path};
 
@@ -6,24 +6,25 @@ use model::stamps;
 
 use super::{beside, there, times};
 
-/// Sizes from which a log is moved to `<id>.log.1`, octets. Between two looks it may grow beyond.
+/// Sizes in bytes that trigger rotation to `<id>.log.1`. Files may exceed them between checks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Max {
-    /// Of the log.
+    /// Limit of the log.
     pub(super) log: u64,
-    /// Of its times.
+    /// Limit of its timestamp file.
     pub(super) times: u64,
 }
 
-/// What is kept.
 pub(super) const MAX: Max = Max {
     log: 16 << 20,
     times: 4 << 20,
 };
 
-/// Copies a log that is too long aside and empties it; `true`: it was. Tasks hold the file open for appending, so that it
-/// cannot be renamed; what they write between copy and cut is lost. Readers tell by the file aside that it was cut: it is
-/// put in its place whole, right before. Its times go aside a moment earlier: whoever reads in between sees none.
+/// Rotates an oversized log by copy and truncate, and returns whether it did. Renaming would not work, because the task
+/// holds the file open. Output between the copy and the truncation is lost.
+///
+/// Readers detect a rotation by the copy, which appears atomically just before the truncation. The timestamps move a
+/// moment earlier, so a reader in between sees none.
 pub(super) fn trim(log: &Path, max: Max) -> io::Result<bool> {
     let Some(now) = there(fs::metadata(log))? else {
         return Ok(false);

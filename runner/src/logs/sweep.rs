@@ -1,4 +1,4 @@
-//! What tasks have left that are gone.
+//! Deletes the logs of tasks that are gone.
 
 use std::{
     collections::BTreeSet,
@@ -13,12 +13,12 @@ use super::{Known, Logs, beside, there};
 
 /// How long the log of a task that is gone is kept after its last line.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
-/// Octets of them in all: the oldest go first.
+/// Limit of their total size, in bytes. The oldest are deleted first.
 const KEEP_SIZE: u64 = 256 << 20;
 
 impl Logs {
-    /// Removes logs of tasks that are neither `living` nor known. Only what has times beside it is ours: other files in
-    /// the folder are left alone.
+    /// Removes logs of tasks that are neither `living` nor tracked. Files without a timestamp file are not ours and
+    /// stay.
     pub(super) fn sweep(&self, living: &BTreeSet<EndpointId>) -> io::Result<usize> {
         self.sweep_to(living, SystemTime::now(), KEEP_SIZE)
     }
@@ -47,7 +47,7 @@ impl Logs {
         Ok(swept)
     }
 
-    /// When the last line was written, and octets of it all.
+    /// The time of the last line, and the total size in bytes.
     fn left(&self, id: &EndpointId) -> io::Result<(SystemTime, u64)> {
         let (mut written, mut size) = (SystemTime::UNIX_EPOCH, 0);
         for path in self.files(id) {
@@ -59,7 +59,7 @@ impl Logs {
         Ok((written, size))
     }
 
-    /// `known` is locked: nobody begins to write one meanwhile.
+    /// Takes the locked `Known`, so that no task starts writing meanwhile.
     fn remove(&self, _known: &Known, id: &EndpointId) -> io::Result<()> {
         for path in self.files(id) {
             there(fs::remove_file(path))?;
@@ -67,7 +67,7 @@ impl Logs {
         Ok(())
     }
 
-    /// All that belongs to a log, its times last: what is left of it is found by them.
+    /// All files of a log. The timestamp file comes last, because the sweep finds leftovers by it.
     pub(super) fn files(&self, id: &EndpointId) -> Vec<std::path::PathBuf> {
         let times = self.0.folder.join(stamps::FOLDER);
         let ends = [".new", ".1", ""];

@@ -23,7 +23,7 @@ impl Folder {
     fn log(&self) -> PathBuf {
         self.0.join("web.1.log")
     }
-    /// As a task has it.
+    /// Opens the log as a task would.
     fn writer(&self) -> File {
         File::options().append(true).create(true).open(self.log()).unwrap()
     }
@@ -33,7 +33,7 @@ impl Folder {
             .unwrap()
             .map_or_else(Vec::new, |t| t.between(0, u64::MAX).unwrap())
     }
-    /// Waits until somebody has seen that the log is so long, and tells when it became so.
+    /// Waits until the log has a stamp for `length`, and returns its time.
     fn seen(&self, length: u64) -> u64 {
         let end = Instant::now() + Duration::from_secs(10);
         loop {
@@ -75,7 +75,7 @@ fn what_a_task_writes_is_seen_when_it_writes() {
     task.write_all(b"two\n").unwrap();
     assert!(f.seen(8) >= first);
     assert_eq!(f.stamps(&f.log()).len(), 2);
-    // Others' files in the folder are nothing to us.
+    // Unrelated files in the directory are ignored.
     fs::write(f.0.join("foreign.log"), "text").unwrap();
     task.write_all(b"three\n").unwrap();
     f.seen(14);
@@ -101,7 +101,7 @@ fn what_was_written_while_nobody_looked_has_the_last_write_as_its_time() {
     f.writer().write_all(b"away\n").unwrap();
     let at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
     f.writer().set_modified(at).unwrap();
-    // What a crash has left of a record does not count.
+    // A partial record left by a crash is ignored.
     let times = f.0.join("times/web.1.log");
     File::options()
         .append(true)
@@ -144,7 +144,7 @@ fn a_long_log_is_cut_while_it_is_written_and_its_times_with_it() {
     drop(known);
     logs.trim(&id());
     assert_eq!(lengths(&f.log()), [1]);
-    // Many short lines: their times would grow without end.
+    // With many short lines, the timestamp file reaches its limit first.
     assert!(rotation::trim(&f.log(), max(1000, 16)).unwrap());
     assert_eq!(fs::read(aside(&f.log())).unwrap(), b"7");
     assert!(!rotation::trim(&f.0.join("absent.log"), max(5, 5)).unwrap());

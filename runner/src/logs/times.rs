@@ -1,4 +1,4 @@
-//! Writing down how long a log was when.
+//! Records a log's length over time, from which lines get their timestamps.
 
 use std::{
     fs::{self, OpenOptions},
@@ -10,13 +10,13 @@ use model::stamps::{self, HEADER, RECORD, Stamp, Times};
 
 use super::{beside, there};
 
-/// Where the times of a log lie.
+/// The path of a log's timestamp file.
 pub(super) fn path(log: &Path) -> io::Result<PathBuf> {
     stamps::path(log).ok_or_else(|| io::Error::other("the path names no file"))
 }
 
-/// Goes on with the times of a log; of what it holds already and nobody has seen being written, the latest time is known
-/// if it had times before, and none otherwise. Answers how long the log is.
+/// Resumes timestamping and returns the log's length. Content written unobserved gets the time of the last write, or
+/// none if the log had no timestamps.
 pub(super) fn begin(log: &Path) -> io::Result<u64> {
     let (path, cut) = (path(log)?, stamps::cut_of(log)?);
     let now = there(fs::metadata(log))?;
@@ -36,7 +36,7 @@ pub(super) fn begin(log: &Path) -> io::Result<u64> {
     Ok(length)
 }
 
-/// Writes down how long a log is, if that is not `known`. Answers it.
+/// Appends a stamp if the log's length differs from `known`. Returns the length.
 pub(super) fn see(log: &Path, known: u64) -> io::Result<u64> {
     let Some(now) = there(fs::metadata(log))? else {
         return Ok(known);
@@ -54,7 +54,7 @@ pub(super) fn see(log: &Path, known: u64) -> io::Result<u64> {
     Ok(length)
 }
 
-/// The last write is the time: whoever looks late is not misled.
+/// Uses the modification time, so that a late check still records the right time.
 pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
     Stamp {
         length: log.len(),
@@ -62,7 +62,7 @@ pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
     }
 }
 
-/// Begins a file anew, whole or not at all.
+/// Atomically starts a new timestamp file.
 pub(super) fn fresh(path: &Path, cut: u64, first: Option<Stamp>) -> io::Result<()> {
     let mut bytes = stamps::header(cut).to_vec();
     bytes.extend(first.into_iter().flat_map(Stamp::encode));
@@ -76,7 +76,7 @@ fn append(path: &Path, stamp: Stamp) -> io::Result<()> {
     let length = file.metadata()?.len();
     let half = length.saturating_sub(HEADER) % RECORD;
     if half != 0 {
-        // A crash, or a full disk.
+        // Drop a partial record left by a crash or a full disk.
         file.set_len(length - half)?;
     }
     file.write_all(&stamp.encode())

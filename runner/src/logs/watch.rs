@@ -1,5 +1,4 @@
-//! Seeing that logs grow, by inotify(7) on their folder: one watch, whatever the number of tasks, and nothing to do while
-//! nobody writes.
+//! Detects log growth with a single inotify(7) watch on the directory. It costs nothing while no task writes.
 
 use std::{
     collections::BTreeSet,
@@ -17,9 +16,9 @@ use nix::{
 
 use super::{Inner, Logs};
 
-/// After the first sign of a write: what is written until then has one time.
+/// Delay after the first event. Writes within it share one timestamp.
 const PACE: Duration = Duration::from_millis(5);
-/// Most reads of events in a row: who writes without end does not keep the times from being written down.
+/// Maximum consecutive reads, so that a constant writer cannot hold up the timestamps.
 const READS: usize = 256;
 
 /// Watches for as long as the logs are used.
@@ -59,7 +58,7 @@ fn run(inotify: &Inotify, logs: &Weak<Inner>) -> nix::Result<()> {
     }
 }
 
-/// The events that wait.
+/// Reads the pending events.
 fn all(inotify: &Inotify) -> nix::Result<Vec<InotifyEvent>> {
     let mut out = Vec::new();
     for _ in 0..READS {
@@ -73,7 +72,7 @@ fn all(inotify: &Inotify) -> nix::Result<Vec<InotifyEvent>> {
     Ok(out)
 }
 
-/// Whose log was written to.
+/// The task whose log an event concerns.
 fn written(event: &InotifyEvent) -> Option<EndpointId> {
     event.name.as_ref()?.to_str()?.strip_suffix(".log")?.parse().ok()
 }

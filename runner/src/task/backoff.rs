@@ -1,10 +1,8 @@
-//! Pauses that grow, so that what fails at once does not load the machine.
+//! Exponential backoff, so that immediate failures do not load the machine.
 
 use std::time::Duration;
 
-/// The first pause.
 const FIRST: Duration = Duration::from_millis(100);
-/// The longest.
 const LONGEST: Duration = Duration::from_secs(10);
 /// 0.1 s, doubled at each failure, at most 10 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

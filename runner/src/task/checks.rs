@@ -1,20 +1,19 @@
-//! A running task's health: when it is asked, and what the answers come to.
+//! Schedules a running task's health probes and evaluates their results.
 
 use std::time::Duration;
 
 use model::spec::Health;
 
-/// Until the first probe of a task that was started, and what the pauses before its first success grow from.
+/// Delay of the first probe, and the base of the backoff until the first success.
 const SOON: Duration = Duration::from_millis(50);
 
-/// What an answer comes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CheckResult {
-    /// Fit for new flows; `Some`: although the last probe failed, and how.
+    /// Ready for new connections. Holds the error if the last probe failed nonetheless.
     Healthy(Option<String>),
-    /// Not fit yet; how the last probe failed.
+    /// Not ready yet, with the last probe's error.
     NotYet(String),
-    /// To be replaced; how the last probe failed.
+    /// Must be replaced, with the last probe's error.
     Unhealthy(String),
 }
 
@@ -22,20 +21,20 @@ pub(super) enum CheckResult {
 #[derive(Debug, Clone)]
 pub(super) struct Checks {
     rules: Health,
-    /// When to ask next; none: an answer is on its way.
+    /// When the next probe is due; `None` while one is in flight.
     due: Option<Duration>,
-    /// The question that is on its way: answers to others are late.
+    /// The number of the current probe. Results with other numbers are stale.
     number: u32,
     /// Pause before the next probe while none has succeeded.
     pause: Duration,
-    /// From when on a failure counts.
+    /// Failures before this time do not count.
     counts_from: Duration,
     failures: u32,
     healthy: bool,
 }
 
 impl Checks {
-    /// Of a task that was started at `now`; `healthy`: it was found so by an earlier life of this program.
+    /// Checks for a task started at `now`. `healthy` carries over the result from a previous netd-run.
     pub(super) fn new(rules: Health, now: Duration, healthy: bool) -> Checks {
         let interval = Duration::from_millis(rules.interval_ms);
         let start = Duration::from_millis(rules.start_period_ms);
@@ -50,7 +49,7 @@ impl Checks {
         }
     }
 
-    /// Of a running task that is bound by `other` until now: their questions have numbers of their own.
+    /// New checks that run alongside `other`, with distinct probe numbers.
     pub(super) fn beside(other: Option<&Checks>, rules: Health, now: Duration) -> Checks {
         const HALF: u32 = 1 << 31;
         Checks {
@@ -59,24 +58,23 @@ impl Checks {
         }
     }
 
-    /// What it asks.
     pub(super) fn rules(&self) -> &Health {
         &self.rules
     }
 
-    /// When to ask next.
+    /// When the next probe is due.
     pub(super) fn due(&self) -> Option<Duration> {
         self.due
     }
 
-    /// Asks now: the question's number.
+    /// Starts a probe and returns its number.
     pub(super) fn ask(&mut self) -> u32 {
         self.due = None;
         self.number = self.number.wrapping_add(1);
         self.number
     }
 
-    /// Takes an answer; none: it is late.
+    /// Evaluates a probe's result. Returns `None` if it is stale.
     pub(super) fn answer(&mut self, now: Duration, number: u32, answer: Result<(), String>) -> Option<CheckResult> {
         if self.due.is_some() || number != self.number {
             return None;
@@ -93,7 +91,7 @@ impl Checks {
             self.failures += 1;
             self.counts_from = now + interval;
         }
-        // One that is starting is looked at soon and often; a healthy one that fails, after an interval.
+        // Probe a starting task often. A healthy one keeps the normal interval, even after a failure.
         let pause = match self.healthy {
             true => interval,
             false => self.pause,
@@ -134,7 +132,7 @@ mod tests {
         }
     }
 
-    /// Answers every probe at once by `well(now)` until `end`; what each came to.
+    /// Answers each probe with `well(now)` until `end`, and returns the results.
     fn run(c: &mut Checks, end: u64, well: impl Fn(u64) -> bool) -> Vec<(u64, &'static str)> {
         let mut out = Vec::new();
         while let Some(due) = c.due().filter(|d| *d < ms(end)) {
@@ -172,7 +170,7 @@ mod tests {
         let (end, word) = *seen.last().unwrap();
         assert_eq!(word, "unhealthy");
         assert!((3000..5000).contains(&end), "{seen:?}");
-        // In the start period nothing counts.
+        // Failures in the start period do not count.
         let mut c = Checks::new(rules(1000, 1, 10_000), ms(0), false);
         let seen = run(&mut c, 60_000, |_| false);
         let (end, _) = *seen.last().unwrap();

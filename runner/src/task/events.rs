@@ -1,4 +1,4 @@
-//! What a task is told, and what it says is to be done.
+//! The events and actions of a task's state machine.
 
 use model::{
     NodeId,
@@ -7,12 +7,11 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A task that the log wants on this node.
+/// A task assigned to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskOrder {
     /// The node, as the cluster names it.
     pub(crate) node: NodeId,
-    /// The task.
     pub(crate) task: Assignment,
 }
 
@@ -24,45 +23,39 @@ impl TaskOrder {
     }
 }
 
-/// What happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TaskEvent {
-    /// The log wants it so.
+    /// The task was assigned, or its assignment changed.
     Wanted(Box<TaskOrder>),
-    /// The log does not want it here any more.
+    /// The task is no longer assigned here.
     Unwanted,
-    /// netd is back: it is told everything again, and asked for the endpoint again.
+    /// netd is back: report again, and request the endpoint again.
     Reconnected,
-    /// The endpoint is there.
     Attached {
-        /// Whether what runs, if anything does, runs in its namespace.
+        /// Whether the running process, if any, is in the endpoint's namespace.
         same: bool,
     },
-    /// It is not; why.
+    /// Attaching failed, with the reason.
     NotAttached(String),
-    /// The command was started.
     Started {
-        /// Process id.
         pid: u32,
     },
-    /// It was not; why.
+    /// Starting failed, with the reason.
     NotStarted(String),
-    /// The started process has ended. What it started may live on.
+    /// The main process has exited. Its children may live on.
     Exited(ProcessEnd),
-    /// Answer to the probe of that number: well, or how it failed.
+    /// The result of a probe.
     Probed {
-        /// As in [`Action::Probe`].
+        /// As in `TaskAction::Probe`.
         number: u32,
-        /// What it came to.
         answer: Result<(), String>,
     },
-    /// Nothing of it is left.
+    /// No process of the task is left.
     Empty,
     /// No node sends new flows to it, or netd has waited long enough.
     Drained,
-    /// The endpoint is gone.
     Detached,
-    /// It is not; why.
+    /// Detaching failed, with the reason.
     NotDetached(String),
     /// Time has passed.
     Tick,
@@ -71,59 +64,55 @@ pub(crate) enum TaskEvent {
 /// How a process ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProcessEnd {
-    /// In words.
+    /// A description for display.
     pub(crate) how: String,
-    /// With status 0.
+    /// It exited with status 0.
     pub(crate) well: bool,
 }
 
-/// What an earlier life of this program left of a task.
+/// A task found from a previous run of netd-run.
 #[derive(Debug, Clone)]
 pub(crate) struct Leftover {
-    /// What it ran for.
+    /// The assignment that it ran.
     pub(crate) order: TaskOrder,
     /// Its process, if it still runs.
     pub(crate) pid: Option<u32>,
     /// Restarts so far.
     pub(crate) restarts: u32,
-    /// Those that count for the restart policy.
+    /// Restarts that count towards the restart policy.
     pub(crate) recent: u32,
     /// Its namespace is there.
     pub(crate) attached: bool,
-    /// As last told.
+    /// The last reported health.
     pub(crate) health: Option<bool>,
-    /// It is not to be started again here: what was told last.
+    /// The final status, if the task must not restart here.
     pub(crate) done: Option<TaskStatus>,
 }
 
-/// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TaskAction {
-    /// Ask netd for the endpoint; answered by [`Event::Attached`] or [`Event::NotAttached`].
+    /// Request the endpoint from netd. Answered by `Attached` or `NotAttached`.
     Attach(EndpointCreate),
-    /// Start the command in the endpoint's namespace; answered by [`Event::Started`] or [`Event::NotStarted`].
+    /// Start the command in the endpoint's namespace. Answered by `Started` or `NotStarted`.
     Start {
-        /// What.
         order: Box<TaskOrder>,
-        /// For the record.
+        /// To store in the task's record.
         restarts: u32,
     },
-    /// Ask the running task for its health; answered by [`Event::Probed`].
+    /// Run a health probe. Answered by `Probed`.
     Probe {
-        /// To be given back.
+        /// Echoed in the result.
         number: u32,
-        /// What, and for how long.
         health: Box<Health>,
     },
-    /// Keep on record, over a restart of this program: restarts that count, and, when it is not to be started again here,
-    /// what was told last.
+    /// Save the restart count and any final status in the task's record.
     Remember {
-        /// See [`Found::recent`].
+        /// See [`Leftover::recent`].
         recent: u32,
-        /// See [`Found::done`].
+        /// See [`Leftover::done`].
         done: Option<TaskStatus>,
     },
-    /// Ask netd to drain the endpoint; answered by [`Event::Drained`].
+    /// Ask netd to drain the endpoint. Answered by `Drained`.
     Drain {
         /// How long established flows may go on, ms.
         timeout_ms: u64,
@@ -132,9 +121,9 @@ pub(crate) enum TaskAction {
     Terminate,
     /// SIGKILL to all that is left of it.
     Kill,
-    /// Ask netd to remove the endpoint; answered by [`Event::Detached`] or [`Event::NotDetached`].
+    /// Ask netd to remove the endpoint. Answered by `Detached` or `NotDetached`.
     Detach,
-    /// Tell netd.
+    /// Report this status to netd.
     Report(TaskStatus),
     /// Nothing is left and nothing is wanted: drop the task and its record.
     Forget,

@@ -1,8 +1,7 @@
-//! A running task whose service changes around it: it goes on, and nothing is taken from it before a new health check has
-//! judged it.
+//! Applies service changes to a running task without restarting it.
 //!
-//! Until then it is reported as what it was. One that does not pass goes on as well, and says so: what becomes of the
-//! change is the managers' to decide, by the rules of the service's updates.
+//! A new health check runs as a trial, and the task reports its old generation until it passes. A task that fails the
+//! trial keeps running and reports that. The managers then follow the service's update policy.
 
 use std::time::Duration;
 
@@ -16,16 +15,16 @@ use super::{
     checks::{CheckResult, Checks},
 };
 
-/// A health check that a running task is not bound by yet.
+/// A new health check that does not affect the task yet.
 #[derive(Debug, Clone)]
 pub(super) struct Trial {
     pub(super) checks: Checks,
-    /// How it stands, for people; empty: nothing is known yet.
+    /// The trial's status message; empty before the first result.
     pub(super) told: String,
 }
 
 impl TaskOrder {
-    /// Whether what runs for `self` can go on for `new`, which is of another generation.
+    /// Whether a task that runs `self` can adopt the generation `new` without a restart.
     pub(super) fn can_become(&self, new: &TaskOrder) -> bool {
         let made_from = |o: &TaskOrder| (o.node, o.task.hostname.clone(), o.task.networks.clone());
         let (Some(had), Some(has)) = (&self.task.published, &new.task.published) else {
@@ -38,7 +37,7 @@ impl TaskOrder {
 }
 
 impl Task {
-    /// Brings what runs in line with what is wanted now, as far as that needs no restart.
+    /// Applies the desired changes that need no restart.
     pub(super) fn follow(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let (Some(current), Some(wanted)) = (&self.current, &self.wanted) else {
             return;
@@ -62,7 +61,7 @@ impl Task {
                     told: String::new(),
                 }));
                 if checks.is_none() {
-                    // It was fit without a check, also for a netd that is started again.
+                    // It was ready without a check, and must stay ready even if netd restarts.
                     self.health = Some(true);
                 }
                 self.report(TaskState::Running, "", Some(pid), out);
@@ -83,7 +82,7 @@ impl Task {
         self.report(TaskState::Running, "", Some(pid), out);
     }
 
-    /// Takes an answer to a new check's question. `false`: it was none.
+    /// Handles the result of a trial probe. Returns `false` if the probe was not the trial's.
     pub(super) fn tried(
         &mut self,
         now: Duration,

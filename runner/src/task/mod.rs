@@ -1,5 +1,5 @@
-//! What becomes of one task: a pure machine. [`Task::handle`] takes the time and what happened and says what to do;
-//! [`Task::next_timer`] says when to come again at the latest.
+//! The pure state machine of one task. [`Task::handle`] takes the time and an event, and returns actions.
+//! [`Task::next_timer`] says when the next tick is due.
 //!
 //! ```text
 //! Attaching -> Starting -> Running -> Draining -> Stopping -> Detaching -> (forgotten, or Attaching again)
@@ -7,8 +7,6 @@
 //!     +--------+    +- Pause <- Ending, or Stopping (unhealthy)  |   +-> Done, when it is not started again here
 //!                                                                +- from any other phase, when it is not wanted
 //! ```
-//!
-//! [`policy`] says what comes after an end, [`checks`] when a running task is asked for its health.
 
 mod backoff;
 mod checks;
@@ -31,7 +29,7 @@ pub(crate) use events::{Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
 use policy::{AfterEnd, RestartPolicy};
 
-/// How long after SIGKILL it is sent again; only a process that hangs in the kernel lives on.
+/// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
 const KILL_AGAIN: Duration = Duration::from_secs(5);
 
 /// How long a task that was found dead waits for netd before it is started again without it.
@@ -39,7 +37,7 @@ const ASK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 enum Phase {
-    /// Nothing is there.
+    /// No endpoint and no process.
     Void,
     Attaching,
     AttachPause {
@@ -55,7 +53,7 @@ enum Phase {
         /// A new check, until it has judged the task.
         trial: Option<Box<Trial>>,
     },
-    /// The leader ended by itself; what it left is being killed.
+    /// The main process exited; the remaining ones are being killed.
     Ending {
         end: ProcessEnd,
         ran: Duration,
@@ -67,7 +65,7 @@ enum Phase {
     Draining,
     Stopping {
         kill_at: Duration,
-        /// It was found unhealthy after it ran so long: another start follows, not the end.
+        /// The error and the run time, if a failed health check caused the stop. A restart then follows.
         unhealthy: Option<(String, Duration)>,
     },
     Detaching,
@@ -83,20 +81,20 @@ enum Phase {
 pub(crate) struct Task {
     id: EndpointId,
     wanted: Option<TaskOrder>,
-    /// What the endpoint and the process were made for.
+    /// The assignment that the endpoint and process were created for.
     current: Option<TaskOrder>,
     phase: Phase,
     attach_pause: Backoff,
     policy: RestartPolicy,
     restarts: u32,
-    /// Something was begun in this slot before what is begun next.
+    /// This slot has had an earlier task.
     begun_before: bool,
-    /// What was begun last has not ended.
+    /// The last task started has not ended.
     open: bool,
     health: Option<bool>,
-    /// What was told when it was decided not to start it again here.
+    /// The final status, once the task will not restart here.
     finished: Option<TaskStatus>,
-    /// The namespace is known and was not found wanting.
+    /// The namespace is known and believed to be usable.
     attached: bool,
     /// Found dead after a restart: it waits a little for netd to say whether it is still wanted.
     asking: bool,
@@ -104,7 +102,6 @@ pub(crate) struct Task {
 }
 
 impl Task {
-    /// A task that nothing is known of yet.
     pub(crate) fn new(id: EndpointId) -> Self {
         Task {
             id,
@@ -124,7 +121,7 @@ impl Task {
         }
     }
 
-    /// A task that an earlier life of this program left. Until netd says otherwise it is wanted as it was.
+    /// Adopts a task from a previous run. Its assignment stands until netd says otherwise.
     pub(crate) fn found(now: Duration, found: Leftover) -> Self {
         let Leftover { order, pid, .. } = found;
         let mut task = Task::new(order.task.id.clone());
@@ -146,7 +143,7 @@ impl Task {
             Some(pid) => {
                 task.open = true;
                 task.health = found.health;
-                // Netd may have been away too: it is told at the first occasion.
+                // netd may have restarted too, so report at the first opportunity.
                 task.last = Some(task.status(TaskState::Running, "", Some(pid)));
                 let healthy = found.health == Some(true);
                 Phase::Running {
@@ -162,7 +159,7 @@ impl Task {
         task
     }
 
-    /// When to send [`Event::Tick`] at the latest.
+    /// When `TaskEvent::Tick` is due.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         match self.phase {
             Phase::AttachPause { until } | Phase::Pause { until } | Phase::DetachPause { until } => Some(until),
@@ -181,12 +178,12 @@ impl Task {
         }
     }
 
-    /// No process of it runs and none will: what is left to do is netd's.
+    /// Whether no process runs or will start. Only requests to netd may remain.
     pub(crate) fn is_stopped(&self) -> bool {
         self.wanted.is_none() && matches!(self.phase, Phase::Void | Phase::DetachPause { .. })
     }
 
-    /// Takes in what happened; says what to do, in this order.
+    /// Handles an event. Returns the actions to execute, in order.
     pub(crate) fn handle(&mut self, now: Duration, event: TaskEvent) -> Vec<TaskAction> {
         let mut out = Vec::new();
         match event {
@@ -197,13 +194,13 @@ impl Task {
                 if let Some(current) = self.current.as_mut().filter(|c| c.serves(&order)) {
                     let (had, has) = (&current.task.restart, &order.task.restart);
                     anew = had.condition != has.condition || (used_up && had != has);
-                    // Rules of its life may have changed; that needs no restart.
+                    // Changed lifecycle settings need no restart.
                     current.clone_from(&order);
                 }
                 self.wanted = Some(order);
                 self.follow(now, &mut out);
                 match self.phase {
-                    // Other rules may allow another start.
+                    // A new restart policy may allow another start.
                     Phase::Done if anew => self.begin_again(now, &mut out),
                     _ => self.wish_changed(now, &mut out),
                 }
@@ -219,7 +216,7 @@ impl Task {
         out
     }
 
-    /// What runs, or is being made, is not what is wanted.
+    /// Whether the current task differs from the desired one.
     fn stale(&self) -> bool {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
@@ -242,9 +239,9 @@ impl Task {
                 let timeout_ms = self.current.as_ref().map_or(0, |o| o.task.drain_timeout_ms);
                 out.push(TaskAction::Drain { timeout_ms });
             }
-            // Its requests are not on their way: the endpoint can go at once.
+            // No request is in flight, so detach at once.
             Phase::AttachPause { .. } | Phase::Pause { .. } => self.detach(out),
-            // What is on its way, or being stopped already, is looked at when it is answered.
+            // These phases check again when their pending action completes.
             Phase::Attaching
             | Phase::Starting
             | Phase::Ending { .. }
@@ -255,7 +252,7 @@ impl Task {
         }
     }
 
-    /// Out of the end: what is wanted now begins, or all is forgotten.
+    /// Leaves `Done`: starts the desired task, or forgets this one.
     fn begin_again(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         self.finished = None;
         self.current = None;
@@ -318,7 +315,7 @@ impl Task {
         }
     }
 
-    /// Answers to our actions, and the ends of processes. An answer that fits no phase is late: it is dropped.
+    /// Handles action results and process exits. Drops a result that does not fit the phase as stale.
     fn answered(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<TaskAction>) {
         match (&mut self.phase, event) {
             (Phase::Attaching, TaskEvent::Attached { .. }) => {
@@ -337,7 +334,7 @@ impl Task {
                 self.attach_failed(now, &why, out);
             }
             (Phase::Running { .. }, TaskEvent::Attached { same: false }) => {
-                // Its namespace is not the one that netd serves (any more): it can reach nobody.
+                // The process is not in the namespace that netd serves, so it has no network.
                 out.push(TaskAction::Kill);
             }
             (Phase::Running { attach_at, .. }, TaskEvent::NotAttached(_)) => {
@@ -360,7 +357,7 @@ impl Task {
                 self.wish_changed(now, out);
             }
             (Phase::Starting, TaskEvent::NotStarted(why)) => {
-                // Perhaps the namespace is gone: next time it is asked for first.
+                // The namespace may be gone, so attach again before the next start.
                 self.attached = false;
                 let end = ProcessEnd { how: why, well: false };
                 self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
@@ -407,7 +404,7 @@ impl Task {
         }
     }
 
-    /// From nothing: attaches when it is wanted, else is forgotten.
+    /// Attaches if the task is wanted; otherwise forgets it.
     fn begin(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let Some(wanted) = self.wanted.clone() else {
             self.phase = Phase::Void;
@@ -449,7 +446,7 @@ impl Task {
         self.report(TaskState::Preparing, &message, None, out);
     }
 
-    /// What is begun now is another task in the same slot, unless the last one has not ended.
+    /// Counts a new task in this slot, unless the previous one has not ended.
     fn open(&mut self) {
         if std::mem::replace(&mut self.open, true) {
             return;
@@ -510,13 +507,13 @@ impl Task {
                 let why = format!("unhealthy: {why}");
                 self.health = Some(false);
                 self.report(TaskState::Running, &why, Some(pid), out);
-                // Its flows are not waited for: it does not answer.
+                // Skip the drain, since the task does not respond.
                 self.stop(now, Some((why, ran)), out);
             }
         }
     }
 
-    /// Nothing of it runs any more, without the log asking.
+    /// Handles a task that ended although it is still assigned.
     fn ended(&mut self, now: Duration, failure: TaskState, end: &ProcessEnd, ran: Duration, out: &mut Vec<TaskAction>) {
         self.health = None;
         let Some(order) = self.current.as_ref().filter(|_| !self.stale()) else {
@@ -581,13 +578,12 @@ impl Task {
         }
     }
 
-    /// Of what is there, or is wanted where nothing is.
+    /// The current generation, or the desired one if nothing runs.
     fn generation(&self) -> u64 {
         let order = self.current.as_ref().or(self.wanted.as_ref());
         order.map_or(0, |o| o.task.generation)
     }
 
-    /// Its id.
     pub(crate) fn id(&self) -> &EndpointId {
         &self.id
     }

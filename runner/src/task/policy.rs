@@ -4,37 +4,36 @@ use std::{collections::VecDeque, time::Duration};
 
 use model::spec::{Condition, Restart};
 
-/// Pauses grow up to this, or stay at what the service asks for if that is more.
+/// Cap of the backoff, unless the service's delay is longer.
 pub(super) const LONGEST: Duration = Duration::from_secs(30);
-/// A task that ran so long was sound: its next end counts as the first.
+/// Running this long resets the backoff.
 pub(super) const SOUND: Duration = Duration::from_secs(10);
-/// What pauses grow from when the service asks for none.
+/// Base of the backoff if the service sets no delay.
 const LEAST: Duration = Duration::from_millis(100);
-/// Restarts that are remembered at most; specs allow no more attempts.
+/// Equals the largest attempt limit that a spec may set.
 const REMEMBERED: usize = 1_000;
 
-/// What comes after an end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterEnd {
-    /// A start, after a pause.
+    /// Restart after this delay.
     Again(Duration),
-    /// Nothing: so the service wants it.
+    /// The restart condition says not to restart.
     Enough,
-    /// Nothing here: the restarts are used up.
+    /// The restarts on this node are used up.
     UsedUp,
 }
 
-/// Restarts so far.
+/// A task's restart history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct RestartPolicy {
-    /// Ends in a row that came soon after their start.
+    /// Consecutive early exits.
     soon: u32,
     /// When restarts were decided on.
     restarts: VecDeque<Duration>,
 }
 
 impl RestartPolicy {
-    /// One that goes on where an earlier life of this program was: its restarts count as of now.
+    /// Restores the history from a previous run. Its restarts count as having happened now.
     pub(super) fn found(now: Duration, recent: u32) -> RestartPolicy {
         let recent = usize::try_from(recent).unwrap_or(REMEMBERED).min(REMEMBERED);
         RestartPolicy {
@@ -43,12 +42,12 @@ impl RestartPolicy {
         }
     }
 
-    /// Restarts that count, for the record.
+    /// The number of restarts that count towards the limit.
     pub(super) fn recent(&self) -> u32 {
         u32::try_from(self.restarts.len()).unwrap_or(u32::MAX)
     }
 
-    /// What comes after an end at `now` of a task that ran for `ran`, `well` or not.
+    /// Decides what follows an exit after running for `ran`. `well` means status 0.
     pub(super) fn ended(&mut self, rules: &Restart, now: Duration, ran: Duration, well: bool) -> AfterEnd {
         let again = match rules.condition {
             Condition::Any => true,
@@ -83,7 +82,7 @@ impl RestartPolicy {
     }
 }
 
-/// The pause before the start that follows the `soon`th end in a row, from 1.
+/// The delay after `soon` consecutive early exits, counted from 1.
 fn pause(rules: &Restart, soon: u32) -> Duration {
     let delay = Duration::from_millis(rules.delay_ms);
     if soon <= 1 {
@@ -151,7 +150,7 @@ mod tests {
                 other => panic!("{other:?}"),
             });
             assert_eq!(got, want);
-            // One that ran for a while is met as at first; and no number of ends overflows.
+            // A long run resets the delay, and no number of exits overflows it.
             let first = AfterEnd::Again(Duration::from_millis(delay));
             assert_eq!(p.ended(&rules, s(99), SOUND, false), first);
             (0..3000).for_each(|_| {

@@ -1,4 +1,4 @@
-//! The machine against scripts, and against any order of events.
+//! Scripted tests of the task state machine, and shared helpers.
 
 mod any;
 mod health;
@@ -182,7 +182,7 @@ fn crashes_are_met_with_growing_pauses() {
         );
     }
     assert_eq!(pauses, [100, 200, 400, 800, 1600, 3200, 6400, 12_800, 25_600]);
-    // Ten seconds of running make it sound again.
+    // Ten seconds of running reset the backoff.
     play(&mut t, &[(now + 10_000, bad("killed by SIGSEGV"), &["kill"])]);
     play(
         &mut t,

@@ -1,5 +1,4 @@
-//! A socket that plays netd, with real namespaces, and a netd-run beside it. All of it goes when the test ends, also by a
-//! panic.
+//! A mock netd with real namespaces, and a real netd-run. Everything is cleaned up when the test ends, even on panic.
 
 use std::{
     collections::BTreeMap,
@@ -37,17 +36,17 @@ use tokio::{
     sync::watch,
 };
 
-/// Longest that anything is waited for.
+/// Timeout of every wait.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What netd was asked, in order.
+/// The requests that the mock received, in order.
 #[derive(Default)]
 pub(crate) struct RequestLog {
     /// `put web.1`, `drain web.1`, `delete web.1`.
     pub(crate) asked: Vec<String>,
     /// Reports, in order.
     pub(crate) reports: Vec<(String, TaskStatus)>,
-    /// Lines of assignments that are on their way.
+    /// The number of assignment lines sent.
     pub(crate) lines: usize,
 }
 
@@ -60,10 +59,10 @@ struct Inner {
 
 type Shared = Arc<Inner>;
 
-/// A node: a played netd and a real netd-run.
+/// A mock netd and a real netd-run.
 pub(crate) struct Node {
     inner: Shared,
-    /// A runtime of its own: when it goes, its connections go too.
+    /// A separate runtime, so that dropping it closes the mock's connections.
     server: Option<tokio::runtime::Runtime>,
     runner: Option<Child>,
     lines: tokio::io::Lines<BufReader<pipe::Receiver>>,
@@ -85,7 +84,7 @@ impl Node {
         fs::create_dir_all(&folder).unwrap();
         let fifo = folder.join("fifo");
         nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::from_bits_truncate(0o600)).unwrap();
-        // Also open for writing, so that it never ends between two writers.
+        // Open read-write, to avoid EOF between two writers.
         let receiver = pipe::OpenOptions::new().read_write(true).open_receiver(&fifo).unwrap();
         let empty = Assignments {
             revision: 1,
@@ -113,7 +112,7 @@ impl Node {
         self.inner.netns(id)
     }
 
-    /// Starts the played netd.
+    /// Starts the mock netd.
     pub(crate) fn netd_up(&mut self) {
         let socket = self.inner.folder.join("netd.sock");
         let _ = fs::remove_file(&socket);
@@ -131,7 +130,7 @@ impl Node {
         self.server = Some(runtime);
     }
 
-    /// Ends it, its connections too.
+    /// Stops the mock netd and closes its connections.
     pub(crate) async fn netd_down(&mut self) {
         fs::remove_file(self.inner.folder.join("netd.sock")).unwrap();
         self.end_server().await;
@@ -198,7 +197,7 @@ impl Node {
         }
     }
 
-    /// netd stops as its first versions did: it accepts no more connections, and then says that the node is in no cluster.
+    /// Stops as older netd releases do: refuses new connections, then reports that the node is in no cluster.
     pub(crate) async fn stop_as_of_old(&mut self) {
         fs::remove_file(self.folder().join("netd.sock")).unwrap();
         let lines = self.inner.seen.lock().unwrap().lines;
@@ -208,7 +207,7 @@ impl Node {
         self.end_server().await;
     }
 
-    /// What the log wants from now on.
+    /// Sets the assignments.
     pub(crate) fn want(&self, tasks: &[Assignment]) {
         self.inner.wanted.send_modify(|a| {
             a.node = NodeId(1);
@@ -314,14 +313,14 @@ impl Drop for Node {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // Tasks bear the folder in their environment, wherever they live.
+        // Tasks have this directory in their environment, in any namespace.
         let mark = self.inner.folder.join("fifo").display().to_string();
         let ours = |pid: &i32| {
             let env = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             env.split(|b| *b == 0)
                 .any(|v| v.strip_prefix(b"FIFO=") == Some(mark.as_bytes()))
         };
-        // Until two looks find none: one may have been about to fork, or to become a task, at the first.
+        // Require two clean scans, since the first may miss a process that is forking or starting.
         let mut clean = 0;
         while clean < 2 {
             let left: Vec<i32> = pids().filter(ours).collect();

@@ -1,4 +1,4 @@
-//! Trying a door: changed examples for a while, and what a panic needs cut down to.
+//! Runs a fuzz target on mutated examples, and minimises inputs that make it panic.
 
 use std::{
     cell::RefCell,
@@ -11,27 +11,27 @@ use rand::{SeedableRng, rngs::StdRng};
 
 use crate::{FuzzTarget, mutate};
 
-/// Longest time for one input: what takes longer could be sent again and again.
+/// Time limit for one input. A slower one could be replayed as a denial of service.
 pub const SLOW: Duration = Duration::from_secs(2);
-/// Tries at cutting an input short.
+/// Attempts at minimising an input.
 const CUTS: usize = 4000;
 
-/// What a door did that it must not do.
+/// A panic or timeout of a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// What was brought, as short as it could be made.
+    /// The minimised input.
     pub input: Vec<u8>,
-    /// What happened: the panic and where, or how long it took.
+    /// The panic and its location, or the time taken.
     pub what: String,
 }
 
 thread_local! {
-    /// The last panic of this thread, while a door is tried.
+    /// This thread's last panic while a target ran.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
     static TRYING: RefCell<bool> = const { RefCell::new(false) };
 }
 
-/// Keeps panics in a door off the screen: they are told once, with what led to them.
+/// Silences panics in targets. Each is reported once, with its input.
 fn quietly() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -46,7 +46,7 @@ fn quietly() {
     });
 }
 
-/// Brings octets to a door once; `Some`: what went wrong.
+/// Runs a target on one input and returns the fault, if any.
 pub fn once(target: &FuzzTarget, input: &[u8]) -> Option<String> {
     quietly();
     let begun = Instant::now();
@@ -60,7 +60,7 @@ pub fn once(target: &FuzzTarget, input: &[u8]) -> Option<String> {
                 .with(|p| p.borrow_mut().take())
                 .unwrap_or_else(|| "a panic".into()),
         ),
-        // Looked at again: something else may have had the processor.
+        // Measure again: another process may have had the CPU.
         Ok(()) if took > SLOW => {
             let begun = Instant::now();
             (target.open)(input);
@@ -70,7 +70,7 @@ pub fn once(target: &FuzzTarget, input: &[u8]) -> Option<String> {
     }
 }
 
-/// Tries a door for a while; the same `seed` makes the same inputs. Answers how many were tried, and the first fault.
+/// Fuzzes a target for `limit`; equal seeds give equal inputs. Returns the number of inputs and the first fault.
 pub fn drive(target: &FuzzTarget, seed: u64, limit: Duration) -> (u64, Option<Fault>) {
     let seeds = (target.seeds)();
     let mut rng = StdRng::seed_from_u64(seed);
@@ -92,7 +92,7 @@ pub fn drive(target: &FuzzTarget, seed: u64, limit: Duration) -> (u64, Option<Fa
     (tried, None)
 }
 
-/// The place in the source: two panics there are one fault.
+/// A panic's source location. Panics at one location count as one fault.
 fn place(what: &str) -> &str {
     what.lines().next().unwrap_or(what)
 }
@@ -100,7 +100,7 @@ fn place(what: &str) -> &str {
 fn shortest(target: &FuzzTarget, mut input: Vec<u8>, mut what: String) -> Fault {
     let mut left = match what.starts_with("panicked") {
         true => CUTS,
-        // One that takes its time is told as it was found.
+        // Slow inputs are not minimised.
         false => 0,
     };
     let mut step = input.len().div_ceil(2);

@@ -1,9 +1,8 @@
-//! Octets from outside, at every door: whatever a wire or a disk brings, netd refuses it or takes it, in bounded time,
-//! and never panics.
+//! Fuzzes every reader of wire and disk bytes. netd must accept or reject any input in bounded time, without panicking.
 //!
-//! A [`Door`] is the code that takes octets, with examples of what it takes. [`drive`] changes the examples at random
-//! for a while; the program `guided` has libFuzzer do it, with the coverage of the code as its guide. What either finds
-//! is cut short and kept in `found/<door>/`, which the tests try first.
+//! A [`FuzzTarget`] is a reader with valid examples. The built-in driver mutates them at random; the program `guided`
+//! uses libFuzzer's coverage guidance. Failing inputs are minimised and saved in `found/<target>/`, which the tests
+//! replay first.
 #![allow(clippy::disallowed_methods, reason = "a tool around the cores: it measures time")]
 
 pub mod drive;

@@ -1,4 +1,4 @@
-//! Tries the doors: `cargo xtask fuzz`.
+//! Runs the fuzz targets: `cargo xtask fuzz`.
 #![allow(
     clippy::disallowed_methods,
     reason = "a tool around the cores: it asks the clock for a seed"
@@ -17,22 +17,22 @@ use fuzz::{FuzzTarget, drive};
 #[derive(Parser)]
 #[command(name = "fuzz", about = "Feeds mutated inputs to every fuzz target of netd")]
 struct Cli {
-    /// Seconds in all.
+    /// Total run time in seconds.
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// Only this door; all of them are listed by --list.
+    /// Run only this target; --list shows all.
     #[arg(long, alias = "door")]
     target: Option<String>,
-    /// The same seed makes the same inputs. Default: another one each time.
+    /// The same seed gives the same inputs. Default: a new seed for each run.
     #[arg(long)]
     seed: Option<u64>,
-    /// Brings this file's octets to the door, and nothing else.
+    /// Run the target once on this file.
     #[arg(long, requires = "target")]
     replay: Option<PathBuf>,
-    /// Names the doors.
+    /// List the targets.
     #[arg(long)]
     list: bool,
-    /// Writes the door's examples, and what was found once, into this folder: where libFuzzer begins.
+    /// Write the target's examples and saved failures to this directory, as a corpus for libFuzzer.
     #[arg(long, requires = "target")]
     write_seeds: Option<PathBuf>,
 }

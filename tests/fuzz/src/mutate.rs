@@ -1,12 +1,11 @@
-//! Changes of an example: what breaks parsers is a length that lies, a number at its end, a part that is missing, comes
-//! twice or comes from elsewhere.
+//! Mutations that tend to break parsers: wrong lengths, boundary values, and missing, repeated or spliced parts.
 
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
-/// Longest input, octets: what one frame may have costs more time than it tells.
+/// Longest input in bytes. Inputs of full frame size cost more time than they are worth.
 const MAX: usize = 64 << 10;
 
-/// Numbers at which code changes its mind.
+/// Boundary values.
 const EDGES: &[u64] = &[
     0,
     1,
@@ -83,7 +82,7 @@ pub(crate) fn mutated(seeds: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     out
 }
 
-/// A place in `0..=len`; often one of the first, where heads are.
+/// A position in `0..=len`, biased towards the start, where headers are.
 fn place(len: usize, rng: &mut StdRng) -> usize {
     match rng.random_range(0..4) {
         0 => rng.random_range(0..=len.min(16)),
@@ -112,7 +111,7 @@ fn change(out: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
             }
         }
         2 => {
-            // A number beside the one that is there.
+            // Change a byte to a nearby value.
             if let Some(b) = out.get_mut(at) {
                 *b = b.wrapping_add_signed(rng.random_range(-4..=4));
             }
@@ -144,7 +143,7 @@ fn change(out: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
         }
         10 => number_in_text(out, rng),
         _ => {
-            // The end of another one behind the beginning of this one.
+            // Splice the tail of another example onto this one.
             let other = seeds.choose(rng).cloned().unwrap_or_default();
             let from = place(other.len(), rng);
             out.truncate(at);
@@ -153,7 +152,7 @@ fn change(out: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
     }
 }
 
-/// A number in one of the ways in which numbers are written.
+/// Encodes `n` in a randomly chosen format.
 fn number(n: u64, rng: &mut StdRng) -> Vec<u8> {
     let (big, little) = (n.to_be_bytes(), n.to_le_bytes());
     match rng.random_range(0..7) {
@@ -167,7 +166,7 @@ fn number(n: u64, rng: &mut StdRng) -> Vec<u8> {
     }
 }
 
-/// As postcard writes it: seven bits an octet, the lowest first.
+/// postcard's encoding: seven bits per byte, lowest first.
 fn varint(mut n: u64) -> Vec<u8> {
     let mut out = Vec::new();
     while n >= 0x80 {
@@ -189,7 +188,7 @@ fn insert(out: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     out.splice(at..at, bytes.iter().copied());
 }
 
-/// Puts another number in the place of one that is written in digits.
+/// Replaces a decimal number in the text.
 fn number_in_text(out: &mut Vec<u8>, rng: &mut StdRng) {
     let digits: Vec<usize> = (0..out.len()).filter(|i| out[*i].is_ascii_digit()).collect();
     let Some(&from) = digits.choose(rng) else {

@@ -1,4 +1,4 @@
-//! What was found once, and must not come again.
+//! The regression corpus: saved inputs that once caused a fault.
 
 use std::{fs, io, path::PathBuf};
 
@@ -12,7 +12,7 @@ fn folder(target: &FuzzTarget) -> PathBuf {
         .join(target.name)
 }
 
-/// Inputs that a door once failed at.
+/// The saved inputs of a target.
 pub fn found(target: &FuzzTarget) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut out = Vec::new();
     let files = match fs::read_dir(folder(target)) {
@@ -28,7 +28,7 @@ pub fn found(target: &FuzzTarget) -> io::Result<Vec<(String, Vec<u8>)>> {
     Ok(out)
 }
 
-/// Keeps one more; answers the file.
+/// Saves an input and returns its path.
 pub fn keep(target: &FuzzTarget, input: &[u8]) -> io::Result<PathBuf> {
     fs::create_dir_all(folder(target))?;
     let name: String = digest(&SHA256, input)

@@ -1,4 +1,4 @@
-//! Every door for a moment, and what was found once; that the fuzzer finds what is there to be found.
+//! Fuzzes every target briefly, replays saved failures, and checks that the fuzzer finds planted bugs.
 #![allow(clippy::disallowed_methods, reason = "it is bounded in time")]
 
 use std::time::{Duration, Instant, SystemTime};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::raft::MessageKind;
 use fuzz::{FuzzTarget, drive};
 
-/// For each door, unless `NETD_FUZZ_MS` says otherwise: 25 doors are done in some ten seconds.
+/// Time per target; `NETD_FUZZ_MS` overrides it. 25 targets take about ten seconds.
 const EACH: Duration = Duration::from_millis(400);
 
 #[test]
 fn no_target_panics_or_hangs() {
     let each = std::env::var("NETD_FUZZ_MS").ok().and_then(|ms| ms.parse().ok());
     let each = each.map_or(EACH, Duration::from_millis);
-    // Other inputs each time; what fails is kept, and told.
+    // A new seed for each run. Failing inputs are saved and reported.
     let seed = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap()
@@ -41,7 +41,7 @@ fn no_target_panics_or_hangs() {
 
 #[test]
 fn examples_are_taken() {
-    // A door that refuses its own examples tries nothing behind its first check.
+    // A target that rejects its own examples tests nothing past its first check.
     let all = fuzz::all();
     let seeds = |name: &str| (all.iter().find(|t| t.name == name).unwrap().seeds)();
     for m in seeds("row-stream") {
@@ -72,9 +72,9 @@ fn examples_are_taken() {
     );
 }
 
-/// Doors with faults as people make them.
+/// Targets with typical bugs.
 mod planted {
-    /// `2 octets of length, text`; the length is believed.
+    /// Trusts a two-byte length prefix.
     pub(crate) fn length_is_believed(octets: &[u8]) {
         if octets.first() != Some(&b'N') || octets.len() < 4 {
             return;
@@ -83,7 +83,7 @@ mod planted {
         let _ = std::str::from_utf8(&octets[3..3 + len]);
     }
 
-    /// Adds up what another one says.
+    /// Sums untrusted numbers.
     pub(crate) fn sum_overflows(octets: &[u8]) {
         let json = serde_json::from_slice::<serde_json::Value>(octets);
         let from = json
@@ -92,7 +92,7 @@ mod planted {
         let _ = from;
     }
 
-    /// A range of keys that ends before it begins: what a page of rows once did.
+    /// Uses a key range whose end precedes its start.
     pub(crate) fn range_is_backwards(octets: &[u8]) {
         let map = std::collections::BTreeMap::from([(1u8, ()), (9, ())]);
         if let [b'R', from, to, ..] = octets {
@@ -102,7 +102,7 @@ mod planted {
         }
     }
 
-    /// Steps by what it is told.
+    /// Advances by an untrusted step.
     pub(crate) fn never_ends(octets: &[u8]) {
         let [b'S', step, rest @ ..] = octets else {
             return;

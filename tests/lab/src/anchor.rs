@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 #[derive(Debug)]
 pub(crate) struct Anchor {
     child: Child,
-    /// Closed, it ends the host, unless the host was told to stay.
+    /// Closing it ends the host, unless `stay` was called.
     lifeline: Option<ChildStdin>,
     init: u32,
 }
@@ -26,7 +26,7 @@ impl Anchor {
             .arg(resolv_conf)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Not our own: a host that stays would hold open what a person's shell or a pipe waits for.
+            // Do not inherit stderr: a kept host would hold the user's shell or pipe open.
             .stderr(File::create(&log).context("making the anchor's log")?)
             .spawn()
             .with_context(|| format!("starting {}; try: cargo build -p lab", program.display()))?;
@@ -76,7 +76,7 @@ impl Anchor {
 
 impl Drop for Anchor {
     fn drop(&mut self) {
-        // None: it was told to stay.
+        // `None` after `stay`.
         if let Some(lifeline) = self.lifeline.take() {
             drop(lifeline);
             // PID 1 may be busy dying; the anchor follows it. The kernel has then ended every process of the host.

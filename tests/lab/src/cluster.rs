@@ -11,11 +11,8 @@ use crate::lab::Lab;
 use crate::wait::eventually;
 
 impl Lab {
-    /// Starts netd and netd-run on every node, makes a cluster of the first and lets the others join.
-    ///
-    /// # Errors
-    ///
-    /// When a step fails, or when the nodes do not see each other as ready within 40 s.
+    /// Starts netd and netd-run on every node, initialises the cluster on the first, and joins the others. Fails unless
+    /// all see each other ready within 40 s.
     pub fn form_cluster(&self) -> anyhow::Result<()> {
         let (first, others) = self.nodes().split_first().context("a cluster needs a node")?;
         for node in self.nodes() {
@@ -49,20 +46,12 @@ impl Host {
         self.netctl(&format!("cluster join {token} {to} --advertise-addr {own}"))
     }
 
-    /// The token that workers join with.
-    ///
-    /// # Errors
-    ///
-    /// When this node is no manager.
+    /// The workers' join token. This node must be a manager.
     pub fn join_token(&self) -> anyhow::Result<String> {
         Ok(self.netctl("cluster token worker -q")?.ok()?.stdout.trim().to_owned())
     }
 
-    /// Waits until this node sees so many nodes as ready. Answers how long that took.
-    ///
-    /// # Errors
-    ///
-    /// When the time is over.
+    /// Waits until this node sees `nodes` ready nodes, and returns the time taken.
     pub fn sees_ready(&self, nodes: usize, limit: Duration) -> anyhow::Result<Duration> {
         eventually(&format!("{} to see {nodes} nodes ready", self.name()), limit, || {
             let seen: Value = self.netctl("node ls -o json")?.json()?;
@@ -74,11 +63,7 @@ impl Host {
         })
     }
 
-    /// Makes a namespace on this host, attaches it to a network, and answers its addresses.
-    ///
-    /// # Errors
-    ///
-    /// When netd refuses.
+    /// Creates a namespace on this host and attaches it to a network.
     pub fn attach(&self, name: &str, network: &str, service: Option<&str>) -> anyhow::Result<Attached> {
         let netns = self.make_netns(name)?;
         let service = service.map(|s| format!(" --service {s}")).unwrap_or_default();

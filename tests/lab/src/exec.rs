@@ -19,36 +19,29 @@ use crate::wait::until;
 /// A command that has not ended after this time is killed: a test shall fail, not hang.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// How long a command that has ended is listened to when its pipe stays open: on a machine that stands still for a while
-/// the thread that reads it may come to its turn late.
+/// How long to wait for output after a command exits with its pipe still open. On a stalled machine the reader thread
+/// may run late.
 const SAID: Duration = Duration::from_secs(5);
 
-/// What a command said and how it ended.
+/// A command's output and exit code.
 #[derive(Debug, Clone)]
 pub struct Output {
     /// Host and command line, as a person would type it.
     pub command: String,
     /// Exit code; 128 + N after signal N.
     pub code: i32,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
     /// Wall time.
     pub took: Duration,
 }
 
 impl Output {
-    /// Whether it ended with 0.
     pub fn success(&self) -> bool {
         self.code == 0
     }
 
-    /// The output of a command that had to succeed.
-    ///
-    /// # Errors
-    ///
-    /// With the command, its exit code and what it wrote, when it did not.
+    /// Fails on a non-zero exit code. The error includes the command and its output.
     pub fn ok(self) -> anyhow::Result<Output> {
         if self.success() {
             return Ok(self);
@@ -63,11 +56,7 @@ impl Output {
         )
     }
 
-    /// The JSON that a successful command printed.
-    ///
-    /// # Errors
-    ///
-    /// As [`Output::ok`], and when the output is not the JSON of a `T`.
+    /// Parses the JSON output of a successful command.
     pub fn json<T: DeserializeOwned>(self) -> anyhow::Result<T> {
         let done = self.ok()?;
         serde_json::from_str(&done.stdout).with_context(|| {
@@ -121,7 +110,7 @@ impl HostEntry {
                 command.env_remove(key);
             }
         }
-        // A lab makes many services: each would be watched for five seconds.
+        // Shorten the default of five seconds per service, since labs create many.
         command.env("NETD_UPDATE_MONITOR", "500ms");
         command
     }
@@ -147,7 +136,7 @@ impl HostEntry {
                 bail!("{shown} had not ended after {} s and was killed", patience.as_secs());
             }
         };
-        // A process left in the background may hold the pipe: what was said so far counts.
+        // A background process may hold the pipe open, so use the output so far.
         let said = |from: mpsc::Receiver<Vec<u8>>| {
             let mut all = Vec::new();
             while let Ok(part) = from.recv_timeout(SAID) {
@@ -228,7 +217,7 @@ fn drain(stream: Option<impl Read + Send + 'static>) -> mpsc::Receiver<Vec<u8>> 
     receive
 }
 
-/// std has no wait with a limit: short looks, with little cost beside the start of a process.
+/// Polls, because std has no wait with a timeout. That costs little next to starting a process.
 fn wait_at_most(child: &mut Child, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
     let end = Instant::now() + limit;
     let mut pause = Duration::from_micros(500);
@@ -244,7 +233,7 @@ fn wait_at_most(child: &mut Child, limit: Duration) -> anyhow::Result<Option<Exi
     }
 }
 
-/// Every process below another one.
+/// All descendants of a process.
 fn below(pid: u32) -> Vec<u32> {
     let mut all = children(pid);
     let mut next = 0;
@@ -273,7 +262,7 @@ pub struct Process {
     child: Child,
     shown: String,
     log: PathBuf,
-    /// Where its own lines begin in the log.
+    /// The offset of its first line in the log.
     from: u64,
     ended: Option<i32>,
     detached: bool,
@@ -288,7 +277,7 @@ impl Process {
             .with_context(|| format!("{} printed no report: {}", out.command, out.stdout))
     }
 
-    /// What it has written so far, both streams.
+    /// Its output so far, from both streams.
     pub fn output(&self) -> String {
         let mut text = Vec::new();
         let read = File::open(&self.log).and_then(|mut file| {
@@ -314,11 +303,8 @@ impl Process {
         self.ended
     }
 
-    /// Waits for a line that contains `text`, and answers it.
-    ///
-    /// # Errors
-    ///
-    /// When the process ends first, or the time is over; with what it wrote.
+    /// Waits for a line that contains `text` and returns it. Fails with the output if the process ends first or `limit`
+    /// passes.
     pub fn line(&mut self, text: &str, limit: Duration) -> anyhow::Result<String> {
         let what = format!("{:?} from {}", text, self.shown);
         let found = until(&what, limit, || {
@@ -338,11 +324,7 @@ impl Process {
         }
     }
 
-    /// Waits until it has ended by itself; answers exit code and output.
-    ///
-    /// # Errors
-    ///
-    /// When the time is over.
+    /// Waits up to `limit` for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> anyhow::Result<Output> {
         let start = Instant::now();
         if self.ended.is_none() {
@@ -359,7 +341,7 @@ impl Process {
         })
     }
 
-    /// `kill -9` for it and what it has in its process group; returns when all of it is dead.
+    /// Sends SIGKILL to its process group and waits until all members are dead.
     pub fn kill(&mut self) {
         if self.ended().is_none() {
             // nsenter ends at once; the program inside may take a while to let go of its sockets and maps.
@@ -373,21 +355,13 @@ impl Process {
         }
     }
 
-    /// A signal to the program itself (not to `nsenter` or `strace` around it).
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Signals the program itself, not `nsenter` or `strace` around it.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let pid = self.pid()?;
         kill(Pid::from_raw(i32::try_from(pid)?), signal).with_context(|| format!("sending {signal} to {}", self.shown))
     }
 
-    /// Number of the program itself, as the owner of the lab sees it.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// The program's own pid in the lab owner's namespace.
     pub fn pid(&self) -> anyhow::Result<u32> {
         let (pid, _) = until("a process to be there", Duration::from_secs(5), || {
             let mut pid = children(self.child.id()).first().copied();
@@ -400,11 +374,7 @@ impl Process {
         Ok(pid)
     }
 
-    /// Resident memory in octets.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Resident memory in bytes.
     pub fn resident(&self) -> anyhow::Result<u64> {
         resident(self.pid()?)
     }

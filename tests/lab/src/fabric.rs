@@ -18,7 +18,7 @@ pub const OUTSIDE_V4: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
 /// As [`OUTSIDE_V4`], IPv6.
 pub const OUTSIDE_V6: Ipv6Addr = Ipv6Addr::new(0xfd19, 0, 0, 0, 0, 0, 0, 1);
 
-/// A host's place on the wire.
+/// A host's port on the switch.
 #[derive(Debug, Clone)]
 pub(crate) struct Port {
     /// Name of the host and of its port on the bridge.
@@ -36,7 +36,7 @@ pub(crate) fn address(place: u8) -> (Ipv4Addr, Ipv6Addr) {
     )
 }
 
-/// Links, and addresses of IPv4, of IPv6 or of both.
+/// Creates the links, with IPv4 addresses, IPv6 addresses or both.
 pub(crate) fn build(switch: u32, ports: &[Port], (ipv4, ipv6): (bool, bool)) -> anyhow::Result<()> {
     // No spanning tree and no snooping: a port carries from the first packet.
     let mut lines = vec![

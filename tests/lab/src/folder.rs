@@ -1,8 +1,10 @@
-//! The folder of a run: logs and state of its hosts, and who it belongs to.
+//! A run's directory, which holds its hosts' logs and state.
 //!
-//! `<base>/<name>-<pid>-<n>/` holds `owner` (the process that made the lab), `anchors` (one line a host), `kept` when
-//! the lab shall outlive its maker, and a folder per host. The maker removes it; when the maker is dead, the last
-//! anchor to end does; what still stays (a machine that lost power) the next lab sweeps.
+//! `<base>/<name>-<pid>-<n>/` contains `owner` (the creating process), `anchors` (one line per host), and a directory
+//! per host. A file `kept` lets the lab outlive its owner.
+//!
+//! The owner removes the directory. If the owner is dead, the last anchor does. The next lab sweeps anything left, as
+//! after a power loss.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -96,8 +98,8 @@ fn folders() -> Vec<PathBuf> {
     found
 }
 
-/// For an anchor at its end: takes itself off the list, and removes the folder when it was the last and the owner is
-/// dead too. So a lab whose owner was killed leaves not even its logs.
+/// Removes an exiting anchor from the list. The last one also deletes the directory, logs included, if the owner is
+/// dead.
 pub fn leave(folder: &Path) {
     let Ok(list) = File::options().read(true).write(true).open(folder.join("anchors")) else {
         return;
@@ -121,7 +123,7 @@ pub fn leave(folder: &Path) {
     }
 }
 
-/// Removes the folders of runs that are over. Answers their names.
+/// Removes the directories of finished runs and returns their names.
 pub fn sweep() -> Vec<String> {
     let mut swept = Vec::new();
     for folder in folders() {
@@ -144,11 +146,7 @@ pub fn kept() -> Vec<PathBuf> {
     folders().into_iter().filter(|f| f.join("kept").is_file()).collect()
 }
 
-/// Ends a kept lab and removes its folder.
-///
-/// # Errors
-///
-/// When a host does not end within 10 s.
+/// Ends a kept lab and removes its directory. Fails if a host takes over 10 s to end.
 pub fn end_kept(lab: &Path) -> anyhow::Result<()> {
     let anchors = identities(&lab.join("anchors"));
     for anchor in anchors.iter().filter(|a| a.alive()) {

@@ -18,7 +18,6 @@ use crate::fabric;
 pub use daemon::DaemonOptions;
 use daemon::Daemons;
 
-/// A host of a lab.
 #[derive(Debug)]
 pub struct Host {
     pub(crate) entry: HostEntry,
@@ -36,7 +35,6 @@ pub struct Host {
 }
 
 impl Host {
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.entry.host
     }
@@ -107,20 +105,13 @@ impl Host {
         )
     }
 
-    /// Runs a command and takes what it says; killed after 120 s.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started or does not end. An exit code other than 0 is no error here: see [`Output::ok`].
+    /// Runs a command and captures its output; kills it after 120 s. A non-zero exit code is not an error: see
+    /// [`Output::ok`].
     pub fn run(&self, argv: &[&str]) -> anyhow::Result<Output> {
         self.entry.run(argv, None)
     }
 
-    /// As [`Host::run`], from one line split at blanks (no quoting).
-    ///
-    /// # Errors
-    ///
-    /// As [`Host::run`].
+    /// Like [`Host::run`], splitting `line` at spaces without quoting.
     pub fn sh(&self, line: &str) -> anyhow::Result<Output> {
         self.sh_in(None, line)
     }
@@ -134,29 +125,17 @@ impl Host {
         }
     }
 
-    /// `netctl` with the words of `line`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Host::run`].
+    /// Runs `netctl` with the words of `line`.
     pub fn netctl(&self, line: &str) -> anyhow::Result<Output> {
         self.sh(&format!("netctl {line}"))
     }
 
-    /// Starts a command in the background; its output goes to `NAME.log` in the host's folder. The caller holds it.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started.
+    /// Starts a background command that the caller owns. Its output goes to `NAME.log` in the host's directory.
     pub fn spawn(&self, name: &str, argv: &[&str]) -> anyhow::Result<Process> {
         self.entry.spawn(name, argv, &[])
     }
 
-    /// As [`Host::spawn`]; the host holds it until the lab ends.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started, or does not print a line with `ready` in 10 s.
+    /// Like [`Host::spawn`], but the command runs until the lab ends. Waits up to 10 s for it to print `ready`.
     pub fn serve(&self, name: &str, argv: &[&str]) -> anyhow::Result<()> {
         let mut process = self.spawn(name, argv)?;
         process.line("ready", Duration::from_secs(10))?;
@@ -164,10 +143,6 @@ impl Host {
     }
 
     /// Holds a background process until the lab ends.
-    ///
-    /// # Errors
-    ///
-    /// When another step of this lab panicked.
     pub fn keep(&self, process: Process) -> anyhow::Result<()> {
         self.background
             .lock()
@@ -176,11 +151,7 @@ impl Host {
         Ok(())
     }
 
-    /// Makes a network namespace in the host, as an orchestrator would: answers its path.
-    ///
-    /// # Errors
-    ///
-    /// When there is one of that name.
+    /// Creates a named network namespace in the host, as an orchestrator would, and returns its path.
     pub fn make_netns(&self, name: &str) -> anyhow::Result<String> {
         self.run(&["ip", "netns", "add", name])?.ok()?;
         self.run(&["ip", "-n", name, "link", "set", "lo", "up"])?.ok()?;
@@ -188,10 +159,6 @@ impl Host {
     }
 
     /// Runs a command in a named network namespace of the host.
-    ///
-    /// # Errors
-    ///
-    /// As [`Host::run`].
     pub fn in_netns(&self, netns: &str, argv: &[&str]) -> anyhow::Result<Output> {
         let entry = netns_entry(netns);
         let mut all = vec!["nsenter", entry.as_str(), "--"];
@@ -199,11 +166,7 @@ impl Host {
         self.run(&all)
     }
 
-    /// Starts a background command in a named network namespace of the host.
-    ///
-    /// # Errors
-    ///
-    /// As [`Host::serve`].
+    /// Like [`Host::serve`], in a named network namespace of the host.
     pub fn serve_in_netns(&self, netns: &str, name: &str, argv: &[&str]) -> anyhow::Result<()> {
         let entry = netns_entry(netns);
         let mut all = vec!["nsenter", entry.as_str(), "--"];
@@ -211,11 +174,7 @@ impl Host {
         self.serve(name, &all)
     }
 
-    /// Processes of the host whose command line contains `text`, as the owner of the lab numbers them.
-    ///
-    /// # Errors
-    ///
-    /// When /proc cannot be read.
+    /// The host's processes whose command line contains `text`, as pids in the lab owner's namespace.
     pub fn processes(&self, text: &str) -> anyhow::Result<Vec<u32>> {
         let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
         let own = namespace(&self.anchor.init().to_string()).context("the host has ended")?;
@@ -236,29 +195,17 @@ impl Host {
         Ok(found)
     }
 
-    /// `kill -9` for one of [`Host::processes`].
-    ///
-    /// # Errors
-    ///
-    /// When there is no such process.
+    /// Sends SIGKILL to one of [`Host::processes`].
     pub fn kill_process(&self, pid: u32) -> anyhow::Result<()> {
         kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL).with_context(|| format!("killing process {pid}"))
     }
 
-    /// Pulls its cable: the other end goes down, its own side stays as it is.
-    ///
-    /// # Errors
-    ///
-    /// When the kernel refuses.
+    /// Disconnects the host by taking its switch port down. Its own device stays configured.
     pub fn cut(&self) -> anyhow::Result<()> {
         fabric::set_link(self.switch, self.name(), false)
     }
 
-    /// Puts the cable back.
-    ///
-    /// # Errors
-    ///
-    /// When the kernel refuses.
+    /// Undoes [`Host::cut`].
     pub fn heal(&self) -> anyhow::Result<()> {
         fabric::set_link(self.switch, self.name(), true)
     }
@@ -281,7 +228,7 @@ impl Host {
     }
 }
 
-/// A name is one of `ip netns`, a path is itself.
+/// `netns` is either an `ip netns` name or a path.
 fn netns_entry(netns: &str) -> String {
     if netns.starts_with('/') {
         format!("--net={netns}")

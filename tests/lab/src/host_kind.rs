@@ -10,13 +10,12 @@ use anyhow::{Context, bail};
 
 use crate::host::Host;
 
-/// Which kind the hosts for daemons are where the lab does not say so: a whole suite runs on one or the other.
+/// Environment variable with the host kind, for labs that set none.
 const VARIABLE: &str = "NETD_LAB_HOST";
 
-/// What a host for a daemon has beside it.
+/// The firewall or hardware that a node's host imitates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostKind {
-    /// Nothing.
     Plain,
     /// dockerd's rules, which drop what is forwarded by the chain's policy, and its bridge `docker0`.
     Docker,
@@ -39,7 +38,7 @@ impl HostKind {
         ("two-cards", HostKind::TwoCards),
     ];
 
-    /// What `NETD_LAB_HOST` names; without it [`HostKind::Plain`].
+    /// Reads `NETD_LAB_HOST`; the default is [`HostKind::Plain`].
     pub(crate) fn of_environment() -> anyhow::Result<HostKind> {
         match std::env::var(VARIABLE) {
             Ok(name) => name.parse().with_context(|| format!("reading {VARIABLE}")),
@@ -47,7 +46,7 @@ impl HostKind {
         }
     }
 
-    /// Makes a host one of this kind. It is on the wire already.
+    /// Sets up a host as this kind. It must already be connected to the switch.
     pub(crate) fn furnish(self, host: &Host) -> anyhow::Result<()> {
         match self {
             HostKind::Plain => Ok(()),
@@ -77,7 +76,7 @@ impl FromStr for HostKind {
 const EMPTY: &str = "*filter\n:INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT ACCEPT [0:0]\nCOMMIT\n";
 const DOCKER: [&str; 2] = [include_str!("host_kind/docker.v4"), include_str!("host_kind/docker.v6")];
 const UFW: [&str; 2] = [include_str!("host_kind/ufw.v4"), include_str!("host_kind/ufw.v6")];
-/// Those of its backend for iptables, for kernels without nf_tables.
+/// The rules of firewalld's iptables backend, for kernels without nf_tables.
 const FIREWALLD: [&str; 2] = [
     include_str!("host_kind/firewalld.v4"),
     include_str!("host_kind/firewalld.v6"),
@@ -85,14 +84,10 @@ const FIREWALLD: [&str; 2] = [
 const FIREWALLD_NFT: &str = include_str!("host_kind/firewalld.nft");
 
 impl Host {
-    /// Writes the rules of such a host anew, as the program that they belong to does when it starts or reloads. Those of
-    /// [`HostKind::Plain`] are none at all: netd's own go too.
-    ///
-    /// # Errors
-    ///
-    /// When the kernel or a program refuses them.
+    /// Loads this kind's rules, as its firewall does on start or reload. [`HostKind::Plain`] flushes all rules,
+    /// including netd's.
     pub fn load_rules(&self, kind: HostKind) -> anyhow::Result<()> {
-        // A kernel may have nf_tables and none of its families: only a table of one tells.
+        // A kernel may have nf_tables without any family, so probe by creating a table.
         let has_nftables = self.sh("nft add table ip lab")?.success() && self.sh("nft delete table ip lab")?.success();
         let texts = match kind {
             HostKind::Plain | HostKind::TwoCards if has_nftables => {

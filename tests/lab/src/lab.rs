@@ -15,14 +15,13 @@ use crate::host::{DaemonOptions, Host};
 use crate::host_kind::HostKind;
 use crate::neighbours::Limit;
 
-/// What a lab consists of.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Hosts for daemons, named n1, n2, ... Range 0-80, default 3.
     pub nodes: u8,
     /// Hosts without a daemon, named client, client2, ... Range 0-80, default 1.
     pub clients: u8,
-    /// IPv4 on the underlay. Default: yes. One of the two it must have.
+    /// IPv4 on the underlay. Default: yes. At least one family is required.
     pub ipv4: bool,
     /// IPv6 on the underlay too. Default: yes.
     pub ipv6: bool,
@@ -31,7 +30,7 @@ pub struct Options {
     pub bin_dir: Option<PathBuf>,
     /// How daemons are started.
     pub daemon: DaemonOptions,
-    /// What the hosts for daemons have beside them. Default: what the environment variable `NETD_LAB_HOST` names, else nothing.
+    /// The kind of the nodes' hosts. Default: the environment variable `NETD_LAB_HOST`, else plain.
     pub kind: Option<HostKind>,
 }
 
@@ -78,11 +77,8 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Makes the hosts and the wire between them; sweeps what dead labs left.
-    ///
-    /// # Errors
-    ///
-    /// Without root, without the binaries, or when the kernel lacks a namespace, a bridge or veth.
+    /// Creates the hosts and their switch, and sweeps dead labs. Needs root, the binaries, and a kernel with
+    /// namespaces, bridge and veth.
     pub fn new(name: &str, options: Options) -> anyhow::Result<Lab> {
         if !nix::unistd::geteuid().is_root() {
             bail!("a lab makes namespaces and needs root; try: sudo -E env PATH=\"$PATH\" cargo xtask ...");
@@ -125,11 +121,6 @@ impl Lab {
         self.hosts.get(..self.nodes).unwrap_or_default()
     }
 
-    /// A host by its name.
-    ///
-    /// # Errors
-    ///
-    /// When there is none of this name.
     pub fn host(&self, name: &str) -> anyhow::Result<&Host> {
         self.hosts
             .iter()
@@ -138,10 +129,6 @@ impl Lab {
     }
 
     /// The first host without a daemon.
-    ///
-    /// # Errors
-    ///
-    /// When the lab was made without one.
     pub fn client(&self) -> anyhow::Result<&Host> {
         self.host("client")
     }
@@ -161,11 +148,7 @@ impl Lab {
         self.hosts.iter().map(|h| (h.name().to_owned(), h.entrance())).collect()
     }
 
-    /// Lets the lab outlive this process, with what runs in it. [`end_kept`](crate::end_kept) ends it.
-    ///
-    /// # Errors
-    ///
-    /// When a host is gone already.
+    /// Lets the lab and its processes outlive this process, until `end_kept`.
     pub fn keep(mut self) -> anyhow::Result<()> {
         self.folder.mark_kept()?;
         self.switch.stay()?;

@@ -1,5 +1,5 @@
-//! The kernel's table of neighbours: one for all namespaces of a machine, IPv4 and IPv6 each. What finds no room in it loses
-//! packets, with hardly a word ("neighbour table overflow" in the kernel's log).
+//! Checks and raises the limit of the kernel's neighbour tables, which all namespaces share. A full table drops
+//! packets, and only the kernel's log says so ("neighbour table overflow").
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,51 +8,40 @@ use anyhow::Context;
 
 /// Entries that something else on the machine may need.
 const OTHERS: usize = 200;
-/// What is asked for where there is too little: the kernel reserves nothing for it.
+/// The limit to request if it is too low. The kernel preallocates nothing for it.
 const PLENTY: usize = 16_384;
 
-/// So many entries are had by hosts of which each speaks to each other one, and by their switch.
+/// The entries needed by fully meshed hosts and their switch.
 pub fn needed(hosts: usize) -> usize {
     hosts * (hosts + 1) + OTHERS
 }
 
-/// A limit of this machine (`net.<family>.neigh.default.gc_thresh3`, arp(7)), to be read and raised. It is one for all
-/// namespaces, and only the first one has the setting.
+/// `net.<family>.neigh.default.gc_thresh3` (arp(7)). It applies to all namespaces, but exists only in the initial one.
 #[derive(Debug, Clone)]
 pub struct Limit(PathBuf);
 
 impl Limit {
-    /// The limit for IPv4.
     pub fn v4() -> Limit {
         Limit("/proc/sys/net/ipv4/neigh/default/gc_thresh3".into())
     }
 
-    /// The limit for IPv6.
     pub fn v6() -> Limit {
         Limit("/proc/sys/net/ipv6/neigh/default/gc_thresh3".into())
     }
 
-    /// Entries that there may be.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be read, as in any namespace but the machine's own.
+    /// The current limit. Fails outside the initial namespace.
     pub fn entries(&self) -> anyhow::Result<usize> {
         let text = fs::read_to_string(&self.0).with_context(|| format!("reading {}", self.0.display()))?;
         let number = text.trim().parse();
         number.with_context(|| format!("{} holds no number", self.0.display()))
     }
 
-    /// Sets it.
-    ///
-    /// # Errors
-    ///
-    /// When the kernel refuses: only root of the machine itself may.
+    /// Needs root on the machine itself.
     pub fn set(&self, entries: usize) -> anyhow::Result<()> {
         fs::write(&self.0, entries.to_string()).with_context(|| format!("setting {}", self.0.display()))
     }
 
-    /// What to say when there is too little room; `None`: there is enough, or it cannot be told.
+    /// A warning if the limit is known to be too low.
     pub fn warning(&self, hosts: usize) -> Option<String> {
         let (room, needed) = (self.entries().ok()?, needed(hosts));
         (room < needed).then(|| {
@@ -64,18 +53,14 @@ impl Limit {
         })
     }
 
-    /// What a person types to have room.
+    /// The shell command that raises the limit.
     pub fn command(&self, needed: usize) -> String {
         let path = self.0.to_string_lossy();
         let name = path.trim_start_matches("/proc/sys/").replace('/', ".");
         format!("sysctl -w {name}={}", needed.max(PLENTY))
     }
 
-    /// Makes room for so many entries until the answer is dropped.
-    ///
-    /// # Errors
-    ///
-    /// As [`Limit::entries`] and [`Limit::set`].
+    /// Raises the limit to fit `needed` entries until the result is dropped.
     pub fn raise(self, needed: usize) -> anyhow::Result<Raised> {
         let before = self.entries()?;
         let new = (before < needed).then(|| needed.max(PLENTY));
@@ -91,7 +76,7 @@ impl Limit {
     }
 }
 
-/// A limit that was raised; dropped, it is what it was before, unless somebody else has changed it meanwhile.
+/// Restores a raised limit on drop, unless another program has changed it meanwhile.
 #[derive(Debug)]
 pub struct Raised {
     limit: Limit,
@@ -106,10 +91,10 @@ impl Raised {
         Some((self.before, self.new?))
     }
 
-    /// Puts it back now, as dropping does: for a process that is about to exit.
+    /// Restores the limit now, for a process that exits without dropping.
     pub fn put_back(&self) {
         if self.new.is_some() && self.limit.entries().ok() == self.new {
-            // Nobody is left to be told.
+            // There is no caller to report an error to.
             let _ = self.limit.set(self.before);
         }
     }
@@ -140,11 +125,11 @@ mod tests {
         assert_eq!(limit.entries().unwrap(), PLENTY);
         drop(raised);
         assert_eq!(limit.entries().unwrap(), 1024);
-        // Enough is left alone.
+        // A sufficient limit stays unchanged.
         let raised = limit.clone().raise(needed(10)).unwrap();
         assert_eq!((raised.change(), limit.entries().unwrap()), (None, 1024));
         drop(raised);
-        // And so is what somebody else has set meanwhile.
+        // A limit that another program set meanwhile also stays.
         let raised = limit.clone().raise(5000).unwrap();
         limit.set(9999).unwrap();
         drop(raised);

@@ -1,11 +1,11 @@
-//! What /proc tells about processes.
+//! Reads process information from /proc.
 
 use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Context;
 
-/// A process that is told from a later one with the same number by its start time.
+/// A pid with its start time, which guards against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) pid: u32,
@@ -48,7 +48,7 @@ struct Stat {
 impl Stat {
     fn read(pid: u32) -> Option<Stat> {
         let text = fs::read_to_string(PathBuf::from(format!("/proc/{pid}/stat"))).ok()?;
-        // The command stands in parentheses and may hold anything: what follows the last one is plain.
+        // The command name may contain parentheses, so parse after the last one.
         let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace();
         Some(Stat {
             state: fields.next()?.chars().next()?,
@@ -70,11 +70,7 @@ pub(crate) fn children(pid: u32) -> Vec<u32> {
         .collect()
 }
 
-/// Resident memory of a process (`VmRSS` of proc(5)), octets.
-///
-/// # Errors
-///
-/// When there is no such process.
+/// Resident memory in bytes (`VmRSS` in proc(5)).
 pub fn resident(pid: u32) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).context("reading a process's memory")?;
     let kib: u64 = status
@@ -85,7 +81,7 @@ pub fn resident(pid: u32) -> anyhow::Result<u64> {
     Ok(kib * 1024)
 }
 
-/// The short name of a process (`/proc/PID/comm`), at most 15 octets.
+/// The short name of a process (`/proc/PID/comm`), at most 15 bytes.
 pub(crate) fn comm(pid: u32) -> Option<String> {
     Some(fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim().to_owned())
 }

@@ -12,16 +12,12 @@ use crate::host::Host;
 const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Host {
-    /// A TCP connection to a port of the host's own address, opened within the host.
-    ///
-    /// # Errors
-    ///
-    /// When nobody listens there.
+    /// Connects from inside the host to a TCP port on its own address.
     pub fn connect(&self, port: u16) -> anyhow::Result<TcpStream> {
         let path = format!("/proc/{}/ns/net", self.init_pid());
         let namespace = File::open(&path).with_context(|| format!("opening {path}"))?;
         let to = SocketAddr::from((self.address(), port));
-        // A thread of its own: the caller stays where it is.
+        // Use a new thread, so that the caller stays in its namespace.
         let connected = std::thread::spawn(move || {
             setns(&namespace, CloneFlags::CLONE_NEWNET).context("entering the host's network")?;
             TcpStream::connect_timeout(&to, PATIENCE).with_context(|| format!("connecting to {to}"))

@@ -1,19 +1,24 @@
-//! What `lab-tool` speaks on the wire, and the reports that it prints as JSON.
+//! The wire protocol of `lab-tool`, and its JSON reports.
 //!
-//! A request is one line: `WHO` (answer one line, go on), `BYE` (answer one line, close), `SOURCE <octets>
-//! <octets a second, 0: no limit>` (send the pattern), `SINK` (read the pattern until the sender has shut down,
-//! answer `<octets> <wrong octets>`), or an HTTP/1 request for any path. Every answer that names somebody is
-//! `<host>/<task> <client address>`.
+//! A request is one line:
+//!
+//! - `WHO`: answer one line.
+//! - `BYE`: answer one line and close.
+//! - `SOURCE <bytes> <bytes per second>`: send the pattern; a rate of 0 is unlimited.
+//! - `SINK`: read the pattern until shutdown, then answer `<bytes> <wrong bytes>`.
+//! - An HTTP/1 request for any path.
+//!
+//! The server identifies itself as `<host>/<task> <client address>`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// The length of the pattern: a prime, so that octets moved by any power of two are seen.
+/// A prime length, so that a shift by any power of two is detected.
 pub const PATTERN: usize = 65_521;
 
-/// The pattern that transfers consist of: octet `o` of a transfer is `pattern()[o % PATTERN]`.
+/// The payload of transfers: byte `o` is `pattern()[o % PATTERN]`.
 pub fn pattern() -> Vec<u8> {
     let mut state = 0x9e37_79b9_u32;
     (0..PATTERN)
@@ -32,9 +37,9 @@ pub fn pattern() -> Vec<u8> {
 pub struct Checker {
     pattern: Vec<u8>,
     at: usize,
-    /// Octets seen.
+    /// Bytes seen.
     pub received: u64,
-    /// Octets that differ from the pattern.
+    /// Bytes that differ from the pattern.
     pub wrong: u64,
 }
 
@@ -50,7 +55,7 @@ impl Default for Checker {
 }
 
 impl Checker {
-    /// Takes the next octets.
+    /// Checks the next bytes.
     pub fn take(&mut self, mut data: &[u8]) {
         self.received += data.len() as u64;
         while !data.is_empty() {
@@ -78,7 +83,7 @@ pub struct Tally {
     pub failed: BTreeMap<String, u64>,
     /// Client addresses as the backends saw them, with counts.
     pub seen_as: BTreeMap<IpAddr, u64>,
-    /// The addresses that the connections had on this side.
+    /// The connections' local addresses.
     pub own: BTreeSet<IpAddr>,
     /// Answers where the backend saw this side's address.
     pub address_kept: u64,
@@ -86,7 +91,7 @@ pub struct Tally {
     pub longest_gap_ms: u64,
     /// Start of the last try that failed, milliseconds since 1970.
     pub last_failure_at: Option<u64>,
-    /// As `last_failure_at`, the first.
+    /// Like `last_failure_at`, for the first failure.
     pub first_failure_at: Option<u64>,
     /// Start of the last try that each backend answered, milliseconds since 1970.
     pub last_answer_at: BTreeMap<String, u64>,
@@ -100,7 +105,7 @@ impl Tally {
         self.answered.values().sum()
     }
 
-    /// Tries that were not.
+    /// Attempts that failed.
     pub fn errors(&self) -> u64 {
         self.failed.values().sum()
     }
@@ -131,11 +136,11 @@ impl std::fmt::Display for Tally {
 /// The result of `lab-tool fetch`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
-    /// Octets that were asked for.
+    /// Bytes requested.
     pub wanted: u64,
-    /// Octets that came.
+    /// Bytes received.
     pub received: u64,
-    /// Octets of these that differ from what was sent.
+    /// Received bytes that differ from the pattern.
     pub wrong: u64,
     /// Longest time without data, milliseconds.
     pub longest_gap_ms: u64,
@@ -146,7 +151,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Octets that did not arrive, or arrived changed.
+    /// Bytes that were missing or corrupt.
     pub fn lost(&self) -> u64 {
         self.wanted.saturating_sub(self.received) + self.wrong
     }
@@ -177,11 +182,10 @@ impl HeldConnections {
 /// The result of `lab-tool load`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
-    /// What was counted, per second (bulk: 10^9 bits).
+    /// `count` per second; Gbit/s for bulk transfers.
     pub per_second: f64,
-    /// Connections, requests or octets in all.
+    /// Total connections, requests or bytes.
     pub count: u64,
-    /// Failures.
     pub failed: u64,
     /// Wall time, milliseconds.
     pub took_ms: u64,

@@ -1,17 +1,13 @@
-//! Waiting for a state of the world that sends no event.
+//! Polls for conditions that send no event.
 
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-/// Time between two looks.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Looks again and again until `look` answers something, at most for `limit`.
-///
-/// # Errors
-///
-/// When the time is over; the message carries the last reason that `look` gave.
+/// Polls `look` until it yields a value. After `limit`, fails with the last reason that it gave.
 pub fn until<T>(
     what: &str,
     limit: Duration,
@@ -31,11 +27,7 @@ pub fn until<T>(
     }
 }
 
-/// As [`until`], for a condition that is true or not. Answers how long it took.
-///
-/// # Errors
-///
-/// When the time is over.
+/// Like [`until`], for a boolean condition. Returns the time taken.
 pub fn eventually(
     what: &str,
     limit: Duration,

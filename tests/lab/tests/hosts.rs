@@ -1,4 +1,4 @@
-//! Hosts come and go, whatever happens to the process that made them. Needs root.
+//! Tests that hosts are created and cleaned up, however their owner ends. Needs root.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::io::{BufRead, BufReader};

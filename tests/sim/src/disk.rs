@@ -1,18 +1,17 @@
-//! A disk that is slow, full, torn, or lies about a sync, when it is told to.
+//! A simulated disk that can be slow or full, tear writes, or fail syncs.
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
 use cluster::log::Disk;
 use serde::{Deserialize, Serialize};
 
-/// What of the unsynced writes is there after the power went.
+/// The unsynced writes that survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Keep {
     /// Everything: the process died, the machine did not.
     All,
-    /// Nothing.
     Nothing,
-    /// The sectors (512 octets) whose bit is set, counted round.
+    /// The 512-byte sectors whose bit is set, modulo 64.
     Sectors(u64),
 }
 
@@ -49,17 +48,16 @@ impl File {
 #[derive(Debug, Default)]
 struct Content {
     files: BTreeMap<String, File>,
-    /// Steps until the power goes: an octet written is one, every call is one more.
+    /// Steps until the power fails. Each written byte and each call is one step.
     left: Option<u64>,
     sync_fails: bool,
     full: bool,
-    /// What a sync takes, µs.
+    /// Duration of a sync, µs.
     cost: u64,
-    /// What was taken since [`SimDisk::take_spent`].
+    /// Time spent in syncs since [`SimDisk::clear_spent`], µs.
     spent: u64,
 }
 
-/// A handle of a disk.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SimDisk(Rc<RefCell<Content>>);
 
@@ -83,22 +81,21 @@ impl SimDisk {
         self.0.borrow_mut().full = full;
     }
 
-    /// What a sync takes, µs.
+    /// Sets the duration of a sync, µs.
     pub(crate) fn set_cost(&self, cost: u64) {
         self.0.borrow_mut().cost = cost;
     }
 
-    /// What the syncs took until now, µs.
+    /// Time spent in syncs so far, µs.
     pub(crate) fn spent(&self) -> u64 {
         self.0.borrow().spent
     }
 
-    /// Forgets what the syncs took.
     pub(crate) fn clear_spent(&self) {
         self.0.borrow_mut().spent = 0;
     }
 
-    /// The power went and came back.
+    /// Simulates a power loss.
     pub(crate) fn crash(&self, keep: Keep) {
         let mut c = self.0.borrow_mut();
         for file in c.files.values_mut() {
@@ -107,7 +104,7 @@ impl SimDisk {
         (c.left, c.sync_fails) = (None, false);
     }
 
-    /// Another disk is in the machine.
+    /// Simulates a replaced disk.
     pub(crate) fn wipe(&self) {
         let mut c = self.0.borrow_mut();
         c.files.clear();
@@ -153,7 +150,7 @@ impl Disk for SimDisk {
         durable.resize(len as usize, 0);
         let pending = Vec::new();
         c.files.insert(name.into(), File { durable, pending });
-        // The power may go after it is there and before it is told.
+        // The power may fail after the change is durable but before the call returns.
         self.power(&mut c, 1).map_err(|_| gone())
     }
 

@@ -1,4 +1,4 @@
-//! What happens next.
+//! The events and messages of the simulation.
 
 use std::{cmp::Ordering, rc::Rc};
 
@@ -11,23 +11,20 @@ use cluster::{
 };
 use model::{NodeId, intent::IntentDelta};
 
-/// What a client sends.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientRequest {
-    /// A command.
     Propose(Box<Command>),
     /// A read of a register.
     Read(u8),
-    /// Under which id in Raft a node is now.
+    /// Asks for a node's current Raft id.
     Raft(NodeId),
 }
 
-/// What a client is told.
 #[derive(Debug, Clone)]
 pub(crate) enum ClientReply {
-    /// What became of its command.
+    /// The command's outcome.
     Done(RequestOutcome),
-    /// What it read, and where in the log.
+    /// The value read and its log index.
     Read(u64, u64),
     /// Why there is no answer.
     Not(RequestError),
@@ -43,7 +40,7 @@ pub(crate) struct StreamEnd {
     pub state: Comparison,
 }
 
-/// What agents send each other.
+/// A message between agents.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
     /// SWIM or rows, unsealed.
@@ -58,20 +55,19 @@ pub(crate) enum Packet {
     },
     /// Has the intent changed since this revision?
     Pull(u64),
-    /// It has.
+    /// The reply to `Pull`.
     View(Box<IntentDelta>),
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// The script's next act.
     Act(usize),
-    /// A manager's thread goes round.
+    /// A manager runs one iteration.
     Run { host: usize, boot: u32 },
     /// A message of Raft comes.
     Raft { to: usize, message: Box<Message> },
-    /// What became of a snapshot.
+    /// The outcome of sending a snapshot.
     Sent {
         host: usize,
         boot: u32,
@@ -85,7 +81,7 @@ pub(crate) enum Event {
         request: u128,
         ask: ClientRequest,
     },
-    /// Its answer comes.
+    /// A reply reaches a client.
     Told {
         client: usize,
         request: u128,
@@ -95,20 +91,18 @@ pub(crate) enum Event {
     Try { client: usize, request: u128, turn: u32 },
     /// A host is switched on.
     Boot { host: usize, boot: u32 },
-    /// An agent goes round.
+    /// An agent runs one round.
     Agent { host: usize, boot: u32 },
     /// An agent's packet comes.
     Packet { from: usize, to: usize, packet: Packet },
 }
 
-/// An event and its time; those of one time in the order in which they were planned.
+/// A scheduled event. Events with the same time run in the order of scheduling.
 #[derive(Debug)]
 pub(crate) struct Planned {
     /// µs.
     pub at: u64,
-    /// Order.
     pub seq: u64,
-    /// What.
     pub event: Event,
 }
 
@@ -127,7 +121,7 @@ impl PartialOrd for Planned {
 }
 
 impl Ord for Planned {
-    /// The earliest is the greatest: for a heap.
+    /// Reversed, so that a max-heap yields the earliest event.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.seq).cmp(&(self.at, self.seq))
     }

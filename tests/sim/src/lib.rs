@@ -1,6 +1,6 @@
-//! A cluster in one thread: `cluster`'s cores, driven by a script under a virtual clock, a seeded network and simulated
-//! disks, with the invariants of FAULTS.md checked after each step. A seed makes a script, a script makes a run, and the
-//! same script makes the same run everywhere.
+//! A deterministic simulator that runs a whole cluster's cores in one thread, with a virtual clock, network and disks.
+//! It checks the invariants of docs/design/testing.md after each step. A seed generates a script, and a script gives
+//! the same run everywhere.
 
 mod disk;
 mod event;

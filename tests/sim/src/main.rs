@@ -25,19 +25,19 @@ struct Cli {
     /// Seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
-    /// Stop after so many minutes; the seeds that must be run in any case are those of --at-least.
+    /// Stop after this many minutes, but not before --at-least seeds have run.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Seeds to run although the time is over.
+    /// Minimum number of seeds, even past the time limit.
     #[arg(long, default_value_t = 0)]
     at_least: u64,
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// This seed alone, and say what happens.
+    /// Run only this seed and print its events.
     #[arg(long, conflicts_with = "from")]
     seed: Option<u64>,
-    /// Runs a script that an earlier run printed, and says what happens.
+    /// Run a script that an earlier run printed, and print its events.
     #[arg(long)]
     replay: Option<PathBuf>,
     /// Plants a fault by its name (needs the feature `mutants`).
@@ -179,7 +179,7 @@ fn many(cli: &Cli, threads: usize, planted: Option<cluster::fault_injection::Mut
     Ok(false)
 }
 
-/// Says how a seed fails, as shortly as can be.
+/// Shrinks and prints the script of a failing seed.
 fn fail(seed: u64, planted: Option<cluster::fault_injection::Mutant>) -> anyhow::Result<()> {
     cluster::fault_injection::plant(planted);
     let script = Script::generate(seed);

@@ -23,7 +23,7 @@ fn compiled() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Looks for the first seed that finds each; at most so many seeds.
+/// Finds the first seed that detects each mutant, trying at most `seeds`.
 pub(crate) fn show(seeds: u64, threads: usize) -> anyhow::Result<bool> {
     compiled()?;
     let next = AtomicUsize::new(0);

@@ -1,4 +1,4 @@
-//! The network between hosts: who hears whom, and how well.
+//! The simulated network: reachability, loss and delay.
 
 use crate::{
     rng::Rng,
@@ -7,16 +7,14 @@ use crate::{
 
 const N: usize = MAX_HOSTS as usize;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Net {
     cut: [[bool; N]; N],
-    /// How it is.
     pub weather: Weather,
 }
 
 impl Net {
-    /// All hear all.
+    /// A fully connected network.
     pub(crate) fn new(weather: Weather) -> Net {
         Net {
             cut: [[false; N]; N],
@@ -24,12 +22,12 @@ impl Net {
         }
     }
 
-    /// All hear all again.
+    /// Restores all links.
     pub(crate) fn heal(&mut self) {
         self.cut = [[false; N]; N];
     }
 
-    /// Keeps only ways that `open` allows.
+    /// Cuts the links for which `open` is false.
     pub(crate) fn keep(&mut self, open: impl Fn(usize, usize) -> bool) {
         for (from, row) in self.cut.iter_mut().enumerate() {
             for (to, cut) in row.iter_mut().enumerate() {
@@ -38,12 +36,12 @@ impl Net {
         }
     }
 
-    /// Whether there is a way.
+    /// Whether `from` can reach `to`.
     pub(crate) fn open(&self, from: usize, to: usize) -> bool {
         !self.cut[from][to]
     }
 
-    /// How long a way takes now, µs.
+    /// A random one-way delay, µs.
     pub(crate) fn way(&self, rng: &mut Rng) -> u64 {
         let w = &self.weather;
         // Most are near the shortest.
@@ -67,7 +65,7 @@ impl Net {
         [Some(first), twice.then(|| self.way(rng) * 3)]
     }
 
-    /// When a message over a stream arrives: a loss is made good after a while, a cut way is not.
+    /// The delay of a stream message, µs. Loss only adds delay; a cut link gives `None`.
     pub(crate) fn stream(&self, rng: &mut Rng, from: usize, to: usize) -> Option<u64> {
         let late = match rng.chance(self.weather.loss) {
             true => 200_000,

@@ -1,4 +1,4 @@
-//! What must be true, whatever happens: a reference of the log, and the invariants of FAULTS.md against it.
+//! The oracle: a reference copy of the log, and the invariants of docs/design/testing.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,19 +17,16 @@ use model::{
 
 use crate::rng::mix;
 
-/// Something that must not be: the number of the invariant (FAULTS.md), and what was seen.
+/// A broken invariant, numbered as in docs/design/testing.md.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// Number; 0: the simulator's own expectation.
     pub invariant: u8,
-    /// What was seen.
     pub what: String,
 }
 
-/// A check.
 pub(crate) type Check = Result<(), Violation>;
 
-/// A violation.
 pub(crate) fn broken<T>(invariant: u8, what: impl Into<String>) -> Result<T, Violation> {
     Err(Violation {
         invariant,
@@ -37,7 +34,7 @@ pub(crate) fn broken<T>(invariant: u8, what: impl Into<String>) -> Result<T, Vio
     })
 }
 
-/// FNV-1a, eight octets at a time.
+/// FNV-1a, eight bytes at a time.
 pub(crate) fn hash(bytes: &[u8]) -> u64 {
     let mut h = 0xcbf2_9ce4_8422_2325u64 ^ bytes.len() as u64;
     let mut chunks = bytes.chunks_exact(8);
@@ -63,24 +60,21 @@ fn entry_hash(e: &Entry) -> u64 {
     mix(mix(e.term).wrapping_add(e.index)) ^ body
 }
 
-/// A digest of a state.
 pub(crate) fn digest(state: &State) -> u64 {
     state.encode().map_or(0, |bytes| hash(&bytes))
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Oracle {
-    /// The state after all that is committed, as one more manager would have it. A fault that all have alike is found by
-    /// what must be true of it.
+    /// The reference state after all committed entries. Its invariants catch bugs that all managers share.
     pub state: State,
     entries: Vec<u64>,
     digests: Vec<u64>,
     intents: BTreeMap<u64, Arc<Intent>>,
-    /// What became of each request: where it took effect, and its answer.
+    /// The log index and outcome of each request.
     requests: BTreeMap<u128, (u64, RequestOutcome)>,
     registers: BTreeMap<u8, Vec<(u64, u64)>>,
-    /// Highest place in the log that anybody was told of.
+    /// The highest log index that any client has seen.
     pub floor: u64,
     leaders: BTreeMap<u64, u64>,
     votes: BTreeMap<(u64, u64), u64>,
@@ -110,7 +104,7 @@ impl Oracle {
         self.digests.get(usize::try_from(index).ok()?.checked_sub(1)?).copied()
     }
 
-    /// A manager holds this entry for committed.
+    /// Checks an entry that a manager considers committed.
     pub(crate) fn commits(&mut self, who: u64, e: &Entry) -> Check {
         let h = entry_hash(e);
         let at = usize::try_from(e.index.saturating_sub(1)).unwrap_or(usize::MAX);
@@ -184,7 +178,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A manager's state is not the reference's.
+    /// Checks a manager's state against the reference.
     pub(crate) fn applied(&self, who: u64, state: &State) -> Check {
         match self.digest_at(state.applied()) {
             Some(d) if d == digest(state) => Ok(()),
@@ -197,7 +191,7 @@ impl Oracle {
                 ),
             ),
             Some(_) => {
-                // With a planted fault the state is wrong everywhere alike: say what is wrong with it.
+                // A planted fault corrupts all managers alike, so check the state itself.
                 check_intent(&state.intent())?;
                 broken(
                     2,
@@ -210,7 +204,7 @@ impl Oracle {
         }
     }
 
-    /// A client was told that its request was carried out.
+    /// Checks a request that was acknowledged to a client.
     pub(crate) fn acknowledged(&mut self, request: u128, outcome: &RequestOutcome, floor: u64) -> Check {
         let Some((index, first)) = self.requests.get(&request) else {
             return broken(4, format!("request {request:x} was acknowledged and is not committed"));
@@ -221,7 +215,7 @@ impl Oracle {
                 format!("request {request:x} was answered {outcome:?}, and {first:?} before"),
             );
         }
-        // A retry may be answered long after its effect: what counts is that it was not carried out before it was asked.
+        // A retry may be answered long after its effect. The effect only must not precede the request.
         if *index <= floor {
             return broken(
                 5,
@@ -253,7 +247,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A manager leads.
+    /// Checks that a term has only one leader.
     pub(crate) fn leads(&mut self, term: u64, who: u64) -> Check {
         match *self.leaders.entry(term).or_insert(who) {
             known if known == who => Ok(()),
@@ -261,7 +255,7 @@ impl Oracle {
         }
     }
 
-    /// A manager says something.
+    /// Checks a message that a manager sends.
     pub(crate) fn says(&mut self, m: &Message) -> Check {
         let (voter, candidate) = match m.kind {
             MessageKind::Vote => (m.from, m.from),
@@ -398,7 +392,7 @@ impl Oracle {
     }
 }
 
-/// What is true in every intent by itself.
+/// Checks the invariants of a single intent.
 pub(crate) fn check_intent(i: &Intent) -> Check {
     let mut vnis = BTreeSet::new();
     for (name, n) in &i.networks {
@@ -500,7 +494,7 @@ fn moved(old: &Intent, new: &Arc<Intent>) -> Check {
     Ok(())
 }
 
-/// What a request gave out, if it was carried out.
+/// The result of a request, if it was applied.
 pub(crate) fn gave(outcome: &RequestOutcome) -> Option<&Applied> {
     outcome.as_ref().ok().map(|o| &o.1)
 }
@@ -511,7 +505,7 @@ impl Oracle {
         self.leaders.len()
     }
 
-    /// Blocks of a network that rest at most.
+    /// Upper bound on a network's quarantined blocks.
     pub(crate) fn resting_blocks(&self, vni: Vni) -> usize {
         self.blocks_free.keys().filter(|(v, _)| *v == vni).count()
     }

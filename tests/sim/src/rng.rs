@@ -1,4 +1,4 @@
-//! Choices that a seed decides.
+//! A seeded random number generator.
 
 /// SplitMix64 (Steele, Lea, Flood 2014): small, fast, and the same in every version of every library.
 #[derive(Debug, Clone)]
@@ -17,13 +17,12 @@ impl Rng {
         Rng(mix(seed ^ mix(stream.wrapping_add(0x9e37_79b9_7f4a_7c15))))
     }
 
-    /// Any number.
     pub(crate) fn word(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
-    /// One below `n`, which is at least 1.
+    /// A number in `0..n`; `n` must be at least 1.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.word()) * u128::from(n)) >> 64) as u64
     }
@@ -38,7 +37,6 @@ impl Rng {
         self.below(1000) < permille
     }
 
-    /// One of these.
     pub(crate) fn pick<'a, T>(&mut self, all: &'a [T]) -> Option<&'a T> {
         match all.len() {
             0 => None,

@@ -1,4 +1,4 @@
-//! What happens to a cluster: made from a seed, kept as text, cut shorter while it still fails.
+//! Scripts of requests and faults: generated from a seed, printed as text, and parsed back.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,18 +9,16 @@ pub(crate) const MAX_HOSTS: u8 = 7;
 /// Clients that ask for changes and reads.
 pub(crate) const CLIENTS: u8 = 4;
 
-/// What a run is made of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     /// Decides all that the acts do not: delays, losses, jitter.
     pub seed: u64,
-    /// The cluster.
     pub shape: Shape,
-    /// When (ms) what happens.
+    /// The acts with their times in ms.
     pub acts: Vec<(u64, Act)>,
 }
 
-/// The cluster, and its usual weather.
+/// The cluster's size and settings, and its initial network conditions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     /// Hosts that are managers.
@@ -29,99 +27,175 @@ pub struct Shape {
     pub workers: u8,
     /// Whether there are agents: gossip, rows, endpoints. Without them a run is all about Raft.
     pub agents: bool,
-    /// The weather.
     pub weather: Weather,
     /// Entries from snapshot to snapshot.
     pub entries: u64,
-    /// Entries kept behind one.
+    /// Entries retained after a snapshot.
     pub retain: u64,
-    /// What a sync takes, µs.
+    /// Duration of a sync, µs.
     pub sync_us: u64,
-    /// Octets that wait for one peer at most.
+    /// Most bytes queued for one peer.
     pub queue: usize,
 }
 
-/// How the network is.
+/// Network conditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weather {
     /// Messages lost, of a thousand.
     pub loss: u64,
     /// Messages that come twice, of a thousand.
     pub twice: u64,
-    /// Shortest way, µs.
+    /// Minimum delay, µs.
     pub near_us: u64,
-    /// Longest way, µs: what lies between makes messages overtake each other.
+    /// Maximum delay, µs. The spread reorders messages.
     pub far_us: u64,
 }
 
-/// Something that happens. Hosts are counted from 0.
+/// A scripted request or fault. Hosts are numbered from 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Act {
     /// A client wants something.
-    Want { client: u8, want: Want, twice: bool },
+    Want {
+        client: u8,
+        want: Want,
+        twice: bool,
+    },
     /// The power of a host goes, and comes back.
-    Crash { host: u8, keep: Keep, back_ms: u64 },
-    /// That of the leader.
-    KillLeader { keep: Keep, back_ms: u64 },
-    /// That of the next manager that gives its vote to another, when it has.
-    KillVoter { keep: Keep, back_ms: u64 },
-    /// That of all.
-    PowerCut { keep: Keep, back_ms: u64 },
-    /// That of a host, within a write.
-    Tear { host: u8, steps: u64, keep: Keep },
+    Crash {
+        host: u8,
+        keep: Keep,
+        back_ms: u64,
+    },
+    /// The leader crashes.
+    KillLeader {
+        keep: Keep,
+        back_ms: u64,
+    },
+    /// The next manager to vote for another crashes right after voting.
+    KillVoter {
+        keep: Keep,
+        back_ms: u64,
+    },
+    /// All hosts crash.
+    PowerCut {
+        keep: Keep,
+        back_ms: u64,
+    },
+    /// A host crashes during a write.
+    Tear {
+        host: u8,
+        steps: u64,
+        keep: Keep,
+    },
     /// Syncs fail from now on: the daemon exits.
-    SyncFails { host: u8, keep: Keep },
+    SyncFails {
+        host: u8,
+        keep: Keep,
+    },
     /// Syncs take so long, µs.
-    Slow { host: u8, us: u64 },
+    Slow {
+        host: u8,
+        us: u64,
+    },
     /// There is no room on the disk.
-    Full { host: u8, full: bool },
+    Full {
+        host: u8,
+        full: bool,
+    },
     /// A new disk, the same identity.
-    Wipe { host: u8, back_ms: u64 },
+    Wipe {
+        host: u8,
+        back_ms: u64,
+    },
     /// The daemon stands still.
-    Stop { host: u8, ms: u64 },
+    Stop {
+        host: u8,
+        ms: u64,
+    },
     /// A host reports that its runner has stopped, or runs again.
-    Runner { host: u8, runs: bool },
+    Runner {
+        host: u8,
+        runs: bool,
+    },
     /// A clock leaps: the host was suspended.
-    Leap { host: u8, secs: u64 },
-    /// Nothing goes from one to the other.
-    Cut { from: u8, to: u8 },
+    Leap {
+        host: u8,
+        secs: u64,
+    },
+    /// Cuts one direction of a link.
+    Cut {
+        from: u8,
+        to: u8,
+    },
     /// Nothing goes to or from a host.
-    Isolate { host: u8 },
+    Isolate {
+        host: u8,
+    },
     /// Hosts whose bit is set, and the others, do not hear each other.
-    Split { mask: u8 },
+    Split {
+        mask: u8,
+    },
     /// Each hears its neighbours alone.
-    Chain { first: u8 },
-    /// All hear all.
+    Chain {
+        first: u8,
+    },
+    /// Restores all links.
     Heal,
-    /// The weather changes.
     Weather(Weather),
     /// A worker becomes manager.
-    Promote { host: u8 },
+    Promote {
+        host: u8,
+    },
     /// A manager becomes worker.
-    Demote { host: u8 },
+    Demote {
+        host: u8,
+    },
     /// A node is removed for good.
-    Remove { host: u8 },
+    Remove {
+        host: u8,
+    },
     /// Leadership is handed over.
-    Transfer { host: u8 },
+    Transfer {
+        host: u8,
+    },
     /// A manager makes a snapshot.
-    Snapshot { host: u8 },
-    /// A host tells rows of another one that it made up.
-    Forge { host: u8, owner: u8 },
+    Snapshot {
+        host: u8,
+    },
+    /// A host gossips forged rows of another node.
+    Forge {
+        host: u8,
+        owner: u8,
+    },
     /// An old packet of rows comes again.
-    Replay { host: u8, packet: u16 },
+    Replay {
+        host: u8,
+        packet: u16,
+    },
 }
 
-/// What clients want.
+/// A client's request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Want {
     /// Writes a register.
-    Write { register: u8 },
-    /// Reads one.
-    Read { register: u8 },
+    Write {
+        register: u8,
+    },
+    /// Reads a register.
+    Read {
+        register: u8,
+    },
     /// Creates a service.
-    Create { service: u8, network: u8, replicas: u32 },
+    Create {
+        service: u8,
+        network: u8,
+        replicas: u32,
+    },
     /// Changes its replicas.
-    Scale { service: u8, replicas: u32 },
+    Scale {
+        service: u8,
+        replicas: u32,
+    },
     /// Changes its command; start-first or stop-first, so many at a time.
     Update {
         service: u8,
@@ -129,34 +203,58 @@ pub enum Want {
         parallelism: u32,
         first: bool,
     },
-    /// Goes back to what was.
-    Rollback { service: u8 },
-    /// Publishes a port.
-    Publish { service: u8, port: u16 },
-    /// Removes it.
-    RemoveService { service: u8 },
+    Rollback {
+        service: u8,
+    },
+    Publish {
+        service: u8,
+        port: u16,
+    },
+    RemoveService {
+        service: u8,
+    },
     /// Creates a network.
-    Network { network: u8 },
-    /// Removes it.
-    RemoveNetwork { network: u8 },
+    Network {
+        network: u8,
+    },
+    RemoveNetwork {
+        network: u8,
+    },
     /// Sets a node's availability: 0 active, 1 pause, 2 drain.
-    Availability { host: u8, to: u8 },
+    Availability {
+        host: u8,
+        to: u8,
+    },
     /// Starts a rotation of the CA.
     RotateCa,
     /// Sets the time between two rotations of the gossip keys.
-    GossipKeyPeriod { secs: u64 },
+    GossipKeyPeriod {
+        secs: u64,
+    },
     /// A block for a node.
-    Block { host: u8, network: u8 },
+    Block {
+        host: u8,
+        network: u8,
+    },
     /// Changes a setting.
-    Setting { hours: u64 },
-    /// Changes the workers' token if nobody changed a secret meanwhile; what was seen may be old.
-    Swap { old: bool },
-    /// A stranger joins with a token that is none.
+    Setting {
+        hours: u64,
+    },
+    /// Compare-and-swap of the workers' token. `old` uses a stale expected value.
+    Swap {
+        old: bool,
+    },
+    /// A stranger joins with an invalid token.
     Stranger,
     /// Removes a node that is a manager: refused.
-    Remove { host: u8 },
+    Remove {
+        host: u8,
+    },
     /// Gives a node's highest block back.
-    Release { host: u8, network: u8 },
+    Release {
+        host: u8,
+        network: u8,
+    },
 }
 
 impl Script {
@@ -190,7 +288,7 @@ impl Script {
         let mut acts = Vec::new();
         let length = rng.range(4_000, 9_000);
         let begin = 400 + 350 * u64::from(hosts);
-        // Wants: a dense stream, in bursts.
+        // Requests come densely, in bursts.
         let mut at = begin;
         while at < begin + length {
             let burst = rng.range(1, 6);
@@ -217,7 +315,7 @@ impl Script {
         Script { seed, shape, acts }
     }
 
-    /// As text: the head, then an act a line.
+    /// Formats the script: a header, then one act per line.
     pub fn print(&self) -> anyhow::Result<String> {
         let mut out = format!("# netd simulation, seed {}\n", self.seed);
         out.push_str(&serde_json::to_string(&(self.seed, &self.shape))?);

@@ -46,7 +46,7 @@ pub fn shrink(script: &Script, violation: &Violation, prepare: impl Fn()) -> Scr
             break;
         }
     }
-    // Nicer weather and fewer hosts tell more.
+    // A better network and fewer hosts make the failure easier to read.
     for simpler in simplifications(&best) {
         if fails(&simpler) {
             best = simpler;

@@ -1,4 +1,4 @@
-//! The whole: hosts, clients, network and time, driven by a script.
+//! The simulation's main loop and state: hosts, clients, network and time.
 
 mod acts;
 mod agent;
@@ -40,25 +40,23 @@ use crate::{
     script::Script,
 };
 
-/// After the last act all is healed, and so long (µs) may pass until everybody agrees.
+/// Time allowed for convergence after the last act, when all faults are healed, µs.
 const CALM: u64 = 20_000_000;
-/// Between two looks whether everybody does.
+/// Interval between convergence checks, µs.
 const LOOK: u64 = 250_000;
 /// Old packets of rows that may come again.
 const MAX_OLD: usize = 512;
 
-/// What a run came to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// What was broken, and when (µs).
+    /// The violation and its time in µs.
     pub violation: Option<(u64, Violation)>,
     /// Hash of all that happened.
     pub trace: u64,
-    /// Events.
     pub events: u64,
-    /// Changes that clients were told of.
+    /// Writes acknowledged to clients.
     pub acknowledged: u64,
-    /// Reads that they got.
+    /// Completed reads.
     pub reads: u64,
     /// Entries of the log.
     pub committed: u64,
@@ -74,7 +72,6 @@ pub struct Report {
     pub time: u64,
 }
 
-/// See the module.
 pub(crate) struct World {
     pub(crate) script: Script,
     pub(crate) now: u64,
@@ -85,12 +82,12 @@ pub(crate) struct World {
     pub(crate) hosts: Vec<SimHost>,
     pub(crate) clients: Vec<Client>,
     pub(crate) oracle: Oracle,
-    /// Where ids in Raft live.
+    /// The host of each Raft id.
     pub(crate) homes: BTreeMap<u64, usize>,
     /// Nodes that the administrator wants demoted.
     pub(crate) demoting: BTreeSet<NodeId>,
     pub(crate) removing: BTreeSet<NodeId>,
-    /// Who uses an address.
+    /// The host that uses each address.
     pub(crate) addresses: BTreeMap<(Vni, u32), usize>,
     /// Hashes of the rows that each node signed.
     pub(crate) signed: BTreeMap<NodeId, BTreeSet<u64>>,
@@ -106,11 +103,11 @@ pub(crate) struct World {
     pub(crate) trace: u64,
     pub(crate) events: u64,
     pub(crate) told: bool,
-    /// What happens to the next manager that gives its vote away.
+    /// The pending crash for the next manager that votes for another.
     pub(crate) voter: Option<(Keep, u64)>,
 }
 
-/// Runs a script; `told`: and says on stderr what happens.
+/// Runs a script. With `told`, prints its events to stderr.
 pub fn run(script: &Script, told: bool) -> Report {
     let mut world = World::new(script.clone());
     world.told = told;
@@ -190,13 +187,13 @@ impl World {
         Ipv4Net::new_assert([10, 40 + n, 0, 0].into(), 24)
     }
 
-    /// An id for a request that nobody had.
+    /// A fresh request id.
     pub(crate) fn new_request(&mut self) -> u128 {
         self.requests += 1;
         u128::from(self.requests) << 32 | u128::from(self.requests)
     }
 
-    /// Something happens so many µs from now.
+    /// Schedules an event `after` µs from now.
     pub(crate) fn plan(&mut self, after: u64, event: Event) {
         self.seq += 1;
         self.queue.push(Planned {
@@ -206,12 +203,10 @@ impl World {
         });
     }
 
-    /// The host of a node.
     pub(crate) fn host_of(&self, node: NodeId) -> Option<usize> {
         self.hosts.iter().position(|h| h.node == Some(node))
     }
 
-    /// A packet goes out.
     pub(crate) fn packet(&mut self, from: usize, to: usize, packet: Packet) {
         let datagram = matches!(packet, Packet::Datagram(_));
         if matches!(&packet, Packet::Datagram(plain) if plain.starts_with(&[ROWS_TAG])) && self.old.len() < MAX_OLD {
@@ -393,7 +388,7 @@ impl World {
         leaders.max().map(|l| l.1)
     }
 
-    /// No more faults.
+    /// Heals all faults.
     fn calm(&mut self) {
         self.quiet = true;
         self.voter = None;
@@ -412,7 +407,7 @@ impl World {
             h.keep = None;
             h.no_runner = false;
             if h.up {
-                // A disk that was to fail gets a whole one's habits.
+                // Cancel pending disk faults.
                 h.disk.crash(Keep::All);
                 self.wake(host, self.now);
             }

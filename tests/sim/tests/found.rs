@@ -1,4 +1,4 @@
-//! Scripts of runs that were wrong once, in the cores or in what is asked of them.
+//! Replays saved scripts that once failed.
 
 use sim::{Script, run};
 

@@ -1,8 +1,8 @@
-//! How soon a slot's placement reaches its node: three real managers, a hundred nodes with streams of their own in one
-//! process (`netd/examples/joiners.rs`), and a service that is scaled so that each of them gets a slot more.
+//! Measures how soon a placement reaches its node. Three real managers stream to a hundred nodes in one process
+//! (`netd/examples/joiners.rs`). Each scaling step gives every node one more slot.
 //!
-//! The clock starts before `netctl` is run and stops when the node's view holds the slot: the command, the leader's log
-//! with its fsync and quorum, and the stream lie in between.
+//! The time runs from starting `netctl` until the node's view has the slot. It includes the command, fsync, quorum and
+//! the stream.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ const AGENTS: usize = 100;
 const STEPS: usize = 10;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A node heard of slots of its own.
+/// A node's report that it received its slots.
 #[derive(Deserialize)]
 struct Heard {
     new_slots: usize,
@@ -95,7 +95,7 @@ fn round(programs: &Path) -> anyhow::Result<Vec<f64>> {
     Ok(seen)
 }
 
-/// What they have told so far, in order.
+/// The nodes' reports so far, in order.
 fn heard(agents: &Process) -> anyhow::Result<Vec<Heard>> {
     agents
         .output()

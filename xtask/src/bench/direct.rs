@@ -13,7 +13,7 @@ use tests::all_answered;
 const SERVER: &str = "10.99.0.2";
 const PORT: &str = "80";
 
-/// Makes the lab; answers it with the address that the client asks.
+/// Returns the lab and the address that the client connects to.
 pub(super) fn lab(name: &str, programs: &Path) -> anyhow::Result<(Lab, String)> {
     let lab = Lab::new(name, Options::new(2, 1, programs))?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
@@ -38,7 +38,7 @@ pub(super) fn lab(name: &str, programs: &Path) -> anyhow::Result<(Lab, String)> 
         "ip link set br0 up",
         "ip link add veth0 type veth peer name eth0 netns backend",
         "ip link set veth0 master br0 up",
-        // The same room for the inner packet on the whole path (RFC 7348: 50 octets of overhead on IPv4).
+        // The same inner MTU on the whole path (RFC 7348: 50 bytes of overhead on IPv4).
         "ip -n backend link set eth0 mtu 1450 up",
         "ip -n backend addr add 10.99.0.2/24 dev eth0",
         "ip -n backend route add default via 10.99.0.1",

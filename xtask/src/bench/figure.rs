@@ -1,4 +1,4 @@
-//! What a bench reports.
+//! Benchmark results and their statistics.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,6 @@ type Text = Cow<'static, str>;
 pub(super) struct Figure {
     pub(super) bench: Text,
     pub(super) metric: Text,
-    /// Who netd is compared with.
     pub(super) contender: Option<Text>,
     /// How many times better netd is: the median over the rounds.
     pub(super) ratio: Option<f64>,
@@ -70,7 +69,7 @@ impl Figure {
         Some(figure)
     }
 
-    /// A figure of netd's own: the median, and between which values it lay.
+    /// A figure without a contender: median and range.
     pub(super) fn own(bench: &'static str, metric: impl Into<Text>, unit: &str, values: &[f64]) -> Figure {
         Figure {
             bench: bench.into(),

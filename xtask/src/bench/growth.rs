@@ -1,5 +1,5 @@
-//! What one more service costs among a hundred, and among four thousand: until every node has it, and in CPU time of the
-//! leader, another manager and a worker.
+//! Measures the cost of one more service among 100 and among 4,000. Reports the time until every node has it, and CPU
+//! time on the leader, a follower and a worker.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,17 +16,17 @@ use super::process::cpu_seconds;
 use super::socket::Socket;
 use crate::ui;
 
-/// How many services there are, and how the rows are called.
+/// Service counts and their labels.
 const AT: [(u32, &str); 2] = [(100, "100"), (4000, "4k")];
-/// All services are on one network; a sixteenth of its addresses are those of services.
+/// All services share one network; a sixteenth of its addresses are VIPs.
 const SUBNET: &str = "10.192.0.0/14";
 /// The first published port. Each service has one.
 const PORT: u32 = 10_000;
-/// Requests at a time while services are made that are not measured.
+/// Concurrent requests while creating the unmeasured services.
 const WRITERS: u32 = 16;
 /// Longest wait until every node has one more.
 const LIMIT: Duration = Duration::from_secs(20);
-/// Between two questions whether they do.
+/// Poll interval.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Measures on four nodes, three of them managers.
@@ -116,15 +116,15 @@ async fn fill(host: &Host, which: std::ops::Range<u32>) -> anyhow::Result<()> {
     let last: Vec<u64> = writers.join_all().await.into_iter().collect::<anyhow::Result<_>>()?;
     let mut socket = Socket::connect(host).await?;
     everywhere(&mut socket, last.into_iter().max().context("no writer")?).await?;
-    // What is put off under many changes is done before anything is measured.
+    // Let deferred work finish before measuring.
     tokio::time::sleep(Duration::from_secs(6)).await;
     Ok(())
 }
 
 struct Cost {
-    /// Until every node has it, each.
+    /// For each service, the time until every node has it.
     ms: Vec<f64>,
-    /// Of each daemon, seconds, all.
+    /// Total CPU seconds of each daemon.
     cpu: Vec<f64>,
 }
 

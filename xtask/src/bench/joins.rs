@@ -1,9 +1,8 @@
-//! `cargo xtask bench joins`: a thousand nodes join three managers at once, and keep their streams.
+//! `cargo xtask bench joins`: a thousand nodes join three managers at once and keep their streams open.
 //!
-//! The managers are real daemons on hosts of a lab, a new cluster each round. A thousand more would not fit on one machine:
-//! the nodes are one process (`netd/examples/joiners.rs`) on a host of its own, each with its key, certificate and
-//! connections, in the very code that a daemon joins and follows the intent by. All come to the leader, which is the
-//! hardest case for it.
+//! The managers are real daemons, in a new cluster each round. To fit on one machine, the nodes share one process
+//! (`netd/examples/joiners.rs`). Each has its own key, certificate and connections, and runs the daemon's code. All
+//! connect to the leader, which is its worst case.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,16 +19,16 @@ use super::raft::Disk;
 use super::raft::netd::Managers;
 use crate::ui;
 
-/// The program that the nodes are.
+/// The program that simulates the nodes.
 pub(super) const LOAD: &str = "joiners";
-/// All have come by then, or it has failed.
+/// Timeout for all joins.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The busiest second of a manager is looked for this often.
+/// Sampling interval of a manager's CPU time.
 const LOOK: Duration = Duration::from_millis(100);
-/// Looks in a second.
+/// Samples per second.
 const WINDOW: usize = 10;
 
-/// What the nodes tell.
+/// The nodes' report.
 #[derive(Debug, Deserialize)]
 struct JoinEvent {
     joined_s: f64,
@@ -42,7 +41,6 @@ struct JoinEvent {
     cpu_s: f64,
 }
 
-/// A round.
 struct Round {
     told: JoinEvent,
     /// CPU seconds of the leader, from the start until all knew of all.
@@ -171,7 +169,7 @@ fn one(programs: &Path, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
     })
 }
 
-/// Cores that a process takes in its busiest second until it is over; in all of it, if that is shorter.
+/// The cores that a process uses in its busiest second until `over` is set, or in the whole run if that is shorter.
 fn busiest_second(pid: u32, over: &AtomicBool) -> f64 {
     let begun = Instant::now();
     let mut seen = Vec::new();

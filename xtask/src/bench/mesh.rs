@@ -22,7 +22,7 @@ pub(super) const METRICS: [(&str, &str, &str); 3] = [
 /// One of those that are measured in turns.
 pub(super) struct Side {
     pub(super) lab: Lab,
-    /// What the client asks.
+    /// The address that the client connects to.
     pub(super) target: String,
 }
 
@@ -41,12 +41,12 @@ pub(super) fn run(programs: &Path, effort: Effort, baseline: bool) -> anyhow::Re
     let mut figures = Vec::new();
     for (metric, load, unit) in METRICS {
         let rounds = ui::during(metric, || {
-            // Once each, thrown away: caches, neighbours and the CPU's clock are warm for both.
+            // Warm up caches, neighbours and the CPU's clock for both sides.
             measure(&own, load, 0.3)?;
             measure(&direct, load, 0.3)?;
             let mut rounds = Vec::new();
             for round in 0..effort.rounds {
-                // Who comes first changes, so that a drift of the machine favours nobody.
+                // Alternate the order, so that drift favours neither side.
                 let pair = if round % 2 == 0 {
                     let own = measure(&own, load, effort.seconds)?;
                     (own, measure(&direct, load, effort.seconds)?)

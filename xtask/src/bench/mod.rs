@@ -52,7 +52,7 @@ pub(crate) struct Args {
     /// One JSON object a line on standard output.
     #[arg(long)]
     json: bool,
-    /// mesh: measure the hand-made path against a second one of its own: how quiet is this machine? ipvs: the others alone.
+    /// mesh: compare two copies of the direct path, to show this machine's noise. ipvs: run only the contenders.
     #[arg(long)]
     baseline: bool,
     #[command(flatten)]
@@ -62,7 +62,7 @@ pub(crate) struct Args {
 /// Settings of single benches.
 #[derive(clap::Args)]
 struct Extra {
-    /// gossip: daemons.
+    /// gossip: number of daemons.
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u8).range(3..=60))]
     nodes: u8,
     /// gossip: how long slow nodes are watched, minutes; default 10, with --quick half a minute.
@@ -71,13 +71,13 @@ struct Extra {
     /// joins: nodes that join.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=8000))]
     joiners: u32,
-    /// ipvs: how long the kernel takes to be told of services, alone.
+    /// ipvs: measure only the time to program services into the kernel.
     #[arg(long, conflicts_with = "baseline")]
     programming: bool,
-    /// ipvs: what a netd with many services writes when it is started again, alone.
+    /// ipvs: measure only the kernel writes of a restarted netd with many services.
     #[arg(long, conflicts_with_all = ["baseline", "programming"])]
     restart: bool,
-    /// services: what one more service costs among 100 and among 4,000, alone.
+    /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     create: bool,
     /// ipvs: this is the guest, and the programs are in this folder.
@@ -102,15 +102,15 @@ fn mib(octets: u64) -> f64 {
 #[derive(Debug, Clone, Copy)]
 struct Effort {
     rounds: u32,
-    /// Of each measurement.
+    /// Duration of each measurement.
     seconds: f64,
     /// Less of everything.
     quick: bool,
 }
 
 impl Effort {
-    /// How long something idle is looked at. The kernel counts CPU time in hundredths of a second: in less time one of them
-    /// is a large part of what a daemon may take.
+    /// How long to measure an idle daemon. The kernel counts CPU time in 10 ms ticks, which would dominate a shorter
+    /// run.
     fn idle(self) -> std::time::Duration {
         std::time::Duration::from_secs(if self.quick { 20 } else { 30 })
     }
@@ -184,8 +184,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Keeps this process, and so every host that it makes, on one CPU: what is meant is the cost of a path, and two CPUs
-/// would hide half of it.
+/// Pins this process and its hosts to one CPU. Two CPUs would hide half of a path's cost.
 fn pin() -> anyhow::Result<usize> {
     let me = Pid::from_raw(0);
     let allowed = sched_getaffinity(me).context("asking which CPUs are allowed")?;

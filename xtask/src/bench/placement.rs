@@ -1,8 +1,8 @@
-//! `cargo xtask bench placement`: services placed on thousands of nodes, through three managers with their logs on disk.
+//! `cargo xtask bench placement`: places services on thousands of nodes, through three managers with logs on disk.
 //!
-//! netd's `examples/placement.rs` does it, one process a round with fresh folders. SwarmKit's figure is a recorded one
-//! (PEERS.md): 4,300 tasks a second on 1,000 nodes, in its own benchmark, in memory. How soon a node hears of a slot of its
-//! own is measured between real daemons and nodes that stream (`delivery`).
+//! Each round runs netd's `examples/placement.rs` in fresh directories. SwarmKit's figure is recorded from its own
+//! in-memory benchmark: 4,300 tasks per second on 1,000 nodes. A separate measurement with real daemons times the
+//! delivery of slots to nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,7 @@ use super::figure::Figure;
 use super::{Effort, delivery};
 use crate::{build, ui};
 
-/// What SwarmKit's own benchmark placed, tasks a second.
+/// Tasks per second in SwarmKit's own benchmark.
 const SWARMKIT: f64 = 4300.0;
 
 /// A size, and the names of its figures.
@@ -67,12 +67,12 @@ const SIZES: &[Size] = &[
     },
 ];
 
-/// What a round says.
+/// The results of one round.
 #[derive(Deserialize)]
 struct Round {
     placed_s: f64,
     log_bytes: f64,
-    /// Of the process with all three managers.
+    /// Resident memory of the process that runs all three managers.
     rss_bytes: f64,
     node_lost_s: f64,
 }

@@ -1,12 +1,8 @@
-//! What a process has used, from proc(5).
+//! Reads a process's resource use from proc(5).
 
 use anyhow::Context;
 
-/// CPU seconds since its start, of all its threads.
-///
-/// # Errors
-///
-/// When there is no such process.
+/// CPU seconds of all its threads since its start.
 pub(super) fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("reading a process's CPU time")?;
     // After the name, which may hold blanks: state is the first word, utime the 12th, stime the 13th.

@@ -1,5 +1,5 @@
-//! `cargo xtask bench services`: how long a user waits. Three real daemons, each verb from its start until what it means
-//! is so; beside it Docker Swarm's figures as they were recorded once on such a machine (it is not run here).
+//! `cargo xtask bench services`: times each service command until it has taken effect, on three real daemons. Docker
+//! Swarm is not run; its figures were recorded on a similar machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -60,11 +60,11 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
 
 struct Round {
     seconds: Vec<(&'static str, f64)>,
-    /// Over the update and the scaling.
+    /// Connections lost during the update and the scaling.
     lost: u32,
 }
 
-/// The life of a service, from nothing to nothing.
+/// Takes one service from creation to removal.
 fn round(lab: &Lab) -> anyhow::Result<Round> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let mut seconds = Vec::new();
@@ -123,7 +123,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     Ok(Round { seconds, lost })
 }
 
-/// Kills one task's process; returns when it was killed, once another one takes new flows in its place.
+/// Kills one task, waits until its replacement takes new flows, and returns the time of the kill.
 fn kill_task(lab: &Lab) -> anyhow::Result<Instant> {
     let n1 = lab.host("n1")?;
     let before = desired_tasks(n1)?;

@@ -1,4 +1,4 @@
-//! netd's socket, asked over a connection that stays open: a process for each request would be most of what is measured.
+//! A persistent connection to netd's socket. Starting a process per request would dominate the measurement.
 
 use anyhow::{Context, ensure};
 use http_body_util::{BodyExt, Full};
@@ -22,7 +22,7 @@ impl Socket {
         Ok(Socket { send })
     }
 
-    /// Asks; the answer's body, of one that says that all went well.
+    /// Sends a request and returns the body of a successful response.
     pub(super) async fn ask(&mut self, method: Method, path: &str, body: String) -> anyhow::Result<Bytes> {
         let request = Request::builder()
             .method(method)

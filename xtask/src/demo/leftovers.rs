@@ -1,4 +1,4 @@
-//! What the machine itself holds, before and after.
+//! Compares the machine's own kernel objects before and after the demo.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +28,7 @@ impl Machine {
         })
     }
 
-    /// Says what there is more than before, and whether a process or a file of the lab is left.
+    /// Reports new objects, and any process or file that the lab left.
     pub(super) fn compare(&self, folder: &Path, show: &mut Show) {
         // The kernel takes namespaces apart in the background.
         let left = |now: &Machine| -> Vec<String> {

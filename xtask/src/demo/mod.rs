@@ -96,7 +96,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         show.heading(number + 1, title);
         if let Err(error) = step(&lab, &mut show) {
             show.expect("the step", "goes through", format!("{error:#}"), false);
-            // What follows builds on it: its failures would only hide this one.
+            // Stop here: later steps depend on this one, and their failures would hide it.
             eprintln!("{}", lab.tail(30));
             break;
         }

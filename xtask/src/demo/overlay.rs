@@ -76,7 +76,7 @@ pub(super) fn talk(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     forged(lab, show, n1, &t2)
 }
 
-/// What must not get through: VXLAN from a stranger, a task with somebody else's address.
+/// Shows that VXLAN from a non-member and a task's forged source are dropped.
 fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Result<()> {
     let n2 = lab.host("n2")?;
     let node = inspect_node(n2, "n2")?;
@@ -108,8 +108,8 @@ fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Resul
     Ok(())
 }
 
-/// By IPVS the packet filter drops a stranger's packets, and `status` does not count them: none comes out of the network's
-/// VXLAN device, although each names a member as the sender of its frame.
+/// With IPVS, `status` does not count drops. So check that a non-member's packets never leave the VXLAN device, even
+/// with a member's source MAC.
 fn strange(lab: &Lab, show: &mut Show, n1: &Host, n2: &Host) -> anyhow::Result<()> {
     let networks: Vec<NetworkView> = n2.netctl("network ls -o json")?.json()?;
     let app = networks.iter().find(|n| n.name.as_str() == "app");

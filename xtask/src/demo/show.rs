@@ -1,4 +1,4 @@
-//! What the demo prints.
+//! Prints the demo's commands, output and results.
 
 use std::fmt::Display;
 
@@ -18,7 +18,7 @@ struct Row {
     ok: bool,
 }
 
-/// The story so far.
+/// The demo's results so far.
 #[derive(Default)]
 pub(super) struct Show {
     step: usize,

@@ -1,4 +1,4 @@
-//! What strace saw of netd.
+//! Checks the strace output of netd.
 
 use lab::Lab;
 

@@ -1,7 +1,10 @@
-//! BTF as the kernel takes it. Names: Rust's (`Option<u32>`, `a::b`) are no C identifiers, and the kernel refuses the whole BTF for one
-//! such name (`btf_name_valid_identifier`, kernel/bpf/btf.c): every character that it does not take becomes `_`. Members:
-//! Rust orders the fields of a struct as it likes and describes them in the source's order; the kernel wants them by
-//! offset (`btf_struct_check_meta`).
+//! Rewrites rustc's BTF so that the kernel accepts it.
+//!
+//! One name that is no C identifier, such as `Option<u32>`, invalidates the whole BTF (`btf_name_valid_identifier`,
+//! kernel/bpf/btf.c). So invalid characters become `_`.
+//!
+//! Rust reorders struct fields but describes them in source order. The kernel requires them sorted by offset
+//! (`btf_struct_check_meta`).
 
 use anyhow::{Context as _, bail, ensure};
 
@@ -21,7 +24,7 @@ pub(super) fn fit(elf: &mut [u8]) -> anyhow::Result<()> {
     while at < types.end {
         let (name, info) = (u32(btf, at)?, u32(btf, at + 4)?);
         let (kind, members) = (info >> 24 & 0x1f, (info & 0xffff) as usize);
-        // Octets behind the common header per type, and per member; whether members begin with a name.
+        // Extra bytes per type and per member, and whether members begin with a name.
         let (extra, each, named) = match kind {
             // int, array, struct, union, enum, function prototype
             1 => (4, 0, false),
@@ -60,7 +63,7 @@ pub(super) fn fit(elf: &mut [u8]) -> anyhow::Result<()> {
 /// Sorts the members of a struct (name, type, offset in bits) by their offset.
 fn by_offset(members: &mut [u8]) {
     let mut sorted: Vec<[u8; 12]> = members.as_chunks::<12>().0.to_vec();
-    // The upper octet is a bit field's width.
+    // The top byte is a bit field's width.
     sorted.sort_by_key(|[.., a, b, c, _]| u32::from_le_bytes([*a, *b, *c, 0]));
     for (to, from) in members.as_chunks_mut::<12>().0.iter_mut().zip(sorted) {
         *to = from;

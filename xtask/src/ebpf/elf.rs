@@ -1,15 +1,15 @@
-//! As much of a little-endian ELF64 object as the rewriting and the checks of it need.
+//! A minimal reader for little-endian ELF64 objects.
 
 use anyhow::{Context as _, bail, ensure};
 
-/// A section's place in the file, and what its header says of others.
+/// A section's position in the file, and its links to other sections.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Section {
     /// `SHT_...`.
     pub(super) kind: u32,
     pub(super) start: usize,
     pub(super) len: usize,
-    /// The section that it is about (`sh_info`), where it is about one.
+    /// The section that it applies to (`sh_info`), if any.
     pub(super) about: usize,
     /// The section of its strings (`sh_link`).
     pub(super) strings: usize,
@@ -17,7 +17,6 @@ pub(super) struct Section {
     name: usize,
 }
 
-/// The sections of an object.
 pub(super) fn sections(elf: &[u8]) -> anyhow::Result<Vec<Section>> {
     ensure!(elf.starts_with(b"\x7fELF\x02\x01"), "no little-endian ELF64 file");
     let (table, size) = (u64(elf, 0x28)?, u16(elf, 0x3a)? as usize);
@@ -38,7 +37,6 @@ pub(super) fn sections(elf: &[u8]) -> anyhow::Result<Vec<Section>> {
         .collect()
 }
 
-/// The section of a name.
 pub(super) fn section(elf: &[u8], wanted: &str) -> anyhow::Result<Section> {
     for section in sections(elf)? {
         if text(elf, section.name)? == wanted.as_bytes() {
@@ -48,7 +46,7 @@ pub(super) fn section(elf: &[u8], wanted: &str) -> anyhow::Result<Section> {
     bail!("no section {wanted}")
 }
 
-/// A name that ends with a zero octet.
+/// Reads a NUL-terminated string.
 pub(super) fn text(elf: &[u8], at: usize) -> anyhow::Result<&[u8]> {
     let name = elf.get(at..).context("a name lies outside the file")?;
     Ok(name.split(|c| *c == 0).next().unwrap_or_default())

@@ -1,5 +1,5 @@
-//! The stack that a program needs together with the functions that it is in, as Linux before 6.9 counts it: a kernel that
-//! rounds less takes what another one refuses ("combined stack size of N calls is M. Too large").
+//! Checks each program's total stack use by the rules of Linux before 6.9. Newer kernels round less, so they accept
+//! programs that older ones refuse ("combined stack size of N calls is M. Too large").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +9,25 @@ use super::elf::{Section, sections, text, u32, u64};
 
 /// `MAX_BPF_STACK` (include/linux/filter.h).
 const MAX: usize = 512;
-/// What each function's part is rounded up to (`check_max_stack_depth`, kernel/bpf/verifier.c before 6.9).
+/// Each frame is rounded up to this (`check_max_stack_depth`, kernel/bpf/verifier.c before 6.9).
 const ROUND: usize = 32;
-/// Calls below each other, the program itself included (`MAX_CALL_FRAMES`).
+/// Maximum call depth, including the program (`MAX_CALL_FRAMES`).
 const FRAMES: usize = 8;
 
 const SYMBOLS: u32 = 2;
 const RELOCATIONS: u32 = 9;
 const FUNCTION: u8 = 2;
 const SECTION_SYMBOL: u8 = 3;
-/// The read-only register that points behind a function's stack.
+/// The read-only frame pointer register.
 const FRAME: u8 = 10;
 
 /// Section and offset where a function begins.
 type StackSlot = (usize, usize);
 
-/// A function of the object.
 #[derive(Debug)]
 struct Function {
     name: String,
-    /// Octets of stack.
+    /// Stack use in bytes.
     depth: usize,
     calls: BTreeSet<StackSlot>,
 }
@@ -40,11 +39,7 @@ struct Symbol {
     len: usize,
 }
 
-/// The deepest chain of calls of an object.
-///
-/// # Errors
-///
-/// It needs more than the kernel gives, or the object is not as it should be.
+/// Fails if a call chain exceeds the kernel's limits, or the object is malformed.
 pub(super) fn check(elf: &[u8]) -> anyhow::Result<()> {
     let functions = functions(elf)?;
     let (mut deepest, mut chain) = (0, Vec::new());
@@ -122,7 +117,7 @@ fn functions(elf: &[u8]) -> anyhow::Result<BTreeMap<StackSlot, Function>> {
                 0x85 if from == 1 => drop(calls.insert(target(&targets, (symbol.place.0, at), imm)?)),
                 _ => {}
             }
-            // A constant of 64 bits takes two.
+            // A 64-bit constant takes two instruction slots.
             at += if code == 0x18 { 16 } else { 8 };
         }
         let name = symbol.name.clone();

@@ -1,4 +1,4 @@
-//! The first program of a guest on this machine's files: mounts, modules, the work, the end.
+//! Generates a guest's init script, which mounts file systems, loads modules, runs the work and shuts down.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -8,24 +8,23 @@ use anyhow::{Context, bail};
 
 use super::machine::Machine;
 
-/// What the guest says when the work is done, before the status.
+/// The guest prints this prefix and the exit status when the work is done.
 const ENDED: &str = "lane: the guest's work ended with ";
 
-/// What is not the same in every lane.
+/// The settings that differ between lanes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Guest<'a> {
-    /// Name of the lane. Tests know by it (`NETD_LANE`) that what the lane is for has to be there.
+    /// Exported as `NETD_LANE`, which makes tests require the lane's kernel features.
     pub(super) lane: &'a str,
     /// The terminal that the lane listens to.
     pub(super) terminal: &'a str,
-    /// The folder of the kernel's modules: in it one a release, with what `depmod` makes.
+    /// The kernel modules' directory, with one subdirectory per release and `depmod`'s output.
     pub(super) modules: &'a Path,
-    /// Folders of this machine that the work needs, where they are here.
+    /// Host directories that must be visible at the same paths.
     pub(super) visible: &'a [&'a Path],
 }
 
-/// What a host of either data path has, and what the tests make; each brings what it depends on. What a packet filter or a link
-/// asks for beside them, the kernel loads itself, as on any machine.
+/// Modules for both data paths and the tests, loaded with their dependencies. The kernel loads others on demand.
 const MODULES: &[&str] = &[
     "ipv6",
     "veth",
@@ -53,7 +52,7 @@ const MODULES: &[&str] = &[
 /// Folders that are the guest's own, and empty.
 const OWN: [&str; 4] = ["/run", "/tmp", "/var/log", "/var/tmp"];
 
-/// What was said last has left a serial line when that is closed.
+/// Closing a serial line flushes its last output.
 const BEGIN: &str = r#"#!/bin/sh
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/tmp LC_ALL=C.UTF-8
 off() {
@@ -74,8 +73,8 @@ const MOUNTS: &str = r#"must mount -t sysfs sysfs /sys
 must mount -t cgroup2 cgroup2 /sys/fs/cgroup
 "#;
 
-/// The kernel asks this program for modules that it finds missing, and so do others that need some, iptables for one. It is
-/// where the hosts of a lab have it too, whose `/run` is their own.
+/// Installs the modprobe wrapper that the kernel and iptables call. It is in /dev, because a lab's hosts have their own
+/// `/run`.
 const LOADER: &str = r#"printf '#!/bin/sh\nexec /sbin/modprobe -d /dev/modules "$@"\n' >/dev/modules/modprobe
 must chmod 755 /dev/modules/modprobe
 echo /dev/modules/modprobe >/proc/sys/kernel/modprobe
@@ -88,7 +87,7 @@ reader=$!
 (
 "#;
 
-/// Whatever the work has left running holds the pipe. It ends, all that was said is shown, and then the end is told.
+/// Kills leftover processes that hold the pipe, drains the output, and then reports the status.
 const END: &str = r#"
 ) >/run/said 2>&1
 status=$?
@@ -101,17 +100,13 @@ echo "lane: the guest's work ended with $status"
 off
 "#;
 
-/// The program for a script.
-///
-/// # Errors
-///
-/// When a folder's name is no text.
+/// The init script that runs `script`. Fails if a path is not UTF-8.
 pub(super) fn text(script: &str, guest: &Guest<'_>) -> anyhow::Result<String> {
     let mut text = BEGIN.to_owned();
     let Guest { lane, terminal, .. } = guest;
     let _ = writeln!(text, "export NETD_LANE={lane}\nexec >{terminal} 2>&1 </dev/null");
     text.push_str(MOUNTS);
-    // What would be covered is held, and laid over again.
+    // Keep directories that the new mounts would hide, and mount them back.
     let covered = guest
         .visible
         .iter()
@@ -144,11 +139,8 @@ pub(super) fn text(script: &str, guest: &Guest<'_>) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Hears such a guest: calls `each` with every line that its work writes. Answers the script's status.
-///
-/// # Errors
-///
-/// The guest ends before its work does, or takes longer than `limit`: the end of its console is told.
+/// Calls `each` with every line of the guest's work and returns the script's status. Fails with the console's tail if
+/// the guest ends early or exceeds `limit`.
 pub(super) fn follow(machine: Machine, limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<i32> {
     let (mut status, mut last) = (None, String::new());
     let ended = machine.follow(limit, &mut |line| match line.strip_prefix(ENDED) {
@@ -167,20 +159,20 @@ pub(super) fn follow(machine: Machine, limit: Duration, each: &mut dyn FnMut(&st
             "the guest was not done after {} s and was switched off; {tail}",
             limit.as_secs()
         ),
-        // What the script says counts when the kernel ended in order too.
+        // The script's status counts only if the kernel also shut down cleanly.
         (Some(s), Some(status)) if s.success() => Ok(status),
         (Some(s), _) => bail!("the guest's kernel ended with {s} before its work was done; {tail}"),
     }
 }
 
-/// A path as the shell takes it.
+/// Quotes a path for the shell.
 fn name(path: &Path) -> anyhow::Result<String> {
     let text = path.to_str();
     text.map(quoted)
         .with_context(|| format!("{} is no text", path.display()))
 }
 
-/// A word that the shell takes as it is.
+/// Quotes a word for the shell.
 pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

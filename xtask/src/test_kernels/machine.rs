@@ -1,4 +1,4 @@
-//! A guest: a process that writes lines, from its first to its last.
+//! Runs a guest's process and collects its output.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read};
@@ -25,35 +25,27 @@ impl Drop for Machine {
 /// How a guest ended.
 #[derive(Debug)]
 pub(super) struct Ended {
-    /// Of its process; `None`: its time was over.
+    /// `None` after a timeout.
     pub(super) status: Option<ExitStatus>,
     /// The last lines of its kernel.
     pub(super) console: String,
 }
 
 enum Line {
-    /// Of the script.
+    /// A line from the script.
     Said(String),
-    /// Of the kernel, or of what it runs in.
+    /// A line from the kernel or the emulator.
     Console(String),
 }
 
 impl Machine {
-    /// Starts it. Its standard output is the script's, its standard error the kernel's.
-    ///
-    /// # Errors
-    ///
-    /// When the program cannot be run.
+    /// Starts the guest. The script writes to its standard output, the kernel to its standard error.
     pub(super) fn start(command: &mut Command) -> std::io::Result<Machine> {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().map(Machine)
     }
 
-    /// Calls `each` with every line of the script until the guest has ended, or the time is over and it was ended.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be waited for.
+    /// Calls `each` with every line of the script until the guest ends. Kills it after `limit`.
     pub(super) fn follow(mut self, limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<Ended> {
         let start = Instant::now();
         let (send, lines) = mpsc::channel();

@@ -18,11 +18,7 @@ pub(crate) enum Lane {
     Ipvs,
 }
 
-/// Runs a lane's tests, or those whose name contains `filter`.
-///
-/// # Errors
-///
-/// What the lane needs is missing, a test failed, or none was run.
+/// Runs a lane's tests, or those whose name contains `filter`. Fails if none ran.
 pub(crate) fn run(
     lane: Lane,
     what: ipvs::Selection,

@@ -1,4 +1,4 @@
-//! Several guests at once.
+//! Runs work in several guests at once and summarises the results.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -10,22 +10,18 @@ use super::test_output::{self, Sums, TestOutput};
 use crate::test_programs::TestProgram;
 use crate::ui::table;
 
-/// What one guest does.
+/// The work of one guest.
 pub(super) struct Work {
-    /// Of the test program.
+    /// The test program's name.
     pub(super) name: String,
     pub(super) script: String,
-    /// How many tests that is; `None`: it is one, and the script's status tells.
+    /// The expected number of tests. With `None`, the script's status alone decides.
     pub(super) tests: Option<usize>,
 }
 
 impl Work {
-    /// Those tests of a program for whose name, `program::test`, `keep` holds; `None`: there are none. `options` are for
-    /// the program, each with a space before it.
-    ///
-    /// # Errors
-    ///
-    /// When its tests cannot be listed.
+    /// Selects the tests whose name, `program::test`, satisfies `keep`; `None` if there are none. Each of the program's
+    /// `options` needs a leading space.
     pub(super) fn of(program: TestProgram, options: &str, keep: impl Fn(&str) -> bool) -> anyhow::Result<Option<Work>> {
         let tests = program.list(|test| keep(&format!("{}::{test}", program.name)))?;
         Ok((!tests.is_empty()).then(|| Work {
@@ -36,24 +32,20 @@ impl Work {
     }
 }
 
-/// Boots a guest that runs a script, and hands on each line; answers the script's status.
+/// Boots a guest that runs a script, forwards each line, and returns the script's status.
 pub(super) type Boot<'a> = dyn Fn(&str, &mut dyn FnMut(&str)) -> anyhow::Result<i32> + Sync + 'a;
 
-/// What came of it.
+/// The outcome of one guest.
 struct GuestEvent {
     name: String,
-    /// As far as they were heard.
+    /// The totals, if the program printed them.
     sums: Option<Sums>,
-    /// Why it is no success.
+    /// Why it failed.
     fault: Option<anyhow::Error>,
     took: Duration,
 }
 
-/// Does all of it, in at most `guests` guests at once; what they say is shown as it comes, and at the end a table.
-///
-/// # Errors
-///
-/// Some of it failed.
+/// Runs all work in at most `guests` concurrent guests. Streams their output, then prints a table.
 pub(super) fn run(work: Vec<Work>, guests: usize, boot: &Boot<'_>) -> anyhow::Result<()> {
     let start = Instant::now();
     let guests = guests.clamp(1, work.len().max(1));
@@ -105,7 +97,7 @@ fn one(work: Work, named: bool, boot: &Boot<'_>) -> GuestEvent {
             false => println!("{line}"),
         }
     });
-    // Where the guest broke down, that is the reason, and not that its tests did not end.
+    // Report a guest's crash in preference to its unfinished tests.
     let verdict = ended.and_then(|status| match work.tests {
         Some(tests) => seen.verdict(tests),
         None if status == 0 => Ok(Sums {

@@ -1,4 +1,4 @@
-//! What a guest's lines say of the tests that it ran.
+//! Parses test results from a guest's output.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,10 +7,10 @@ use anyhow::{Context, ensure};
 
 use crate::test_programs::sums_of;
 
-/// What the guest says of the test program's end: not a line of the test program's own.
+/// The guest's script prints this prefix and the test program's exit status.
 const ENDED: &str = "lane: the tests ended with ";
 
-/// Lines of a guest's script that run tests, each by its whole name: how many must answer is known before.
+/// Script lines that run tests by their full names, so the expected count is known.
 pub(super) fn script(program: &Path, options: &str, tests: &[String]) -> String {
     let mut script = format!("'{}' --exact{options}", program.display());
     for test in tests {
@@ -21,7 +21,7 @@ pub(super) fn script(program: &Path, options: &str, tests: &[String]) -> String 
     script
 }
 
-/// Sums of a test program.
+/// A test program's totals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sums {
     pub(super) passed: u64,
@@ -40,7 +40,6 @@ impl std::fmt::Display for Sums {
     }
 }
 
-/// What the guest's lines said.
 #[derive(Debug, Default)]
 pub(super) struct TestOutput {
     sums: Option<Sums>,
@@ -61,16 +60,12 @@ impl TestOutput {
         }
     }
 
-    /// The sums, as far as they were heard.
+    /// The totals, if the program printed them.
     pub(super) fn sums(&self) -> Option<Sums> {
         self.sums
     }
 
-    /// The sums when every one of `wanted` tests was run and none failed.
-    ///
-    /// # Errors
-    ///
-    /// In every other case.
+    /// Fails unless all `wanted` tests ran and passed.
     pub(super) fn verdict(&self, wanted: usize) -> anyhow::Result<Sums> {
         let status = self.status.as_deref();
         let status = status.context("the guest ended before its tests did; see the output above")?;

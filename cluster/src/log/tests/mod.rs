@@ -30,7 +30,7 @@ fn entry(index: u64, term: u64, len: usize) -> Entry {
     }
 }
 
-/// What was acknowledged, and what the log is told next.
+/// The expected content of the log.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Model {
     hard: HardState,
@@ -63,12 +63,12 @@ enum Op {
     },
 }
 
-/// Carries an operation out on a log; `model` becomes what is true if it is acknowledged.
+/// Applies an operation to the log, and updates `model` as if it were acknowledged.
 fn carry_out(op: &Op, model: &mut Model, log: &mut Log<Sim>) -> Result<(), LogError> {
     model.hard.term += 1;
     match *op {
         Op::Append { over, count, len } => {
-            // What a snapshot covers is committed, and never overwritten.
+            // Entries covered by a snapshot are committed, and never overwritten.
             let covered = model.snapshot.as_ref().map_or(0, |s| s.index);
             let from = model.last().saturating_sub(over).max(covered) + 1;
             model.entries.retain(|i, _| *i < from);
@@ -113,7 +113,7 @@ fn carry_out(op: &Op, model: &mut Model, log: &mut Log<Sim>) -> Result<(), LogEr
     }
 }
 
-/// Whether what was recovered is `model`: entries may reach further back than needed, never less.
+/// Checks the recovered state against `model`. It may include additional older entries.
 fn same(r: &Start, model: &Model) -> Result<(), String> {
     let newest = r.snapshot.as_deref();
     if newest != model.snapshot.as_ref() {
@@ -143,8 +143,8 @@ fn same(r: &Start, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs `ops` until the power goes after `stop` steps. Returns the disk, and what was true before and would be true after
-/// the operation under way.
+/// Runs `ops` until a power cut after `stop` steps. Returns the disk, and the states before and after the interrupted
+/// operation.
 fn run_until(ops: &[Op], stop: u64) -> (Sim, Vec<Model>) {
     let disk = Sim::default();
     disk.stop_after(stop);
@@ -196,7 +196,7 @@ fn check_recovery(ops: &[Op], stop: u64, kept: Kept) {
     )
     .unwrap_or_else(|e| panic!("{}: {e}", what()));
 
-    // Life goes on behind the crash, and is there after the next start.
+    // Writes after the recovery must survive the next start.
     let mut model = allowed.into_iter().find(|m| same(&recovered.start, m).is_ok()).unwrap();
     for op in [
         Op::Append {
@@ -289,7 +289,7 @@ fn any_op() -> impl Strategy<Value = Op> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Any story, a crash anywhere, any of the unsynced sectors kept.
+    /// Random operations, a crash at any point, and any subset of the unsynced sectors.
     #[test]
     fn any_crash(ops in prop::collection::vec(any_op(), 1..25), at in 0.0f64..1.0, sectors in any::<u64>(), how in 0u8..3) {
         let total = run_until(&ops, u64::MAX).0.steps();

@@ -1,4 +1,4 @@
-//! A disk that stops at any octet.
+//! A simulated disk that can lose power at any byte.
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
@@ -24,18 +24,17 @@ impl File {
 #[derive(Default)]
 struct World {
     files: BTreeMap<String, File>,
-    /// Steps until the power goes: an octet written is one, every call is one more.
+    /// Steps until the power cut. Each byte written and each call is one step.
     left: Option<u64>,
     steps: u64,
     sync_fails: bool,
 }
 
-/// What of the unsynced writes is on the disk after the power went.
+/// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kept {
     /// Everything up to the octet where it stopped.
     All,
-    /// Nothing.
     Nothing,
     /// The sectors (512 octets) whose bit is set.
     Sectors(u64),
@@ -103,7 +102,7 @@ impl Sim {
         self.0.borrow_mut().files.insert(name.into(), file);
     }
 
-    /// Takes up to `n` steps; how many the power allows.
+    /// Takes up to `n` steps, and returns how many completed before the power cut.
     fn spend(&self, n: u64) -> u64 {
         let mut world = self.0.borrow_mut();
         let can = world.left.map_or(n, |l| l.min(n));
@@ -135,7 +134,7 @@ impl Disk for Sim {
         let mut bytes = head.to_vec();
         bytes.resize(len as usize, 0);
         self.put(name, bytes);
-        // The power may go after it is there and before it is told.
+        // Power may fail after the change is durable but before the call returns.
         self.power()
     }
 

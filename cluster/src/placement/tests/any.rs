@@ -1,17 +1,17 @@
-//! Any history of nodes and wishes, beside the rules told slot by slot.
+//! Property tests of placement against a slot-by-slot reference implementation.
 
 use model::spec::Strategy as Choice;
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a node may have, found by asking the filters about one more slot again and again.
+/// Finds a node's capacity by trying one more slot until a filter refuses.
 fn room(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32) -> (u32, u32) {
     let v = filter::Filters::new(ask).look(host, had);
     (v.keeps, v.cap.max(v.keeps))
 }
 
-/// The same rules slot by slot, as slowly as they are told: what [`place`] must agree with (spread over the nodes alone).
+/// A naive slot-by-slot implementation that [`place`] must match. Covers only spreading over nodes.
 fn reference(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>) -> BTreeMap<NodeId, u32> {
     let mut count: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut cap = BTreeMap::new();
@@ -125,9 +125,8 @@ fn by_zone(p: &Placed, world: &World) -> BTreeMap<String, u32> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Any history of nodes, wishes and sizes: each slot once, sets in normal form, nothing on a node that may not have
-    /// it, nothing moved that could stay, nothing to do the second time, all room used before a slot is left out; spread
-    /// over nodes alone is as the slow reference.
+    /// For any history, placement is unique, normalised, allowed by the filters, stable and idempotent. It leaves a
+    /// slot out only if no room remains, and plain spreading matches the reference.
     #[test]
     fn any_history(steps in prop::collection::vec((any_world(), any_spec(), 0u32..40), 1..6)) {
         let mut p = Placed::new();
@@ -169,7 +168,7 @@ proptest! {
         }
     }
 
-    /// What is drawn is drawn evenly: 1000 slots over four nodes, whatever the service's name.
+    /// Random placement of 1000 slots on four nodes is even, whatever the service's name.
     #[test]
     fn draws_are_even(name in "[a-z]{1,12}") {
         let world: World = (1..5).map(|i| (NodeId(i), (node("x"), NodeLoad::default()))).collect();

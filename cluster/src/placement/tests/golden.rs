@@ -1,11 +1,15 @@
-//! Stories to read: each file of `scripts` is played line by line; the snapshots beside it show what came of it.
+//! Golden tests: runs each file in `scripts` and compares the output with its snapshot. A script has these commands:
 //!
-//! Lines: `node n1 [LABEL=VALUE ..] [is=down|pause|drain|manager|avoid] [tasks=N] [max=N] [cpu=MILLI] [memory=MIB]
-//! [arch=..] [address=..] [hostname=..]` makes or changes a node, `gone n1` takes it away; `other db n1 n2` says where
-//! another service is; `taken n1 80/tcp` that a port is held there; `ask web WISH ..` asks anew (of another service than before,
-//! nothing runs), `place` and
-//! `rebalance N` show what comes of it. Wishes: `replicas=N`, `global`, `constraint=..`, `near=..`, `apart=..`, `after=..`,
-//! `spread=..`, `strategy=..`, `per-node=N`, `cpu=MILLI`, `memory=MIB`, `port=80/tcp`.
+//! - `node n1 [LABEL=VALUE ..] [is=down|pause|drain|manager|avoid] [tasks=N] [max=N] [cpu=MILLI] [memory=MIB] [arch=..]
+//!   [address=..] [hostname=..]` creates or changes a node.
+//! - `gone n1` removes a node.
+//! - `other db n1 n2` places another service.
+//! - `taken n1 80/tcp` marks a port as held.
+//! - `ask web OPTION ..` sets the request. A new service name starts with no slots.
+//! - `place` and `rebalance N` print the result.
+//!
+//! Options: `replicas=N`, `global`, `constraint=..`, `near=..`, `apart=..`, `after=..`, `spread=..`, `strategy=..`,
+//! `per-node=N`, `cpu=MILLI`, `memory=MIB`, `port=80/tcp`.
 
 use super::*;
 

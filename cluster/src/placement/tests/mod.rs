@@ -1,4 +1,4 @@
-//! The rules by tables; [`any`] has them by chance, [`golden`] as stories to read.
+//! Table tests of the placement rules, and shared fixtures.
 
 mod any;
 mod golden;
@@ -34,7 +34,7 @@ fn shown(placed: &BTreeMap<NodeId, SlotSet>) -> String {
     parts.join(" ")
 }
 
-/// A worker of which nothing special is known.
+/// A worker with default settings.
 pub(crate) fn node(hostname: &str) -> Node {
     Node {
         hostname: hostname.into(),
@@ -50,10 +50,10 @@ pub(crate) fn node(hostname: &str) -> Node {
     }
 }
 
-/// Nodes with the tasks of others on them.
+/// Nodes with the load of other services.
 type World = BTreeMap<NodeId, (Node, NodeLoad)>;
 
-/// `n1 n2:5 n3:pause n4:down`: nodes with the tasks of others, or what they are.
+/// Parses `n1 n2:5 n3:pause n4:down`: nodes with their load or state.
 fn world(text: &str) -> World {
     text.split_whitespace()
         .map(|part| {
@@ -90,7 +90,7 @@ fn web() -> Name {
     "web".parse().unwrap()
 }
 
-/// Places with nothing but a number asked for.
+/// Places `replicas` slots with the default spec.
 fn spread(p: &mut Placed, world: &World, replicas: u32) -> PlacementPlan {
     let (name, spec) = (web(), PlacementSpec::default());
     let plan = place(p, &hosts(world), &PlacementRequest::new(&name, &spec, replicas));

@@ -1,4 +1,4 @@
-//! How fast managers tick, by how far they are apart.
+//! Tests that the tick length follows the round-trip times.
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn ticks_follow_the_distance() {
         "a quorum is near"
     );
     assert_eq!(case(&mut pace, &[9000, 9000], &[2, 3], 2), MAX_TICK);
-    // One odd measurement says nothing.
+    // A single outlier has no effect.
     let mut pace = Pace::new(1);
     case(&mut pace, &[1, 1], &[2, 3], 2);
     pace.measured(2, ms(400));
@@ -77,7 +77,7 @@ fn a_leader_s_death_costs_less_than_a_second() {
             100u8.wrapping_add(round as u8),
             200u8.wrapping_add(round as u8),
         ]) {
-            // Other jitter each time.
+            // Use a different jitter each time.
             let disk = net.disks[&id].clone();
             let found = RaftNode::open(net.now, disk, &KEY, [seed; 32], options())
                 .unwrap()

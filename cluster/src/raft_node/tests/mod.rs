@@ -1,4 +1,4 @@
-//! Managers on a network of the tests: what they agree on, who leads, what survives.
+//! A simulated network and disk for tests of `RaftNode`.
 
 mod distance;
 mod snapshots;
@@ -104,7 +104,7 @@ struct Net {
     disks: BTreeMap<u64, Files>,
     wire: Vec<(Duration, Message)>,
     out: Vec<Output>,
-    /// Nothing reaches these, nor comes from them.
+    /// Managers cut off from the network.
     cut: Vec<u64>,
     elections: u64,
 }

@@ -1,4 +1,4 @@
-//! Managers that lag too far behind for entries.
+//! Tests of managers that must catch up from a snapshot.
 
 use super::*;
 
@@ -15,7 +15,7 @@ impl Net {
         net
     }
 
-    /// Fills the segment of the leader's log that is there, on a disk that has no room for another.
+    /// Stalls the leader by filling its current segment on a full disk.
     fn stall(&mut self) {
         self.disks[&1].0.borrow_mut().full = true;
         let secret = || Some(crate::state::Secret(vec![1; 4000]));
@@ -53,8 +53,7 @@ fn one_that_is_far_behind_gets_a_snapshot() {
     net.until("again", |n| *n.managers[&3].read() == *n.managers[&1].read());
 }
 
-/// Simulator, seed 143332: the leader's disk was full when it heard what became of its snapshot, and for the rest of its
-/// term it waited to hear it.
+/// A snapshot report that arrives while the disk is full must not be lost, or the leader waits for it all term.
 #[test]
 fn a_full_disk_does_not_hide_what_became_of_a_snapshot() {
     for arrived in [false, true] {
@@ -65,7 +64,7 @@ fn a_full_disk_does_not_hide_what_became_of_a_snapshot() {
             net.wire.retain(|m| !is_snapshot(m));
         }
         net.stall();
-        // Shorter than an election: the leader stays. What the third answers, it does not hear.
+        // Shorter than an election timeout, so the leader stays. It does not hear the third manager's reply.
         net.run(Duration::from_millis(100));
         net.input(1, Input::SnapshotSent { id: 3, arrived });
         net.disks[&1].0.borrow_mut().full = false;

@@ -1,4 +1,4 @@
-//! Members, reads, snapshots, disks, restarts.
+//! Scenario tests of membership, reads, snapshots, full disks and restarts.
 
 use super::*;
 
@@ -37,7 +37,7 @@ fn what_an_old_leader_promised_is_told_to_be_unknown_at_once() {
     assert_eq!(net.out, []);
     let before = net.now;
     net.until("it notices", |n| n.managers[&1].status(n.now).leader.is_none());
-    // check-quorum looks once in an election timeout whether a quorum was heard.
+    // check-quorum runs once per election timeout.
     assert!(net.now - before <= MIN_TICK * 2 * ELECTION_TICKS as u32 + MIN_TICK);
     assert_eq!(net.answer(30), Some(Err(RequestError::Unknown { leader: None })));
     assert_eq!(
@@ -66,7 +66,7 @@ fn reads_wait_for_what_was_acknowledged() {
     let applied = net.managers[&1].read().applied();
     assert_eq!(net.read(1), Ok(applied));
     assert_eq!(net.read(3), Err(RequestError::NotLeader { leader: Some(1) }));
-    // A leader that is cut off does not answer from what it has.
+    // A partitioned leader must not answer reads from its own state.
     net.cut = vec![1];
     net.until("another leads", |n| n.leader().is_some());
     let leader = net.leader().unwrap();
@@ -169,7 +169,7 @@ fn a_full_disk_stops_changes_until_there_is_room() {
     let mut net = Net::new();
     net.disks[&1].0.borrow_mut().full = true;
     let mut n = 0u128;
-    // What fits into the segment that is there is still taken.
+    // Writes succeed until the current segment is full.
     let e = loop {
         n += 1;
         net.ask(
@@ -229,13 +229,13 @@ fn a_cluster_goes_on_from_one_state() {
 
 #[test]
 fn who_votes_is_not_forgotten_at_a_restart() {
-    // The founder's log begins with itself as the only voter; who came later is known by what is committed.
+    // The founder's log starts with itself as sole voter. It knows later members only from committed entries.
     let mut net = Net::new();
     for id in 2..=3u8 {
         net.propose(1, id.into(), Command::AddNode(node(id, Role::Manager)))
             .unwrap();
     }
-    // Alone it commits with its own write, and the library tells a commit index once.
+    // A sole voter commits with its own write, and the library reports a commit index only once.
     for step in [ConfStep::Learner, ConfStep::Voter] {
         for id in 2..=3 {
             if step == ConfStep::Learner {
@@ -261,13 +261,13 @@ fn who_votes_is_not_forgotten_at_a_restart() {
 #[test]
 fn a_leader_that_was_removed_hands_over() {
     let mut net = Net::three();
-    // As when a leader died that was removing this one, and this one was elected with that entry in its log.
+    // As if this node was elected with its own removal, by the previous leader, in its log.
     let change = ConfChange {
         steps: vec![(ConfStep::Remove, 1)],
     };
     net.managers.get_mut(&1).unwrap().peer.propose_conf(&change).unwrap();
     net.work(1);
-    // Also with writes and acknowledgements under way: the library panics when a leader that is no member goes on.
+    // Keep writes and acknowledgements in flight: the library panics if a removed leader continues.
     for n in 30..60 {
         let command = Box::new(worker(n));
         let now = net.now;
@@ -293,7 +293,7 @@ fn a_power_cut_does_not_undo_a_change_of_the_members() {
     for id in 1..=3 {
         net.reopen(id);
     }
-    // Before the last change 1 and 2 had to agree: its disk must not be needed any more.
+    // The previous configuration needed both 1 and 2. Manager 1 must no longer be needed.
     net.managers.remove(&1);
     net.until("the other two go on", |n| {
         n.leader().is_some_and(|l| n.managers[&l].peer().is_settled())

@@ -1,4 +1,4 @@
-//! The state machine, runners that carry out what it says, and the leader's loop, in one thread with made-up time.
+//! Simulates the state machine, the runners and the leader's loop, in one thread with virtual time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,17 +21,17 @@ use crate::{
 /// A health check that no task passes.
 pub(super) const WRONG: Probe = Probe::Tcp { port: 1 };
 
-/// Between two looks, ms.
+/// Time step, in ms.
 const STEP: u64 = 50;
 
 /// A task on a node.
 #[derive(Debug, Clone)]
 struct Task {
-    /// Unique: another one is another process.
+    /// Unique for each process.
     process: u64,
     generation: u64,
     command: String,
-    /// It does not pass the health check that its service has now, and goes on.
+    /// It fails the service's new health check and keeps running.
     declined: bool,
     state: Life,
     /// When it changes next.
@@ -47,7 +47,6 @@ enum Life {
     Draining,
 }
 
-/// See the module.
 pub(super) struct World {
     state: State,
     index: u64,
@@ -57,13 +56,13 @@ pub(super) struct World {
     dead: BTreeSet<NodeId>,
     leader: Rollouts,
     processes: u64,
-    /// From now on so many tasks must be ready, always.
+    /// The minimum number of ready tasks, asserted at every step.
     pub(super) least: u32,
-    /// The fewest that were.
+    /// The lowest number of ready tasks seen.
     pub(super) fewest: u32,
     /// A slot whose new tasks fail.
     pub(super) cursed: Option<u32>,
-    /// What was broken is not any more.
+    /// Failing commands now succeed.
     pub(super) healed: bool,
 }
 
@@ -137,7 +136,7 @@ impl World {
         }
     }
 
-    /// One that may be refused.
+    /// Applies a command, ignoring a refusal.
     pub(super) fn try_command(&mut self, command: Command) {
         let _ = self.propose(command);
     }
@@ -192,7 +191,7 @@ impl World {
         self.command(Command::SetNodeDown { node, down: false });
     }
 
-    /// Another manager leads.
+    /// Simulates a leader change.
     pub(super) fn forget(&mut self) {
         self.leader = Rollouts::default();
     }
@@ -212,12 +211,12 @@ impl World {
         ready.map(|t| t.process).collect()
     }
 
-    /// Tasks that there are.
+    /// The number of existing tasks.
     pub(super) fn places(&self) -> u32 {
         self.tasks.len() as u32
     }
 
-    /// Goes on for `ms`.
+    /// Runs for `ms`.
     pub(super) fn run(&mut self, ms: u64) {
         let end = self.now + ms;
         while self.now < end {
@@ -225,7 +224,7 @@ impl World {
         }
     }
 
-    /// Goes on until nothing is left to do; returns how long it took, ms.
+    /// Runs until idle. Returns the elapsed ms.
     pub(super) fn finish(&mut self, most: u64) -> u64 {
         let begin = self.now;
         while self.now < begin + most {
@@ -271,7 +270,7 @@ impl World {
         self.check();
     }
 
-    /// Every node does what it is told.
+    /// Advances every node's runner.
     fn nodes(&mut self) {
         let intent = self.intent();
         let dead = self.dead.clone();
@@ -312,7 +311,7 @@ impl World {
                 let fails = fails && !healed && (t.command != "later" || t.at + 2_000 <= now);
                 let order = wanted.get(&slot).filter(|(g, ..)| *g != t.generation);
                 if let Some((generation, _, wrong)) = order.filter(|o| t.state == Life::Ready && o.1 == t.command) {
-                    // It goes on under other rules.
+                    // The task adopts the change without a restart.
                     t.declined = *wrong;
                     if !wrong {
                         t.generation = *generation;

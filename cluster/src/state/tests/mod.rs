@@ -1,4 +1,4 @@
-//! The state machine by tables and by chance.
+//! Table and property tests of the state machine, and their fixtures.
 
 mod moving;
 mod placing;
@@ -63,7 +63,7 @@ impl Log {
         log
     }
 
-    /// Goes on behind an entry, at a time.
+    /// Continues after entry `index`, at log time `time`.
     pub(super) fn go_on(&mut self, index: u64, time: u64) {
         (self.index, self.time) = (index, time);
     }
@@ -159,7 +159,7 @@ fn scale(s: &str, replicas: u32) -> Command {
     }
 }
 
-/// What must hold after every entry.
+/// Asserts the invariants that hold after every entry.
 fn check(state: &State) {
     let i = &*state.intent;
     let mut subnets: Vec<Ipv4Net> = Vec::new();

@@ -1,4 +1,4 @@
-//! Slots beyond those asked for, and slots that go on at earlier places, under the rules of placement.
+//! Tests of surge slots and graceful moves under placement rules.
 
 use model::{
     ServiceSpec,
@@ -28,7 +28,7 @@ impl Log {
         parts.collect::<Vec<_>>().join(" ")
     }
 
-    /// A service and, at once, a change of its command.
+    /// Creates a service, then changes its command.
     fn changing(&mut self, replicas: u32, f: impl FnOnce(&mut ServiceSpec)) {
         let mut spec = ServiceSpec {
             replicas,
@@ -74,7 +74,7 @@ fn beyond_those_asked_for_by_the_same_rules() {
     assert_eq!(log.placed("web"), "n1=[(1, 2), (11, 11)] n3=[(3, 4), (12, 12)]");
     assert_eq!(log.ask_beyond(&[12]).0, [(12, 12)]);
     assert_eq!(log.placed("web"), "n1=[(1, 2)] n3=[(3, 4), (12, 12)]");
-    // It moves with the rest: both go on where they were.
+    // It moves with the others; both keep running on their old node.
     log.ok(zone(3, "b"));
     assert_eq!(log.placed("web"), "n1=[(1, 3)]");
     assert!(log.service("web").problem.is_some());
@@ -100,7 +100,7 @@ fn one_beyond_those_asked_for_that_is_on_the_move_ends_in_both_places() {
         node: NodeId(3),
         update: Availability::Active.into(),
     });
-    // The others' nodes are fuller: what is too much would be taken there.
+    // The other slots' nodes are fuller, so a plain scale-down would remove slots there.
     log.ok(zone(3, "b"));
     let mut other = ServiceSpec {
         replicas: 4,
@@ -135,7 +135,7 @@ fn a_global_service_beside_itself() {
         [(beside(1), beside(2))],
         "on nodes that have one, and under no other number"
     );
-    // Nodes that are not given more keep it; those that are emptied do not, and their slots wait nowhere.
+    // Paused nodes keep it. Drained nodes do not, and their slots are not left waiting.
     let set = |node, availability: Availability| Command::UpdateNode {
         node: NodeId(node),
         update: availability.into(),
@@ -194,7 +194,7 @@ fn what_rebalancing_moves_goes_on() {
     assert_eq!(log.ok(rebalance), Applied::Moved(2));
     assert_eq!(log.placed("web"), "n1=[(1, 2)] n2=[(3, 4)]");
     assert_eq!(log.left("web"), "n1=[(3, 4)]", "until it is ready over there");
-    // A node that dies is waited for by nobody, whatever goes on there.
+    // Nothing waits for a dead node, even if leaving slots ran there.
     log.ok(Command::SetNodeDown {
         node: NodeId(1),
         down: true,

@@ -1,4 +1,4 @@
-//! Placement as the log carries it out: labels, machines, limits, services that look at each other.
+//! Tests of placement through commands: labels, machines, limits and affinities between services.
 
 use model::{
     intent::{Availability, Machine},
@@ -116,7 +116,7 @@ fn machines_are_told_and_reserved() {
     );
     assert_eq!(log.state.load(NodeId(2)).reserved.cpu_milli, 1000);
     assert_eq!(log.ok(machine(2, 1000)), Applied::Unchanged);
-    // Room that a service leaves is for those that wait.
+    // Freed capacity goes to waiting services.
     log.ok(with("next", 1, reserve(1000)));
     assert_eq!(log.placed("next"), "");
     log.ok(scale("web", 0));
@@ -159,7 +159,7 @@ fn what_goes_on_reserves_until_it_ends() {
         "{}",
         log.problem("next")
     );
-    // As soon as it ends there, who waits gets the room.
+    // Once the task ends there, the waiting service gets its capacity.
     log.ok(release("web", 2, (2, 2)));
     assert_eq!(
         (log.placed("next").as_str(), log.problem("next").as_str()),
@@ -204,7 +204,7 @@ fn what_goes_on_stays_where_it_runs_when_its_new_node_dies() {
         (log.placed("web").as_str(), log.left("web").as_str()),
         ("n1=[(1, 1)] n2=[(2, 2)]", "n1=[(2, 2)]")
     );
-    // n1 is full of the two, and they are where they are.
+    // The two fill n1 and do not move.
     log.ok(Command::SetNodeDown {
         node: NodeId(2),
         down: true,

@@ -18,7 +18,7 @@ fn unpublish(s: &str, port: &str) -> Command {
     }
 }
 
-/// The number that was given.
+/// The allocated port number.
 fn number(applied: Applied) -> u16 {
     match applied {
         Applied::Published(p) => p.published,
@@ -32,7 +32,7 @@ fn the_log_chooses_a_port_and_keeps_it() {
     log.ok(service("web", 2, &["auto:80", "auto:80/udp"]));
     let given = |log: &Log| -> Vec<String> { log.service("web").ports.keys().cloned().collect() };
     assert_eq!(given(&log), ["30000/tcp", "30001/udp"]);
-    // Whatever else changes.
+    // The number survives other changes.
     log.ok(scale("web", 5));
     log.ok(publish("web", "443"));
     log.edit("web", |s| {
@@ -42,16 +42,16 @@ fn the_log_chooses_a_port_and_keeps_it() {
     assert_eq!(given(&log), ["30000/tcp", "30001/udp", "53/udp"]);
     assert_eq!(number(log.ok(publish("web", "auto:80"))), 30_000, "asked for again");
 
-    // Not what hosts use, nor what somebody has by number, whatever the protocol.
+    // Skips ports that hosts use or that a service publishes explicitly, with any protocol.
     assert_eq!(log.ok(Command::SeePorts(vec![80, 30_002, 30_004])), Applied::Done);
     assert_eq!(log.ok(Command::SeePorts(vec![30_002, 30_004])), Applied::Unchanged);
     log.ok(service("api", 1, &["30003/udp"]));
     assert_eq!(number(log.ok(publish("api", "auto:80"))), 30_005);
-    // By number it is the holder's, which is named.
+    // An explicit request for that number is refused, and the refusal names the holder.
     let e = log.no(publish("api", "30000:80"));
     assert!(e.message.contains("published by the service web"), "{e}");
 
-    // Taken away by its number or as it was asked for, it rests.
+    // Unpublishing, by number or by the original request, quarantines the port.
     assert_eq!(number(log.ok(unpublish("web", "30000"))), 30_000);
     assert_eq!(number(log.ok(unpublish("web", "auto:80/udp"))), 30_001);
     assert_eq!(log.service("web").spec.publish, ["53/udp".parse().unwrap()]);
@@ -137,7 +137,7 @@ fn an_address_and_a_mode_count() {
     let e = log.no(unpublish("other", "80"));
     assert!(e.message.contains("it publishes: 192.0.2.7:80"), "{e}");
     log.ok(unpublish("other", "192.0.2.7:80"));
-    // Another holder is named where the port is its.
+    // The refusal names the service that holds the port.
     let e = log.no(unpublish("other", "53/udp"));
     assert!(e.message.contains("web does"), "{e}");
 }
@@ -147,7 +147,7 @@ fn a_host_port_is_one_task_a_node() {
     let mut log = Log::new(2);
     log.ok(service("web", 2, &["80,mode=host"]));
     assert_eq!(log.placed("web"), "n1=[(1, 1)] n2=[(2, 2)]");
-    // Another one may have it too, elsewhere.
+    // Another service may use the same host port on other nodes.
     log.ok(service("api", 2, &["80:8080,mode=host", "81,mode=host"]));
     assert_eq!(log.placed("api"), "n3=[(1, 1)]");
     let problem = log.service("api").problem.clone().unwrap();
@@ -155,7 +155,7 @@ fn a_host_port_is_one_task_a_node() {
     log.ok(scale("web", 4));
     assert_eq!(log.placed("web"), "n1=[(1, 1)] n2=[(2, 2)]", "one a node");
     assert!(log.service("web").problem.is_some());
-    // A node is free again: who waited gets it.
+    // A node becomes free, and the waiting service gets it.
     log.ok(scale("web", 1));
     assert_eq!(log.placed("web"), "n1=[(1, 1)]");
     assert_eq!(log.placed("api"), "n2=[(2, 2)] n3=[(1, 1)]");
@@ -166,7 +166,7 @@ fn a_host_port_is_one_task_a_node() {
         e.message.contains("service api") || e.message.contains("service web"),
         "{e}"
     );
-    // A port that a running service takes moves it off nodes where it is another's.
+    // Adding a host port moves a service off nodes where another service holds it.
     log.ok(service("late", 3, &[]));
     assert_eq!(log.placed("late").matches('=').count(), 3);
     log.ok(scale("api", 1));
@@ -178,7 +178,7 @@ fn a_host_port_is_one_task_a_node() {
         "{home}, {}",
         log.placed("late")
     );
-    // A successor has no room beside it.
+    // A replacement task cannot run beside the old one.
     let mut both = service("both", 1, &["90,mode=host"]);
     if let Command::CreateService { spec, .. } = &mut both {
         spec.update.order = model::spec::Order::StartFirst;
@@ -229,7 +229,7 @@ fn a_port_that_leads_elsewhere_keeps_its_mark() {
         has(&[("443/tcp", 2), ("80:9090/tcp", 1)]),
         "what is established goes on"
     );
-    // In another way it is another port, and what was let go rests.
+    // A different mode makes it a different port; the released one is quarantined.
     publish(&mut log, &["80:9090,mode=host", "81:443"]);
     assert_eq!(marks(&log), has(&[("80:9090/tcp,mode=host", 3), ("81:443/tcp", 4)]));
     log.ok(Command::RemoveService { name: name("web") });

@@ -1,4 +1,4 @@
-//! Any commands in any order.
+//! Property tests: random commands in random order.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use super::*;
 /// As `seen` of a replacement: [`aimed`] gives it the mode and placement that the service has.
 const KEEP_PLACEMENT: u64 = u64::MAX;
 
-/// Commands that mostly make sense, on few names, so that they meet.
+/// Mostly valid commands. They use few names, so that they interact.
 pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let n = 0usize..4;
     let services = ["a", "b", "c", "d"];
@@ -18,7 +18,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let port =
         (80u16..85, 80u16..82, any::<bool>(), any::<bool>(), on).prop_map(|(published, target, udp, host, on)| {
             model::PortSpec {
-                // 84: the log chooses.
+                // 84 stands for an automatic port.
                 published: published % 84,
                 target,
                 proto: if udp { model::Proto::Udp } else { model::Proto::Tcp },
@@ -93,7 +93,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         ..Default::default()
     });
     let slots = prop::collection::vec(1u32..24, 0..8).prop_map(model::intent::SlotSet::from_iter);
-    // Some of them stand beside those of global services.
+    // Some are surge slots of global services.
     let beyond = prop::collection::vec((1u32..24, any::<bool>()), 0..8).prop_map(|v| {
         let number = |(n, of_node)| if of_node { SURGE_OF_NODE + n % 6 } else { n };
         model::intent::SlotSet::from_iter(v.into_iter().map(number))
@@ -188,7 +188,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Mostly, who sends a command has seen what it is about.
+/// Usually fits a command to the current state, as a real sender would.
 pub(super) fn aimed(log: &Log, mut command: Command) -> Command {
     let known = |s: &Name| log.state.intent.services.get(s);
     match &mut command {
@@ -237,7 +237,7 @@ proptest! {
         prop_assert_eq!(other, log.state);
     }
 
-    /// Octets from outside are read or refused, never worse.
+    /// Decoding arbitrary bytes never panics.
     #[test]
     fn garbage_is_refused(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = Envelope::decode(&bytes);

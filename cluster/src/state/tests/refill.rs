@@ -1,4 +1,4 @@
-//! A dead node's slots: quickly, and with a picture of all nodes for each service.
+//! Tests that the fast path for a dead node agrees with full placement.
 
 use model::spec::{PlacementSpec, Resources};
 use proptest::prelude::*;
@@ -29,7 +29,7 @@ fn slowly(state: &State, index: u64, id: NodeId) -> State {
     state
 }
 
-/// The services that it can do at once.
+/// Counts the services that the fast path can handle.
 fn quick(log: &Log, id: NodeId) -> usize {
     let mut state = log.state.clone();
     if let Some(n) = state.change(log.index).nodes.get_mut(&id) {
@@ -81,7 +81,7 @@ fn who_gets_what_a_dead_node_had() {
         down: true,
     });
     assert_eq!(log.placed("plain2"), "n1=[(1, 2)] n4=[(3, 4)]");
-    // Both nodes that it may be on are full: that is told as always.
+    // Both eligible nodes are full. The problem is reported as usual.
     log.ok(plain(
         4,
         2,

@@ -1,4 +1,4 @@
-//! Services, tasks and the numbers that they hold.
+//! Tests of services, their tasks and their allocations.
 
 use model::intent::SlotSet;
 
@@ -175,7 +175,7 @@ fn numbers_rest_in_log_time() {
     assert_eq!(log.ok(get(1)), Applied::Block(blocks.start + 1));
     log.ok(Command::RemoveNode { node: NodeId(2) });
     assert_eq!(log.state.intent.blocks[&vni].len(), 1, "its blocks are gone");
-    // A small network shows the rest: it has one VIP block and 15 others.
+    // A small network shows the quarantine: it has one VIP block and 15 others.
     log.ok(network("small", subnet("10.77.0.0/24")));
     let small = log.state.intent.networks[&name("small")].vni;
     let get = Command::AssignBlock {
@@ -338,7 +338,7 @@ fn a_rollout_is_ranges() {
     );
     log.advance(range(1, 2), SlotSet::default());
     assert_eq!([1, 2, 3, 4].map(|n| slot(&log, n)), [b, b, a, a]);
-    // What another leader decided for another generation counts no more.
+    // A former leader's command for another generation has no effect.
     let late = Command::Advance {
         service: name("web"),
         generation: a,
@@ -412,7 +412,7 @@ fn networks_are_left_when_the_last_task_has() {
     let vips: Vec<&Name> = log.service("web").vips.keys().collect();
     assert_eq!(vips, [&name("two")]);
     log.ok(Command::RemoveNetwork { name: name("one") });
-    // What it would go back to is no more.
+    // The rollback target is gone.
     let gone = log.no(Command::Rollback { name: name("web") });
     assert!(gone.message.contains("network one"), "{gone}");
 }

@@ -22,7 +22,7 @@ fn settings_change_all_together_or_not_at_all() {
         (3_000, 9)
     );
     assert_eq!(after.revision, log.index);
-    // Nodes get it as an increment, and the same again is no news.
+    // Nodes get it as an increment. Repeating it changes nothing.
     let mut known = (*before).clone();
     assert!(known.apply(before.delta_to(&after)));
     assert_eq!(known, *after);

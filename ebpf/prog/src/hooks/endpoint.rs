@@ -1,4 +1,4 @@
-//! Ingress of an endpoint's host side veth: what a task sends.
+//! Handles packets from a task, at the ingress of its host side veth.
 
 use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
@@ -107,7 +107,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             if ep.flags & EP_INTERNAL != 0 {
                 return drop(D_INTERNAL);
             }
-            // A published port of this node, or the world through the host's stack.
+            // The destination is a published port of this node, or is reached through the host's stack.
             p.flow.net_proto &= 0xff;
             match if seen == Parsed::Ports {
                 published(&p.flow, ep.vni)
@@ -116,7 +116,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
             } {
                 Some(s) => s,
                 None if in_pools(&p.flow.daddr) => {
-                    // The host has routes to its own tasks of every network: networks do not meet there.
+                    // The host has routes to local tasks of every network. Passing this on would break network
+                    // isolation.
                     count(D_NO_ROUTE);
                     return unreachable(skb, &p, seen);
                 }
@@ -160,7 +161,7 @@ fn owns(skb: Skb, ep: &EpCfg, p: &Packet) -> bool {
             .is_some())
 }
 
-/// Not its own: what belongs to the link (multicast reports, its link-local address) ends quietly.
+/// Drops a packet with a foreign source. Link-local traffic, such as multicast reports, is not counted.
 #[inline(never)]
 fn foreign(ep: &EpCfg, p: &Packet) -> i32 {
     let unspecified = p.flow.saddr.w[0] | p.flow.saddr.w[1] | p.flow.saddr.w[3] == 0;
@@ -170,7 +171,7 @@ fn foreign(ep: &EpCfg, p: &Packet) -> i32 {
     drop(D_SPOOF)
 }
 
-/// Destinations that never leave the link, and the cloud's metadata address.
+/// Blocks destinations that must not leave the link, and the cloud's metadata address.
 #[inline(always)]
 fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
     let ports = u32::from(u16::from_be(p.flow.sport)) << 16 | u32::from(u16::from_be(p.flow.dport));
@@ -191,7 +192,7 @@ fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
     (w >> 29 == 7 || w >> 24 == 127 || w >> 24 == 0).then_some(SHOT)
 }
 
-/// Within the network, to an endpoint.
+/// Forwards to an endpoint of the same network.
 #[inline(always)]
 fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &RouteVal) -> i32 {
     match r.kind {
@@ -222,7 +223,7 @@ fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &Rou
     }
 }
 
-/// Tells the sender, unless it speaks of an error itself (RFC 1122 3.2.2).
+/// Answers with ICMP "unreachable", unless the packet is itself an ICMP error (RFC 1122 3.2.2).
 #[inline(always)]
 fn unreachable(skb: Skb, p: &Packet, seen: Parsed) -> i32 {
     let mut kind = 0u8;
@@ -232,7 +233,7 @@ fn unreachable(skb: Skb, p: &Packet, seen: Parsed) -> i32 {
     icmp_answer::unreachable(skb, p)
 }
 
-/// Ping of a VIP, and errors about what it sent.
+/// Handles ICMP to a VIP: pings, and errors about its replies.
 #[inline(never)]
 fn vip_control(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> i32 {
     let mut kind = 0u8;

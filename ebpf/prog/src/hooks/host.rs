@@ -1,4 +1,4 @@
-//! Ingress of the host's loopback: a process of this node speaks to its own address or to 127.0.0.1.
+//! Handles local processes that connect to the node's address or 127.0.0.1, at the ingress of the host's loopback.
 
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, REV_HOST};
 
@@ -45,7 +45,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
     }
-    // The loopback's packets are of any size, and its routes to the host's own addresses take no path MTU from an answer
-    // of ours: what is too big travels as fragments of the outer packet.
+    // Loopback packets have any size, and local routes ignore the path MTU in an ICMP error. So the outer packet is
+    // fragmented instead.
     forward::<false>(skb, cfg, &p, svc, b, seen, c)
 }

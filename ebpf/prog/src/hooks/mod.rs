@@ -1,4 +1,4 @@
-//! The walks, one per hook.
+//! Packet handling, one module per hook.
 
 pub(crate) mod endpoint;
 pub(crate) mod host;
@@ -17,8 +17,8 @@ use crate::{
     skb::Skb,
 };
 
-/// To the backend that was picked, wherever it is. `seen`: the client's address as a backend here shall see it.
-/// `CHECK`: the sender is told when the packet will not fit the tunnel.
+/// Sends the packet to the chosen backend, local or remote. `seen` is the client address that a local backend will see.
+/// With `CHECK`, a packet too big for the tunnel gets an ICMP error.
 #[inline(always)]
 fn forward<const CHECK: bool>(
     skb: Skb,
@@ -30,7 +30,7 @@ fn forward<const CHECK: bool>(
     c: Client,
 ) -> i32 {
     let early = is_early(b);
-    // A node that routes sends nothing on that does not fit, so even the host's own are told.
+    // An IPVS node routes, so it drops oversized packets. Even local senders need the ICMP error then.
     if (CHECK || early) && b.vtep != 0 && encap::too_big(skb, cfg, p) {
         return encap::tell(skb, cfg, p);
     }

@@ -1,4 +1,4 @@
-//! Ingress of a device of the host: a client outside, or another node's VXLAN.
+//! Handles external clients and other nodes' VXLAN, at the ingress of a host device.
 
 use ebpf_abi::{CFG_DIRECT, NodeCfg, REV_OUTSIDE};
 
@@ -13,7 +13,7 @@ use crate::{
     tunnel,
 };
 
-/// Another node's VXLAN: taken here where that is allowed and simple, else by the VXLAN device.
+/// Decapsulates simple VXLAN packets if `CFG_DIRECT` allows it. The VXLAN device handles the rest.
 #[inline(always)]
 fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     if cfg.flags & CFG_DIRECT == 0 {

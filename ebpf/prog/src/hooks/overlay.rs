@@ -1,4 +1,4 @@
-//! Ingress of the external VXLAN device: what other nodes send.
+//! Handles packets from other nodes, at the ingress of the external VXLAN device.
 
 use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use ebpf_abi::{
@@ -29,7 +29,7 @@ const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return SHOT };
     let mut key = [0u32; KEY_5_15 as usize / 4];
-    // SAFETY: `bpf_tunnel_key` as Linux 5.15 knows it: the VNI, the remote address, and what is not looked at.
+    // SAFETY: `key` has the size of `bpf_tunnel_key` in Linux 5.15: VNI, remote address, and unused fields.
     if unsafe { bpf_skb_get_tunnel_key(skb.raw(), key.as_mut_ptr().cast(), KEY_5_15, 0) } != 0 {
         return drop(D_TUNNEL);
     }
@@ -41,7 +41,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     walk(skb, cfg, vni, vtep)
 }
 
-/// A packet out of the tunnel, sent by member `vtep` into network `vni`.
+/// Handles a decapsulated packet that member `vtep` sent into network `vni`.
 #[inline(always)]
 pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
     let mut p = Packet::default();
@@ -94,7 +94,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
             mac: dst,
         }
     };
-    // A service packet: it names its backend by MAC and still bears the address that the client connected to, or comes
+    // A service packet. Either it names its backend by MAC and still has the service's address, or it is already
     // translated.
     let c = Client {
         vtep,
@@ -105,20 +105,20 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
     deliver::to_backend(skb, cfg, &p, &t, p.flow.saddr, c)
 }
 
-/// Plain traffic between tasks, and what comes back to a client here. Err: to an endpoint, from outside by a node that
-/// translates itself.
+/// Handles traffic between tasks, and replies to this node's clients. Returns `Err` with the endpoint for an external
+/// client's packet that an IPVS node has translated.
 #[inline(always)]
 fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> Result<i32, &'static EpAddrVal> {
     let vni = p.flow.net_proto >> 8;
     let early = cfg.flags & CFG_EARLY != 0;
-    // Who begins a flow from there is no reply of an older one.
+    // A SYN starts a new flow, so it cannot be a reply in an older one.
     if early && !p.syn {
         let verdict = early_return(skb, cfg, p, seen, vtep);
         if verdict != NEXT {
             return Ok(verdict);
         }
     }
-    // Addresses do not overlap within a cluster, so one look under network 0 tells the endpoint and its network.
+    // Addresses never overlap within a cluster, so one lookup under network 0 finds the endpoint and its network.
     let e = EP_BY_ADDR.get_ptr(EpAddrKey {
         addr: p.flow.daddr,
         vni: 0,
@@ -158,8 +158,8 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
     Ok(to_client(skb, cfg, p))
 }
 
-/// What a backend of a node that does not translate sends back: it becomes the service's here. [`NEXT`]: no such flow.
-/// Its rare and its large parts are functions, one after the other: their stacks are not added up.
+/// Reverse-translates a reply from a backend on an IPVS node. Returns [`NEXT`] for an unknown flow. The rare and the
+/// large parts are sibling functions, so that their stack frames do not add up.
 #[inline(always)]
 fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> i32 {
     let v = match seen {
@@ -189,7 +189,7 @@ fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
         _ => return NEXT,
     };
     count(C_EARLY_RETURN);
-    // Made here, so the client is here.
+    // This node translated the flow, so the client entered here.
     if v.flags & REV_HOST != 0 {
         return fib::to_host(skb);
     }
@@ -204,7 +204,7 @@ fn translate_back(skb: Skb, p: &Packet, v: &RevVal) -> bool {
     deliver::translate_back(skb, p, v)
 }
 
-/// Whether the source of a flow is a member's, within the flow's network.
+/// Whether the flow's source address belongs to member `vtep` in the flow's network.
 #[inline(never)]
 fn is_of_node(f: &Flow, vtep: u32) -> bool {
     match route_of(f.net_proto >> 8, &f.saddr) {
@@ -213,7 +213,7 @@ fn is_of_node(f: &Flow, vtep: u32) -> bool {
     }
 }
 
-/// An error of a client outside about what the backend `e` sent.
+/// Handles an external client's ICMP error about a packet from backend `e`.
 #[inline(never)]
 fn early_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpAddrVal) -> i32 {
     let Some(s) = scratch() else { return SHOT };
@@ -229,7 +229,7 @@ fn early_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpAddrVal) ->
     }
 }
 
-/// Whether the endpoint offers the very port that is asked for.
+/// Whether the endpoint accepts already translated packets on this destination port.
 #[inline(never)]
 fn is_early_target(p: &Packet) -> bool {
     let key = TargetKey {
@@ -241,7 +241,7 @@ fn is_early_target(p: &Packet) -> bool {
     TARGETS.get_ptr(key).is_some()
 }
 
-/// Whether it comes back from one of our own published ports.
+/// Whether the packet is a reply from one of this node's published ports.
 #[inline(always)]
 fn is_return(skb: Skb, p: &Packet, seen: Parsed) -> bool {
     match seen {
@@ -257,11 +257,11 @@ fn is_return(skb: Skb, p: &Packet, seen: Parsed) -> bool {
     }
 }
 
-/// To a client outside or to a process of this node.
+/// Delivers a reply to an external client or a local process.
 #[inline(always)]
 fn to_client(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     if !p.v6 && p.flow.saddr.w[3] == LOCALHOST {
-        // The process spoke from 127.0.0.1; the backend knew it by the node's address.
+        // The process connected from 127.0.0.1; the backend saw the node's address.
         if p.flow.daddr.w[3] != cfg.vtep {
             return drop(D_SPOOF_MEMBER);
         }
@@ -288,7 +288,7 @@ fn to_localhost(skb: Skb, p: &Packet) -> i32 {
     fib::to_host(skb)
 }
 
-/// Deletes the way back of a translated flow between the same ends.
+/// Deletes the reverse entry of a translated flow with the same addresses and ports.
 #[inline(never)]
 pub(super) fn forget(f: &Flow) {
     let back = Flow {
@@ -301,7 +301,7 @@ pub(super) fn forget(f: &Flow) {
     let _ = REVERSE.remove(back);
 }
 
-/// The port that the endpoint offers for what the client asked; 0: the same.
+/// The endpoint's target port for the requested port; 0 means unchanged.
 #[inline(always)]
 fn target(f: &Flow, addr: &Addr, port: u16) -> Option<u16> {
     let vni = f.net_proto >> 8;
@@ -318,7 +318,7 @@ fn target(f: &Flow, addr: &Addr, port: u16) -> Option<u16> {
     any_port(f, addr)
 }
 
-/// Every port, offered through a VIP alone.
+/// Looks up the wildcard port, which only a VIP offers.
 #[inline(never)]
 fn any_port(f: &Flow, addr: &Addr) -> Option<u16> {
     let vni = f.net_proto >> 8;
@@ -335,7 +335,7 @@ fn any_port(f: &Flow, addr: &Addr) -> Option<u16> {
     Some(unsafe { (*t).tport })
 }
 
-/// An error about what the backend sent.
+/// Handles an ICMP error about a packet from the backend.
 #[inline(never)]
 fn late_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpMacVal) -> i32 {
     let (Some(s), Some(mac)) = (scratch(), skb.dst_mac()) else {

@@ -1,4 +1,4 @@
-//! A data path that is attached to nothing, to run its programs on packets by hand (`BPF_PROG_TEST_RUN`).
+//! Test fixture: an unattached data path whose programs run on crafted packets (`BPF_PROG_TEST_RUN`).
 
 use std::{collections::BTreeMap, net::IpAddr, os::fd::AsFd as _};
 
@@ -36,8 +36,8 @@ pub(super) fn ip_of(text: &str) -> Addr {
     addr(text.parse::<IpAddr>().unwrap())
 }
 
-/// Published on 198.18.0.1 and 2001:db8::1, TCP and UDP: 80 here, 81 elsewhere, 82 nowhere; VIPs 10.77.0.10 and
-/// fd00::10 lead here on every port.
+/// Publishes TCP and UDP ports on 198.18.0.1 and 2001:db8::1. Port 80 has a local backend, 81 a remote one, 82 none.
+/// VIPs 10.77.0.10 and fd00::10 lead to the local backend on every port.
 pub(super) fn bench(w: &World) -> Bench {
     ip("link add nv0 type veth peer name eth0");
     let task = ifindex("nv0");
@@ -194,7 +194,7 @@ impl Bench {
         self.run_segments(hook, packet, 0)
     }
 
-    /// As [`Bench::try_run`], for a packet of several segments of `gso_size` octets each.
+    /// Like [`Bench::try_run`], for a GSO packet with segments of `gso_size` bytes.
     pub(super) fn run_segments(&self, hook: Hook, packet: &[u8], gso_size: u32) -> std::io::Result<(i32, Vec<u8>)> {
         let device = if hook == Hook::Endpoint { self.task } else { 1 };
         let program = self.path.programs[&hook].fd().unwrap();
@@ -210,7 +210,7 @@ impl Bench {
         self.path.counters().unwrap()[name]
     }
 
-    /// The reply of the task to what it was given.
+    /// The task's reply to `given`.
     pub(super) fn reply(&self, given: &Read, proto: u8) -> Read {
         let (client, own) = given.ends();
         let reply = Spec {

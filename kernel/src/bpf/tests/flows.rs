@@ -1,4 +1,4 @@
-//! Real packets through real namespaces: every way from a client to a backend and back.
+//! Tests every path from a client to a backend and back, with real packets and namespaces.
 
 use std::{
     io::ErrorKind,
@@ -11,7 +11,7 @@ use super::{
     world::both_tunnels,
 };
 
-/// One way: who asks what, whom it should reach, and what that one should see.
+/// One case: client, destination, expected backend, and the source address that it should see.
 struct Way {
     from: &'static str,
     to: (IpAddr, u16),
@@ -44,7 +44,7 @@ fn ways(lab: &Lab<'_>) -> Vec<Way> {
             way("c", node, reaches, client);
             way("a", node, reaches, node);
             way("a2", node, reaches, of("a2", v6));
-            // Of 85 a task of the other network is led elsewhere.
+            // Port 85 has a different backend for tasks of the other network.
             let of_o1 = if port == 85 { "a1" } else { reaches };
             way("o1", node, of_o1, of("o1", v6));
             way(

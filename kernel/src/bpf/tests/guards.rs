@@ -1,4 +1,4 @@
-//! What must not pass, and what the programs say themselves.
+//! Tests of packets that must be dropped, and of answers that the programs generate.
 
 use std::{
     io::ErrorKind,
@@ -42,7 +42,7 @@ fn grows(lab: &Lab<'_>, node: usize, name: &str, by: impl FnOnce()) {
     }
 }
 
-/// Sends a datagram from a namespace, with a source that the sender may not have.
+/// Sends a datagram with a forged source from a namespace.
 fn forge(lab: &Lab<'_>, netns: &str, source: IpAddr, to: SocketAddr) {
     lab.world.within(netns, || {
         let s = UdpSocket::bind((if to.is_ipv4() { "0.0.0.0" } else { "::" }, 0)).unwrap();
@@ -119,7 +119,7 @@ fn a_member_speaks_for_its_own_blocks_alone() {
         let mut lab = Lab::new(w);
         let b1 = lab.task("b1").clone();
         assert!(ping(&lab, "a1", b1.v4.into(), &[]));
-        // For b the block of a belongs to a node at another address by now.
+        // Make b believe that a's block belongs to a node at another address.
         let mut routes = lab.nodes[1].path.routes.get_all().clone();
         for r in routes.values_mut().filter(|r| r.vtep != 0) {
             r.vtep ^= 0x0100_0000_u32.to_be();
@@ -160,7 +160,7 @@ fn pings_answer_where_they_should() {
             assert!(ping(&lab, from, lab.task(to).v4.into(), &[]), "{from} {to}");
             assert!(ping(&lab, from, lab.task(to).v6.into(), &[]), "{from} {to} IPv6");
         }
-        // 1,422 octets fit, one more does not: the sender learns and says so.
+        // 1,422 bytes fit. With one more, the sender learns the MTU and reports it.
         assert!(ping(&lab, "a1", lab.task("b1").v4.into(), &["-M", "do", "-s", "1422"]));
         for (to, size) in [(vip4(11), "1000"), (vip6(11), "0"), (vip4(12), "0"), (vip6(12), "1400")] {
             assert!(ping(&lab, "a2", to, &["-s", size]), "{to}");
@@ -242,7 +242,8 @@ fn one_client_port_to_two_addresses_stays_two_flows() {
     both_tunnels(|w| {
         let lab = Lab::new(w);
         serve(w, "b1", TARGET);
-        // By node a and by node b to the same backend: one 4-tuple at the backend, were it not for the rewriting.
+        // Two connections reach one backend through nodes a and b. Without port rewriting, their 4-tuples would
+        // collide.
         for v6 in [false, true] {
             let to = |n: usize| -> SocketAddr {
                 let node = &lab.nodes[n];
@@ -262,7 +263,7 @@ fn one_client_port_to_two_addresses_stays_two_flows() {
 #[test]
 fn errors_about_translated_flows_find_their_socket() {
     both_tunnels(|w| {
-        // Nobody serves: the backend's own "port unreachable" must come back as the service's.
+        // No server runs. The backend's "port unreachable" must appear to come from the service.
         let lab = Lab::new(w);
         let a = &lab.nodes[0];
         for (from, to) in [
@@ -286,7 +287,7 @@ fn errors_about_translated_flows_find_their_socket() {
     });
 }
 
-/// Binds again for a while: a process that another test forks just now may hold the socket before until it runs `exec`.
+/// Retries, because a process forked by another test may hold the previous socket until it calls `exec`.
 fn bind(to: (IpAddr, u16)) -> UdpSocket {
     let until = Instant::now() + Duration::from_secs(5);
     loop {
@@ -323,7 +324,7 @@ fn errors_of_a_client_find_the_backend() {
             drop(client);
             server.connect(peer).unwrap();
             server.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-            // Again for a while: a process that another test forks just now may hold the socket until it runs `exec`.
+            // Retry, because a process forked by another test may hold the socket until it calls `exec`.
             let refused = (0..10).any(|_| {
                 let sent = server.send(b"y").and_then(|_| hear(&server, &mut [0; 16]));
                 sent.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
@@ -344,7 +345,7 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
         let mut backends = lab.nodes[0].path.backends.get_all().clone();
         backends.get_mut(&2).unwrap().state = BACKEND_DRAINING;
         lab.nodes[0].path.backends.sync(&backends).unwrap();
-        // The row still leads to it: refused rather than handed over.
+        // The row still points at the backend, but the client must be refused.
         assert_eq!(
             tcp(w, "c", (to.ip(), 82), 1).unwrap_err().kind(),
             ErrorKind::ConnectionRefused
@@ -352,7 +353,7 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
         lab.nodes[0].path.lut().write_row(14, &[1; 7]).unwrap();
         assert_eq!(tcp(w, "c", (to.ip(), 82), 1).unwrap().who, "a1");
         assert_eq!(exchange(kept, 100_000).unwrap().who, "b1");
-        // A packet of the flow that came after the backend is gone would be given another one.
+        // A late packet of this flow would be assigned another backend.
         closed(w, "b1", TARGET);
 
         backends.get_mut(&2).unwrap().state = BACKEND_GONE;

@@ -1,6 +1,5 @@
-//! Beside a node that routes and balances by IPVS, which translates nothing late: node `b` of the lab becomes one, as far as
-//! its peers see it. No IPVS is needed: what is for its tasks is translated on node `a`, and what it would have translated
-//! is sent by a client that knows a task's address.
+//! Tests early translation. Node `b` imitates an IPVS node with plain routes, so IPVS itself is not needed. Node `a`
+//! translates for `b`'s tasks; a client that addresses a task directly stands in for `b`'s translation.
 
 use std::{
     io::ErrorKind,
@@ -19,7 +18,7 @@ use super::{
 const A_MAC: &str = "02:ee:00:00:00:01";
 const B_MAC: &str = "02:ee:00:00:00:02";
 
-/// Node `b` without programs: a VXLAN device of the one network, routes, and the way back of what comes from outside.
+/// Sets up node `b` without programs: one VXLAN device, routes, and a return path for external clients.
 fn routed(w: &World) -> Lab<'_> {
     let mut lab = Lab::new(w);
     w.within("b", || {
@@ -40,7 +39,7 @@ fn routed(w: &World) -> Lab<'_> {
         ip("-6 route add fd00:4d::1:0/112 via fe80::1 dev nx7");
         ip("addr add 169.254.1.1/32 dev lo");
         ip("addr add fe80::1/64 dev nvb1 nodad");
-        // IPVS marks what it led here; all of it came by node a.
+        // A real IPVS node marks flows by ingress node. Here all of them come through node a.
         ip("-4 rule add pref 100 iif nvb1 lookup 100");
         ip("-6 rule add pref 100 iif nvb1 lookup 100");
         ip("-4 route add default via inet6 fe80::1 dev nx7 table 100");
@@ -71,7 +70,7 @@ fn routed(w: &World) -> Lab<'_> {
     lab
 }
 
-/// Who asks what, and whom `b1` should see.
+/// Cases: client, destination, and the source address that `b1` should see.
 fn ways(lab: &Lab<'_>) -> Vec<(&'static str, (IpAddr, u16), IpAddr)> {
     let a = &lab.nodes[0];
     let mut ways = Vec::new();
@@ -114,7 +113,8 @@ fn what_is_for_its_tasks_is_translated_where_it_enters() {
             }
             for octets in [0, 11, 4_000] {
                 match udp(w, from, to, octets) {
-                    // The loopback takes a datagram whole, and a node that routes does not cut it up: that is told.
+                    // The loopback does not fragment the datagram, nor does a routing node, so the sender gets an
+                    // error.
                     Err(e) if from == "a" && octets == 4_000 && e.raw_os_error() == Some(libc::EMSGSIZE) => {}
                     Ok(h) if h.who == "b1" && h.saw.ip() == sees => {}
                     other => wrong.push(format!("udp {octets} {from} -> {to:?}: {other:?}")),
@@ -130,7 +130,7 @@ fn what_is_for_its_tasks_is_translated_where_it_enters() {
 #[test]
 fn its_errors_reach_the_clients() {
     both_tunnels(|w| {
-        // Nobody serves: the task's own refusals are what comes back.
+        // No server runs, so the task itself refuses.
         let lab = routed(w);
         for (from, to, _) in ways(&lab) {
             for error in [tcp(w, from, to, 1).unwrap_err(), udp(w, from, to, 1).unwrap_err()] {
@@ -179,7 +179,7 @@ fn what_comes_translated_reaches_published_ports_alone() {
 #[test]
 fn between_tasks_nothing_is_translated_but_by_who_balances() {
     both_tunnels(|w| {
-        // What IPVS on node b has translated for a task of it, or a task sends to a task, is one and the same here.
+        // A packet that IPVS on node b translated for its task looks the same as direct traffic between tasks.
         let lab = routed(w);
         serve(w, "a1", TARGET);
         serve(w, "a1", 9999);

@@ -72,7 +72,6 @@ fn task(name: &'static str, node: usize, vni: u32, net: u8, host: (u8, u8), back
     }
 }
 
-/// A node.
 pub(super) struct Node {
     pub(super) name: &'static str,
     pub(super) v4: Ipv4Addr,
@@ -81,7 +80,6 @@ pub(super) struct Node {
     pub(super) path: DataPath,
 }
 
-/// The whole of it.
 pub(super) struct Lab<'w> {
     pub(super) world: &'w World,
     pub(super) nodes: Vec<Node>,
@@ -124,7 +122,7 @@ impl<'w> Lab<'w> {
                 ip(&format!("addr add 2001:db8:18::{last}/64 dev eth0 nodad"));
             });
         }
-        // 10.0.0.0/8 is behind node a for whoever asks outside: nobody has a route, as it should be.
+        // External clients deliberately have no route to 10.0.0.0/8.
         let mut tasks = vec![
             task("a1", 0, VNI, 77, (1, 2), true),
             task("a2", 0, VNI, 77, (1, 3), false),
@@ -416,7 +414,7 @@ impl<'w> Lab<'w> {
         }
     }
 
-    /// What the counters of all nodes say, for whoever reads a failure.
+    /// All nodes' counters, for failure messages.
     pub(super) fn said(&self) -> String {
         let said = |n: &Node| {
             let counters = n.path.counters().unwrap().into_iter();
@@ -429,7 +427,6 @@ impl<'w> Lab<'w> {
         self.nodes.iter().map(said).collect()
     }
 
-    /// A counter of a node.
     pub(super) fn counter(&self, node: usize, name: &str) -> u64 {
         self.nodes[node].path.counters().unwrap()[name]
     }
@@ -439,7 +436,7 @@ fn node_mac(i: usize) -> Mac {
     mac([2, 0xee, 0, 0, 0, i as u8 + 1])
 }
 
-/// Devices and tasks of a node; opens its data path.
+/// Creates a node's devices and tasks, and opens its data path.
 fn node(world: &World, name: &'static str, n: usize, tasks: &mut [Task]) -> DataPath {
     for t in tasks.iter().filter(|t| t.node == n) {
         ip(&format!("netns add {}", t.name));

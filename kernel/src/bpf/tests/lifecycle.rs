@@ -1,4 +1,4 @@
-//! Opening, adopting, replacing, sweeping, leaving.
+//! Tests of the data path's life cycle: open, adopt, replace, sweep, unload.
 
 use std::{collections::BTreeMap, fs, os::fd::AsFd as _, path::Path};
 
@@ -13,7 +13,7 @@ fn open(w: &World) -> DataPath {
     DataPath::open(&w.folder("netd")).unwrap().0
 }
 
-/// Writes a configuration past the data path: as another netd would have left it.
+/// Writes the `config` map directly, as another netd would have left it.
 pub(super) fn overwrite_config(dir: &Path, cfg: &NodeCfg) {
     let fd = sys::get(&object::map_pin(dir, "config")).unwrap();
     sys::update(fd.as_fd(), &0u32, cfg).unwrap();
@@ -225,7 +225,7 @@ fn a_signal_while_programs_are_loaded_is_no_verdict() {
         let pid = nix::unistd::getpid().as_raw();
         let disturber = std::thread::spawn(move || {
             for _ in 0..60 {
-                // SAFETY: numbers alone; the thread waits for this one before it ends.
+                // SAFETY: no pointers; the target thread outlives this one.
                 unsafe { libc::syscall(libc::SYS_tgkill, pid, me, libc::SIGUSR2) };
                 std::thread::sleep(std::time::Duration::from_millis(3));
             }
@@ -268,7 +268,7 @@ fn another_object_is_replaced_where_it_runs() {
             path.clsact = clsact;
             assert_eq!(path.attach(Hook::Endpoint, index).unwrap(), Attached::New);
 
-            // The device goes, another gets its index: nothing of the old one is believed.
+            // A new device reuses the ifindex. The old attachment must not count for it.
             ip("link del v0");
             assert_eq!(path.sweep().unwrap(), [(Hook::Endpoint, index)]);
             assert!(path.attached().is_empty());
@@ -339,12 +339,12 @@ fn our_filter_is_asked_before_those_of_others() {
         assert_eq!(path.attach(Hook::Netdev, index).unwrap(), Attached::Replaced);
         assert!(is_first());
         assert_eq!(path.attach(Hook::Netdev, index).unwrap(), Attached::Kept);
-        // The newest of one priority is asked first.
+        // Within one priority, the newest filter runs first.
         theirs("prio 19 protocol all");
         assert!(!is_first());
         assert_eq!(path.attach(Hook::Netdev, index).unwrap(), Attached::Replaced);
         assert!(is_first() && path.behind().is_empty());
-        // In front of the first of all is no place for another protocol; once it has gone there is.
+        // A priority 1 filter of another protocol leaves no position ahead of it, until it is removed.
         theirs("prio 1 protocol ip");
         assert_eq!(path.attach(Hook::Netdev, index).unwrap(), Attached::Kept);
         assert_eq!(path.behind().first(), Some(&index));
@@ -422,7 +422,7 @@ fn a_device_that_went_while_netd_was_away_is_no_obstacle() {
             path.attach(Hook::Netdev, index).unwrap();
             drop(path);
             ip("link del v0");
-            // Its index is another's by now, and the programs are of another version.
+            // Reuse the ifindex, and pretend that the programs have another version.
             ip(&format!("link add v0 index {index} type veth peer name v1"));
             overwrite_config(
                 &dir,

@@ -1,5 +1,5 @@
-//! Tests on the running kernel: they need root, and make mount and network namespaces of their own, which vanish with
-//! the thread that a test runs in, however it ends.
+//! Tests on the running kernel; they need root. Each has private mount and network namespaces that vanish with its
+//! thread.
 
 mod detached;
 mod flows;

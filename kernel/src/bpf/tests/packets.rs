@@ -1,4 +1,4 @@
-//! Packets by hand, with right checksums, and the check that they are right.
+//! Builds and parses test packets, and verifies their checksums.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,7 +7,6 @@ pub(super) const UDP: u8 = 17;
 pub(super) const SYN: u8 = 2;
 pub(super) const ACK: u8 = 0x10;
 
-/// What to build.
 #[derive(Clone, Debug)]
 pub(super) struct Spec {
     pub(super) dst_mac: [u8; 6],
@@ -18,9 +17,9 @@ pub(super) struct Spec {
     /// TCP flags.
     pub(super) flags: u8,
     pub(super) payload: usize,
-    /// IPv4: octets of options (multiple of 4). IPv6: octets of a destination options header (multiple of 8).
+    /// Bytes of IPv4 options (a multiple of 4), or of an IPv6 destination options header (a multiple of 8).
     pub(super) options: usize,
-    /// Offset in octets (multiple of 8), more follow.
+    /// Offset in bytes (a multiple of 8), and the "more fragments" flag.
     pub(super) fragment: Option<(u16, bool)>,
     /// UDP without a checksum.
     pub(super) bare: bool,
@@ -44,7 +43,7 @@ impl Spec {
         }
     }
 
-    /// The transport header and payload of the whole datagram, summed.
+    /// The transport header and payload of the whole datagram, with its checksum.
     fn transport(&self) -> Vec<u8> {
         let mut t = Vec::new();
         t.extend(self.from.port().to_be_bytes());
@@ -68,7 +67,7 @@ impl Spec {
         let mut payload = self.transport();
         let mut more = 0;
         if let Some((offset, follows)) = self.fragment {
-            // A fragment of 64 octets, or what is left.
+            // A fragment of 64 bytes, or the remainder.
             payload = payload.split_off(offset.into());
             if follows {
                 payload.truncate(64);
@@ -149,7 +148,7 @@ pub(super) fn pseudo(s: IpAddr, d: IpAddr, proto: u8, len: usize) -> u32 {
     ends + u32::from(proto) + len as u32
 }
 
-/// What a packet is.
+/// A parsed packet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Read {
     pub(super) dst_mac: [u8; 6],

@@ -1,5 +1,4 @@
-//! What the running kernel is able to do, by asking it: distributions take features of newer kernels into older ones, so
-//! its number tells nothing.
+//! Probes the running kernel's features. Its version says nothing, because distributions backport them.
 
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 
@@ -23,7 +22,7 @@ struct Load {
     license: u64,
 }
 
-/// `struct bpf_insn`; both registers in one octet, the destination in the lower half.
+/// `struct bpf_insn`. Both registers share one byte, with the destination in the low nibble.
 #[repr(C)]
 struct Insn {
     code: u8,
@@ -32,10 +31,10 @@ struct Insn {
     imm: i32,
 }
 
-/// Whether headers can be taken off a packet of IPv4 that has IPv6 inside; else the programs leave such packets to the
-/// VXLAN device. `packet` is one, and `headers` the octets between its Ethernet header and the inner IPv6 header.
+/// Whether BPF can decapsulate IPv6 from IPv4. `packet` is a sample, with `headers` bytes between its Ethernet header
+/// and the inner IPv6 header.
 pub(super) fn unwraps_ipv6(packet: &[u8], headers: usize) -> bool {
-    // Without the flag every kernel does it (and takes what is left for IPv4): the flag alone makes the difference.
+    // Control: every kernel succeeds without the flag, treating the rest as IPv4.
     assert_eq!(shrink(packet, headers, 0), 0);
     match shrink(packet, headers, DECAP_IPV6) {
         0 => true,
@@ -44,7 +43,7 @@ pub(super) fn unwraps_ipv6(packet: &[u8], headers: usize) -> bool {
     }
 }
 
-/// What `bpf_skb_adjust_room` says when it takes `headers` octets away.
+/// The result of `bpf_skb_adjust_room` for removing `headers` bytes.
 fn shrink(packet: &[u8], headers: usize, flags: i32) -> i32 {
     let insn = |code, registers, imm| Insn {
         code,
@@ -57,7 +56,7 @@ fn shrink(packet: &[u8], headers: usize, flags: i32) -> i32 {
         insn(0xb7, 2, -i32::try_from(headers).unwrap()),
         insn(0xb7, 3, 1),
         insn(0xb7, 4, flags),
-        // bpf_skb_adjust_room; what it says is the verdict
+        // bpf_skb_adjust_room; its result is the verdict
         insn(0x85, 0, 50),
         insn(0x95, 0, 0),
     ];
@@ -67,7 +66,7 @@ fn shrink(packet: &[u8], headers: usize, flags: i32) -> i32 {
         insns: addr(program.as_ptr()),
         license: addr(c"GPL".as_ptr()),
     };
-    // SAFETY: the program and its licence are readable, the latter to its zero; the descriptor is ours alone.
+    // SAFETY: the program and the NUL-terminated licence are readable; nothing else owns the descriptor.
     let fd = unsafe {
         let fd = bpf(PROG_LOAD, &mut load).unwrap();
         OwnedFd::from_raw_fd(i32::try_from(fd).unwrap())

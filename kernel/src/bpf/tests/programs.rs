@@ -1,4 +1,4 @@
-//! Each program on packets by hand (`BPF_PROG_TEST_RUN`): what goes in, what comes out, octet for octet.
+//! Tests each program's exact output for crafted packets (`BPF_PROG_TEST_RUN`).
 
 use std::{net::IpAddr, os::fd::AsFd as _};
 
@@ -125,7 +125,7 @@ fn later_fragments_follow_the_first() {
             assert_eq!(verdict, REDIRECT);
             let (verdict, later) = b.run(Hook::Netdev, &later);
             assert_eq!(verdict, REDIRECT);
-            // Put together they are what the whole would have become.
+            // The reassembled fragments must equal the output for the unfragmented packet.
             let (_, whole) = b.run(Hook::Netdev, &spec.build());
             let whole = Read::new(&whole);
             let head = if spec.from.is_ipv4() { 34 } else { 62 };
@@ -195,7 +195,7 @@ fn nobody_there_is_refused_in_words() {
     isolated(|w| {
         let b = bench(w);
         for (client, node, _) in FAMILIES {
-            // From the shortest packet on; on `lo`, where a process is the client, too.
+            // Includes the shortest packet, and local clients on `lo`.
             for (proto, payload, options) in [(UDP, 0, 0), (TCP, 0, 0), (TCP, 1000, 0), (UDP, 100, 16)] {
                 for hook in [Hook::Netdev, Hook::Host] {
                     let p = Spec {
@@ -453,7 +453,7 @@ fn no_packet_confuses_a_program() {
     });
 }
 
-/// ns per packet, for whoever changes the programs: `cargo test -p kernel costs -- --ignored --nocapture`.
+/// Prints ns per packet: `cargo test -p kernel costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, not a test"]
 fn costs() {

@@ -1,4 +1,4 @@
-//! Clients and servers of the lab: who answered, and whom it saw.
+//! Test clients and servers that report which backend answered and which client address it saw.
 
 use std::{
     io::{Read as _, Write as _},
@@ -11,7 +11,7 @@ use crate::testing::hear;
 
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Serves in a namespace until the test is over: says who it is and whom it sees, then echoes.
+/// Runs a server until the test ends. It sends its name and the client's address, then echoes.
 pub(super) fn serve(world: &World, netns: &'static str, port: u16) {
     let (tcp, udp) = world.within(netns, || {
         let any = (Ipv6Addr::UNSPECIFIED, port);
@@ -20,7 +20,7 @@ pub(super) fn serve(world: &World, netns: &'static str, port: u16) {
     world.help(netns, move |stop| {
         let mut b = vec![0; 65_536];
         while wait(&udp, &stop) {
-            // An error is what ICMP said of an earlier answer.
+            // Errors here are ICMP reports about an earlier answer.
             let Ok((n, from)) = udp.recv_from(&mut b) else { continue };
             let mut answer = format!("{netns} {} ", canonical(from)).into_bytes();
             answer.extend_from_slice(&b[..n]);
@@ -48,7 +48,7 @@ fn canonical(a: SocketAddr) -> SocketAddr {
     SocketAddr::new(a.ip().to_canonical(), a.port())
 }
 
-/// What a server said: who it was, and the client as it saw it.
+/// A server's name, and the client address that it saw.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Heard {
     pub(super) who: String,
@@ -74,7 +74,7 @@ pub(super) fn tcp(world: &World, netns: &str, to: (IpAddr, u16), octets: usize) 
     })
 }
 
-/// The talk on an open connection.
+/// Runs the echo exchange on an open connection.
 pub(super) fn exchange(mut s: TcpStream, octets: usize) -> std::io::Result<Heard> {
     s.set_read_timeout(Some(WAIT))?;
     s.set_write_timeout(Some(WAIT))?;
@@ -117,7 +117,7 @@ pub(super) fn closed(world: &World, netns: &str, port: u16) {
     }
 }
 
-/// Asks by UDP from a namespace; asks again a few times, as UDP may lose the first to path MTU discovery.
+/// Runs the exchange over UDP. Retries, because path MTU discovery may cost the first datagram.
 pub(super) fn udp(world: &World, netns: &str, to: (IpAddr, u16), octets: usize) -> std::io::Result<Heard> {
     world.within(netns, || {
         let any: IpAddr = if to.0.is_ipv4() {

@@ -1,4 +1,4 @@
-//! The outer headers that the programs read and write themselves, octet for octet.
+//! Tests the exact outer headers that the programs read and write.
 
 use std::{
     collections::BTreeMap,
@@ -66,7 +66,7 @@ fn with_class(mut p: Vec<u8>, class: u8) -> Vec<u8> {
     p
 }
 
-/// Makes the checksum of the first IPv4 header anew.
+/// Recomputes the checksum of the first IPv4 header.
 fn resum(p: &mut [u8]) {
     p[24..26].fill(0);
     let sum = checksum(&p[14..34], 0);
@@ -90,7 +90,7 @@ fn tunnelled(inner: &[u8]) -> Vec<u8> {
     p
 }
 
-/// What a task of the other node sends to the one here.
+/// A packet from a remote task to the local one.
 fn plain(payload: usize, v6: bool) -> Vec<u8> {
     let (from, to) = if v6 {
         ("[fd00::2:9]:41000", "[fd00::1:2]:8080")
@@ -163,7 +163,7 @@ fn congestion_marks_go_along() {
     isolated(|w| {
         let b = wired(w);
         for (client, node) in PUBLISHED {
-            // Not capable, ECT(1), ECT(0), and CE, which an outer header must not claim to have met itself.
+            // Not-ECT, ECT(1), ECT(0), and CE, which the outer header must not inherit.
             for (inner, outer) in [(0, 0), (1, 1), (2, 2), (3, 2), (0xb8, 0)] {
                 let p = with_class(Spec::new(UDP, client, node).build(), inner);
                 let (verdict, out) = b.run(Hook::Netdev, &p);
@@ -237,7 +237,6 @@ fn what_a_member_may_not_say_is_dropped_here_too() {
     });
 }
 
-/// Makes a packet something else.
 type Change = fn(&mut Vec<u8>);
 
 #[test]
@@ -325,7 +324,7 @@ fn no_packet_overtakes_a_burst_of_its_flow() {
     });
 }
 
-/// Whatever one node wraps another one unwraps to the same octets.
+/// Decapsulation restores exactly the bytes that were encapsulated.
 #[test]
 fn there_and_out_again() {
     isolated(|w| {
@@ -360,11 +359,11 @@ fn there_and_out_again() {
                 member(&mut b, [198, 18, 0, 1]);
                 let (verdict, out) = b.run(Hook::Netdev, &wrapped);
                 if family == 1 && !ipv6 {
-                    // The device takes it there.
+                    // The receiver leaves it to the VXLAN device.
                     prop_assert_eq!((verdict, out), (NEXT, wrapped));
                     return Ok(());
                 }
-                // Nobody there has that MAC: the headers are off, and the packet ends.
+                // No endpoint has that MAC, so the packet is decapsulated and dropped.
                 prop_assert_eq!(verdict, SHOT);
                 prop_assert_eq!(&out[12..], &p[12..]);
                 Ok(())

@@ -74,7 +74,7 @@ impl Drop for World {
 }
 
 impl World {
-    /// Runs a helper of the test in a namespace; it must return when [`wait`] says so.
+    /// Runs a helper thread in a namespace. It must return once [`wait`] returns false.
     pub(super) fn help(&self, netns: &str, run: impl FnOnce(OwnedFd) + Send + 'static) {
         let there = File::open(format!("/run/netns/{netns}")).unwrap();
         let stop = self.stop.try_clone().unwrap();
@@ -110,12 +110,11 @@ pub(super) fn wait(source: &impl AsFd, stop: &OwnedFd) -> bool {
     fds[1].revents().is_none_or(|r| r.is_empty())
 }
 
-/// Runs `ip` with words; fails the test when it fails. For tests alone: netd itself speaks netlink.
+/// Runs `ip` and panics if it fails. Only tests do this: netd uses netlink.
 pub(super) fn ip(words: &str) {
     run("ip", words);
 }
 
-/// Runs a tool with words.
 pub(super) fn run(tool: &str, words: &str) {
     let out = Command::new(tool).args(words.split_whitespace()).output().unwrap();
     assert!(

@@ -1,4 +1,5 @@
-//! The routed shape against the real kernel: two hosts with a sandbox a network each, a third host that is no member.
+//! Tests the routed overlay on the real kernel: two members with a sandbox per network, and a third host outside the
+//! cluster.
 
 use std::net::TcpStream;
 
@@ -73,7 +74,7 @@ fn an_underlay_changes_its_family_and_back() {
     assert_eq!(before, index_of(&mut c.in_sandbox(1, 4096), &veth("a.4096")));
 }
 
-/// What tasks `a` of host 1 and `b` of host 2 say to each other.
+/// Checks traffic between task `a` on host 1 and task `b` on host 2.
 fn talk(c: &Cluster) -> (Netns, Netns) {
     let (a, b) = c.two();
     let mtu = u32::from(c.underlay.mtu());
@@ -85,17 +86,17 @@ fn talk(c: &Cluster) -> (Netns, Netns) {
         assert_eq!(ping(&b, mine), Some(mine.parse().unwrap()));
         let server = socket(&b, &at(theirs, 700));
         assert_eq!(ask(&socket(&a, &at(mine, 0)), &server).ip().to_string(), mine);
-        // Timestamps take 12 octets of each segment (RFC 7323 3).
+        // Timestamps take 12 bytes of each segment (RFC 7323 3).
         assert_eq!(tcp(&a, &b, theirs, 701, mine), mtu - headers - 12);
         assert_eq!(tcp(&b, &a, mine, 701, theirs), mtu - headers - 12);
-        // Larger than a packet may be: in pieces.
+        // A datagram above the MTU is fragmented.
         let client = socket(&a, &at(mine, 0));
         client.send_to(&[7; 4000], at(theirs, 700)).unwrap();
         server.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        // (Questions may have been heard twice.)
+        // Earlier requests may have arrived twice.
         let mut sizes = std::iter::from_fn(|| hear(&server, &mut [0; 5000]).ok().map(|(n, _)| n));
         assert_eq!(sizes.find(|n| *n > 1), Some(4000));
-        // A VIP answers, also where nobody is behind it, and so does the other end of the task's cable.
+        // A VIP answers even without backends, and so does the peer of the task's veth.
         let vip = if mine.contains(':') { "fd00:77::1" } else { "10.77.0.1" };
         assert_eq!(ping(&a, vip), Some(vip.parse().unwrap()));
     }
@@ -115,13 +116,13 @@ fn talk(c: &Cluster) -> (Netns, Netns) {
 fn an_address_that_is_nobodys_is_unreachable_and_a_foreign_source_goes_nowhere() {
     let c = Cluster::new("routed-nobody");
     let (a, b) = c.two();
-    // Of no block, of the host's own.
+    // Unassigned addresses: outside any block, and in this host's block.
     let nobodies = [
         "10.77.200.1",
         "10.77.16.6",
         "fd00:77::c801",
         "fd00:77::1006",
-        // Of the other host's.
+        // In the other host's block.
         "10.77.16.22",
         "fd00:77::1016",
     ];
@@ -216,7 +217,7 @@ fn killed_after_any_step_the_next_round_completes_it() {
         let report = netns::run_in(&c.hosts[&1], || apply(&part)).unwrap();
         assert_eq!((report.done, report.failed.len()), (k, 0), "{:?}", report.failed);
         c.settle(1, &d);
-        // And on its way out.
+        // The same during teardown.
         let nothing = c.wanted(1, &DesiredOverlay::default());
         let seen = netns::run_in(&c.hosts[&1], || observe(&nothing, None).unwrap()).unwrap();
         let mut out = overlay::plan(&nothing, &seen.observed);
@@ -254,7 +255,7 @@ fn a_vxlan_device_that_exists_already_is_found_wherever_it_is() {
     let c = Cluster::new("routed-exists");
     let a = c.task("a");
     let d = c.desired(1, &[("a", 4096, 5)]);
-    // Left on its way, in the host's namespace.
+    // A device that was created in the host's namespace but never moved.
     let mut host = c.hosts[&1].rtnl().unwrap();
     let alias = names::tunnel_alias(vni(4096));
     let marked = LinkChange {
@@ -281,7 +282,7 @@ fn a_vxlan_device_that_exists_already_is_found_wherever_it_is() {
     );
     assert!(held.rtnl().unwrap().link("nx4096").unwrap().is_none());
     assert!(ping(&a, "198.18.0.1").is_some(), "the task has its way again");
-    // Another one's device of the same network and port is not touched; why it cannot be is told.
+    // A foreign device with the same VNI and port stays untouched, and the conflict is reported.
     c.settle(1, &DesiredOverlay::default());
     host.execute_all(&[create_vxlan_at(78, "theirs", 4096, 4789, vtep(1), MACS[1])])
         .unwrap();
@@ -362,7 +363,7 @@ fn what_changes_is_changed_in_place_and_what_somebody_breaks_is_mended() {
         index_of(&mut sandbox, &veth("a.4096")),
     );
     assert_eq!(before, now);
-    // Another port asks for another device, and only that.
+    // Another port needs a new device and nothing else.
     let mut other_port = d.clone();
     other_port.node.as_mut().unwrap().vxlan_port = 4790;
     c.settle(1, &other_port);

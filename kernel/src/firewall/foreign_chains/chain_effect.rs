@@ -1,4 +1,4 @@
-//! What a chain does with a packet that none of its rules was written for, and where a rule of ours has to stand.
+//! Works out what a foreign chain does with unmatched packets, and where netd must insert its rules.
 
 use super::AllowedTraffic;
 
@@ -7,7 +7,6 @@ use super::AllowedTraffic;
 pub(super) enum RuleEffect {
     /// The next rule decides: it only counts, logs or marks.
     Next,
-    /// The chain lets it pass.
     Accept,
     /// It is dropped or rejected.
     Refuse,
@@ -21,10 +20,10 @@ pub(super) enum RuleEffect {
     Elsewhere,
 }
 
-/// A rule, as far as this is about it.
+/// The parts of a rule that matter for this analysis.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ForeignRule {
-    /// Its place in the kernel's words.
+    /// The kernel's identifier of the rule.
     pub(super) handle: u64,
     /// It matches every packet.
     pub(super) always: bool,
@@ -35,41 +34,42 @@ pub(super) struct ForeignRule {
 /// What becomes of the packets that reach a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChainOutcome {
-    /// They all come out again, and nothing was decided.
+    /// All packets return to the caller.
     Nothing,
-    /// Some do not come out.
+    /// Some packets get a verdict.
     Some,
-    /// None comes out, and those that no rule was written for pass.
+    /// No packet returns; unmatched ones are accepted.
     Accepts,
-    /// None comes out, and those that no rule was written for do not pass.
+    /// No packet returns; unmatched ones are dropped or rejected.
     Refuses,
 }
 
-/// What a chain at a hook has to do with ours.
+/// The analysis of a foreign base chain.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ForeignChain {
     /// It refuses what its rules do not accept.
     pub(super) refuses: bool,
-    /// The last rule before that end which decides something: somebody's will, ours come behind it. None: there is none.
+    /// The last deciding rule before the chain's catch-all, if any. netd inserts after it, so the administrator's rules
+    /// take precedence.
     pub(super) after: Option<u64>,
-    /// Our rules in front of that end, by comment.
+    /// Comments of netd's rules that precede the catch-all.
     pub(super) effective: Vec<String>,
     /// All of our rules.
     pub(super) ours: Vec<u64>,
 }
 
 impl ForeignChain {
-    /// Whether its rules of ours are these, in front of its end.
+    /// Whether netd's rules are exactly `ways` and precede the catch-all.
     pub(super) fn has(&self, ways: &[AllowedTraffic]) -> bool {
         let has = |way: &AllowedTraffic| self.effective.contains(&way.mark());
         self.ours.len() == ways.len() && ways.iter().all(has)
     }
 }
 
-/// How deep chains call each other (`NFT_JUMP_STACK_SIZE`).
+/// Maximum nesting of chains (`NFT_JUMP_STACK_SIZE`).
 const DEPTH: usize = 16;
 
-/// Judges a chain at a hook. `rules` reads another chain of its table.
+/// Analyses a base chain. `rules` reads another chain of the same table.
 pub(super) fn judge<E>(
     base: &[ForeignRule],
     policy_drops: bool,
@@ -128,7 +128,7 @@ fn of_chain<E>(
             (RuleEffect::Return, true) => break,
             (RuleEffect::Return, false) => (decides, leaves) = (true, true),
             (RuleEffect::Goto(to), false) => {
-                // Whoever goes there leaves this chain, unless that one has the last word.
+                // After a goto, packets leave this chain unless the target gives a final verdict.
                 let there = depth.checked_sub(1).map(|depth| of_chain(&rules(to)?, rules, depth));
                 leaves |= !matches!(there.transpose()?, Some(ChainOutcome::Accepts | ChainOutcome::Refuses));
                 decides = true;
@@ -201,7 +201,7 @@ mod tests {
         judge(&base, policy_drops, |r| r.comment.as_deref() == Some("netd"), &mut read).unwrap()
     }
 
-    /// The rule that ours come behind.
+    /// The rule after which netd inserts its own.
     fn behind(text: &str, hook: &str) -> String {
         let judged = of(text, hook);
         assert!(judged.refuses, "{hook}");
@@ -217,7 +217,7 @@ mod tests {
     fn ours_come_behind_what_others_decide_and_before_the_end() {
         assert_eq!(behind(DOCKER, "FORWARD"), "-A FORWARD -j DOCKER-FORWARD");
         assert!(!of(DOCKER, "INPUT").refuses);
-        // What only logs that a packet is blocked comes behind ours.
+        // Rules that only log blocked packets come after netd's.
         assert_eq!(behind(UFW, "FORWARD"), "-A FORWARD -j ufw-before-forward");
         assert_eq!(behind(UFW, "INPUT"), "-A INPUT -j ufw-after-input");
         // Its zones refuse all that they do not know.
@@ -240,7 +240,7 @@ mod tests {
         assert!(!refuses(
             "-A FORWARD -j A\n-A A -i x -g B\n-A A -j DROP\n-A B -i x -j DROP"
         ));
-        // A chain that calls itself is refused by every kernel; it ends here all the same.
+        // Kernels reject a recursive chain, but the analysis must terminate anyway.
         assert!(!refuses("-A FORWARD -j A\n-A A -j A"));
     }
 

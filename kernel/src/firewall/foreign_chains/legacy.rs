@@ -1,5 +1,5 @@
-//! Other programs' chains in iptables-legacy, read and replaced as its own programs do it (linux/netfilter/x_tables.h,
-//! linux/netfilter_ipv4/ip_tables.h): a table is one block of entries, in which a rule says where the next chain is.
+//! Reads and edits foreign iptables-legacy chains through socket options, as iptables does (linux/netfilter/x_tables.h,
+//! linux/netfilter_ipv4/ip_tables.h). A table is one block of entries, and jumps are offsets into it.
 
 use std::{
     collections::BTreeMap,
@@ -31,16 +31,16 @@ use crate::firewall::{
 const SET_REPLACE: libc::c_int = 64;
 const SET_ADD_COUNTERS: libc::c_int = 65;
 const GET_ENTRIES: libc::c_int = 65;
-/// Octets of `struct ipt_get_entries` before the entries: name and size, aligned for what follows.
+/// Bytes of `struct ipt_get_entries` before the entries: name, size, padding.
 const HEAD: usize = 40;
-/// Octets of `struct xt_entry_match` and `xt_entry_target` before their data: size, name, revision.
+/// Bytes of `struct xt_entry_match` and `xt_entry_target` before their data: size, name, revision.
 const PART: usize = 32;
-/// Octets of `struct xt_comment_info`.
+/// Size of `struct xt_comment_info`.
 const COMMENT: usize = 256;
-/// Octets of `struct xt_counters`: packets and octets.
+/// Size of `struct xt_counters`.
 const COUNTERS: usize = 16;
 
-/// Where `struct ipt_entry` and `struct ip6t_entry` have what.
+/// Field offsets in `struct ipt_entry` and `struct ip6t_entry`.
 struct Layout {
     /// Masks of the addresses, and of the devices' names; protocol, flags, inversion.
     address_masks: std::ops::Range<usize>,
@@ -50,7 +50,7 @@ struct Layout {
     inversion: usize,
     /// `target_offset`; `next_offset` follows.
     target: usize,
-    /// The whole, where the matches begin.
+    /// Size of the struct; the matches follow it.
     length: usize,
 }
 
@@ -93,11 +93,11 @@ struct LegacyTable {
     entries: BTreeMap<usize, Vec<u8>>,
 }
 
-/// As [`nft::keep`].
+/// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
 pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64 {
     let mut writes = 0;
     for family in [Family::V4, Family::V6] {
-        // A table that nobody uses would be made by asking about it.
+        // Querying an unused table would create it.
         if !is_used(family) {
             continue;
         }
@@ -112,7 +112,7 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64
     writes
 }
 
-/// Whether anybody has made the table of filters.
+/// Whether the `filter` table exists.
 pub(super) fn is_used(family: Family) -> bool {
     let list = match family {
         Family::V4 => "/proc/thread-self/net/ip_tables_names",
@@ -132,7 +132,7 @@ fn of_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<
     if is_right(&LegacyTable::read(socket.as_fd(), family)?).0 {
         return Ok(false);
     }
-    // iptables' programs wait for each other by this lock; the kernel only notices another number of rules.
+    // The iptables programs serialise on this lock. The kernel detects a race only if the rule count changed.
     let _lock = lock()?;
     let table = LegacyTable::read(socket.as_fd(), family)?;
     let (there, judged, wanted) = is_right(&table);
@@ -144,7 +144,7 @@ fn of_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<
     Ok(!there)
 }
 
-/// Takes the lock, after as long as iptables' programs wait for it at most.
+/// Takes the xtables lock, with the same timeout as the iptables programs.
 fn lock() -> io::Result<Flock<File>> {
     let mut file = File::options().create(true).append(true).open(lock_path())?;
     let end = Instant::now() + Duration::from_secs(LOCK_SECONDS.into());
@@ -212,7 +212,7 @@ impl LegacyTable {
         judged
     }
 
-    /// An entry; `None`: another chain begins. Chains are called by the offset of their first rule.
+    /// Parses an entry; returns `None` at the start of the next chain. A chain's name is the offset of its first rule.
     fn rule(&self, at: usize, entry: &[u8]) -> Option<ForeignRule> {
         let l = layout(self.family);
         let target = entry.get(u16_at(entry, l.target)?..)?;
@@ -258,11 +258,11 @@ impl LegacyTable {
         Some(rule)
     }
 
-    /// The table with these rules of ours in place of those that are there.
+    /// Builds a copy of the table with netd's rules replaced by `wanted`.
     fn change(&self, hook: usize, judged: &ForeignChain, wanted: &[AllowedTraffic]) -> TableReplacement {
         let first = self.info.hook_entry[hook] as usize;
         let before = match judged.after {
-            // Behind a rule is before the next one: the policy's is always there.
+            // Insert before the next entry. There always is one: the policy.
             Some(at) => self
                 .entries
                 .range(at as usize + 1..)
@@ -275,7 +275,7 @@ impl LegacyTable {
             underflow: self.info.underflow,
             ..TableReplacement::default()
         };
-        // Where what was at an offset begins now, and where the entry itself is.
+        // For each old offset: the new offset including rules inserted there, and the new offset of the entry itself.
         let (mut begins, mut moved) = (BTreeMap::new(), BTreeMap::new());
         for ((at, entry), index) in self.entries.iter().zip(0..) {
             begins.insert(*at, out.octets.len());
@@ -300,7 +300,7 @@ impl LegacyTable {
         out
     }
 
-    /// Jumps lead to where chains are now.
+    /// Relocates jump offsets.
     fn lead(&self, octets: &mut [u8], begins: &BTreeMap<usize, usize>, moved: &BTreeMap<usize, usize>) {
         for (old, entry) in &self.entries {
             let target = u16_at(entry, layout(self.family).target).unwrap_or_default();
@@ -319,13 +319,12 @@ impl LegacyTable {
     }
 }
 
-/// What replaces a table.
 #[derive(Default)]
 struct TableReplacement {
     octets: Vec<u8>,
     hook_entry: [u32; 5],
     underflow: [u32; 5],
-    /// The old place of each entry, by which it keeps its counters.
+    /// Each entry's old index, used to restore its counters.
     from: Vec<Option<usize>>,
 }
 
@@ -349,8 +348,8 @@ impl TableReplacement {
         numbers.for_each(|n| replace.extend(n.to_ne_bytes()));
         replace.extend((counters.as_mut_ptr() as usize).to_ne_bytes());
         replace.extend_from_slice(&self.octets);
-        // SAFETY: the kernel writes the old counters through the address in it, one for each entry that `counters` has room
-        // for; it refuses the whole if the table has another number of entries.
+        // SAFETY: `replace` points at `counters`, which has room for one counter per old entry. The kernel refuses the
+        // call if the table's entry count differs.
         unsafe { set(socket, old.family, SET_REPLACE, &replace) }?;
         // struct xt_counters_info: name, number, padding.
         let mut add = old.info.name.to_vec();
@@ -360,12 +359,12 @@ impl TableReplacement {
             let counted = from.and_then(|i| counters.get(i * COUNTERS..(i + 1) * COUNTERS));
             add.extend_from_slice(counted.unwrap_or(&[0; COUNTERS]));
         }
-        // SAFETY: no addresses.
+        // SAFETY: `add` holds no pointers.
         unsafe { set(socket, old.family, SET_ADD_COUNTERS, &add) }
     }
 }
 
-/// An entry of ours.
+/// Builds an ACCEPT entry.
 fn accepting(family: Family, way: &AllowedTraffic) -> Vec<u8> {
     let l = layout(family);
     let mut entry = vec![0u8; l.length];
@@ -409,10 +408,10 @@ fn part(name: &str, data: &[u8]) -> Vec<u8> {
 
 /// # Safety
 ///
-/// An address within `value` leads to as much room as the kernel writes there.
+/// Any pointer inside `value` must be valid for everything that the kernel writes through it.
 unsafe fn set(socket: BorrowedFd<'_>, family: Family, option: libc::c_int, value: &[u8]) -> io::Result<()> {
     let length = value.len() as libc::socklen_t;
-    // SAFETY: the kernel reads `length` octets, which is the size of `value`; addresses within are the caller's.
+    // SAFETY: the kernel reads `length` bytes, the size of `value`. The caller vouches for pointers inside it.
     let answer = unsafe { libc::setsockopt(socket.as_raw_fd(), level(family), option, value.as_ptr().cast(), length) };
     match answer {
         0 => Ok(()),
@@ -425,7 +424,7 @@ fn entries(socket: BorrowedFd<'_>, family: Family, info: &Info) -> io::Result<Ve
     put(&mut buffer, 0, &info.name);
     put(&mut buffer, 32, &info.size.to_ne_bytes());
     let mut length = buffer.len() as libc::socklen_t;
-    // SAFETY: the kernel reads the head and writes at most `length` octets, which is the size of `buffer`.
+    // SAFETY: the kernel reads the header and writes at most `length` bytes, the size of `buffer`.
     let answer = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),

@@ -1,9 +1,10 @@
-//! Ways through other programs' chains.
+//! Adds accept rules to other programs' chains.
 //!
-//! A packet that our table accepts still meets everybody else's chains at the same hook, and one that drops is enough. Docker
-//! and ufw drop by a policy what is forwarded; firewalld, and ufw for what comes in, refuse what they do not know. Where a
-//! chain does so, accepting rules of ours stand right before its end, behind every rule that decides something: those are
-//! somebody's will. Ours bear a comment that begins with [`MARK`]. Where they are not needed any more they go.
+//! A packet that netd's table accepts must still pass every other chain at that hook. Docker and ufw drop forwarded
+//! packets by policy; firewalld and ufw's input chain refuse unknown traffic.
+//!
+//! netd inserts its rules just before such a catch-all, so the administrator's explicit rules take precedence. Their
+//! comments begin with [`MARK`]. netd removes them once they are not needed.
 
 mod chain_effect;
 mod legacy;
@@ -15,23 +16,23 @@ use mesh::lower::ipvs::Family;
 
 use super::{FirewallError, nft::read::BaseChain};
 
-/// What the comments of our rules in others' chains begin with.
+/// Comment prefix of netd's rules in foreign chains.
 pub const MARK: &str = "netd: ";
 
 /// `NF_INET_LOCAL_IN`, `NF_INET_FORWARD`.
 const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
 
-/// What has to pass.
+/// Traffic that foreign chains must accept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RequiredTraffic {
-    /// What comes from devices whose names begin so, and what goes to them. None: nobody is there.
+    /// Name prefix of the devices whose traffic must pass in both directions. `None` if there are no such devices.
     pub devices: Option<String>,
     /// The tunnel's packets: their outer family and UDP port.
     pub tunnel: Option<(Family, u16)>,
 }
 
-/// What one rule lets pass.
+/// The traffic that one rule accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum AllowedTraffic {
     From(String),
@@ -40,7 +41,7 @@ enum AllowedTraffic {
 }
 
 impl RequiredTraffic {
-    /// At a hook, for packets of a family; none: of both.
+    /// The rules needed at `hook`. A `family` of `None` means both.
     fn at(&self, hook: u32, family: Option<Family>) -> Vec<AllowedTraffic> {
         match hook {
             FORWARD => {
@@ -57,7 +58,7 @@ impl RequiredTraffic {
 }
 
 impl AllowedTraffic {
-    /// The comment of its rule: all that the rule says.
+    /// The rule's comment, which describes it completely.
     fn mark(&self) -> String {
         match self {
             AllowedTraffic::From(prefix) => format!("{MARK}from {prefix}*"),
@@ -67,36 +68,31 @@ impl AllowedTraffic {
     }
 }
 
-/// A comment of ours.
+/// Recognises a comment of netd's.
 fn mark_of(comment: &str) -> Option<String> {
     comment.starts_with(MARK).then(|| comment.to_owned())
 }
 
-/// Makes the ways in the calling thread's namespace, and removes those that are not needed any more; the number of writes, and
-/// the chains where there is none. Twice is a no-op.
-///
-/// # Errors
-///
-/// The kernel does not tell which chains there are.
+/// Adds needed accept rules and removes obsolete ones in the calling thread's namespace. Returns the number of writes
+/// and the chains that still block traffic. Idempotent. Fails if the chains cannot be listed.
 pub fn keep(ways: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallError> {
     let mut obstacles = Vec::new();
     let writes = nft::keep(ways, &mut obstacles)? + legacy::keep(ways, &mut obstacles);
     Ok((writes, obstacles))
 }
 
-/// Whether others have chains in iptables-legacy, which tells nobody of changes.
+/// Whether other programs use iptables-legacy, which sends no change notifications.
 pub fn is_legacy_used() -> bool {
     [Family::V4, Family::V6].into_iter().any(legacy::is_used)
 }
 
-/// A chain of others that refuses what has to pass, and takes no rule of ours.
+/// A foreign chain that blocks required traffic and that netd cannot edit.
 #[derive(Debug)]
 pub struct Obstacle {
     /// Where it is, and its name.
     chain: String,
-    /// What ends there.
     hook: u32,
-    /// What to type.
+    /// The command that fixes it.
     cure: String,
     cause: Box<dyn Error + Send + Sync>,
 }

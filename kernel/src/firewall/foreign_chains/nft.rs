@@ -24,7 +24,7 @@ use crate::{
     netlink::{Answer, Attrs, NetlinkError, Socket},
 };
 
-/// Brings every chain to what `ways` ask for; adds what could not be had, and answers the number of writes.
+/// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
 pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Result<u64, FirewallError> {
     let mut socket = match open() {
         Ok(socket) => socket,
@@ -43,7 +43,7 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
         let wanted = ways.at(chain.hook, chain.family());
         match of_chain(&mut socket, &chain, &wanted) {
             Ok(wrote) => writes += u64::from(wrote),
-            // It went away meanwhile: an event tells of what comes in its place.
+            // The chain was deleted meanwhile. An event will announce any replacement.
             Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
             Err(e) => obstacles.push(Obstacle::of_nft(&chain, &wanted, e)),
         }
@@ -59,7 +59,7 @@ fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -
             return Ok(Vec::new());
         }
         let gone = judged.ours.iter().map(|handle| delete_rule(chain, *handle));
-        // Each comes right behind the same rule, or first of all.
+        // Reversed, because each rule is inserted at the same position.
         let new = wanted
             .iter()
             .rev()
@@ -74,7 +74,7 @@ fn look(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkE
     judge(&base, chain.policy_drops, |r| r.comment.is_some(), &mut read)
 }
 
-/// The rules of a chain. Comments are ours alone: those of others are left out.
+/// Reads a chain's rules, keeping only netd's comments.
 fn rules(socket: &mut Socket, of: &BaseChain, name: &str) -> Result<Vec<ForeignRule>, NetlinkError> {
     Ok(of.rules_of(socket, name)?.iter().filter_map(parse).collect())
 }
@@ -103,10 +103,10 @@ fn parse(answer: &Answer) -> Option<ForeignRule> {
             // NFTA_TARGET_NAME 1.
             "target" => out.verdict = target(&data.string(1).unwrap_or_default()),
             "queue" | "synproxy" | "tproxy" => out.verdict = RuleEffect::Elsewhere,
-            // What compares, and what is not known here.
+            // Comparisons and unknown expressions.
             name => {
                 out.always = false;
-                // A map of verdicts (NFTA_LOOKUP_DREG 3 is the verdict) decides for what it holds.
+                // A verdict map (NFTA_LOOKUP_DREG 3 is the verdict register) decides for the keys that it holds.
                 if name == "lookup" && data.be32(3) == Some(0) {
                     out.verdict = RuleEffect::Elsewhere;
                 }

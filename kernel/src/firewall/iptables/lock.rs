@@ -1,8 +1,8 @@
-//! Who holds iptables' lock.
+//! Finds the process that holds the xtables lock.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-/// The process that holds a lock on a file, as `name (pid N)`; `None`: it cannot be told (any more).
+/// The process that holds a file lock, as `name (pid N)`, if it can be found.
 pub(super) fn holder(lock: &Path) -> Option<String> {
     let inode = fs::metadata(lock).ok()?.ino();
     let locks = fs::read_to_string("/proc/locks").ok()?;

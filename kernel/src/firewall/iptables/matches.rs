@@ -1,4 +1,4 @@
-//! Which matches the kernel has.
+//! Probes which iptables matches the kernel has.
 
 use std::{io, os::fd::AsRawFd};
 
@@ -13,8 +13,8 @@ struct Revision {
     revision: u8,
 }
 
-/// Whether there is a match of a name, of its first revision. The kernel loads its module, as it would for a rule. Before
-/// iptables itself is loaded there is nobody to ask: then it is taken to be there, and the first rule loads iptables.
+/// Whether the kernel has the first revision of a match. Probing loads its module. Assumes true while iptables itself
+/// is not loaded; the first rule loads it.
 pub(in crate::firewall) fn has(family: Family, name: &str) -> io::Result<bool> {
     // IPT_SO_GET_REVISION_MATCH and IP6T_SO_GET_REVISION_MATCH.
     let option = match family {
@@ -30,7 +30,7 @@ pub(in crate::firewall) fn has(family: Family, name: &str) -> io::Result<bool> {
         *to = from;
     }
     let mut length = size_of::<Revision>() as libc::socklen_t;
-    // SAFETY: the kernel reads `length` octets at the pointer, which are those of `asked`, and writes none there.
+    // SAFETY: the kernel reads `length` bytes, the size of `asked`, and writes none.
     let answer = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -40,7 +40,7 @@ pub(in crate::firewall) fn has(family: Family, name: &str) -> io::Result<bool> {
             &raw mut length,
         )
     };
-    // Its highest revision.
+    // On success, the result is the highest revision.
     if answer >= 0 {
         return Ok(true);
     }

@@ -1,4 +1,4 @@
-//! iptables-legacy: chains `NETD-*`.
+//! The iptables-legacy backend, which maintains the chains `NETD-*`.
 
 mod lock;
 pub(super) mod matches;
@@ -18,17 +18,17 @@ pub(super) use self::run::{LOCK_SECONDS, lock_path};
 use self::run::{Programs, speaks};
 use super::{FirewallError, watch::FirewallWatch};
 
-/// How often all is looked at again after a write.
+/// How many times the rules are reread after a write.
 const ATTEMPTS: usize = 4;
 
-/// The chains of one namespace. Everything is for the calling thread's.
+/// netd's chains in one namespace. All methods act on the calling thread's namespace.
 #[derive(Default)]
 pub(super) struct Iptables {
     programs: Programs,
-    /// Begun before the look that found everything as it should be.
+    /// Started before the last read that found the rules correct.
     watch: Option<FirewallWatch>,
-    /// What was wanted of a family, and how iptables printed it when it was there. Only where it prints otherwise than it
-    /// was told: without this it would be told again and again.
+    /// Wanted rules and how `iptables-save` printed them, for families where the two differ. Prevents rewriting them
+    /// forever.
     spelled: BTreeMap<Family, (Tables, Saved)>,
 }
 
@@ -52,11 +52,12 @@ impl Iptables {
         Err(FirewallError::Unsettled(ATTEMPTS))
     }
 
-    /// What is to be done. A chain that is somebody else's, of whichever family, stops all of it before anything is written.
+    /// Plans the restore runs. A foreign chain with one of netd's names, in either family, fails before anything is
+    /// written.
     fn look(&mut self, all: &Tables, written: bool) -> Result<Vec<wanted::RestoreRun>, FirewallError> {
         let mut todo = Vec::new();
         for family in [Family::V4, Family::V6] {
-            // Nothing passes where the kernel does not speak a family.
+            // A family that the kernel lacks carries no packets.
             if !speaks(family) {
                 continue;
             }
@@ -108,7 +109,7 @@ impl Iptables {
         Ok(written)
     }
 
-    /// Removes what is ours where anything is in iptables at all.
+    /// Removes netd's rules, if iptables is in use at all.
     pub(super) fn remove_if_used() -> Result<bool, FirewallError> {
         let lists = [
             "/proc/thread-self/net/ip_tables_names",
@@ -119,7 +120,7 @@ impl Iptables {
             return Ok(false);
         }
         match Self::default().remove() {
-            // Without its programs netd has made none.
+            // Without the iptables programs, netd cannot have created rules.
             Err(FirewallError::NoTool { .. }) => Ok(false),
             other => other,
         }

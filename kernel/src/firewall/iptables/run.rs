@@ -1,4 +1,4 @@
-//! Running the programs: the one place where netd runs any that is not a task.
+//! Runs `iptables-legacy-save` and `-restore`. Apart from tasks, netd runs no other programs.
 
 use std::{
     io::Write,
@@ -21,7 +21,7 @@ use crate::firewall::FirewallError;
 pub(in crate::firewall) const LOCK_SECONDS: u32 = 2;
 /// The lock (`XT_LOCK_NAME` of iptables' xshared.h).
 const LOCK: &str = "/run/xtables.lock";
-/// Its place in the environment, if it is another.
+/// Environment variable that overrides the lock's path.
 const LOCK_VARIABLE: &str = "XTABLES_LOCKFILE";
 /// Exit code for "somebody else holds the lock" (`RESOURCE_PROBLEM` of iptables' xtables.h).
 const RESOURCE_PROBLEM: i32 = 4;
@@ -38,11 +38,11 @@ const FOLDERS: [&str; 6] = [
 /// The programs, and the lock they take.
 #[derive(Debug, Default)]
 pub(super) struct Programs {
-    /// Another lock than the usual.
+    /// Overrides the default lock path.
     pub(super) lock: Option<PathBuf>,
 }
 
-/// Whether the kernel speaks a family.
+/// Whether the kernel supports an address family.
 pub(super) fn speaks(family: Family) -> bool {
     family == Family::V4 || Path::new("/proc/thread-self/net/if_inet6").exists()
 }
@@ -74,13 +74,13 @@ impl Programs {
 
     fn command(&self, path: &Path) -> Command {
         let mut command = Command::new(path);
-        // iptables runs modprobe by the name that the kernel has for it; nothing of ours is its business.
+        // iptables needs none of netd's environment: it gets the path of modprobe from the kernel.
         command.env_clear().env("PATH", FOLDERS.join(":")).env("LC_ALL", "C");
         command.env(LOCK_VARIABLE, self.lock());
         command
     }
 
-    /// All tables of a family that there are.
+    /// Dumps all existing tables of a family.
     pub(super) fn save(&self, family: Family) -> Result<Saved, FirewallError> {
         let tool = name(family, true);
         let path = find(tool)?;
@@ -97,8 +97,8 @@ impl Programs {
         Ok(Saved::parse(&String::from_utf8_lossy(&output.stdout)))
     }
 
-    /// The changes of some tables, in their order, one program for each family that follows another. A table's change is
-    /// made as a whole or not at all; after one that is refused none is made.
+    /// Applies `runs` in order, with one process for consecutive runs of a family. Each table changes atomically. Stops
+    /// at the first failure.
     pub(super) fn restore(&self, runs: &[RestoreRun]) -> Result<(), FirewallError> {
         runs.chunk_by(|a, b| a.family == b.family)
             .try_for_each(|of_family| self.restore_family(of_family))
@@ -120,7 +120,7 @@ impl Programs {
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut child = command.spawn().map_err(failed)?;
-        // It says no more than a line before it ends, so that neither waits for the other.
+        // The child prints at most one line before it exits, so the pipes cannot deadlock.
         let written = child
             .stdin
             .take()
@@ -162,13 +162,13 @@ fn said(output: &Output) -> String {
     }
 }
 
-/// The number of the line that was refused, from 1, where it was told.
+/// The 1-based number of the refused line, if the message has one.
 fn number(said: &str) -> Option<usize> {
     let (_, rest) = said.split_once("line ").or_else(|| said.split_once("line: "))?;
     rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The table that a line, from 0, of the changes together is about; without a line the first one's.
+/// The table of 0-based line `at` in the concatenated runs. Defaults to the first table.
 fn table(runs: &[RestoreRun], at: Option<usize>) -> TableName {
     let mut before = 0;
     for run in runs {

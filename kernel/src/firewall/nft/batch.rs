@@ -10,13 +10,13 @@ use crate::{
     netlink::{NetlinkError, Request, Socket, Writer},
 };
 
-/// How often a transaction is begun again after others' changes.
+/// Retries of a transaction after concurrent changes.
 const RETRIES: usize = 10;
 /// `NFNL_MSG_BATCH_BEGIN`, `_END` of linux/netfilter/nfnetlink.h.
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 
-/// A message of a transaction, and what to say when it is refused.
+/// One message of a transaction, with context for its error.
 pub(in crate::firewall) struct Part {
     request: Request,
     pub(super) what: String,
@@ -85,9 +85,9 @@ pub(in crate::firewall) fn transact<E: From<BatchError>>(
     Err(BatchError::Busy.into())
 }
 
-/// Waits until a change of somebody's that is being carried out is done: its generation is told from its beginning, but
-/// ranges appear at its end. A transaction of nothing waits for its turn and leaves no trace; that it may be refused (the
-/// generation is gone) is told by the one that follows.
+/// Waits for another program's commit to finish: the generation rises at its start, but ranges appear at its end. An
+/// empty transaction queues behind it without effect. Its result is ignored, because the next transaction detects a
+/// stale generation.
 pub(super) fn settle(socket: &mut Socket, generation: u32) {
     let _ = socket.transaction(&envelope(generation, []));
 }
@@ -127,7 +127,7 @@ impl From<BatchError> for FirewallError {
     }
 }
 
-/// Tells what the kernel lacks from other refusals: an unknown family, chain type or expression.
+/// Distinguishes a missing kernel feature (family, chain type or expression) from other errors.
 fn missing(what: &str, option: &'static str, module: &'static str, source: NetlinkError) -> FirewallError {
     let lacks = [
         Errno::EOPNOTSUPP,

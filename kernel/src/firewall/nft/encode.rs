@@ -1,4 +1,4 @@
-//! Messages of a transaction (linux/netfilter/nf_tables.h; the numbers are those of its attribute enumerations).
+//! Encodes nf_tables transactions. Attribute numbers come from linux/netfilter/nf_tables.h.
 
 use mesh::lower::ipvs::rules::nft::{
     Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange, Verdict,
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::netlink::Writer;
 
-/// Elements told in one message: the longest has 100 octets, and an attribute 64 KiB.
+/// Elements per message. An element takes up to 100 bytes, and an attribute holds 64 KiB.
 const ELEMENTS: usize = 500;
 /// Bits of one type's number in that of a concatenation (nft's `TYPE_BITS`).
 const TYPE_BITS: u32 = 6;
@@ -36,7 +36,7 @@ pub(in crate::firewall) fn delete_table(name: &str) -> Part {
     })
 }
 
-/// The whole table anew. Making it first lets the removal succeed where there is none.
+/// Replaces the whole table. Creating it first lets the deletion succeed if there was none.
 pub(super) fn rebuild(table: &NftTable) -> Vec<Part> {
     let mut out = vec![new_table(TABLE), delete_table(TABLE), new_table(TABLE)];
     for (i, (name, set)) in (1u32..).zip(&table.sets) {
@@ -50,7 +50,7 @@ pub(super) fn rebuild(table: &NftTable) -> Vec<Part> {
     out
 }
 
-/// Elements alone.
+/// Changes only set elements.
 pub(super) fn elements(changes: &[SetChange], table: &NftTable) -> Vec<Part> {
     let mut out = Vec::new();
     for change in changes {
@@ -107,8 +107,8 @@ fn fill(kind: u16, flags: u16, name: &str, set: &NftSet, elements: &Elements, ou
     }
 }
 
-/// `NFTA_SET_ELEM_KEY` 1, `_DATA` 2, `_FLAGS` 3, `_KEY_END` 10. A range of one field is an element at its start and one
-/// with `NFT_SET_ELEM_INTERVAL_END` behind its end, where there is a behind.
+/// `NFTA_SET_ELEM_KEY` 1, `_DATA` 2, `_FLAGS` 3, `_KEY_END` 10. A single-field range is a start element plus an
+/// `NFT_SET_ELEM_INTERVAL_END` element one past its end, unless that would overflow.
 fn element(w: &mut Writer, set: &NftSet, (first, last): &(Vec<u8>, Vec<u8>), value: &[u8]) {
     if set.ranges && set.key.len() == 1 {
         w.nest(1, |w| value_of(w, 1, first));

@@ -66,7 +66,7 @@ pub(super) fn expression(w: &mut Writer, e: &Expression) {
         Expression::SetMark(from) => named(w, "meta", |w| {
             w.be32(2, meta(MetaKey::Mark)).be32(3, register(*from));
         }),
-        // NFTA_CT_DREG 1, _KEY 2, _DIRECTION 3 (0: as the first packet).
+        // NFTA_CT_DREG 1, _KEY 2, _DIRECTION 3 (0: original).
         Expression::Flow(key, to) => named(w, "ct", |w| {
             w.be32(1, register(*to)).be32(2, flow(*key));
             if matches!(key, FlowKey::FirstDestination(_)) {

@@ -9,7 +9,7 @@ pub(super) const TABLE_COMMENT: &str = "netd";
 pub(super) const SUBSYSTEM: u16 = 10;
 /// `NFPROTO_INET`, both IP families.
 pub(super) const INET: u8 = 1;
-/// Octets of `struct nfgenmsg` before the attributes.
+/// Size of `struct nfgenmsg`, which precedes the attributes.
 const NFGENMSG: usize = 4;
 
 /// `NFT_MSG_*`.
@@ -58,7 +58,7 @@ pub(in crate::firewall) fn comment(text: &str) -> Vec<u8> {
     out
 }
 
-/// The comment within what nft keeps.
+/// Extracts the comment from nft's user data.
 pub(in crate::firewall) fn comment_of(mut user_data: &[u8]) -> Option<&str> {
     while let [kind, length, rest @ ..] = user_data {
         let value = rest.get(..usize::from(*length))?;
@@ -70,7 +70,7 @@ pub(in crate::firewall) fn comment_of(mut user_data: &[u8]) -> Option<&str> {
     None
 }
 
-/// What a message of the kernel's is about.
+/// The subject of an nf_tables event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::firewall) enum MessageContext {
     /// Our table.

@@ -24,8 +24,7 @@ use crate::netlink::Socket;
 /// The table of one namespace.
 pub(super) struct Nft {
     socket: Socket,
-    /// What the table held when nf_tables was of this generation. The same generation: it still does, and need not be
-    /// read.
+    /// The table's contents at a generation. Saves a read while the generation is unchanged.
     known: Option<(u32, NftTable)>,
     unmarked: Unmarked,
 }
@@ -62,7 +61,7 @@ impl Nft {
             })
         })?;
         self.known = if wrote {
-            // Exactly our own change lies between: what was read still holds.
+            // The cache is valid only if this was the sole change since the read.
             let now = self.generation()?;
             (now == compared_at.wrapping_add(1)).then_some((now, table))
         } else {

@@ -13,8 +13,8 @@ use crate::firewall::FirewallError;
 
 const ABORT: &str = "the end of the probe";
 
-/// What the kernel lacks for a table of ours; `None`: nothing. All that we use is asked for in a transaction whose last
-/// message is refused for certain, so that nothing comes of it.
+/// The nf_tables feature that this kernel lacks, if any. Probes with a transaction whose last message always fails, so
+/// nothing changes.
 pub(in crate::firewall) fn lacks() -> Result<Option<FirewallError>, FirewallError> {
     let mut socket = match open() {
         Ok(socket) => socket,
@@ -36,7 +36,7 @@ pub(super) fn abort() -> Part {
     part
 }
 
-/// A table that uses what ours do, and the removal of one that is not there.
+/// A transaction that uses every feature netd needs, then fails by deleting a missing table.
 fn probe() -> Vec<Part> {
     const PROBE: &str = "netd-probe";
     let chain = |kind: &'static str, hook, priority| NftChain {

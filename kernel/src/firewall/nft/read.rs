@@ -94,7 +94,7 @@ pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<Ob
     for r in list(socket, kind::GET_RULE, "rules")? {
         let r = attrs(&r);
         let comment = r.get(7).and_then(comment_of).unwrap_or_default().to_owned();
-        // In the kernel's order, which counts.
+        // Keep the kernel's rule order.
         if let Some(chain) = r.string(2).and_then(|c| shape.chains.get_mut(&c)) {
             chain.rules.push(comment);
         }
@@ -156,7 +156,7 @@ fn of_set(answers: &[Answer], flags: u32) -> Elements {
     out
 }
 
-/// The address before one.
+/// The key minus one.
 fn before(mut key: Vec<u8>) -> Vec<u8> {
     for b in key.iter_mut().rev() {
         let (next, borrow) = b.overflowing_sub(1);
@@ -196,7 +196,7 @@ impl BaseChain {
         list(socket, self.protocol, kind::GET_RULE, &self.table, Some(chain))
     }
 
-    /// Of which packets it is; none: of both families.
+    /// `None` means both families.
     pub(in crate::firewall) fn family(&self) -> Option<Family> {
         match self.protocol {
             IP => Some(Family::V4),

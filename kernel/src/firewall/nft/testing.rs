@@ -1,4 +1,4 @@
-//! What others do, and what can be counted: for the tests.
+//! Test helpers that create foreign tables, and damage or read netd's.
 
 use mesh::lower::ipvs::rules::{Rules, nft::ObservedNftTable};
 
@@ -62,7 +62,7 @@ pub(in crate::firewall) fn foreign(ns: &Netns, table: &str, chain: Option<&str>)
     send(ns, all);
 }
 
-/// A table named `firewalld` that nobody else may write to while the answer lives, with a chain that drops what is forwarded.
+/// Creates a table `firewalld` that drops forwarded packets. It is write-protected while the returned socket is open.
 pub(in crate::firewall) fn owned(ns: &Netns) -> Socket {
     netns::run_in(ns, || {
         let mut socket = open().unwrap();
@@ -92,7 +92,7 @@ pub(in crate::firewall) fn has_table(ns: &Netns, table: &str) -> bool {
     .unwrap()
 }
 
-/// What somebody does to our table.
+/// Ways to tamper with netd's table.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::firewall) enum Damage {
     Rules,
@@ -120,7 +120,7 @@ pub(in crate::firewall) fn damage(ns: &Netns, what: Damage) {
 }
 
 impl Nft {
-    /// Everything anew, with a message at the end that is refused.
+    /// Sends a full rebuild whose last message fails.
     pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         transact(&mut self.socket, |_, _| {
             let mut parts = encode::rebuild(&mesh::lower::ipvs::rules::nft::table(rules));

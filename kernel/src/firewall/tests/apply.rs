@@ -1,4 +1,4 @@
-//! What is written, read back, mended and left alone.
+//! Tests that rules are written, read back and repaired, and that foreign ones stay.
 
 use std::{
     os::fd::AsFd,
@@ -88,7 +88,7 @@ fn others_rules_survive_everything() {
     let save = || {
         let of = |tool| iptables(&ns, &folder, tool);
         let text = of("iptables-legacy-save") + &of("ip6tables-legacy-save");
-        // Ours, the kernel's empty chains (which tables have as soon as they are looked at) and the time of the day.
+        // Ignore netd's rules, timestamps, and the empty built-in chains that appear once a table is read.
         let theirs = |l: &&str| {
             let kernels = l.starts_with(':') && l.contains(" ACCEPT ");
             !l.contains("NETD-") && !kernels && !l.starts_with(['#', '*']) && *l != "COMMIT"
@@ -105,7 +105,7 @@ fn others_rules_survive_everything() {
     let mut fw = firewall(&ns, FirewallKind::Iptables, &folder);
     fw.apply(&everything()).unwrap();
     assert_eq!(save(), before);
-    // What came while ours was there stays as well.
+    // Foreign rules added after netd's also stay.
     iptables(&ns, &folder, "iptables-legacy -I FORWARD 1 -i theirs -j DROP");
     let before = save();
     fw.apply(&host([]).rules()).unwrap();
@@ -140,7 +140,7 @@ fn what_bears_our_name_and_is_not_ours_is_refused() {
     assert!(iptables(&ns, &folder, "ip6tables-legacy-save").contains("-A NETD-PORTS -p tcp -j RETURN"));
 }
 
-/// Asks until it says yes: within a second, as often as the daemon does.
+/// Polls `changed` at the daemon's rate until it is true, for a second at most.
 fn seen_within_a_second(fw: &mut Firewall) {
     let start = Instant::now();
     let mut step = [];
@@ -152,7 +152,7 @@ fn seen_within_a_second(fw: &mut Firewall) {
                 // It may be interrupted.
                 let _ = poll(&mut fds, PollTimeout::from(1000u16));
             }
-            // There is nothing to wait on: iptables tells nobody.
+            // iptables has no change notifications to wait on.
             None => _ = poll(&mut step, PollTimeout::from(50u8)),
         }
     }
@@ -165,10 +165,10 @@ fn a_foreign_flush_is_seen_and_mended() {
         let (folder, ns) = world("fw-flush-nft");
         let mut fw = firewall(&ns, FirewallKind::Nftables, &folder);
         fw.apply(&rules).unwrap();
-        // Our own write is told; the look that follows writes nothing.
+        // netd's own write counts as a change, but the next apply writes nothing.
         assert!(fw.changed().unwrap());
         assert!(!fw.changed().unwrap());
-        // What others do to their own is not our business.
+        // Changes to foreign tables do not count.
         nft::foreign(&ns, "foreign", Some("chain"));
         assert!(!fw.changed().unwrap());
         for damage in [

@@ -10,7 +10,7 @@ use super::{
     *,
 };
 
-/// Somebody's rules: a command for each text.
+/// Foreign rulesets, each with the command that loads it.
 type Others = Vec<(&'static str, &'static str)>;
 
 macro_rules! rules {
@@ -63,7 +63,7 @@ fn load(w: &World, others: &Others) {
     others.iter().for_each(|(program, text)| drop(run(w, program, text)));
 }
 
-/// What the programs themselves say that there is.
+/// The rules as the firewall tools list them.
 fn listed(w: &World, others: &Others) -> String {
     let save = |(program, _): &(&str, &str)| match *program {
         "nft" => netns::run_in(&w.node, || {
@@ -96,7 +96,7 @@ fn reaches(w: &World, to: &str, limit: Duration) -> bool {
     connect_within(&w.network, to, limit).is_ok()
 }
 
-/// By both families: the first packet may wait for neighbours.
+/// Checks both families. The first packet may wait for neighbour resolution.
 fn passes(w: &World) -> bool {
     ["198.18.0.9", "fd18::9"]
         .iter()
@@ -131,7 +131,7 @@ fn tasks_and_the_tunnel_pass_the_rules_of_others() {
         assert!(with.contains("netd: from nv*"), "{name}: {with}");
         assert_eq!(keep(&w, &ways()), 0, "{name}: twice");
 
-        // A reload takes them away, and a saved copy brings them back: they are known again.
+        // A reload removes netd's rules. netd must recognise them when a saved copy restores them.
         load(&w, &others);
         keep(&w, &ways());
         assert_eq!(listed(&w, &others), with, "{name}: after a reload");

@@ -1,4 +1,4 @@
-//! What bears which mark in a network's namespace: a task - nv1 [network: 10.128.255.1] nx100 - another node.
+//! Tests packet marks in a sandbox: a task - nv1 [network: 10.128.255.1] nx100 - another node.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -50,7 +50,7 @@ fn topology(name: &str) -> Topology {
     }
 }
 
-/// Rules of iptables' that count, behind ours: at the hooks that follow, because who comes last is first at one hook.
+/// Counting iptables rules that run after netd's. They use later hooks, because within one hook the newest runs first.
 struct Counter<'a> {
     topology: &'a Topology,
     save: &'static str,

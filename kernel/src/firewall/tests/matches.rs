@@ -6,7 +6,7 @@ use crate::firewall::iptables::matches;
 #[test]
 fn a_match_that_the_kernel_has_not_is_told_before_a_rule_names_it() {
     let (folder, ns) = world("fw-matches");
-    // Whoever has a rule has loaded iptables.
+    // Adding a rule loads the iptables modules.
     for tool in ["iptables-legacy", "ip6tables-legacy"] {
         iptables(
             &ns,
@@ -19,7 +19,7 @@ fn a_match_that_the_kernel_has_not_is_told_before_a_rule_names_it() {
         assert!(has(family, "tcp"));
         assert!(!has(family, "netd-has-none"));
     }
-    // It says of SCTP what the program finds.
+    // The SCTP probe must agree with the iptables program.
     let rule = || {
         let mut command = Command::new("/usr/sbin/iptables-legacy");
         command.args([

@@ -1,4 +1,4 @@
-//! Against the real kernel, in namespaces of our own, both filters.
+//! Tests both firewall backends on the real kernel, in private namespaces.
 
 mod apply;
 mod foreign_rules;
@@ -25,7 +25,7 @@ use crate::{
 
 const BOTH: [FirewallKind; 2] = [FirewallKind::Nftables, FirewallKind::Iptables];
 
-/// Both where the kernel has them; a kernel without nf_tables has one.
+/// The backends that this kernel supports.
 fn kinds() -> Vec<FirewallKind> {
     let kind = Firewall::open(&Netns::current().unwrap()).unwrap().kind();
     BOTH.into_iter()
@@ -37,7 +37,7 @@ fn has_nftables() -> bool {
     kinds().contains(&FirewallKind::Nftables)
 }
 
-/// A firewall whose iptables takes a lock of its own: others on this machine are not waited for, nor made to wait.
+/// A firewall with a private xtables lock, so that it does not contend with other programs.
 fn firewall(ns: &Netns, kind: FirewallKind, folder: &Folder) -> Firewall {
     match kind {
         FirewallKind::Nftables => Firewall::open_as(ns, kind).unwrap(),

@@ -1,4 +1,4 @@
-//! What only a kernel with nf_tables can show.
+//! Tests that need nf_tables.
 
 mod ebpf_table;
 
@@ -54,7 +54,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
         );
     })
     .unwrap();
-    // Whoever looks while they change sees one or the other.
+    // A concurrent reader sees either the old rules or the new ones.
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             netns::run_in(&ns, || {

@@ -1,4 +1,4 @@
-//! Real packets.
+//! Tests the host's rules with real packets.
 
 use super::{world::*, *};
 use crate::sysctl;
@@ -32,7 +32,7 @@ fn a_published_port_leads_to_its_vip_and_keeps_the_client() {
             let stream = connect(&w.outsider, at(node, 8080)).unwrap();
             assert_eq!(listener.accept().unwrap().1, stream.local_addr().unwrap());
 
-            // Out of the network and back into it: as the node, else the answer would not come this way.
+            // Hairpin traffic takes the node's address, or the reply would bypass the node.
             let inside = udp(&w.network, at(task, 0));
             inside.send_to(b"itself", at(node, 8080)).unwrap();
             let (text, from) = take(&backend);
@@ -87,7 +87,7 @@ fn a_port_is_for_those_who_are_allowed_and_masquerade_hides_the_client() {
             // Something of the node's own on that port does not answer in its place.
             let own = udp(&w.node, at(node, 8080));
             udp(&w.outsider, at(client, 0)).send_to(b"no", at(node, 8080)).unwrap();
-            // What must not arrive is followed by what must: no time is waited for.
+            // A packet that must arrive follows the one that must not, so no timeout is needed.
             udp(&w.outsider, at(allowed, 0))
                 .send_to(b"yes", at(node, 8080))
                 .unwrap();
@@ -125,7 +125,7 @@ fn tasks_reach_the_outside_and_are_not_reached_unasked() {
             inside.send_to(b"out", outside.local_addr().unwrap()).unwrap();
             let (_, seen) = take(&outside);
             assert_eq!(seen.ip(), ip(node), "{kind}: by the node's address");
-            // Unasked first: it ends at the node. Then the answer, which arrives.
+            // The node drops the unsolicited packet and forwards the reply.
             let stranger = udp(&w.outsider, at(client, 3000));
             stranger.send_to(b"unasked", inside.local_addr().unwrap()).unwrap();
             outside.send_to(b"answer", seen).unwrap();
@@ -154,7 +154,7 @@ fn the_tunnel_is_for_members_and_not_tracked_and_everything_else_is() {
         );
         let before = tracked(&w.node);
         for i in 0..20 {
-            // A member: of others nothing is taken.
+            // Use a member's address: other senders are dropped.
             let stranger = udp(&w.outsider, at("198.18.0.9", 40_000 + i));
             stranger.send_to(b"a lie", at("198.18.0.1", 4789)).unwrap();
             let outside = udp(&w.outsider, at("198.18.0.10", 40_000 + i));

@@ -1,4 +1,4 @@
-//! What the kernel makes of the messages, each test in a namespace of its own.
+//! Tests the messages against the real kernel, each in its own namespace.
 
 use mesh::ipvs::{IpvsStep, MARK_BASE, Settings, plan};
 use nix::errno::Errno;

@@ -1,5 +1,5 @@
-//! What becomes of flows. Clients mark their packets themselves (`SO_MARK`), so that no rule is needed, and everything is
-//! in one namespace: what a client sends is at its backend when `poll` says so.
+//! Tests how IPVS balances flows. Clients set `SO_MARK` themselves, so no rules are needed. Everything runs in one
+//! namespace, so `poll` shows which backend got a packet.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -28,7 +28,7 @@ use crate::{
 
 /// The longest that an event is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// New flows of one look: that chance keeps them all from one of two backends happens once in 2^64.
+/// Flows per sample. The chance that they all miss a given one of two backends is 2^-64.
 const FLOWS: usize = 64;
 const MARK: u32 = 0x6e00_0001;
 
@@ -101,10 +101,10 @@ fn client(family: Family, kind: SockType) -> nix::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Which of two sockets has something to take.
+/// The index of the readable socket.
 fn ready(sockets: [&dyn AsFd; 2], patience: Duration) -> Option<usize> {
     let mut fds = sockets.map(|s| PollFd::new(s.as_fd(), PollFlags::POLLIN));
-    // The end of a program that another test runs interrupts who waits.
+    // The exit of another test's child process interrupts `poll`.
     while let Err(e) = poll(&mut fds, PollTimeout::try_from(patience).unwrap()) {
         assert_eq!(e, Errno::EINTR);
     }
@@ -157,7 +157,7 @@ impl Tcp {
 }
 
 impl Flow {
-    /// The client says something and waits for an answer that nobody gives.
+    /// Sends from the client and waits for a reply that the backend never sends.
     fn ask(&mut self) -> io::Result<()> {
         self.0.write_all(&[7])?;
         self.0.read_exact(&mut [0])
@@ -172,7 +172,7 @@ impl Flow {
     }
 }
 
-/// What is remembered of flows to a backend: `DestIP` of /proc/net/ip_vs_conn, which has IPv4 as one hexadecimal number.
+/// Counts a backend's entries in /proc/net/ip_vs_conn, whose `DestIP` shows IPv4 as one hexadecimal number.
 fn remembered(family: Family, n: u16) -> usize {
     let text = std::fs::read_to_string("/proc/thread-self/net/ip_vs_conn").unwrap();
     let address = |word: &str| {
@@ -183,8 +183,8 @@ fn remembered(family: Family, n: u16) -> usize {
     to.filter(|to| *to == dest(family, n).address).count()
 }
 
-/// The kernel forgets flows to a backend that is gone by itself, a moment later (Linux 5.9, `expire_nodest_conn`), without
-/// a packet of theirs and without an event.
+/// Waits until the kernel expires a removed backend's flows. It does so shortly afterwards, without a packet or an
+/// event (Linux 5.9, `expire_nodest_conn`).
 fn forgotten(family: Family, n: u16) {
     let start = Instant::now();
     while remembered(family, n) > 0 {
@@ -228,7 +228,7 @@ fn a_backend_that_drains_takes_no_new_flow_keeps_its_own_and_costs_none() {
                 assert!(both[0] > 0 && both[1] > 0 && none == 0, "{both:?} {none}");
                 held.echo().unwrap();
 
-                // It goes: its flow is cut, and the client hears of it.
+                // Removing the backend cuts its flow, and the client notices.
                 assert!(remembered(family, 1) > 0);
                 bring(ipvs, family, scheduler, [None, Some(1)]);
                 forgotten(family, 1);
@@ -246,7 +246,7 @@ fn a_backend_that_drains_takes_no_new_flow_keeps_its_own_and_costs_none() {
     }
 }
 
-/// Why [`SchedFlags::MAGLEV`] has it.
+/// Shows why [`SchedFlags::MAGLEV`] includes the fallback.
 #[test]
 #[ignore = "needs IPVS: cargo xtask test --lane ipvs"]
 fn maglev_without_the_fallback_refuses_flows_while_a_backend_drains() {

@@ -1,4 +1,4 @@
-//! Messages as octets: what is told, and what Linux 6.1 answered to it (little-endian, as on every machine that is tested).
+//! Tests encoding and decoding against messages recorded with Linux 6.1. Assumes a little-endian machine.
 
 use mesh::ipvs::{IpvsStep, MARK_BASE, plan};
 use proptest::prelude::*;
@@ -103,7 +103,7 @@ fn an_answer_that_was_cut_off_says_nothing_or_the_same() {
     }
 }
 
-/// A service as the kernel would tell it.
+/// A service as the kernel would report it.
 fn told(mark: u32, af: i32, scheduler: &str, flags: u32, timeout: u32, engine: Option<&str>) -> Answer {
     let mut w = Writer(vec![1, 1, 0, 0]);
     w.nest(top::SERVICE, |w| {
@@ -233,7 +233,7 @@ fn what_is_told_can_be_read_back() {
 proptest! {
     #[test]
     fn no_answer_panics(body in proptest::collection::vec(any::<u8>(), 0..200)) {
-        // Wrapped as well, since chance rarely makes an outer attribute that holds.
+        // Also nest the bytes, since random input rarely forms a valid outer attribute.
         let mut w = Writer(vec![1, 1, 0, 0]);
         w.nest(top::SERVICE, |w| w.0.extend_from_slice(&body));
         w.nest(top::DEST, |w| w.0.extend_from_slice(&body));

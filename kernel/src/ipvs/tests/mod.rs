@@ -56,7 +56,7 @@ fn table(services: impl IntoIterator<Item = (ServiceKey, IpvsService)>) -> IpvsT
     }
 }
 
-/// In the lane IPVS has to be there; elsewhere the answer has to be one that helps.
+/// The IPVS lane requires IPVS. Elsewhere, its absence must give a helpful error.
 #[test]
 fn the_probe_tells_what_is_there_or_what_is_missing() {
     match probe() {

@@ -1,4 +1,4 @@
-//! What filters do: gact, skbedit, skbmod, ct, connmark and mirred (linux/tc_act/).
+//! tc actions: gact, skbedit, skbmod, ct, connmark and mirred (linux/tc_act/).
 
 use model::Mac;
 use overlay::{FilterAction, names};
@@ -7,9 +7,9 @@ use crate::netlink::{Attrs, Writer};
 
 const ACT_KIND: u16 = 1;
 const ACT_OPTIONS: u16 = 2;
-/// `TCA_GACT_PARMS`, and those of skbedit, skbmod and mirred, are one number.
+/// `TCA_GACT_PARMS`; skbedit, skbmod and mirred use the same number.
 const PARMS: u16 = 2;
-/// `TCA_CT_PARMS` and `TCA_CONNMARK_PARMS` are another one.
+/// `TCA_CT_PARMS` and `TCA_CONNMARK_PARMS`.
 const CT_PARMS: u16 = 1;
 const SKBEDIT_MARK: u16 = 5;
 const SKBMOD_DMAC: u16 = 3;
@@ -26,7 +26,7 @@ const CT_COMMIT: u16 = 1;
 /// `TCA_EGRESS_REDIR`.
 const EGRESS_REDIRECT: u32 = 1;
 
-/// `TC_ACT_UNSPEC`: the next filter looks at the packet.
+/// `TC_ACT_UNSPEC`: continue with the next filter.
 const CONTINUE: i32 = -1;
 const OK: i32 = 0;
 const SHOT: i32 = 2;
@@ -34,7 +34,7 @@ const SHOT: i32 = 2;
 const PIPE: i32 = 3;
 const STOLEN: i32 = 4;
 
-/// `tc_gen` of linux/pkt_cls.h: index, capabilities, what follows, two counts.
+/// `tc_gen` of linux/pkt_cls.h: index, capabilities, action, two counts.
 fn general(follows: i32) -> Vec<u8> {
     let mut out = vec![0; 8];
     out.extend(follows.to_ne_bytes());
@@ -42,7 +42,7 @@ fn general(follows: i32) -> Vec<u8> {
     out
 }
 
-/// `struct tc_skbmod`: the flags are aligned to eight octets.
+/// `struct tc_skbmod`: the flags are aligned to eight bytes.
 fn skbmod(follows: i32, flag: u64) -> Vec<u8> {
     let mut out = general(follows);
     out.resize(24, 0);
@@ -97,13 +97,13 @@ pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
             });
         }
         FilterAction::Recall => {
-            // Kept, or each packet of a flow that begins here would have one made for it.
+            // Commit the entry, or conntrack would create a new one for each packet of a flow that begins here.
             action("ct", &|o| {
                 o.bytes(CT_PARMS, &general(PIPE))
                     .bytes(CT_ACTION, &CT_COMMIT.to_ne_bytes());
             });
             action("connmark", &|o| {
-                // `struct tc_connmark`: the zone, 0, and two octets of nothing.
+                // `struct tc_connmark`: zone 0 and two bytes of padding.
                 let mut parms = general(CONTINUE);
                 parms.resize(24, 0);
                 o.bytes(CT_PARMS, &parms);

@@ -1,4 +1,4 @@
-//! What the maps hold, with what it takes to change a few services at the cost of these alone.
+//! An indexed copy of the maps, for planning changes to a few services without visiting the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +14,23 @@ use super::{
 };
 use crate::desired::DesiredMesh;
 
-/// Maps that are as a plan without problems left them.
+/// The maps after a plan that had no problems.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedMaps {
     observed: ObservedMaps,
-    /// Where each backend is.
+    /// The cell of each backend.
     cells: BTreeMap<CellKey, u32>,
     free_cells: Space,
     /// Cells of `lut` that no service names.
     free: Space,
-    /// How many entries of `services` name a row, by its first cell and its length.
+    /// Reference count of each row, keyed by offset and length.
     rows: BTreeMap<(u32, u32), u32>,
     /// Backends of several services.
     shared: BTreeSet<CellKey>,
 }
 
 impl AppliedMaps {
-    /// Begins with maps that hold all of `wanted`.
+    /// `observed` must already match `wanted`.
     pub fn new(wanted: &DesiredMesh, observed: ObservedMaps) -> AppliedMaps {
         let mut out = AppliedMaps {
             cells: BTreeMap::new(),
@@ -55,8 +55,8 @@ impl AppliedMaps {
         out
     }
 
-    /// What leads from `before` to `after`, which hold the same few services as they were and as they should be. `None`: it
-    /// touches others, or leaves a problem; plan all of them ([`super::plan`]).
+    /// Plans the change of a few services from `before` to `after`. Returns `None` if it affects other services or has
+    /// a problem; use the full `plan` then.
     pub fn plan(&self, before: &DesiredMesh, after: &DesiredMesh) -> Option<Vec<MapStep>> {
         let (had, desired) = (DesiredMaps::new(before), DesiredMaps::new(after));
         let there = &self.observed;
@@ -100,7 +100,7 @@ impl AppliedMaps {
         problems.is_empty().then_some(steps)
     }
 
-    /// Follows a step that was carried out.
+    /// Records an applied step.
     pub fn apply(&mut self, step: &MapStep) {
         match step {
             MapStep::Backend { cell, value } => {
@@ -129,7 +129,7 @@ impl AppliedMaps {
         self.observed.apply(step);
     }
 
-    /// An entry names its row no more.
+    /// Drops an entry's reference to its row.
     fn let_go(&mut self, entry: Option<SvcVal>) {
         let Some(row) = entry.map(|e| (e.lut_off, e.lut_len)) else {
             return;
@@ -143,7 +143,6 @@ impl AppliedMaps {
         }
     }
 
-    /// What the maps hold.
     pub fn observed(&self) -> &ObservedMaps {
         &self.observed
     }

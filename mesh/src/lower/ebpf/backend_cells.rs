@@ -1,4 +1,4 @@
-//! Which backend has which cell of `backends`.
+//! Assigns backends to cells of `backends`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::desired::MeshProblem;
 
-/// Where backends are, and what becomes of the cells that nobody wants.
+/// The cells of wanted backends, and those to retire.
 #[derive(Debug, Default)]
 pub(super) struct Cells {
     /// Wanted backends that have a cell.
@@ -20,8 +20,8 @@ pub(super) struct Cells {
 }
 
 impl Cells {
-    /// A backend found in a cell keeps it, also when it was on its way out; the others get the lowest cells that were
-    /// free before this plan. A cell that becomes free now is not given out: flows still name it until they are purged.
+    /// A backend keeps its cell, even a retired one. New backends get the lowest cells that were free before this plan.
+    /// Cells freed now are not reused, because flows refer to them until the purge.
     pub(super) fn assign(desired: &DesiredMaps, observed: &ObservedMaps, problems: &mut BTreeSet<MeshProblem>) -> Self {
         let size = observed.sizes.backends;
         let there = (0..size).zip(observed.backends.iter().copied());
@@ -31,8 +31,7 @@ impl Cells {
         Cells::among(desired, there, free, size, problems)
     }
 
-    /// The same where `there` are the cells that the wanted backends and those that go may have, and `free` the free ones,
-    /// both ascending.
+    /// Like `assign`, but searches only the occupied cells `there` and allocates from `free`. Both must be ascending.
     pub(super) fn among(
         desired: &DesiredMaps,
         there: impl IntoIterator<Item = (u32, Backend)>,
@@ -68,7 +67,7 @@ impl Cells {
     }
 }
 
-/// A cell on its way out: nobody is sent to it, its flows are still to be purged.
+/// The value of a retired cell: it gets no traffic, and its flows await the purge.
 pub(super) fn retired(held: Backend) -> Backend {
     Backend {
         state: BACKEND_GONE,

@@ -1,4 +1,4 @@
-//! What the maps should say, before anything has a place: keys, sets of backends, targets.
+//! The desired map contents before cells and rows are allocated: keys, backend sets, targets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +18,9 @@ use crate::{
     maglev::Seed,
 };
 
-/// What a backend is recognised by in `backends`: network and MAC.
+/// Identifies a backend in `backends`: network and MAC.
 pub(super) type CellKey = (u32, Mac);
 
-/// The maps, without places.
 #[derive(Debug, Default)]
 pub(super) struct DesiredMaps {
     pub(super) backends: BTreeMap<CellKey, Cell>,
@@ -34,13 +33,12 @@ pub(super) struct DesiredMaps {
 /// An entry of `services`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ServiceRow {
-    /// Service.
     pub(super) service: u32,
     /// Port of the backends as on the wire, 0: unchanged.
     pub(super) tport: u16,
     /// `SVC_*`.
     pub(super) flags: u16,
-    /// Index into `sets`; none: nobody takes new flows.
+    /// Index into `sets`; `None` if no backend takes new flows.
     pub(super) set: Option<usize>,
 }
 
@@ -89,7 +87,7 @@ impl DesiredMaps {
         out
     }
 
-    /// Gives a backend a value for its cell; `false`: it cannot be used, a problem says why.
+    /// Adds a backend's cell value. Returns false and records a problem if the backend is unusable.
     fn take_backend<'w>(
         &mut self,
         wanted: &DesiredMesh,
@@ -148,7 +146,7 @@ impl DesiredMaps {
             Some(_) => {}
             None => drop(owners.insert(key, id)),
         }
-        // Where two services disagree on its state, the one cell can only say that it still takes flows.
+        // Two services share the cell. If they disagree on its state, active wins.
         let cell = self.backends.entry(key).or_insert(value);
         if value.state == BACKEND_ACTIVE {
             *cell = value;
@@ -170,7 +168,7 @@ impl DesiredMaps {
     ) {
         // The distinct sets of this service; most have one, used by all of its keys.
         let mut sets: BTreeMap<Vec<CellKey>, usize> = BTreeMap::new();
-        // On several addresses of a node a port is one and the same on VIPs.
+        // A port published on several node addresses needs only one entry per VIP.
         let of_mesh = service.ports.iter().filter(|p| !p.host);
         let ports: BTreeMap<(u16, u16), &MeshPort> = of_mesh.map(|p| (numbers(p), p)).collect();
         self.take_published(wanted, index, service, backends, &mut sets);
@@ -186,7 +184,7 @@ impl DesiredMaps {
                 let offers = ports
                     .iter()
                     .map(|(numbers, port)| (*numbers, offer(service, port, &there)));
-                // Every other port, as it is.
+                // The wildcard entry: other ports pass unchanged.
                 let any = PortBackends {
                     tport: 0,
                     flags: 0,
@@ -216,8 +214,8 @@ impl DesiredMaps {
         self.take_targets(wanted, service, backends, &ports);
     }
 
-    /// What backends offer: those of this node to packets from elsewhere, those that are translated to here where it is
-    /// not what the service's entries say.
+    /// Fills `targets` with the ports of local backends for tunnelled packets, and with port overrides for backends
+    /// that this node translates for.
     fn take_targets(
         &mut self,
         wanted: &DesiredMesh,
@@ -266,14 +264,14 @@ impl DesiredMaps {
         if service.ports.is_empty() {
             return;
         }
-        // Nobody is asked for his source here: closed, not open to everybody.
+        // eBPF cannot enforce an allow list, so fail closed.
         if !service.traffic.allow_from.is_empty() && !Datapath::Ebpf.supports(Feature::AllowFrom) {
             return;
         }
         for family in [Family::V4, Family::V6] {
             let all = port_backends(backends, family, None);
-            // A task that asks is led to the network that it shares with the backend: an answer by UDP bears the
-            // address of the interface that it leaves by, and it leaves by the client's network.
+            // Send a client task to the backend on the network they share. A UDP reply leaves through that network and
+            // takes its interface's address.
             let (networks, flags) = match further(backends, &all, family) {
                 none if none.is_empty() => (none, 0),
                 some => (some, SVC_NETWORKS),
@@ -286,7 +284,7 @@ impl DesiredMaps {
         }
     }
 
-    /// Published ports of one family for who asks from a network; network 0: from anywhere.
+    /// Adds the published ports of one family for clients on one network. Network 0 means any client.
     fn take_doors_of(
         &mut self,
         wanted: &DesiredMesh,
@@ -300,8 +298,8 @@ impl DesiredMaps {
         let (set_all, set_own) = (self.set(index, sets, all), self.set(index, sets, &own));
         for port in &service.ports {
             let (of, set) = if port.host { (&*own, set_own) } else { (all, set_all) };
-            // Without a backend that speaks IPv6, or here, the port stays the host's own, which refuses: the client
-            // of an IPv6 address falls back to IPv4.
+            // Without an IPv6 backend, or a local one in host mode, the host keeps the port and refuses. An IPv6 client
+            // then falls back to IPv4.
             if of.is_empty() && (port.host || family == Family::V6) {
                 continue;
             }
@@ -335,7 +333,7 @@ impl DesiredMaps {
         }
     }
 
-    /// The set of these backends, as far as they take new flows; none when none does.
+    /// The set of those backends that take new flows; `None` if it would be empty.
     fn set(
         &mut self,
         service: u32,
@@ -383,18 +381,18 @@ fn numbers(p: &MeshPort) -> (u16, u16) {
     (p.published.to_be(), u16::from(p.proto.number()))
 }
 
-/// Who serves a published port here.
+/// The backends that serve a published port on this node.
 struct PortBackends<'c> {
-    /// The port of those that are translated to here, as on the wire; 0: unchanged.
+    /// Target port for backends that this node translates for, as on the wire; 0 means unchanged.
     tport: u16,
-    /// `SVC_TARGETS` when some of those have another one.
+    /// `SVC_TARGETS` if some of them use another port.
     flags: u16,
-    /// The candidates that take new flows by it; none: all that take any.
+    /// The candidates that take new flows on this port; `None` means all active ones.
     by: Option<Vec<&'c (&'c BackendId, &'c Backend)>>,
 }
 
-/// Who of `candidates` serves a published port here. Each node's programs know the port of each backend that they translate
-/// to; while a change of the port is under way they are told to look.
+/// Selects the candidates that serve a published port. While the target port changes, a flag makes the programs look up
+/// each backend's port.
 fn offer<'c>(
     service: &MeshService,
     port: &MeshPort,
@@ -414,7 +412,7 @@ fn is_local(b: &Backend) -> bool {
     matches!(b.location, BackendLocation::Local { .. })
 }
 
-/// Whether this node translates what its clients send to a backend: it is here, or its node cannot.
+/// Whether this node translates for the backend: it is local, or its node uses IPVS.
 fn translated_here(b: &Backend) -> bool {
     match b.location {
         BackendLocation::Local { .. } => true,
@@ -422,7 +420,7 @@ fn translated_here(b: &Backend) -> bool {
     }
 }
 
-/// The backends that published ports lead to: of a task's one, on network `near` where it has one there.
+/// Selects one backend per task for published ports, preferring network `near`.
 fn port_backends<'s, 'b>(
     backends: &'s [(&'b BackendId, &'b Backend)],
     family: Family,
@@ -446,7 +444,7 @@ fn port_backends<'s, 'b>(
         .collect()
 }
 
-/// Networks on which some task has a backend that is not its door.
+/// Networks on which some task has a backend other than the one in `doors`.
 fn further(
     backends: &[(&BackendId, &Backend)],
     port_backends: &[&(&BackendId, &Backend)],

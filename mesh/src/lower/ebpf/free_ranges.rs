@@ -62,7 +62,7 @@ impl Space {
         self.0.iter().flat_map(|(start, have)| *start..start + have)
     }
 
-    /// Takes the first `len` cells that are free in a row.
+    /// Takes the first run of `len` free cells.
     pub(super) fn alloc(&mut self, len: u32) -> Option<u32> {
         let (&start, &have) = self.0.iter().find(|(_, have)| **have >= len)?;
         self.carve(start, have, start, start + len);

@@ -1,4 +1,4 @@
-//! Which set of backends has which row of `lut`, and what the row says.
+//! Allocates and fills a row of `lut` for each backend set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,12 +30,12 @@ impl LutRow {
     }
 }
 
-/// The rows, parallel to [`Desired::sets`]; none: no backend has a cell, or there is no space.
+/// Returns one row per backend set; `None` if no backend has a cell or `lut` is full.
 ///
-/// A set keeps the row that the first of its keys names, when its length is still right. Others get space that no
-/// service named before this plan: what clients are being led by is not overwritten with another service's cells.
+/// A set keeps the row of its first key if the length still fits. Other sets get space that was unused before this
+/// plan, so no live row is overwritten by another service.
 ///
-/// `named`: what services name in `space`, which is free otherwise.
+/// `named` lists the ranges of `space` that services refer to.
 pub(super) fn assign<'o>(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
@@ -123,7 +123,7 @@ impl<'d> PlacedSet<'d> {
             .map(|val| (val.lut_off, val.lut_len))
     }
 
-    /// A new place: of the right length, else the place that it has, else a shorter one.
+    /// Allocates a row of the right length. Falls back to the current row, then to a shorter one.
     fn elsewhere(
         &self,
         observed: &ObservedMaps,

@@ -1,35 +1,28 @@
-//! What the maps hold, and the steps that change them.
+//! The contents of the maps, and the steps that change them.
 
 use std::collections::BTreeMap;
 
 use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, size};
 
-/// What the maps of this node hold, as read from the kernel.
+/// This node's maps, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ObservedMaps {
-    /// Map `services`.
     pub services: BTreeMap<SvcKey, SvcVal>,
     /// Array `backends`, from cell 0 on; cells past the end of this vector are zeros.
     pub backends: Vec<Backend>,
     /// Array `lut`, from cell 0 on; cells past the end are zeros. The reader may stop at the highest cell that a row
     /// of `services` reaches.
     pub lut: Vec<u32>,
-    /// Map `targets`.
     pub targets: BTreeMap<TargetKey, TargetVal>,
-    /// How large the maps are.
     pub sizes: Sizes,
 }
 
 /// How many entries each map has room for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
-    /// Map `services`.
     pub services: u32,
-    /// Array `backends`.
     pub backends: u32,
-    /// Array `lut`.
     pub lut: u32,
-    /// Map `targets`.
     pub targets: u32,
 }
 
@@ -44,8 +37,7 @@ impl Default for Sizes {
     }
 }
 
-/// One write. The order in a plan is what keeps every intermediate state good: carry the steps out one after the other,
-/// and plan anew when one fails.
+/// One write. Apply steps in order, which keeps every intermediate state valid. Replan if one fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MapStep {
     /// Write a cell of `backends`.
@@ -56,12 +48,7 @@ pub enum MapStep {
         value: Backend,
     },
     /// Write an entry of `targets`.
-    Target {
-        /// Key.
-        key: TargetKey,
-        /// Value.
-        value: TargetVal,
-    },
+    Target { key: TargetKey, value: TargetVal },
     /// Write consecutive cells of `lut`.
     Lut {
         /// First cell.
@@ -70,22 +57,11 @@ pub enum MapStep {
         cells: Vec<u32>,
     },
     /// Write an entry of `services`.
-    Service {
-        /// Key.
-        key: SvcKey,
-        /// Value.
-        value: SvcVal,
-    },
+    Service { key: SvcKey, value: SvcVal },
     /// Remove an entry of `services`.
-    RemoveService {
-        /// Key.
-        key: SvcKey,
-    },
+    RemoveService { key: SvcKey },
     /// Remove an entry of `targets`.
-    RemoveTarget {
-        /// Key.
-        key: TargetKey,
-    },
+    RemoveTarget { key: TargetKey },
     /// Remove the entries of `affinity` that name these cells, and those of `reverse` and `forward` that belong to
     /// these backends' addresses. One walk for all of them.
     Purge {
@@ -97,9 +73,8 @@ pub enum MapStep {
 /// A backend whose flows are to be purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PurgedBackend {
-    /// Its cell.
     pub cell: u32,
-    /// What the cell held: `addr4`, `addr6` and `vni` find the entries that name no cell.
+    /// The cell's former value. Its addresses and `vni` identify the flow entries that hold no cell number.
     pub backend: Backend,
 }
 

@@ -1,8 +1,7 @@
-//! Lowering to the programs' maps `services`, `backends`, `lut` and `targets` (layouts: `ebpf-abi`).
+//! Lowering to the BPF maps `services`, `backends`, `lut` and `targets` (layouts in `ebpf-abi`).
 //!
-//! Places are kept, and need no memory but the maps themselves: a backend is recognised by (network, MAC) in its cell, a
-//! row by the service keys that name it. So a restart with nothing changed gives an empty plan, and a change of one
-//! service writes its own cells alone.
+//! Allocations are stable, and the maps are their only record. Network and MAC identify a backend's cell; service keys
+//! identify a row. So a restart yields an empty plan, and changing a service writes only its cells.
 
 mod applied;
 mod backend_cells;

@@ -1,4 +1,4 @@
-//! The difference between what is wanted and what is, in an order that is good at every step.
+//! Plans the map writes, in an order that keeps every intermediate state valid.
 
 use std::collections::BTreeSet;
 
@@ -13,23 +13,21 @@ use super::{
 };
 use crate::desired::{DesiredMesh, MeshProblem};
 
-/// What to write, and what could not be planned.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MapPlan {
     /// Writes, in order.
     pub steps: Vec<MapStep>,
-    /// What was left out. They come back with every plan until their cause is gone.
+    /// Parts left out. Every plan reports them until their cause is gone.
     pub problems: Vec<MeshProblem>,
 }
 
 impl MapPlan {
-    /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// What of it only adds to `observed`: services that are there keep their rows, and rows their backends. For a view
-    /// that may be older than what the maps hold.
+    /// Keeps only the steps that add to `observed`, so existing services and rows stay unchanged. Use it when the view
+    /// may be older than the maps.
     pub fn additions(mut self, observed: &ObservedMaps) -> MapPlan {
         let held: BTreeSet<(u32, u32)> = observed
             .services
@@ -48,7 +46,7 @@ impl MapPlan {
                 let len = u32::try_from(cells.len()).unwrap_or(u32::MAX);
                 !in_held(*off, off.saturating_add(len))
             }
-            // A new one whose row would be where an old one's still is waits.
+            // Postpone a new service whose row would overlap an existing one.
             MapStep::Service { key, value } => {
                 let end = value.lut_off.saturating_add(value.lut_len);
                 let row = (value.lut_off, end);
@@ -60,9 +58,15 @@ impl MapPlan {
     }
 }
 
-/// Compares. The order: backends, and what their own node answers for them, before the rows that name them; rows before
-/// the services that name rows; then who drains; then what nobody names any more; last the backends that are gone:
-/// marked, their flows purged, their cells freed. A plan that was cut short anywhere is continued by the next one.
+/// Plans the writes in this order:
+///
+/// 1. backends and their targets;
+/// 2. rows, then the services that refer to them;
+/// 3. draining backends;
+/// 4. removal of unused entries;
+/// 5. removed backends: mark, purge flows, free the cell.
+///
+/// The next plan completes one that was interrupted at any step.
 pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let mut desired = DesiredMaps::new(wanted);
     let mut problems = std::mem::take(&mut desired.problems);
@@ -77,7 +81,7 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     }
 }
 
-/// The writes. `had`: entries of `services` and `targets` that go unless they are wanted.
+/// `had` lists existing entries of `services` and `targets`; unwanted ones are removed.
 pub(super) fn steps<'o>(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
@@ -97,7 +101,7 @@ pub(super) fn steps<'o>(
         let step = MapStep::Backend { cell, value: *value };
         match (held.state, value.state) {
             _ if held == *value => {}
-            // Its rows lose it first: a program that still finds it there must not refuse.
+            // Update its rows first, or a program that picks it from a row might refuse the client.
             (BACKEND_ACTIVE, BACKEND_DRAINING) => draining.push(step),
             _ => steps.push(step),
         }

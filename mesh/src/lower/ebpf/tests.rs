@@ -78,7 +78,7 @@ fn service(ports: &[&str], backends: impl IntoIterator<Item = (BackendId, Backen
     }
 }
 
-/// A published port as a view tells it; `eth0` has 198.18.0.1.
+/// Parses a published port; `eth0` has 198.18.0.1.
 fn port(text: &str) -> MeshPort {
     let spec: PortSpec = text.parse().unwrap();
     MeshPort {
@@ -140,7 +140,7 @@ fn check(o: &ObservedMaps) {
     }
 }
 
-/// Carries a plan out and looks at each step; the flows that name a cell are purged before it is given away.
+/// Applies a plan and checks each step. A cell's flows must be purged before it is reused.
 fn apply(o: &mut ObservedMaps, plan: &MapPlan) {
     let mut purged = BTreeSet::new();
     for step in &plan.steps {
@@ -169,7 +169,7 @@ fn settle(w: &DesiredMesh, o: &mut ObservedMaps) -> MapPlan {
     p
 }
 
-/// Which endpoints (last octet of their MACs) a key leads to; none: no such key.
+/// The endpoints that a key leads to, by the last byte of their MACs. `None` if the key is absent.
 fn leads_to(o: &ObservedMaps, key: &SvcKey) -> Option<BTreeSet<u8>> {
     let val = o.services.get(key)?;
     let macs = (val.lut_off..val.lut_off + val.lut_len).map(|at| o.backend(o.lut_cell(at)).mac[2].to_ne_bytes()[1]);
@@ -329,7 +329,7 @@ fn a_backend_that_leaves_is_purged_before_its_cell_is_free() {
             },
         ]
     );
-    // Cut short before the purge: the next plan goes on with it.
+    // Interrupted before the purge: the next plan completes it.
     let cut = MapPlan {
         steps: p.steps[..p.steps.len() - 2].to_vec(),
         problems: vec![],
@@ -341,7 +341,7 @@ fn a_backend_that_leaves_is_purged_before_its_cell_is_free() {
         "{:?}",
         p.steps
     );
-    // Back before the purge: the same cell, and nothing is purged.
+    // A backend that returns before the purge keeps its cell and flows.
     let back = plan(&web(&["80"], [backend(1, 1), backend(2, 2), backend(3, 3)]), &o);
     assert!(back.steps.contains(&MapStep::Backend { cell, value: held }));
     assert!(!back.steps.iter().any(|s| matches!(s, MapStep::Purge { .. })));
@@ -427,7 +427,7 @@ fn an_old_view_adds_and_takes_nothing_away() {
     let mut o = small();
     settle(&web(&["80", "443"], [backend(1, 1), backend(2, 2)]), &mut o);
     let before = o.clone();
-    // It knows one backend less, has one that is gone by now, does not know the second port, and knows another service.
+    // A stale view: it lacks a backend and the second port, and has an extra backend and service.
     let mut old = web(&["80"], [backend(1, 1), backend(3, 2)]);
     let mut other = service(&["90"], [backend(4, 2)]);
     other.vips.clear();

@@ -1,7 +1,7 @@
-//! From what the mesh of a node should do to what its namespaces hold.
+//! Lowers a node's desired mesh to IPVS tables, marks and published ports.
 //!
-//! A service is balanced in the namespace of each network that it has a VIP on, among its backends of that network. What
-//! enters by a published port is sent to the VIP of one network: that with most of the service's backends.
+//! A service is balanced in the sandbox of each network where it has a VIP, among its backends there. A published port
+//! leads to the VIP of the network with the most backends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,20 +26,19 @@ use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, De
 /// Marks of published ports end here; those of VIPs' other ports begin.
 pub const VIP_MARKS: u32 = 1 << 23;
 
-/// What the namespaces of one node hold.
+/// The desired state of one node's namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Lowered {
-    /// One namespace a network. Networks without a service are absent.
+    /// One sandbox per network that has a service.
     pub networks: BTreeMap<Vni, Sandbox>,
     /// Published ports, where packets enter the node.
     pub published: BTreeMap<PublishedKey, PublishedTarget>,
-    /// What was left out.
     pub problems: Vec<MeshProblem>,
 }
 
 impl Lowered {
-    /// Whether the backends of the same services are all that differs: no rule is about those. Of some services alone it
-    /// counts for all of them when these have left nothing out, for then none stands in another's way.
+    /// Whether only backends differ, so that no packet rule changes. The result for a subset of services holds for all
+    /// if the subset has no problems, since nothing conflicts then.
     pub fn differs_in_backends_alone(&self, other: &Lowered) -> bool {
         let keys = |t: &IpvsTable| t.services.keys().copied().collect::<Vec<_>>();
         let same = |a: &Sandbox, b: &Sandbox| {
@@ -57,12 +56,11 @@ impl Lowered {
     }
 }
 
-/// What balances in the namespace of one network.
+/// The IPVS table and packet marks of one network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sandbox {
-    /// IPVS.
     pub table: IpvsTable,
-    /// Marks of packets to VIPs, from tasks and from the node. Another protocol than TCP and UDP has none.
+    /// Marks of packets to VIPs, from tasks and from the node. Only TCP and UDP are marked.
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
@@ -80,15 +78,14 @@ pub struct VipMarks {
 /// A published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PublishedKey {
-    /// Protocol.
     pub proto: Proto,
     /// Published port.
     pub port: u16,
-    /// Addresses of the node that it answers on; none: all that [`Wanted::local`] can mean, also those to come.
+    /// Local addresses that it answers on; `None` means all, including future ones.
     pub on: Option<BTreeSet<IpAddr>>,
 }
 
-/// Where it leads to. A family that has no way stays the host's.
+/// The destination of a published port. The host keeps the port in a family that has none.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PublishedTarget {
     /// A VIP; for a port of mode host an endpoint of this node.
@@ -97,13 +94,11 @@ pub struct PublishedTarget {
     pub v6: Option<Ipv6Addr>,
     /// Port there.
     pub port: u16,
-    /// Who may come.
     pub allow: Allow,
     /// Backends see the node's address in place of the client's.
     pub masquerade: bool,
 }
 
-/// The namespaces as they should be.
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
     let mut out = Lowering::default();
     for (index, service) in &wanted.services {
@@ -145,14 +140,13 @@ fn timeouts(wanted: &DesiredMesh, vni: Vni) -> table::IpvsTimeouts {
 
 type UsableBackends<'w> = Vec<(&'w BackendId, &'w Backend)>;
 
-/// A service, and the addresses of which it has a port; none: all.
+/// A service index and the addresses on which it holds a port; `None` means all.
 type PortHolder = (u32, Option<BTreeSet<IpAddr>>);
 
 #[derive(Default)]
 struct Lowering {
     networks: BTreeMap<Vni, Sandbox>,
     published: BTreeMap<PublishedKey, PublishedTarget>,
-    /// Who has a port.
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     problems: BTreeSet<MeshProblem>,
 }
@@ -180,7 +174,7 @@ impl Lowering {
             .ports
             .iter()
             .filter(|p| !p.host)
-            // Of one port on several addresses the first: they lead to one target.
+            // If a port is published on several addresses, the first wins. All have the same target.
             .rev()
             .map(|p| ((p.proto, p.published), p))
             .collect();
@@ -272,9 +266,9 @@ impl Lowering {
             return;
         }
         for way in ways {
-            // Tasks of these networks find a backend in their own; others take the way by the node.
+            // Tasks on these networks reach a backend on their own network. Others go through the host.
             let (address, near) = if port.host {
-                // Without one here the port stays the host's own.
+                // Without a local backend, the host keeps the port.
                 let Some((vni, address, target)) = way.own(service, port) else {
                     continue;
                 };
@@ -308,7 +302,7 @@ impl Lowering {
         self.published.insert(key, entry);
     }
 
-    /// Takes a port of some addresses for a service; `false`: another one has one of them.
+    /// Claims a port for a service. Returns false if another service holds it on one of the addresses.
     fn hold(&mut self, index: u32, key: &PublishedKey) -> bool {
         let holders = self.holders.entry((key.proto, key.port)).or_default();
         let meets = |on: &Option<BTreeSet<IpAddr>>| match (on, &key.on) {
@@ -340,7 +334,7 @@ struct PortTargets<'w> {
     family: Family,
     /// Network and VIP.
     vip: Option<(Vni, IpAddr)>,
-    /// Backends of this node, of a task's one.
+    /// Local backends, one per task.
     own: Vec<(&'w BackendId, IpAddr, &'w Backend)>,
 }
 
@@ -383,7 +377,7 @@ impl<'w> PortTargets<'w> {
     }
 }
 
-/// A service with these backends, for a published port; none: for every port of its VIP, as it comes.
+/// Builds the IPVS service for a published port. Without a port, it serves all ports of the VIP unchanged.
 fn balanced(
     service: &desired::MeshService,
     backends: &[(&BackendId, IpAddr, &Backend)],
@@ -417,8 +411,8 @@ fn balanced(
     }
 }
 
-/// What carries a kind of balancing out. The tables of the hashing ones keep a backend whose weight falls to 0 in its
-/// places (ip_vs_mh.c and ip_vs_sh.c look at the last weight that was none): without the fallback its share is refused.
+/// The hashing schedulers need the fallback flag. They keep a backend of weight 0 in their tables (ip_vs_mh.c and
+/// ip_vs_sh.c use the last non-zero weight), and would refuse its share.
 fn scheduler(lb: Lb) -> (Scheduler, SchedFlags) {
     let plain = SchedFlags::default();
     let address = SchedFlags {

@@ -1,8 +1,7 @@
-//! Lowering to IPVS: services by firewall mark, in the namespace of their network.
+//! Lowering to IPVS: services by firewall mark, in their network's namespace.
 //!
-//! A namespace has one [`Table`]: what is seen in the kernel and what is wanted are of one shape, and [`plan()`] is the way
-//! from one to the other. Marks come from the log and are the same on every node, so a service is recognised by its mark
-//! after any death of the daemon, and a second plan is empty.
+//! [`IpvsTable`] describes both the observed and the wanted state, and [`plan()`] diffs them. Marks come from the log
+//! and are equal on all nodes. So a restarted daemon recognises its services, and a second plan is empty.
 
 mod lower;
 mod plan;

@@ -1,4 +1,4 @@
-//! The difference between two tables, in an order that is good at every step.
+//! Diffs two IPVS tables, in an order that keeps every intermediate state valid.
 
 use super::table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, Scheduler, ServiceKey, Settings};
 
@@ -7,51 +7,39 @@ use super::table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, Schedule
 pub enum IpvsStep {
     /// Timeouts of the namespace.
     SetTimeouts(IpvsTimeouts),
-    /// A service, made or changed; its backends stay.
+    /// Creates or updates a service; its backends stay.
     SetService {
-        /// Which.
         key: ServiceKey,
-        /// What it is told.
         settings: Settings,
         /// It is not there yet.
         new: bool,
     },
-    /// A service and its backends go.
-    RemoveService {
-        /// Which.
-        key: ServiceKey,
-    },
-    /// A backend, added or changed.
+    /// Removes a service and its backends.
+    RemoveService { key: ServiceKey },
+    /// Adds or updates a backend.
     SetDest {
-        /// Its service.
         service: ServiceKey,
-        /// Which.
         dest: DestKey,
-        /// What it is told.
         value: Dest,
         /// It is not there yet.
         new: bool,
     },
-    /// A backend goes, and the flows to it.
-    RemoveDest {
-        /// Its service.
-        service: ServiceKey,
-        /// Which.
-        dest: DestKey,
-    },
+    /// Removes a backend and its flows.
+    RemoveDest { service: ServiceKey, dest: DestKey },
 }
 
-/// Steps from what is seen to what is wanted; none when they are the same.
+/// The steps from `seen` to `wanted`, in this order:
 ///
-/// 1. Timeouts, of which 0 is no wish, and which a kernel without the protocol does not have.
-/// 2. Backends that drain, where another of the service's takes new flows already.
-/// 3. Service by service: what it is told, backends that come or change, those that drain, those that go. A new one that
-///    needs a table is filled first and gets its scheduler last: `mh` then builds one table, not one for each backend.
-/// 4. Services that go.
+/// 1. Timeouts, except those wanted as 0 or whose protocol the kernel lacks.
+/// 2. Draining backends, if another backend of the service already takes new flows.
+/// 3. For each service: settings, then new or changed, draining and removed backends.
+/// 4. Removed services.
 ///
-/// A plan that was cut short anywhere is continued by the next one. A service that had a backend for new flows and goes on
-/// to have one has one at every step; but the kernel itself is without a scheduler for a moment (one RCU grace period)
-/// when a service changes from one to another.
+/// A new hashing service gets its scheduler last, so `mh` builds its table only once. The next plan completes an
+/// interrupted one.
+///
+/// A service with an active backend before and after has one at every step. However, changing its scheduler leaves it
+/// without one for an RCU grace period.
 pub fn plan(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     let mut steps = Vec::new();
     let timeouts = merge(seen.timeouts, wanted.timeouts);
@@ -74,7 +62,6 @@ pub fn plan(seen: &IpvsTable, wanted: &IpvsTable) -> Vec<IpvsStep> {
     steps
 }
 
-/// The timeouts to have.
 fn merge(seen: IpvsTimeouts, wanted: IpvsTimeouts) -> IpvsTimeouts {
     let pick = |seen, wanted| if seen == 0 || wanted == 0 { seen } else { wanted };
     IpvsTimeouts {
@@ -116,7 +103,7 @@ fn create(key: ServiceKey, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
 }
 
 fn change(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec<IpvsStep>) {
-    // One that was cut short while it was filled: the rest first, then its scheduler.
+    // Filling this service was interrupted: add the remaining backends, then the scheduler.
     let late = old.scheduler == Scheduler::None;
     let settings = (old.settings() != new.settings()).then_some(IpvsStep::SetService {
         key,
@@ -146,7 +133,7 @@ fn change(key: ServiceKey, old: &IpvsService, new: &IpvsService, steps: &mut Vec
     }));
 }
 
-/// A backend of both that takes new flows now and goes on to.
+/// Whether some backend takes new flows both before and after.
 fn has_other(old: &IpvsService, new: &IpvsService) -> bool {
     let takes = |d: &Dest| d.weight > 0;
     old.dests
@@ -154,7 +141,7 @@ fn has_other(old: &IpvsService, new: &IpvsService) -> bool {
         .any(|(dest, held)| takes(held) && new.dests.get(dest).is_some_and(takes))
 }
 
-/// It stops taking new flows.
+/// Whether the change stops new flows to the backend.
 fn drains(held: &Dest, value: &Dest) -> bool {
     held.weight > 0 && value.weight == 0
 }

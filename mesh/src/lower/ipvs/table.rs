@@ -1,4 +1,4 @@
-//! What IPVS holds in one network namespace.
+//! The IPVS state of one network namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,27 +9,24 @@ use std::{
 /// A firewall mark: `MARK_BASE + index`, the index being the log's number for (service, target port, protocol).
 pub type Mark = u32;
 
-/// First mark of services (CONTRACTS 9).
+/// First mark of services (docs/design/contracts.md, "IPVS numbers").
 pub const MARK_BASE: Mark = 0x6e00_0000;
-/// How many marks services may have: 0x6f000000 begins those that lead replies back.
+/// The number of service marks. Return-path marks start at 0x6f000000.
 pub const MARK_COUNT: u32 = 1 << 24;
 
-/// The mark of an index that the log gave; `None`: there are no more than [`MARK_COUNT`].
+/// Returns `None` unless the log's `index` is below [`MARK_COUNT`].
 pub fn mark_of(index: u32) -> Option<Mark> {
     (index < MARK_COUNT).then(|| MARK_BASE + index)
 }
 
-/// An address family: IPVS keeps a service of each apart, also when both have one mark.
+/// An address family. IPVS keeps a separate service per family, even for the same mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// That of an address.
     pub fn of(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Family::V4,
@@ -38,12 +35,11 @@ impl Family {
     }
 }
 
-/// Which service: packets that bear this mark and are of this family.
+/// Identifies a service by packet mark and address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceKey {
-    /// Mark. Those outside `MARK_BASE..MARK_BASE + MARK_COUNT` are another's, neither seen nor touched.
+    /// netd ignores services whose mark is outside `MARK_BASE..MARK_BASE + MARK_COUNT`.
     pub mark: Mark,
-    /// Family.
     pub family: Family,
 }
 
@@ -63,20 +59,20 @@ pub enum Scheduler {
     /// Maglev hashing over the client's address (and port: [`SchedFlags::port`]): the same backend through every node.
     /// Each change builds a table of 4,093 entries (32 KiB) anew.
     Mh,
-    /// One after the other.
+    /// Round robin.
     Rr,
-    /// One after the other, as often as their weights say.
+    /// Weighted round robin.
     Wrr,
-    /// The one with the fewest flows.
+    /// Least connections.
     Lc,
-    /// The one with the fewest flows by weight.
+    /// Weighted least connections.
     Wlc,
     /// Hash over the client's address.
     Sh,
-    /// None: the service takes no new flow. So is a service while its backends are filled in.
+    /// The service takes no new flows. Used while its backends are being added.
     None,
-    /// One that netd never asks for, or settings beside it that netd never makes (one-packet scheduling, a persistence
-    /// engine). It is only ever seen, and replaced.
+    /// A scheduler or option that netd never sets, such as one-packet scheduling or a persistence engine. Only
+    /// observed, then replaced.
     Other,
 }
 
@@ -91,7 +87,7 @@ impl Scheduler {
         Scheduler::Sh,
     ];
 
-    /// As the kernel calls it; its module is `ip_vs_` and this.
+    /// The kernel's name; the module is `ip_vs_<name>`.
     pub fn name(self) -> &'static str {
         match self {
             Scheduler::Mh => "mh",
@@ -105,7 +101,7 @@ impl Scheduler {
         }
     }
 
-    /// The one that the kernel calls so.
+    /// Parses the kernel's name.
     pub fn named(name: &str) -> Self {
         Scheduler::ALL
             .into_iter()
@@ -132,32 +128,27 @@ pub struct SchedFlags {
 }
 
 impl SchedFlags {
-    /// What `--lb maglev` takes: by client and port, and around backends that drain.
+    /// The flags of `--lb maglev`: hash address and port, and skip draining backends.
     pub const MAGLEV: SchedFlags = SchedFlags {
         port: true,
         fallback: true,
     };
 }
 
-/// What a service is told beside its backends.
+/// A service's settings, without its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Settings {
-    /// Scheduler.
     pub scheduler: Scheduler,
-    /// Its switches.
     pub flags: SchedFlags,
-    /// Seconds for which a client stays with its backend; 0: flows are apart.
+    /// Persistence: seconds for which a client stays with its backend. 0 disables it.
     pub timeout: u32,
 }
 
-/// A service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpvsService {
-    /// Scheduler.
     pub scheduler: Scheduler,
-    /// Its switches.
     pub flags: SchedFlags,
-    /// Seconds for which a client stays with its backend; 0 (the default): flows are apart.
+    /// Persistence: seconds for which a client stays with its backend. 0, the default, disables it.
     pub timeout: u32,
     /// Backends.
     pub dests: BTreeMap<DestKey, Dest>,
@@ -174,7 +165,7 @@ impl IpvsService {
     }
 }
 
-/// Which backend of a service.
+/// Identifies a backend within a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DestKey {
     /// Address, of the service's family.
@@ -192,9 +183,8 @@ impl fmt::Display for DestKey {
 /// A backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dest {
-    /// Share of new flows; 0: none, while those that are there go on.
+    /// Share of new flows. At 0, only established flows continue.
     pub weight: u32,
-    /// How packets get there.
     pub forward: Forward,
 }
 
@@ -203,23 +193,22 @@ pub struct Dest {
 pub enum Forward {
     /// Its destination is rewritten; replies must pass here again.
     Masquerade,
-    /// As it is, by MAC: the backend answers the client itself.
+    /// Direct routing by MAC: the backend answers the client itself.
     Direct,
-    /// As it is, in IPIP.
+    /// IPIP encapsulation.
     Tunnel,
-    /// Something else, or limits beside it that netd never sets. It is only ever seen, and replaced.
+    /// A method or limit that netd never sets. Only observed, then replaced.
     Other,
 }
 
-/// How long a flow is remembered without a packet; one set for a whole namespace. Seconds; 0: the kernel was built without
-/// that protocol (when seen), or as it is (when wanted).
+/// Idle timeouts in seconds, shared by a whole namespace. An observed 0 means that the kernel lacks the protocol; a
+/// wanted 0 means unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IpvsTimeouts {
     /// An established TCP connection.
     pub tcp: u32,
     /// A TCP connection after the first FIN.
     pub tcp_fin: u32,
-    /// UDP.
     pub udp: u32,
 }
 
@@ -237,14 +226,12 @@ impl Default for IpvsTimeouts {
 /// All that netd keeps in the IPVS of one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IpvsTable {
-    /// Services.
     pub services: BTreeMap<ServiceKey, IpvsService>,
-    /// Timeouts.
     pub timeouts: IpvsTimeouts,
 }
 
 impl IpvsTable {
-    /// Takes `rr` where a scheduler is not among those that the kernel offers, and tells for which services.
+    /// Falls back to `rr` where the kernel lacks a scheduler, and returns the affected services.
     pub fn settle_for(&mut self, offered: &BTreeSet<Scheduler>) -> BTreeMap<ServiceKey, Scheduler> {
         let mut replaced = BTreeMap::new();
         for (key, service) in &mut self.services {

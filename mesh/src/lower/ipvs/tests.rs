@@ -76,7 +76,7 @@ fn each_change_has_its_order() {
         (table(Scheduler::Other, &[(1, 1)]), table(Rr, &[(1, 1)]), "rr"),
         // An update by replacement: the new one comes before the old one goes.
         (table(Rr, &[(1, 1)]), table(Rr, &[(2, 1)]), "+2=1 -1"),
-        // A drain at once where others take over, else after the one that takes over.
+        // Drain first if another backend is active; otherwise after adding the replacement.
         (
             table(Rr, &[(1, 1), (2, 1)]),
             table(Rr, &[(1, 0), (2, 1), (3, 1)]),
@@ -166,7 +166,7 @@ fn names_are_the_kernels() {
     assert_eq!(Scheduler::named("lblcr"), Scheduler::Other);
 }
 
-/// IPVS as the kernel keeps it: each command has what it needs, or fails.
+/// Models the kernel: a step fails unless its preconditions hold.
 fn carry_out(table: &mut IpvsTable, step: &IpvsStep) {
     match *step {
         IpvsStep::SetTimeouts(t) => table.timeouts = t,

@@ -16,16 +16,16 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Name: a DNS label; tasks find the service by it.
+    /// Service name; must be a DNS label. Tasks find the service by this name.
     name: Name,
     #[command(flatten)]
     flags: SpecFlags,
-    /// Show where the tasks would be, and make nothing.
+    /// Show where the tasks would run, without creating the service.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Command that each task runs, with its arguments; none: endpoints are attached by hand or by an orchestrator.
+    /// Command and arguments that each task runs. Omit it to attach endpoints manually or from an orchestrator.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -39,7 +39,7 @@ fn spec(args: &Create) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-/// `typed` asks for tasks, and its only word may be the program that they should run.
+/// The error for tasks requested without a command. The user may have typed the program in place of the name.
 fn no_command(name: &Name, typed: &[String]) -> ApiError {
     let mut words: Vec<String> = typed.iter().filter(|w| *w != "--").cloned().collect();
     words.extend(["--".to_owned(), name.to_string()]);
@@ -53,7 +53,7 @@ fn no_command(name: &Name, typed: &[String]) -> ApiError {
     )
 }
 
-/// What is to know of a service without a command.
+/// The note shown for a service without a command.
 fn attached(name: &Name) -> String {
     format!(
         "{name} has no command, so netd starts no tasks; attach endpoints with netctl endpoint add --pid PID --network NETWORK --service {name}, or set \

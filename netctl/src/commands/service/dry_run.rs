@@ -12,7 +12,7 @@ use crate::{
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
 
-/// Shows what would come of a change.
+/// Prints the placement that a change would produce.
 pub(super) async fn show(cx: &Context, name: &Name, change: &Preview) -> Run {
     let view: PlacementView = cx.client.post(&format!("/v1/services/{name}/preview"), change).await?;
     match cx.out.format {

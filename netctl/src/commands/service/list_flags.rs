@@ -1,4 +1,4 @@
-//! Flags of `netctl service update` that add to lists and take out of them.
+//! The `--*-add` and `--*-rm` flags of `netctl service update`.
 
 use std::{collections::BTreeSet, fmt::Display};
 
@@ -8,68 +8,68 @@ use model::{ApiError, Code, Name, PortSpec, ServiceSpec};
 
 use super::flags::{Pair, Ports, constraint, put, spread_key};
 
-/// Every list has a flag that adds and one that takes away.
+/// Each list has a flag to add an item and one to remove it.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Adding to and removing from lists (each may be repeated)")]
 pub(super) struct ListFlags {
-    /// Set a variable of the environment.
+    /// Set an environment variable.
     #[arg(long, value_name = "NAME=VALUE")]
     env_add: Vec<Pair>,
-    /// Take a variable out of the environment.
+    /// Remove an environment variable.
     #[arg(long, value_name = "NAME")]
     env_rm: Vec<String>,
-    /// Publish a port, or a range of them, beside the others.
+    /// Publish an additional port or port range.
     #[arg(long, value_name = "PORT[:TARGET][/PROTO]")]
     publish_add: Vec<Ports>,
-    /// Take a published port away.
+    /// Remove a published port.
     #[arg(long, value_name = "PORT[/PROTO]")]
     publish_rm: Vec<Ports>,
     /// Set a label.
     #[arg(long, value_name = "NAME=VALUE")]
     label_add: Vec<Pair>,
-    /// Take a label away.
+    /// Remove a label.
     #[arg(long, value_name = "NAME")]
     label_rm: Vec<String>,
-    /// Join a network beside the others.
+    /// Join an additional network.
     #[arg(long, value_name = "NAME")]
     network_add: Vec<Name>,
     /// Leave a network.
     #[arg(long, value_name = "NAME")]
     network_rm: Vec<Name>,
-    /// Add a constraint.
+    /// Add a placement constraint.
     #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
     constraint_add: Vec<String>,
-    /// Take a constraint away.
+    /// Remove a placement constraint.
     #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
     constraint_rm: Vec<String>,
-    /// Spread tasks over the values of one more label.
+    /// Also spread tasks over the values of this node label.
     #[arg(long, value_name = "LABEL")]
     spread_add: Vec<String>,
-    /// Do not spread tasks over a label's values any more.
+    /// Stop spreading tasks over this node label.
     #[arg(long, value_name = "LABEL")]
     spread_rm: Vec<String>,
-    /// Be only where one more service is.
+    /// Add a service to --near: run only on nodes that have its tasks.
     #[arg(long, value_name = "SERVICE")]
     near_add: Vec<Name>,
-    /// Take a service out of --near.
+    /// Remove a service from --near.
     #[arg(long, value_name = "SERVICE")]
     near_rm: Vec<Name>,
-    /// Be only where one more service is not.
+    /// Add a service to --apart: avoid nodes that have its tasks.
     #[arg(long, value_name = "SERVICE")]
     apart_add: Vec<Name>,
-    /// Take a service out of --apart.
+    /// Remove a service from --apart.
     #[arg(long, value_name = "SERVICE")]
     apart_rm: Vec<Name>,
-    /// Wait for one more service to be placed.
+    /// Add a service to --after: wait until it is placed.
     #[arg(long, value_name = "SERVICE")]
     after_add: Vec<Name>,
-    /// Take a service out of --after.
+    /// Remove a service from --after.
     #[arg(long, value_name = "SERVICE")]
     after_rm: Vec<Name>,
-    /// Let clients of one more network reach its published ports.
+    /// Add a subnet to --allow-from: its clients may reach the published ports.
     #[arg(long, value_name = "CIDR")]
     allow_from_add: Vec<IpNet>,
-    /// Take a network out of --allow-from.
+    /// Remove a subnet from --allow-from.
     #[arg(long, value_name = "CIDR")]
     allow_from_rm: Vec<IpNet>,
 }
@@ -164,7 +164,7 @@ impl ListFlags {
     }
 }
 
-/// What was in lists and is there no more, a note for each list.
+/// One note for each list that lost items.
 pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     fn texts<T: ToString>(list: impl IntoIterator<Item = T>) -> Vec<String> {
         list.into_iter().map(|t| t.to_string()).collect()

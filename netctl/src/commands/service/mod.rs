@@ -30,7 +30,7 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Make a service: one name and one virtual address for its tasks.
+    /// Create a service: tasks that share one name and one virtual address.
     #[command(
         after_help = "Examples:\n  netctl service create web --network app --replicas 2 --publish 80:8080 -- ./server --port 8080\n  netctl service create db --network app       for endpoints that are attached by hand"
     )]
@@ -41,56 +41,56 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  netctl service ls\n  netctl service ls --filter networks=app -o wide"
     )]
     Ls(ListArgs),
-    /// List the tasks of a service: where each runs, and what became of earlier ones.
+    /// List the current and past tasks of a service, and their nodes.
     #[command(after_help = "Examples:\n  netctl service ps web\n  netctl service ps web --filter wanted=yes")]
     Ps {
-        /// Service.
+        /// Service name.
         name: Name,
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Show what the tasks of a service have said, on all nodes.
+    /// Show the output of a service's tasks on all nodes.
     #[command(
         after_help = "Examples:\n  netctl service logs web\n  netctl service logs -f --tail 20 web\n  netctl service logs web -q       the lines alone"
     )]
     Logs {
         #[command(flatten)]
         args: logs::LogArgs,
-        /// Service.
+        /// Service name.
         name: Name,
     },
-    /// Show all about a service, as JSON.
+    /// Show the details of a service, as JSON.
     #[command(after_help = "Example:\n  netctl service inspect web")]
     Inspect {
-        /// Service.
+        /// Service name.
         name: Name,
     },
-    /// Change a service: what is not named stays as it is. Tasks that must be replaced are, some at a time.
+    /// Update a service, replacing its tasks in batches if needed. Settings that you omit stay unchanged.
     #[command(
         after_help = "Examples:\n  netctl service update web --env-add LEVEL=debug\n  netctl service update web --update-parallelism 2 --update-order start-first -- ./server-2 --port 8080\n  netctl service update web --update-failure-action rollback --publish-add 443:8443"
     )]
     Update(Box<update::Update>),
-    /// Replace the tasks of services by new ones, some at a time, although nothing of them changes.
+    /// Replace the tasks of services in batches, without changing their settings.
     #[command(
         after_help = "Examples:\n  netctl service restart web\n  netctl service restart web api --detach\n\nIt goes by the rules of the service's updates (--update-parallelism, --update-order, ...)."
     )]
     Restart(update::Restart),
-    /// Go back to what a service was before its last change.
+    /// Revert the last change of a service.
     #[command(after_help = "Example:\n  netctl service rollback web")]
     Rollback(update::Rollback),
     /// Change how many tasks a service has.
     #[command(after_help = "Example:\n  netctl service scale web=5")]
     Scale {
-        /// Service and number.
+        /// Service and its number of tasks, e.g. web=5.
         #[arg(required = true, value_name = "NAME=N")]
         targets: Vec<ScaleTo>,
-        /// Show where the tasks would be, and change nothing.
+        /// Show where the tasks would run, without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Move running tasks to where they would be if all were placed anew, some at most.
+    /// Move a limited number of running tasks to where a fresh placement would put them.
     #[command(
         after_help = "Example:\n  netctl service rebalance web --budget 5 --dry-run\n  netctl service rebalance web --budget 5\n\nA node that joins is given new tasks, and none that run: this moves some."
     )]
@@ -98,18 +98,18 @@ pub(crate) enum Verb {
     /// Remove a service. Its tasks are drained and stopped; the command waits until they have ended.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl service rm web")]
     Rm {
-        /// Service.
+        /// Service name.
         name: Name,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Make a port answer on every node.
+    /// Publish a service's port on every node.
     #[command(
         override_usage = "netctl service publish [OPTIONS] [SERVICE] PORT",
         after_help = "Examples:\n  netctl service publish 80            the service whose tasks listen on 80, or the only one\n  netctl service publish web 80:8080\n  netctl service publish dns 53/udp\n  netctl service publish web auto:80   a free port of 30000-32767, kept over updates\n  netctl service publish web 192.0.2.1:80:8080\n  netctl service publish web 80 --mode host"
     )]
     Publish(publish::Ports),
-    /// Take a published port away.
+    /// Remove a published port.
     #[command(
         override_usage = "netctl service unpublish [OPTIONS] [SERVICE] PORT",
         after_help = "Examples:\n  netctl service unpublish 80\n  netctl service unpublish dns 53/udp"
@@ -175,7 +175,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     }
 }
 
-/// All are asked for before any is waited for: they happen side by side.
+/// Sends all requests before waiting, so that the services scale concurrently.
 async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> Run {
     let mut changes = Vec::new();
     for t in targets {
@@ -196,12 +196,12 @@ async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> Run {
     Ok(())
 }
 
-/// Waits for a change of a service, then says what came of it.
+/// Waits for a service change to take effect, then prints the result.
 async fn settle(cx: &Context, wait: &WaitArgs, name: &Name, changed: &ChangeAnswer, done: &str) -> Run {
     settle_at(cx, wait, name, changed.revision, done, changed).await
 }
 
-/// The same, whatever the answer was.
+/// Like `settle`, for any response type.
 async fn settle_at<T: serde::Serialize>(
     cx: &Context,
     wait: &WaitArgs,
@@ -252,7 +252,7 @@ pub(crate) fn vips(service: &Service) -> Vec<String> {
         .collect()
 }
 
-/// `2/2`, in the colour of what it means; of a job whose tasks have all ended well `complete`.
+/// `2/2`, coloured by health, or `complete` for a job whose tasks all succeeded.
 pub(crate) fn health_cell(view: &ServiceView) -> Cell {
     let v = wait::service_progress(view, &[]);
     let tone = match (v.ready, v.wanted) {
@@ -264,7 +264,7 @@ pub(crate) fn health_cell(view: &ServiceView) -> Cell {
     Cell::toned(format!("{}/{}", v.ready, v.wanted), tone)
 }
 
-/// How far a service's last change is, where that is of interest.
+/// The progress of the service's last rollout, if noteworthy.
 fn change_cell(service: &Service) -> Cell {
     let Some(r) = &service.rollout else {
         return cell("");

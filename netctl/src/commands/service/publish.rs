@@ -18,18 +18,19 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct Ports {
-    /// Service; may be left out where only one fits: then the port stands here.
+    /// Service name; may be omitted if only one service fits the port.
     service: Option<String>,
-    /// Port, e.g. 80, 80:8080 (on the nodes, then in the tasks), 53/udp, auto:80 (a free one of 30000-32767),
-    /// 192.0.2.1:80, eth0:80, published=80,target=8080,mode=host.
+    /// Port, e.g. 80, 80:8080 (node port:task port), 53/udp, auto:80 (a free port in 30000-32767), 192.0.2.1:80,
+    /// eth0:80 or published=80,target=8080,mode=host.
     port: Option<String>,
-    /// On every node, leading to all tasks (ingress), or on the nodes of its tasks, leading to their own (host).
+    /// Where the port is open: on every node, balanced over all tasks (ingress), or only on nodes with a task, reaching
+    /// that task (host).
     #[arg(long, value_name = "ingress|host")]
     mode: Option<PublishMode>,
-    /// On this address of the nodes alone; on others the port stays theirs.
+    /// Publish only on this node address; the port stays free on other addresses.
     #[arg(long, value_name = "IP", conflicts_with = "interface")]
     address: Option<IpAddr>,
-    /// On the addresses of this device of the nodes alone.
+    /// Publish only on the addresses of this network interface.
     #[arg(long, value_name = "NAME")]
     interface: Option<Device>,
     #[command(flatten)]
@@ -55,7 +56,7 @@ impl Ports {
         })
     }
 
-    /// A port with what the flags say of it.
+    /// Applies the flags to `port`.
     fn laid_over(&self, mut port: PortSpec) -> Result<PortSpec, ApiError> {
         let on = match (self.address, self.interface) {
             (Some(ip), _) => PublishAddress::address(ip)?,
@@ -77,7 +78,7 @@ impl Ports {
     }
 }
 
-/// A lone word that is no port is most likely a service without one.
+/// A single argument that is not a port is probably a service name with the port missing.
 fn parse(port: &str) -> Result<PortSpec, ApiError> {
     port.parse().map_err(|e| match port.parse::<Name>() {
         Ok(name) if !port.starts_with(|c: char| c.is_ascii_digit()) => ApiError::new(
@@ -89,7 +90,7 @@ fn parse(port: &str) -> Result<PortSpec, ApiError> {
     })
 }
 
-/// Both verbs take one port: a range is for an update, which changes all or none.
+/// Rejects port ranges. They need `service update`, which applies them atomically.
 fn no_range(ports: &Ports, flag: &str) -> Run {
     let words = [&ports.service, &ports.port];
     let Some(range) = words
@@ -122,7 +123,7 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
     let mut progress = Progress::new(cx.out);
     let nodes = wait::everywhere(cx, &ports.wait, answer.revision, &mut progress).await?;
     let ready = wait::service_ready(cx, &ports.wait, &answer.service, &mut progress).await?;
-    // The try line is a help, not the answer: without the nodes it is left out.
+    // The suggested command is optional: omit it if the nodes cannot be listed.
     let all: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
     drop(progress);
     let homes = match answer.port.mode {
@@ -144,7 +145,7 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
     cx.out.done(&sentence, answer.service.as_str(), &answer)
 }
 
-/// `, :31004 -> 80`: the ports that were given to a service.
+/// Formats a service's automatically allocated ports: `, :31004 -> 80`.
 pub(super) async fn given(cx: &Context, service: &Name) -> Result<String, ApiError> {
     let view: ServiceView = cx.client.get(&format!("/v1/services/{service}")).await?;
     let autos = view.service.ports.values().filter(|p| p.auto);

@@ -14,12 +14,12 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct RebalanceArgs {
-    /// Service.
+    /// Service name.
     name: Name,
-    /// Most tasks to move: each is stopped on one node and started on another.
+    /// Maximum number of tasks to move; each is stopped on one node and started on another.
     #[arg(long, value_name = "N", default_value_t = 10)]
     budget: u32,
-    /// Show what would move, and move nothing.
+    /// Show which tasks would move, without moving them.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -22,8 +22,8 @@ pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
     cx.out.done(&changed.message, name.as_str(), &changed)
 }
 
-/// Waits until the tasks of a removed service have ended, as long as one ends within the timeout. Tasks of nodes that do
-/// not answer are named on standard error, and not waited for.
+/// Waits until a removed service's tasks have stopped. The timeout restarts whenever one stops. Lists tasks on
+/// unreachable nodes on standard error instead of waiting for them.
 async fn ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progress) -> Run {
     let path = format!("/v1/services/{name}/ending");
     let mut poller = Poller::new(args.timeout);
@@ -31,7 +31,7 @@ async fn ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progre
     loop {
         let tasks: Vec<EndingTask> = match cx.client.get(&path).await {
             Ok(tasks) => tasks,
-            // An older netd does not know which tasks end.
+            // An older netd cannot list stopping tasks.
             Err(e) if e.code == Code::NotFound => return Ok(()),
             Err(e) if e.retryable && poller.wait().await => continue,
             Err(e) => return Err(e),

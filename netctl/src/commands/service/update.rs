@@ -21,26 +21,26 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Service.
+    /// Service name.
     name: Name,
     #[command(flatten)]
     flags: SpecFlags,
     #[command(flatten)]
     parts: ListFlags,
-    /// Replace the tasks even if nothing of them changes.
+    /// Replace the tasks even if their settings are unchanged.
     #[arg(long)]
     force: bool,
-    /// Show where the tasks would be, and change nothing.
+    /// Show where the tasks would run, without changing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Another command for its tasks, with its arguments; none: the one that they have.
+    /// New command and arguments for the tasks; default: the current command.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
-/// The new specification, and what flags have replaced without naming it.
+/// Returns the new spec, and notes on values that the flags replaced implicitly.
 fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<String>), ApiError> {
     let before = spec.clone();
     args.flags.apply(&mut spec)?;
@@ -74,21 +74,21 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
 }
 
-/// Makes the tasks of a service others than they were at the change that was seen last.
+/// Forces replacement of the tasks by making the spec differ from that at revision `seen`.
 fn again(spec: &mut ServiceSpec, seen: u64) {
     spec.env.insert(ServiceSpec::RESTART.to_owned(), seen.to_string());
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Restart {
-    /// Services.
+    /// Service names.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<Name>,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
-/// All are asked for before any is waited for: they happen side by side.
+/// Sends all requests before waiting, so that the services restart concurrently.
 pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
     let mut changes = Vec::new();
     for name in &args.names {
@@ -118,7 +118,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rollback {
-    /// Service.
+    /// Service name.
     name: Name,
     #[command(flatten)]
     wait: WaitArgs,

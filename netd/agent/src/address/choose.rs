@@ -1,4 +1,4 @@
-//! Which of the host's addresses: a pure function of what was asked for and what is there.
+//! Chooses this node's addresses, as a pure function of the settings and the host's addresses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,8 +9,8 @@ use netd_rpc::NodeAddresses;
 use super::NodeAddress;
 use crate::host::LocalAddress;
 
-/// Bridges that container engines and hypervisors make: nobody outside reaches this host by their addresses, so they are
-/// taken only when asked for.
+/// Whether this is a container engine's or hypervisor's bridge. Other hosts cannot reach its addresses, so they are
+/// used only on request.
 fn inward(interface: &str) -> bool {
     const NAMES: [&str; 2] = ["docker0", "docker_gwbridge"];
     const PREFIXES: [&str; 5] = ["br-", "virbr", "cni", "podman", "lxcbr"];
@@ -28,15 +28,15 @@ fn listed(here: &[LocalAddress]) -> String {
     }
 }
 
-/// An address of this host that others could use.
+/// The local addresses that other nodes could use.
 fn fits(here: &[LocalAddress], six: bool) -> impl Iterator<Item = &LocalAddress> {
     let of_family = move |l: &&LocalAddress| l.address.is_ipv6() == six && !inward(&l.interface);
     here.iter().filter(of_family)
 }
 
-/// Whether an address that nobody had to name is an IPv6 one: where the data path carries it (`able`), and this node had one;
-/// or it is new, and the manager has one, or there is no other. A node whose address is gone waits for another of its family:
-/// it is mostly about to come, and with the other family the node would reach nobody.
+/// Whether to choose an IPv6 address automatically. The data path must support it (`able`). A new node chooses IPv6 if
+/// its manager uses it, or if it has nothing else. An existing node keeps its family even while its address is gone: a
+/// new one usually follows, and the other family would reach no one.
 fn takes_six(place: &NodeAddress, here: &[LocalAddress], able: bool) -> bool {
     if !able || fits(here, true).next().is_none() {
         return false;
@@ -64,7 +64,7 @@ pub(super) fn of_interface(here: &[LocalAddress], name: &str, only_v4: bool) -> 
     })
 }
 
-/// Of the host's own addresses the one that nobody had to name.
+/// Chooses an address when none is configured.
 fn by_itself(
     place: &NodeAddress,
     here: &[LocalAddress],
@@ -74,7 +74,7 @@ fn by_itself(
 ) -> Result<IpAddr, ApiError> {
     let fit: Vec<&LocalAddress> = fits(here, six).collect();
     let has = |a: IpAddr| fit.iter().any(|l| l.address == a);
-    // What it was it stays; an address that was replaced is looked for where the last one was.
+    // Keep the previous address. If it is gone, prefer its interface.
     if let Some(a) = place.advertise.filter(|a| has(*a)) {
         return Ok(a);
     }
@@ -116,8 +116,8 @@ fn by_itself(
     ))
 }
 
-/// Where this node is now. `way`: source that the kernel would choose towards the managers. `able`: the data path carries
-/// an IPv6 underlay.
+/// Chooses this node's current addresses. `way` is the kernel's source address towards the managers; `able` says
+/// whether the data path supports an IPv6 underlay.
 pub(super) fn choose(
     place: &NodeAddress,
     config: &Config,
@@ -129,7 +129,8 @@ pub(super) fn choose(
     let advertise = match &config.cluster.advertise {
         Some(AddressName::Address(a)) => *a,
         Some(AddressName::Interface(name)) => of_interface(here, name, false)?,
-        // Who names the data path's address alone means the node's; who joins comes from where the manager is.
+        // A configured data-path address doubles as the advertised one, except on join, where the route to the manager
+        // decides.
         None => match config.datapath.address.as_ref().filter(|_| place.toward.is_none()) {
             Some(AddressName::Address(a)) => *a,
             Some(AddressName::Interface(name)) => of_interface(here, name, !able)?,
@@ -169,7 +170,7 @@ pub(super) fn choose(
     })
 }
 
-/// The others know this host by an address that it does not have: its packets leave with one that it has.
+/// Chooses the local source address when the advertised address is not on this host.
 fn behind_nat(place: &NodeAddress, here: &[LocalAddress], way: Option<IpAddr>, six: bool) -> Result<IpAddr, ApiError> {
     let mine = |a: &IpAddr| a.is_ipv6() == six && here.iter().any(|l| l.address == *a);
     match way.filter(mine) {

@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 
 use super::NodeAddress;
 
-/// All addresses of the host; of both families where the kernel has IPv6.
+/// The wildcard address; dual-stack if the kernel has IPv6.
 pub(crate) fn everywhere(port: u16) -> SocketAddr {
     match std::path::Path::new("/proc/net/if_inet6").exists() {
         true => (Ipv6Addr::UNSPECIFIED, port).into(),
@@ -26,8 +26,8 @@ pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
     }
 }
 
-/// Where this node is at its start. An address that cannot be told now (the cable is out, DHCP is late) is the last one:
-/// what the kernel forwards goes on, and the host's next change is looked at.
+/// Determines this node's addresses at startup. Falls back to the last ones if that fails (link down, DHCP late), so
+/// forwarding continues. The host's next address change triggers a retry.
 pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeAddress, NodeAddresses), ApiError> {
     let now = match (place.look(config).await, place.last(config)) {
         (Ok(now), _) => now,
@@ -47,7 +47,7 @@ pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeA
     Ok((place, now))
 }
 
-/// The managers' port.
+/// Binds the managers' port.
 pub async fn listen(at: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(at).await.map_err(|e| {
         ApiError::new(

@@ -1,7 +1,7 @@
-//! Where this node is: which of the host's addresses the others use, and who holds the ports.
+//! This node's addresses, and checks of the ports that it needs.
 //!
-//! An address is an attribute, not the identity. One that was asked for stays as asked; one that was chosen follows the
-//! host: `choose` says which it is now, [`Place`] remembers how that was decided.
+//! An address is not part of the node's identity. A configured address stays fixed, while an automatic one follows the
+//! host. `NodeAddress` records how it was chosen.
 
 mod choose;
 mod listen;
@@ -34,12 +34,11 @@ pub use port_conflicts::{PortUse, refuse_taken};
 /// This node's address on disk, in the state directory.
 const FILE: &str = "node.json";
 
-/// [`Where`] with a port: `198.51.100.1`, `198.51.100.1:2377`, `[2001:db8::1]:2377`, `eth0:2377`.
+/// An address or interface with an optional port: `198.51.100.1`, `198.51.100.1:2377`, `[2001:db8::1]:2377`,
+/// `eth0:2377`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenAddress {
-    /// Where.
     pub at: AddressName,
-    /// Port, when one is said.
     pub port: Option<u16>,
 }
 
@@ -72,7 +71,7 @@ pub struct NodeAddress {
     /// Device that had it last.
     #[serde(default)]
     pub interface: Option<String>,
-    /// As asked for; none: chosen, and chosen anew when the host's addresses change.
+    /// The configured value. With `None`, the address is chosen again whenever the host's addresses change.
     #[serde(default)]
     pub asked: Option<AddressName>,
     /// Port that others reach the managers' RPC at, where it is not the one listened on (NAT).
@@ -87,7 +86,7 @@ pub struct NodeAddress {
     /// Port of gossip; none: as the configuration says.
     #[serde(default)]
     pub gossip_port: Option<u16>,
-    /// The manager that it joined at: of several addresses the one that leads there is chosen.
+    /// The manager that this node joined through. Among several addresses, the one that routes there wins.
     #[serde(default)]
     pub toward: Option<IpAddr>,
     /// Managers' gossip addresses when it joined.
@@ -96,12 +95,12 @@ pub struct NodeAddress {
     /// Registry that this node is announced in; none: as the configuration says.
     #[serde(default)]
     pub announce: Option<String>,
-    /// Where it has found the manager that it joined at: asked again when all managers are elsewhere.
+    /// The discovery URL used at join. Queried again if all managers have moved.
     #[serde(default)]
     pub discover: Option<String>,
 }
 
-/// What init and join are asked for.
+/// The address flags of init and join.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressFlags<'a> {
     /// `--advertise-addr`
@@ -121,7 +120,7 @@ pub struct AddressFlags<'a> {
 }
 
 impl NodeAddress {
-    /// A place as flags say it; nothing is chosen yet. `Err`: one does not read, or names a device that is not there.
+    /// Parses the flags without choosing an address. Fails if one is malformed or names a missing interface.
     pub async fn asked(flags: AddressFlags<'_>, config: &Config) -> Result<NodeAddress, ApiError> {
         let advertise: Option<ListenAddress> = flags.advertise.map(str::parse).transpose()?;
         let listen: Option<ListenAddress> = flags.listen.map(str::parse_listen).transpose()?;
@@ -151,7 +150,7 @@ impl NodeAddress {
         })
     }
 
-    /// The configuration with what was asked for at init or join.
+    /// The configuration, overridden by the flags of init or join.
     pub fn effective(&self, config: &Config) -> Config {
         let mut config = config.clone();
         if let Some(listen) = self.listen {
@@ -172,7 +171,7 @@ impl NodeAddress {
         config
     }
 
-    /// Looks at the host and says where this node is now. `config`: the effective one.
+    /// Determines the current addresses from the host. `config` must be the effective configuration.
     pub async fn look(&self, config: &Config) -> Result<NodeAddresses, ApiError> {
         let here = locals().await?;
         let toward = self.toward;
@@ -189,7 +188,7 @@ impl NodeAddress {
         choose(self, config, &here, way, able)
     }
 
-    /// Where this node was last, as far as that is known.
+    /// The last known addresses.
     pub fn last(&self, config: &Config) -> Option<NodeAddresses> {
         let advertise = self.advertise?;
         let data_path = match &config.datapath.address {
@@ -209,20 +208,18 @@ impl NodeAddress {
         })
     }
 
-    /// Takes over where this node is.
+    /// Records the current addresses.
     pub fn settle(&mut self, now: &NodeAddresses) {
         self.advertise = Some(now.advertise);
         self.interface.clone_from(&now.interface);
     }
 
-    /// Keeps it.
     pub fn save(&self, config: &Config) -> Result<(), ApiError> {
         let bytes = serde_json::to_vec(self).map_err(|e| ApiError::internal("this node's address", e))?;
         netd_config::write_atomic(&config.node.state_dir.join(FILE), &bytes, 0o600)
             .map_err(|e| ApiError::internal("this node's address", e))
     }
 
-    /// Reads it.
     pub fn load(config: &Config) -> Result<NodeAddress, ApiError> {
         let bytes = std::fs::read(config.node.state_dir.join(FILE))
             .map_err(|e| ApiError::internal("this node's address", e))?;
@@ -235,7 +232,7 @@ trait ParseListen {
 }
 
 impl ParseListen for str {
-    /// As [`Spot`], where `0.0.0.0` and `::` are good: all addresses.
+    /// Also accepts the wildcards `0.0.0.0` and `::`.
     fn parse_listen(&self) -> Result<ListenAddress, BadValue> {
         let all = |ip: IpAddr, port| ListenAddress {
             at: AddressName::Address(ip),

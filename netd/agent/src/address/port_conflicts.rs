@@ -1,4 +1,5 @@
-//! Who holds the ports that a node needs: said before anything is half-made, with the flags that choose others.
+//! Checks that the ports a node needs are free before anything is created. Errors name the holder, and the flag that
+//! selects another port.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +27,7 @@ pub struct PortUse {
     pub gossip: u16,
     /// VXLAN (UDP), when the cluster's port is known.
     pub vxlan: Option<u16>,
-    /// Folder of networks' namespaces: the VXLAN devices of IPVS are there.
+    /// Directory of the networks' namespaces, which hold the VXLAN devices of the IPVS data path.
     pub sandboxes: PathBuf,
 }
 
@@ -59,7 +60,7 @@ pub fn refuse_taken(ports: &PortUse) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Conflict, what.join("\n"), flags.join("\n")))
 }
 
-/// A port beside the usual one that is most likely free.
+/// An alternative port to suggest.
 const fn other(port: u16) -> u16 {
     match port.checked_add(10_000) {
         Some(p) => p,
@@ -84,7 +85,7 @@ fn held(
     }))
 }
 
-/// Who holds the port with something else than our own device.
+/// Names the holder of the VXLAN port, unless it is netd's own device.
 fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError> {
     let failed = |e| ApiError::internal("who holds the ports", e);
     let links = Rtnl::open()
@@ -105,8 +106,8 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
     }))
 }
 
-/// Whether one of our devices in networks' namespaces is `such`. A cluster that this node was in may have left some, for a
-/// node whose state is gone as well: they are taken up, or go with the first pass. One that cannot be read is not.
+/// Whether any netd device in a sandbox matches `such`. An earlier membership may have left some, even if the state is
+/// gone; the first pass adopts or removes them. Skips unreadable sandboxes.
 fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries
@@ -119,7 +120,7 @@ fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
         })
 }
 
-/// Whether a port can be published here, and who is in the way. Blocking.
+/// Checks whether a port can be published here, and names its holder if not. Blocking.
 pub(crate) fn port_use(port: &PortSpec) -> NodeAnswer {
     let mine = match addresses(port.on) {
         Ok(mine) => mine,
@@ -142,19 +143,19 @@ pub(crate) fn port_use(port: &PortSpec) -> NodeAnswer {
     }
 }
 
-/// Whether a socket at an address gets packets for one of `mine`; none: for any.
+/// Whether a socket bound to `at` receives packets for one of `mine`. `None` stands for all addresses.
 fn in_the_way(at: IpAddr, mine: Option<&BTreeSet<IpAddr>>) -> bool {
     let at = at.to_canonical();
     let Some(mine) = mine else { return true };
     match at {
-        // An unspecified IPv6 socket mostly takes IPv4 too.
+        // A wildcard IPv6 socket usually accepts IPv4 too.
         IpAddr::V6(a) if a.is_unspecified() => true,
         IpAddr::V4(a) if a.is_unspecified() => mine.iter().any(IpAddr::is_ipv4),
         at => mine.contains(&at),
     }
 }
 
-/// The addresses of this host that are meant; none: all.
+/// The local addresses that `on` selects; `None` stands for all.
 fn addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
     let here = || -> Result<Vec<(String, IpAddr)>, String> {
         let all = host::local_addresses().map_err(|e| e.to_string())?;
@@ -172,7 +173,7 @@ fn addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
     }
 }
 
-/// Ports of [`PortSpec::AUTO`] that something here listens on or speaks from. Blocking.
+/// The ports of [`PortSpec::AUTO`] that local sockets use. Blocking.
 pub(crate) fn auto_ports_in_use() -> NodeAnswer {
     match sockdiag::ports_in_use() {
         Ok(all) => {

@@ -35,7 +35,7 @@ fn place() -> NodeAddress {
     }
 }
 
-/// `advertise data_path source`, or the message; where the data path is IPv4.
+/// Returns `advertise data_path source` or the error message, for an IPv4-only data path.
 fn chosen(p: &NodeAddress, config: &Config, all: &[&str], way: Option<&str>) -> String {
     told(p, config, all, way, false)
 }
@@ -97,7 +97,7 @@ fn an_address_is_found_or_all_are_listed() {
             None,
             "Conflict: this host has no IPv4 address",
         ),
-        // Asked for.
+        // Configured explicitly.
         (asked("10.0.0.1"), &two, None, "10.0.0.1 10.0.0.1 10.0.0.1"),
         (asked("eth1"), &two, None, "10.0.0.1 10.0.0.1 10.0.0.1"),
         (
@@ -131,10 +131,10 @@ fn an_address_is_found_or_all_are_listed() {
             None,
             "Unsupported: 2001:db8::1 cannot be the data path's address",
         ),
-        // Who joins comes from where the manager is.
+        // A joining node uses the address that routes to the manager.
         (joining.clone(), &two, Some("10.0.0.1"), "10.0.0.1 10.0.0.1 10.0.0.1"),
         (joining, &two, None, "Ambiguous: this host has several addresses"),
-        // What it was it stays; what was replaced is looked for where it was.
+        // The previous address stays; a replaced one is sought on the same interface.
         (
             was("10.0.0.1", "eth1"),
             &two,
@@ -170,14 +170,14 @@ fn the_data_path_may_have_its_own() {
     let two = ["eth0=198.51.100.1", "eth1=10.0.0.1"];
     let mut config = Config::default();
     config.datapath.address = Some("eth1".parse().unwrap());
-    // Who names it alone means the node's, where nothing else tells.
+    // With no other hint, the data-path address is also advertised.
     assert_eq!(chosen(&place(), &config, &two, None), "10.0.0.1 10.0.0.1 10.0.0.1");
     config.cluster.advertise = Some("198.51.100.1".parse().unwrap());
     assert_eq!(chosen(&place(), &config, &two, None), "198.51.100.1 10.0.0.1 10.0.0.1");
     let six = ["eth0=2001:db8::1", "eth1=10.0.0.1"];
     config.cluster.advertise = Some("eth0".parse().unwrap());
     assert_eq!(chosen(&place(), &config, &six, None), "2001:db8::1 10.0.0.1 10.0.0.1");
-    // Flags come before the configuration.
+    // Flags override the configuration.
     let flags = NodeAddress {
         data_path: Some("198.51.100.1".parse().unwrap()),
         ..place()
@@ -224,7 +224,7 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
             None,
             "Conflict: this host has no IPv4 address",
         ),
-        // Who joins takes the manager's family, if it has that.
+        // A joining node uses the manager's address family if it can.
         (toward("2001:db8::9"), &both, Some("2001:db8::1"), all_six),
         (toward("198.51.100.9"), &both, Some("198.51.100.1"), all_four),
         (
@@ -234,7 +234,7 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
             "2001:db8::2 2001:db8::2 2001:db8::2",
         ),
         (toward("198.51.100.9"), &only, None, all_six),
-        // What it was it stays.
+        // The previous address stays.
         (was("2001:db8::1"), &both, None, all_six),
         (was("198.51.100.1"), &both, None, all_four),
         // Its address is gone for a moment: with one of the other family it would reach nobody.
@@ -244,12 +244,12 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
             None,
             "Conflict: this host has no IPv4 address",
         ),
-        // Asked for.
+        // Configured explicitly.
         (asked("2001:db8::1"), &both, None, all_six),
         (asked("198.51.100.1"), &both, None, all_four),
         (asked("eth0"), &only, None, all_six),
         (asked("eth0"), &both, None, all_four),
-        // Behind a translator of prefixes.
+        // Behind IPv6 prefix translation.
         (
             asked("2001:db8:7::1"),
             &both,
@@ -266,7 +266,7 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
         let got = told(&p, &config, all, way, true);
         assert!(got.starts_with(want), "{p:?} on {all:?}:\n{got}\nwanted\n{want}");
     }
-    // Where it does not, it says what would.
+    // Without IPv6 support in the data path, the error suggests a fix.
     for p in [place(), asked("2001:db8::1")] {
         let got = chosen(&p, &config, &only, None);
         assert!(got.contains("[datapath] mode = \"ipvs\""), "{got}");
@@ -389,7 +389,7 @@ fn whoever_holds_a_port_is_named() {
     netns::run_in(&ns, || {
         ip("link set lo up".into());
         assert_eq!(told(), "");
-        // On another address, and not gossip's: no harm.
+        // A listener on another address does not conflict, except on the gossip port.
         let elsewhere = std::net::TcpListener::bind("127.0.0.1:2377").unwrap();
         assert_eq!(told(), "");
         drop(elsewhere);
@@ -411,7 +411,7 @@ fn whoever_holds_a_port_is_named() {
         assert!(said.contains("--data-path-port 14789\n"), "{said}");
     })
     .unwrap();
-    // What dockerd does: the device goes elsewhere, its socket stays.
+    // As dockerd does: move the device to another namespace, while its socket stays.
     netns::run_in(&ns, || {
         ip("link set vx0 up".into());
         ip(format!("link set vx0 netns {}", paths[1].display()));
@@ -423,7 +423,7 @@ fn whoever_holds_a_port_is_named() {
         said.contains("4789/udp is held by a VXLAN device in another namespace"),
         "{said}"
     );
-    // But one in a sandbox is ours, of a cluster that this node was in: it goes, or is taken up.
+    // A device in a sandbox is netd's own leftover, which is removed or adopted.
     let sandbox = folder.join("net-256");
     let own = netns::create(&sandbox).unwrap();
     netns::run_in(&other, || {

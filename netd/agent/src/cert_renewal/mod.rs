@@ -1,9 +1,8 @@
-//! Keeps a node's credentials fresh: certificate, trusted roots, gossip keys.
+//! Keeps a node's certificate, trusted roots and gossip keys current.
 //!
-//! What is to be held stands in the intent (`trust`, the node's role, the life of certificates), so whatever was missed is
-//! seen at the next look: a certificate of another root or role than the log's is renewed at once, otherwise at a random
-//! point of its life, so that nodes do not come all together. A node that others do not accept any more trades its
-//! certificate in (`returning`).
+//! The intent states what the node must hold, so a missed update is noticed at the next check. A certificate with the
+//! wrong root or role is renewed at once. Otherwise renewal happens at a random point of its life, to spread the load.
+//! A node whose certificate is rejected exchanges it.
 
 mod machine;
 mod trade_in;
@@ -27,36 +26,28 @@ use crate::dispatcher_client::DispatcherClient;
 
 pub use trade_in::{revive, trade_in};
 
-/// What [`keep_credentials`] works with.
 pub struct CredentialKeeper {
     /// The credentials in use.
     pub held: Credentials,
-    /// This node.
     pub me: NodeId,
-    /// The way to managers.
     pub uplink: DispatcherClient,
-    /// The disk.
     pub vault: Arc<Vault>,
-    /// This node's key.
     pub key: Arc<NodeKey>,
-    /// What connections are made with.
     pub tls: Arc<Tls>,
-    /// What the log says.
     pub intent: watch::Receiver<Arc<Intent>>,
-    /// This node's own part as a manager, while it has one: it may certify itself from its own log when all others are away
-    /// or have expired too.
+    /// The local manager, if any. It can certify itself from its own log when all others are down or expired.
     pub own: watch::Receiver<Option<LocalManager>>,
-    /// What this node holds now, for the report.
+    /// Publishes the current credentials for the node's report.
     pub holding: watch::Sender<Holding>,
-    /// The role that the certificate says.
+    /// The role in the current certificate.
     pub certified: watch::Sender<Role>,
-    /// Why it cannot be kept fresh, for people.
+    /// Why renewal is failing, for the status.
     pub trouble: watch::Sender<Option<String>>,
-    /// A certificate that was got in another way, by a token.
+    /// A certificate obtained with a token.
     pub proved: watch::Receiver<Option<Issued>>,
 }
 
-/// What is held for a set of credentials.
+/// Summarises credentials for the node's report.
 pub(crate) fn holding(c: &Credentials, tls: &Tls) -> Holding {
     let until = tls.not_after().duration_since(SystemTime::UNIX_EPOCH);
     Holding {

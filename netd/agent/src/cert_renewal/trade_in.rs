@@ -23,8 +23,7 @@ const REVIVE: Duration = Duration::from_secs(3);
 /// How long a manager may take; the external signer may be slow.
 const ANSWER: Duration = Duration::from_secs(15);
 
-/// Trades in a certificate that has ended, before anything else is begun: without it no other node says what this one has
-/// missed.
+/// Exchanges an expired certificate first thing at startup, because peers will not sync with this node without one.
 pub async fn revive(held: &mut Credentials, intent: &Intent, key: &NodeKey, vault: &Vault, tls: &Tls) {
     if tls.not_after() > SystemTime::now() {
         return;

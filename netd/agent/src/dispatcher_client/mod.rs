@@ -35,26 +35,23 @@ const REQUEST: Duration = Duration::from_secs(10);
 /// Questions of a manager under way at once.
 const MAX_ASKS: usize = 16;
 
-/// Settings.
 #[derive(Debug)]
 pub struct DispatcherClientConfig {
-    /// This node.
     pub me: NodeId,
     /// Version of netd.
     pub version: String,
-    /// This node's TLS settings.
     pub tls: Arc<Tls>,
     /// Managers known when the node joined; newer ones are in the intent.
     pub first: Vec<SocketAddr>,
-    /// This node's own part as a manager, while it has one.
+    /// The local manager, if any.
     pub local: watch::Receiver<Option<LocalManager>>,
-    /// What is known of the intent; increments are put into it.
+    /// Receives the increments.
     pub intent: IntentWatch,
 }
 
 type ClientRequest = (NodeQuery, oneshot::Sender<NodeAnswer>);
 
-/// Handle of the stream; clones are the same one. It ends when the last handle is dropped.
+/// A shared handle to the stream, which ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct DispatcherClient {
     report: watch::Sender<Option<NodeReport>>,
@@ -71,7 +68,7 @@ pub struct DispatcherClient {
 }
 
 impl DispatcherClient {
-    /// Starts it, and gives what managers ask.
+    /// Starts the client. The receiver yields the managers' queries.
     pub fn start(config: DispatcherClientConfig) -> (DispatcherClient, mpsc::Receiver<ClientRequest>) {
         let (asks, asked) = mpsc::channel(MAX_ASKS);
         let (requests, waiting) = mpsc::channel(MAX_REQUESTS);
@@ -115,7 +112,7 @@ impl DispatcherClient {
         (handle, asked)
     }
 
-    /// Tells managers about this node; the last report is told again after each new connection.
+    /// Sends this node's report. The last one is resent after each reconnect.
     pub fn report(&self, report: NodeReport) {
         self.report.send_if_modified(|old| {
             let new = old.as_ref() != Some(&report);
@@ -124,7 +121,7 @@ impl DispatcherClient {
         });
     }
 
-    /// Asks for one more address block: its number. The intent that holds it comes by itself.
+    /// Requests another address block and returns its number. The updated intent arrives separately.
     pub async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
         match self.request(ManagerRequest::NeedBlock { vni }).await? {
             ManagerReply::Block { number } => Ok(number),
@@ -132,7 +129,7 @@ impl DispatcherClient {
         }
     }
 
-    /// Gives address blocks back. The intent without them comes by itself.
+    /// Returns address blocks. The updated intent arrives separately.
     pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> Result<(), ApiError> {
         match self.request(ManagerRequest::ReleaseBlocks { vni, blocks }).await? {
             ManagerReply::Released => Ok(()),
@@ -161,7 +158,7 @@ impl DispatcherClient {
         self.request(ManagerRequest::Leave).await.map(|_| ())
     }
 
-    /// Asks for an id in Raft to begin a log under; `old` is the one that the intent gives this node.
+    /// Requests the Raft id for an empty log. `old` is this node's id in the intent.
     pub async fn raft_id(&self, old: u64) -> Result<u64, ApiError> {
         match self.request(ManagerRequest::Raft { old }).await? {
             ManagerReply::Raft { id } => Ok(id),
@@ -174,8 +171,8 @@ impl DispatcherClient {
         self.prefer.send_replace(Some(addr));
     }
 
-    /// Managers' addresses as gossip tells them: a manager that has moved is found before the log's word can come. The
-    /// stream to one whose address changes begins anew.
+    /// Sets the managers' addresses from gossip, which learns of a move before the log does. Reconnects if the current
+    /// manager has moved.
     pub fn managers_at(&self, gossiped: BTreeMap<NodeId, SocketAddr>) {
         self.gossiped.send_if_modified(|old| {
             let new = *old != gossiped;
@@ -184,17 +181,17 @@ impl DispatcherClient {
         });
     }
 
-    /// Addresses where managers may be, beside those that are known.
+    /// Adds candidate manager addresses.
     pub fn also(&self, found: Vec<SocketAddr>) {
         self.discovered.send_replace(found);
     }
 
-    /// This node's own address has changed: what hangs on the old one would only be missed after a while.
+    /// Reconnects after this node's address changed, instead of waiting for the old stream to time out.
     pub fn anew(&self) {
         self.address_changed.notify_one();
     }
 
-    /// Who leads the managers, as far as the one at the other end knows.
+    /// The leader, according to the connected manager.
     pub fn leader(&self) -> Option<NodeId> {
         *self.leader.borrow()
     }
@@ -209,12 +206,12 @@ impl DispatcherClient {
         self.held.clone()
     }
 
-    /// How the intent has come so far.
+    /// Counts of full and incremental intent transfers.
     pub fn taken(&self) -> IntentTransfers {
         *self.taken.borrow()
     }
 
-    /// Gossip keys, the one to seal with first; empty until a manager has told them.
+    /// The gossip keys; the first one encrypts. Empty until a manager sends them.
     pub fn keys(&self) -> watch::Receiver<Vec<GossipKey>> {
         self.keys.clone()
     }

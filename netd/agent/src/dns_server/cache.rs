@@ -1,4 +1,4 @@
-//! Answers to foreign names, kept as long as their owners allow. Bounded in number and in octets.
+//! A cache of upstream answers. Honours their TTLs, and is bounded in entries and bytes.
 
 use dns::upstream::{UpstreamAnswer, UpstreamKey};
 use std::{
@@ -34,14 +34,14 @@ impl Cache {
         }
     }
 
-    /// An answer that still holds, and its age in seconds.
+    /// Returns an unexpired answer and its age in seconds.
     pub(super) fn get(&self, key: &UpstreamKey, now: Instant) -> Option<(Arc<UpstreamAnswer>, u32)> {
         let kept = self.kept.get(key).filter(|k| now < k.end)?;
         let age = now.saturating_duration_since(kept.since).as_secs();
         Some((kept.answer.clone(), u32::try_from(age).unwrap_or(u32::MAX)))
     }
 
-    /// Keeps an answer. When there is no room, those that end first go.
+    /// Stores an answer. When full, evicts those that expire first.
     pub(super) fn put(&mut self, key: UpstreamKey, answer: Arc<UpstreamAnswer>, now: Instant) {
         if answer.ttl() == 0 || answer.size() > self.max_octets || self.max_entries == 0 {
             return;

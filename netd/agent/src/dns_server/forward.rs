@@ -1,4 +1,4 @@
-//! Foreign names: asked of the host's resolvers, with ids and ports that nobody can guess.
+//! Forwards queries for external names to the host's resolvers, with random ids and source ports.
 
 use dns::{
     rcode,
@@ -30,19 +30,17 @@ use super::{
     stats::Counters,
 };
 
-/// How foreign names are resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForwardConfig {
     /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// How long a silent resolver holds up the next one, or the next try, if there is one. The last try is given all the time
-    /// that resolv.conf(5) allows. Default 2 s.
+    /// Timeout of every attempt but the last, which gets the full timeout of resolv.conf(5). Default 2 s.
     pub soon: Duration,
-    /// Foreign names under way at once, on this node; more are answered SERVFAIL. Default 1,024.
+    /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
     pub under_way: usize,
-    /// Answers kept. Default 8,192.
+    /// Default 8,192.
     pub cache_entries: usize,
-    /// Octets that they may take. Default 8 MiB.
+    /// Cache size in bytes. Default 8 MiB.
     pub cache_octets: usize,
 }
 
@@ -58,25 +56,25 @@ impl Default for ForwardConfig {
     }
 }
 
-/// Longest wait for what is only worth a warning.
+/// Timeout of the top-level domain check. Short, since it only produces a warning.
 const TOP_LEVEL: Duration = Duration::from_secs(1);
-/// Longest message read by UDP, octets: more than we say we take.
+/// UDP receive buffer in bytes; larger than the size we advertise.
 const MESSAGE_MAX: usize = 4096;
 
-/// One question under way, which everybody waits for who asks the same.
+/// An upstream query in flight, shared by all clients that asked the same question.
 type UpstreamQuestion = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
 
-/// The questions under way, and how many wait for each.
+/// Queries in flight, each with its number of waiters.
 type Pending = Mutex<BTreeMap<UpstreamKey, (UpstreamQuestion, usize)>>;
 
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
     soon: Duration,
-    /// Whose turn it is to be asked first (`options rotate`).
+    /// Selects the resolver to ask first (`options rotate`).
     turn: AtomicUsize,
     permits: Semaphore,
     cache: Mutex<Cache>,
-    /// Equal questions are asked once: many at a time would make forging an answer easier (RFC 5452 5).
+    /// Merges identical queries, because duplicates in flight make forgery easier (RFC 5452 5).
     pending: Pending,
     random: SystemRandom,
 }
@@ -94,8 +92,8 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A place in the queue for a question. The question is forgotten when it was answered, or when nobody waits for it any
-/// more: also when the waiting was cancelled.
+/// One client's wait for a shared query. The query is removed once it is answered or its last waiter is gone, even by
+/// cancellation.
 struct Waiting<'f> {
     pending: &'f Pending,
     key: &'f UpstreamKey,
@@ -142,12 +140,12 @@ impl DnsForwarder {
         }
     }
 
-    /// What the host's resolv.conf(5) says now.
+    /// The host's current resolv.conf(5).
     pub(super) fn host(&self) -> Arc<ResolvConf> {
         self.resolvers.get(Instant::now())
     }
 
-    /// Whether the host's resolvers know a top-level domain of this name. `false` also when they do not say so soon.
+    /// Whether the host's resolvers know this top-level domain. Returns `false` on timeout.
     pub(super) async fn is_top_level(&self, name: &model::Name, stats: &Counters) -> bool {
         let Some(query) = UpstreamQuery::top_level(name) else {
             return false;
@@ -184,7 +182,7 @@ impl DnsForwarder {
         answer.await.clone()
     }
 
-    /// Asks the resolvers one after the other, and those that were silent again, as often as resolv.conf(5) says.
+    /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
     async fn ask(&self, query: &UpstreamQuery, stats: &Counters) -> Option<UpstreamAnswer> {
         let conf = self.resolvers.get(Instant::now());
         let mut servers = conf.servers.clone();
@@ -198,7 +196,7 @@ impl DnsForwarder {
                 tcp: conf.has("use-vc"),
                 // Silence may mean that something on the way drops EDNS.
                 plain: again && !query.asks_for_dnssec(),
-                // The client waits no longer than resolv.conf says either: a lost datagram is repeated well before that.
+                // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
                 limit: match left {
                     0 => conf.timeout(),
                     _ => conf.timeout().min(self.soon),
@@ -221,7 +219,7 @@ impl DnsForwarder {
         None
     }
 
-    /// One try, by TCP too when there is more than a datagram holds.
+    /// Makes one attempt, falling back to TCP if the answer is truncated.
     async fn ask_server(
         &self,
         query: &UpstreamQuery,
@@ -234,7 +232,7 @@ impl DnsForwarder {
             return by_tcp().await;
         }
         match timeout(way.limit, self.ask_udp(query, server, way.plain, stats)).await?? {
-            // A resolver that does not speak TCP: the client is told that there is more.
+            // If TCP fails, pass the truncated answer on.
             Some(part) if part.truncated() => Ok(Some(by_tcp().await.ok().flatten().unwrap_or(part))),
             answer => Ok(answer),
         }
@@ -248,8 +246,8 @@ impl DnsForwarder {
         Ok(u16::from_ne_bytes(id))
     }
 
-    /// A socket of its own for each question: the kernel picks its port at random, and, connected, passes on what comes
-    /// from that very resolver alone.
+    /// Uses a new connected socket for each query. The kernel picks a random port and drops datagrams from other
+    /// sources.
     async fn ask_udp(
         &self,
         query: &UpstreamQuery,
@@ -288,7 +286,7 @@ impl DnsForwarder {
         mut plain: bool,
     ) -> io::Result<Option<UpstreamAnswer>> {
         loop {
-            // Anew each time: a server may close what it could not read.
+            // Reconnect each time: a server may close the connection after a query that it cannot parse.
             let mut stream = TcpStream::connect(server).await?;
             let id = self.id()?;
             write(&mut stream, &question(query, id, plain)).await?;

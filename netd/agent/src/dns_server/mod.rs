@@ -1,5 +1,5 @@
-//! Names for tasks: sockets inside their namespaces, answered from the table of [`::dns`]; foreign names are asked of
-//! the host's resolvers, from the host's namespace.
+//! The DNS server for tasks. It listens inside their namespaces and answers from the name table. It forwards external
+//! names to the host's resolvers, from the host's namespace.
 
 mod cache;
 mod forward;
@@ -28,14 +28,14 @@ use tokio::sync::{Mutex, watch};
 pub use forward::ForwardConfig;
 pub use resolvers::ResolvConf;
 
-/// What a resolv.conf(5) says now.
+/// Reads a resolv.conf(5).
 pub fn host_conf(file: &Path) -> Arc<ResolvConf> {
     resolvers::Resolvers::new(file.to_owned()).get(std::time::Instant::now())
 }
 
-/// Where names are asked for inside a task's namespace.
+/// The DNS server's address inside a task's namespace.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The same inside Docker's containers, where Docker holds [`ADDRESS`] (CONTRACTS 8).
+/// For Docker's containers, where Docker occupies [`ADDRESS`] (docs/design/contracts.md, "Names").
 pub const DOCKER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
 /// A namespace to be served.
@@ -63,22 +63,18 @@ impl From<PathBuf> for EndpointNs {
     }
 }
 
-/// Why a namespace has no names.
+/// Why DNS cannot be served in a namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsProblem {
-    /// It is not there, or cannot be entered.
+    /// The namespace is missing or cannot be entered.
     #[error(transparent)]
     Namespace(#[from] NetnsError),
-    /// The address cannot be listened on.
     #[error(
         "cannot listen on {address}:53 in the namespace {path}: {why}; hint: look who holds the port inside it: nsenter --net={path} ss -lnp 'sport = 53'"
     )]
     Listen {
-        /// Address.
         address: Ipv4Addr,
-        /// Namespace.
         path: PathBuf,
-        /// Cause.
         why: io::Error,
     },
     /// The work was cut short, because netd is stopping.
@@ -90,7 +86,7 @@ pub enum DnsProblem {
 pub struct DnsServer {
     context: Arc<Context>,
     serving: Mutex<BTreeMap<(NetnsId, Ipv4Addr), Serving>>,
-    /// Namespaces that have no names, and why.
+    /// Namespaces that cannot be served, with the reason.
     problems: watch::Sender<BTreeMap<PathBuf, String>>,
 }
 
@@ -105,10 +101,10 @@ impl DnsServer {
         }
     }
 
-    /// Opens and closes sockets so that exactly these namespaces are served, each with its view. What is served already
-    /// goes on undisturbed. Returns what could not be served; calling again tries again.
+    /// Opens and closes sockets to serve exactly these namespaces, without disturbing those already served. Returns the
+    /// failures; the next call retries them.
     ///
-    /// Several paths may lead to one namespace: it gets the networks of all of them, in the order of the paths.
+    /// If several paths lead to one namespace, it sees the networks of all of them, in path order.
     pub async fn sync<P: Into<EndpointNs>>(&self, wanted: BTreeMap<P, View>) -> Vec<(PathBuf, DnsProblem)> {
         let wanted: BTreeMap<EndpointNs, View> = wanted.into_iter().map(|(place, view)| (place.into(), view)).collect();
         let mut problems = Vec::new();
@@ -157,7 +153,7 @@ impl DnsServer {
     }
 
     fn tell(&self, problems: &[(PathBuf, DnsProblem)]) {
-        // That a namespace is gone is the endpoint's problem, not of its names.
+        // A missing namespace is reported as the endpoint's problem, not as a DNS problem.
         let gone = |e: &DnsProblem| {
             matches!(e, DnsProblem::Stopping) || matches!(e, DnsProblem::Namespace(e) if e.is_absent())
         };
@@ -173,12 +169,12 @@ impl DnsServer {
         });
     }
 
-    /// Namespaces that have no names since the last [`DnsServer::sync`], and why.
+    /// The failures of the last [`DnsServer::sync`].
     pub fn problems(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
         self.problems.subscribe()
     }
 
-    /// Text of the resolv.conf(5) that tasks should see, who ask at `address`.
+    /// The resolv.conf(5) text for tasks that query `address`.
     pub fn resolv_conf(&self, address: Ipv4Addr) -> String {
         self.context.forwarder().host().for_tasks(address)
     }
@@ -189,13 +185,13 @@ impl DnsServer {
         context.forwarder().is_top_level(name, &context.stats).await
     }
 
-    /// What was asked and answered since netd started.
+    /// Counters since netd started.
     pub fn stats(&self) -> Stats {
         self.context.stats.read()
     }
 }
 
-/// A namespace to be served, found.
+/// A namespace to serve, resolved from its path.
 struct ServedNamespace {
     path: PathBuf,
     netns: Netns,
@@ -236,7 +232,7 @@ fn merge(targets: &mut BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace>, place: En
 
 fn open(netns: &Netns, address: Ipv4Addr, path: &Path) -> Result<Sockets, DnsProblem> {
     let opened = run_in(netns, || {
-        // `ip netns add` leaves it down. An address that cannot be listened on then tells what is wrong.
+        // `ip netns add` leaves `lo` down. If this fails, binding reports the problem.
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "the loopback stays down");
         }

@@ -1,4 +1,4 @@
-//! The host's resolv.conf(5): whom to ask, how, and what of it tasks see.
+//! Parses and watches the host's resolv.conf(5), and derives the one for tasks.
 
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 
 /// Most resolvers that are used (`MAXNS` of resolv.h).
 const MAX: usize = 3;
-/// How often the file is looked at.
+/// Interval between checks for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The resolver's own limits and defaults (`RES_TIMEOUT`, `RES_MAXRETRANS`, `RES_DFLRETRY`, `RES_MAXRETRY` of resolv.h).
@@ -20,19 +20,19 @@ const MAX_TIMEOUT_S: u32 = 30;
 const ATTEMPTS: u32 = 2;
 const MAX_ATTEMPTS: u32 = 5;
 
-/// What a resolv.conf(5) says.
+/// A parsed resolv.conf(5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
-    /// In order; never empty, unless none of those that are named has an address that this host knows.
+    /// In file order. Empty only if no listed address is usable on this host.
     pub servers: Vec<SocketAddr>,
-    /// Domains that short names are looked for in.
+    /// Search domains for short names.
     pub(crate) search: Vec<String>,
     options: Vec<String>,
 }
 
 impl ResolvConf {
-    /// `nameserver` lines: none at all stands for the local machine. Of `domain` and `search` the last line counts, `options`
-    /// add up.
+    /// Without a `nameserver` line, uses the local machine. The last `domain` or `search` line wins; `options`
+    /// accumulate.
     fn parse(text: &str) -> Self {
         let (mut named, mut search, mut options) = (Vec::new(), Vec::new(), Vec::new());
         for line in text.lines() {
@@ -65,13 +65,13 @@ impl ResolvConf {
         self.options.iter().rev().find_map(value)
     }
 
-    /// How long a server is waited for.
+    /// Timeout for one server.
     pub(crate) fn timeout(&self) -> Duration {
         let s = self.number("timeout").unwrap_or(TIMEOUT_S);
         Duration::from_secs(s.clamp(1, MAX_TIMEOUT_S).into())
     }
 
-    /// The names that a name may stand for, in the order in which they are to be looked for.
+    /// Expands a name with the search domains, in lookup order.
     pub fn candidates(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
@@ -82,12 +82,13 @@ impl ResolvConf {
         out
     }
 
-    /// How often the servers are asked.
+    /// Number of rounds over the servers.
     pub(crate) fn attempts(&self) -> u32 {
         self.number("attempts").unwrap_or(ATTEMPTS).clamp(1, MAX_ATTEMPTS)
     }
 
-    /// The same for tasks, who ask at `address`. Short names are services first (`ndots:0`), unless the host says otherwise.
+    /// The resolv.conf for tasks that query `address`. Sets `ndots:0`, so that short names resolve as services first,
+    /// unless the host sets `ndots`.
     pub(crate) fn for_tasks(&self, address: Ipv4Addr) -> String {
         let mut out = format!("nameserver {address}\n");
         if !self.search.is_empty() {
@@ -99,7 +100,7 @@ impl ResolvConf {
     }
 }
 
-/// What tells one version of the file from another.
+/// File metadata that reveals a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Stamp {
     dev: u64,
@@ -115,7 +116,7 @@ struct State {
     conf: Arc<ResolvConf>,
 }
 
-/// The resolv.conf(5) of a host that is read again when it has changed.
+/// The host's resolv.conf(5), reloaded when it changes.
 #[derive(Debug)]
 pub(super) struct Resolvers {
     path: PathBuf,
@@ -134,7 +135,7 @@ impl Resolvers {
         }
     }
 
-    /// What it says now. A file that cannot be read leaves what was known.
+    /// Returns the current configuration, or the last one if the file is unreadable.
     pub(super) fn get(&self, now: Instant) -> Arc<ResolvConf> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.looked.is_some_and(|at| now.saturating_duration_since(at) < LOOK) {
@@ -207,7 +208,7 @@ mod tests {
                 "nameserver 192.0.2.1\n nameserver\t2001:db8::1 # two\n;nameserver 192.0.2.9\n",
                 &["192.0.2.1:53", "[2001:db8::1]:53"],
             ),
-            // Docker's, where netd runs in a container: ours are at that address in tasks' namespaces alone.
+            // Docker's resolver, if netd runs in a container. netd uses this address only in task namespaces.
             ("nameserver 127.0.0.11\noptions ndots:0\n", &["127.0.0.11:53"]),
             (
                 "nameserver fe80::1%7\nnameserver fe80::1%no-such-link\nnameserver x\nnameserver\n",

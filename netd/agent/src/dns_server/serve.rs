@@ -1,4 +1,4 @@
-//! The sockets of one namespace.
+//! Serves DNS over UDP and TCP in one namespace.
 
 use dns::{NameTable, QueryAction, Transport, View, rcode, upstream::UpstreamQuery};
 use std::{
@@ -22,19 +22,18 @@ use tokio::{
 
 use super::{forward::DnsForwarder, stats::Counters};
 
-/// Longest query by UDP, octets; what is longer is cut, and so malformed. Real ones have at most some hundreds.
+/// In bytes. A longer UDP query is truncated and thus malformed. Real ones have a few hundred at most.
 const QUERY_MAX: usize = 4096;
-/// Foreign names that one namespace may have under way by UDP; more are answered SERVFAIL at once, so that one task
-/// cannot use up the resolvers for the others.
+/// Forwarded UDP queries in flight per namespace. Further ones get SERVFAIL, so that one task cannot starve the others.
 const FOREIGN_MAX: usize = 64;
 /// TCP connections that one namespace may have open; more are closed at once.
 const CONNECTIONS_MAX: usize = 32;
 /// How long a TCP connection may be idle, and how long one message may take (RFC 7766 6.2.3: seconds).
 const IDLE: Duration = Duration::from_secs(10);
-/// Pause after an error of a socket that should have none, so that it cannot become a busy loop.
+/// Pause after an unexpected socket error, to avoid a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What all namespaces share.
+/// State shared by all namespaces.
 pub(super) struct Context {
     table: watch::Receiver<Arc<NameTable>>,
     forwarder: DnsForwarder,
@@ -108,14 +107,14 @@ impl Serving {
         Ok(Serving { view, tasks })
     }
 
-    /// Changes the view; queries from now on are answered by it.
+    /// Sets the view for subsequent queries.
     pub(super) fn see(&self, view: View) {
         if **self.view.load() != view {
             self.view.store(Arc::new(view));
         }
     }
 
-    /// A task of it has ended, which only a fault can bring about.
+    /// Whether a serving task has exited, which happens only after a fault.
     pub(super) fn is_dead(&self) -> bool {
         self.tasks.iter().any(JoinHandle::is_finished)
     }
@@ -175,7 +174,7 @@ async fn datagrams(context: Arc<Context>, view: Arc<ArcSwap<View>>, socket: Arc<
     }
 }
 
-/// A reply that cannot be sent is lost, as datagrams may be: the client asks again.
+/// Ignores send errors: the client retries, as for any lost datagram.
 async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     if let Err(e) = socket.send_to(reply, to).await {
         tracing::debug!(error = %e, %to, "sending a reply");
@@ -200,7 +199,7 @@ async fn connections(context: Arc<Context>, view: Arc<ArcSwap<View>>, listener: 
     }
 }
 
-/// Messages with their length before them (RFC 1035 4.2.2), one after the other.
+/// Serves length-prefixed messages (RFC 1035 4.2.2), one at a time.
 async fn connection(context: Arc<Context>, view: Arc<ArcSwap<View>>, mut stream: TcpStream) {
     let mut reply = Vec::new();
     while let Ok(Ok(query)) = timeout(IDLE, read(&mut stream)).await {

@@ -1,11 +1,11 @@
-//! Counters of the names' service.
+//! Counters of the DNS server.
 
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// What was asked and answered since netd started.
+/// Counters since netd started.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Stats {
     /// Namespaces served now.
@@ -16,13 +16,13 @@ pub struct Stats {
     pub tcp: u64,
     /// Replies by response code (`NOERROR`, ...); those that are 0 are left out.
     pub replies: BTreeMap<&'static str, u64>,
-    /// Messages that were no queries.
+    /// Messages that were not queries.
     pub dropped: u64,
     /// Queries for foreign names.
     pub foreign: u64,
-    /// Of them: answered from the cache.
+    /// Foreign queries answered from the cache.
     pub cached: u64,
-    /// Of them: no resolver answered, or too many were under way.
+    /// Foreign queries that no resolver answered, or that exceeded the in-flight limit.
     pub failed: u64,
     /// Messages from resolvers' addresses that answered no query of ours.
     pub forged: u64,

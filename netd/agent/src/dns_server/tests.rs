@@ -1,5 +1,5 @@
-//! Real sockets in namespaces of their own (root). A "host" namespace runs the server and a fake resolver on its
-//! loopback, task namespaces ask.
+//! Tests with real sockets and namespaces; they need root. A "host" namespace runs the server and a fake resolver, and
+//! task namespaces send the queries.
 
 use dns::{NameTable, View};
 use std::{
@@ -27,10 +27,10 @@ use model::{
 
 use super::{serve, *};
 
-/// Folders of tests: then come the process id and a number.
+/// Prefix of test directories, followed by the process id and a number.
 const LABS: &str = "/run/netd-test-dns-";
 
-/// A folder with namespaces; all of it is gone when it goes out of scope.
+/// A directory of namespaces, removed on drop.
 struct Lab(PathBuf);
 
 impl Lab {
@@ -45,7 +45,7 @@ impl Lab {
         fs::create_dir_all(&path).unwrap();
         Lab(path)
     }
-    /// Removes what runs that were killed have left.
+    /// Removes the leftovers of killed runs.
     fn sweep() {
         for entry in fs::read_dir("/run").into_iter().flatten().flatten() {
             let path = entry.path();
@@ -246,8 +246,14 @@ async fn resolver() -> Log {
     resolver_at("127.0.0.1").await
 }
 
-/// Any name is 192.0.2.1, but: `big.` has 60 addresses (by TCP), `forged.` comes after three forgeries, `silent.` never,
-/// `lost.` when asked again, `broken.` is refused, `old.` has a server that does not know EDNS.
+/// A fake resolver that answers 192.0.2.1, except for these names:
+///
+/// - `big.`: 60 addresses, over TCP
+/// - `forged.`: answered after three forgeries
+/// - `silent.`: never answered
+/// - `lost.`: answered on retry
+/// - `broken.`: refused
+/// - `old.`: no EDNS support
 async fn resolver_at(address: &str) -> Log {
     let log = Log::default();
     let socket = tokio::net::UdpSocket::bind((address, 53)).await.unwrap();
@@ -350,7 +356,7 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
     let (task, other) = (lab.netns("task"), lab.netns("other"));
     lab.host(|| async {
         let log = resolver().await;
-        // Nobody listens on the second one: it is passed over at once.
+        // Nothing listens on the second resolver, so it is skipped at once.
         let (server, _tables) = server(lab.file(
             "resolv.conf",
             "nameserver 127.0.0.2\nnameserver 127.0.0.1\noptions timeout:1 attempts:1\n",
@@ -362,7 +368,7 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
                 .is_empty()
         );
         assert_eq!(udp(&task, "www.example.com.").await, "192.0.2.1");
-        // From the cache, for everybody.
+        // Namespaces share the cache.
         assert_eq!(udp(&other, "WWW.example.com.").await, "192.0.2.1");
         assert_eq!(tcp(&task, &["www.Example.com."]).await, ["192.0.2.1"]);
         assert_eq!(
@@ -370,10 +376,10 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
             ["udp www.example.com."]
         );
         assert_eq!(server.stats().cached, 2);
-        // Forgeries are waited past.
+        // Forged answers are ignored.
         assert_eq!(udp(&task, "forged.example.com.").await, "192.0.2.1");
         assert_eq!(server.stats().forged, 3);
-        // Cut short: asked again by TCP.
+        // A truncated answer is retried over TCP.
         log.lock().unwrap().clear();
         assert_eq!(udp(&task, "big.example.com.").await.split(' ').count(), 60);
         assert_eq!(*log.lock().unwrap(), ["udp big.example.com.", "tcp big.example.com."]);
@@ -382,7 +388,7 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
         assert_eq!(udp(&task, "silent.example.com.").await, "ServFail");
         assert!(began.elapsed() >= Duration::from_secs(1));
         assert_eq!(server.stats().failed, 2);
-        // Ours are never asked of others.
+        // Cluster names are never forwarded.
         log.lock().unwrap().clear();
         for name in ["nobody.", "9.web.", "9.web.app.", "9.1.77.10.in-addr.arpa."] {
             assert_eq!(udp(&task, name).await, "NXDomain", "{name}");
@@ -391,14 +397,13 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
     });
 }
 
-/// The host's file says how its resolvers are asked.
 #[test]
 fn resolvers_are_asked_as_the_host_asks_them() {
     let lab = Lab::new();
     let task = lab.netns("task");
     lab.host(|| async {
         let log = resolver().await;
-        // Docker's, where netd runs in a container.
+        // Docker's resolver, if netd runs in a container.
         let docker = resolver_at("127.0.0.11").await;
         let asked = |log: &Log| log.lock().unwrap().drain(..).collect::<Vec<_>>();
         let with = async |conf: &str, name: &str| {

@@ -1,5 +1,5 @@
-//! Endpoints attached on this node: what was asked for, kept on disk, and their addresses, given out from the blocks
-//! that the log assigned to this node. No round trip and no manager is needed while a block has room.
+//! The persistent table of this node's endpoints. Allocates their addresses from the node's blocks, without a manager
+//! as long as a block has room.
 
 #[cfg(test)]
 mod tests;
@@ -20,69 +20,65 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use unused_blocks::UnusedBlocks;
 
-/// How long an endpoint's address rests after use (CONTRACTS, Addresses).
+/// How long a released address stays unused (docs/design/contracts.md, "Addresses").
 pub const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// An endpoint of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Network.
     pub vni: Vni,
-    /// Its name when attached.
+    /// The network's name at the time of attachment.
     pub network: Name,
-    /// Namespace.
     pub netns: PathBuf,
-    /// Whether netd made the namespace, and removes it at the end.
+    /// Whether netd created the namespace, and so deletes it on detach.
     pub ours: bool,
     /// Interface in the namespace.
     pub interface: String,
     /// Host offset in the network's subnets.
     pub offset: u32,
-    /// Service.
     pub service: Option<Name>,
-    /// Slot.
     pub slot: Option<u32>,
-    /// The endpoint that it belongs to, for a task's further networks: both live and end together.
+    /// The primary endpoint, if this one is on a task's additional network. Both are attached and detached together.
     #[serde(default)]
     pub of: Option<EndpointId>,
-    /// Ordered to drain: never ready again.
+    /// A draining endpoint never becomes ready again.
     pub draining: bool,
-    /// What its health check said last: kept, so that a restart of netd withdraws nothing.
+    /// The last health check result. Persisted, so that a restart of netd withdraws nothing.
     #[serde(default)]
     pub healthy: Option<bool>,
-    /// Whether its task runs, as its runner told last; none: nothing was told. Not kept.
+    /// Whether the task runs, according to its runner's last report, if any. Not persisted.
     #[serde(skip)]
     pub running: Option<bool>,
-    /// What its task was made for. Not kept: after a restart it is what the log says that it should be.
+    /// The spec that its task was started with. Not persisted: after a restart, netd assumes what the log prescribes.
     #[serde(skip)]
     pub made: Option<TaskOrigin>,
-    /// What listens in the namespace, as last seen. Not kept.
+    /// The last observed listening ports. Not persisted.
     #[serde(skip)]
     pub listening: BTreeSet<(Proto, u16)>,
-    /// It was ready, and something has listened ever since: a port that is published later does not make it a starting one
-    /// again. Not kept: its last row says it after a restart.
+    /// The endpoint was ready and has had a listener ever since, so publishing another port does not make it unready.
+    /// Restored from its last row after a restart.
     #[serde(skip)]
     pub served: bool,
-    /// Whether the kernel holds all of it. Not kept.
+    /// Whether the kernel is fully programmed for it. Not persisted.
     #[serde(skip)]
     pub attached: bool,
-    /// What is wrong with it. Not kept.
+    /// Not persisted.
     #[serde(skip)]
     pub problem: Option<String>,
 }
 
-/// What a task was made for. The log tells which slots a change has not reached, but not which it has reached and not
-/// replaced yet: these go on as they are until they end, and their endpoints with them.
+/// The spec that a task was started with. The log does not show which slots a rollout has reached but not yet replaced.
+/// Their tasks and endpoints keep the old spec until they stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskOrigin {
     generation: u64,
     publish: Vec<PortSpec>,
-    /// Whether a health check judges it.
+    /// Whether the task has a health check.
     checked: bool,
 }
 
 impl TaskOrigin {
-    /// For what a slot should run now.
+    /// The origin of a task that would start in this slot now.
     pub fn now(intent: &Intent, service: Option<&Name>, slot: Option<u32>) -> Option<TaskOrigin> {
         let (spec, generation) = intent.services.get(service?)?.template(slot?);
         Some(TaskOrigin {
@@ -93,7 +89,7 @@ impl TaskOrigin {
     }
 }
 
-/// MAC of an endpoint: locally administered, and the IPv4 address, so unique within its network.
+/// A locally administered MAC that embeds the IPv4 address, and so is unique within the network.
 pub fn endpoint_mac(network: &Network, offset: u32) -> Mac {
     let [a, b, c, d] = network.v4(offset).octets();
     Mac([0x02, 0x6e, a, b, c, d])
@@ -105,7 +101,6 @@ pub fn node_mac(id: NodeId) -> Mac {
     Mac([0x06, 0x6e, a, b, c, d])
 }
 
-/// Why an address cannot be given.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NoAddress {
     /// No block of this network has room: ask for one.
@@ -116,9 +111,9 @@ pub enum NoAddress {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct EndpointsFile {
     endpoints: BTreeMap<EndpointId, Endpoint>,
-    /// (network, offset) -> until when, seconds since 1970.
+    /// Quarantined addresses: network, offset, and end time in seconds since 1970.
     resting: Vec<(Vni, u32, u64)>,
-    /// Blocks that go back to the log: no address is given out of them.
+    /// Blocks being returned to the log. No addresses are allocated from them.
     #[serde(default)]
     released: BTreeSet<(Vni, u32)>,
 }
@@ -138,8 +133,7 @@ fn now_s() -> u64 {
 }
 
 impl Endpoints {
-    /// Reads the table; a missing file is an empty table, a damaged one an error (its endpoints' addresses must not be
-    /// given out again).
+    /// A missing file is an empty table. A damaged one is an error, because its addresses must not be allocated twice.
     pub fn open(state_dir: &Path) -> std::io::Result<Endpoints> {
         let file = state_dir.join("endpoints.json");
         let kept = match std::fs::read(&file) {
@@ -155,37 +149,35 @@ impl Endpoints {
         Ok(Endpoints { file, kept })
     }
 
-    /// All of them.
     pub fn all(&self) -> &BTreeMap<EndpointId, Endpoint> {
         &self.kept.endpoints
     }
 
-    /// One of them.
     pub fn get(&self, id: &EndpointId) -> Option<&Endpoint> {
         self.kept.endpoints.get(id)
     }
 
-    /// Changes what is not kept on disk.
+    /// Changes fields that are not persisted.
     pub fn note(&mut self, id: &EndpointId, change: impl FnOnce(&mut Endpoint)) {
         if let Some(e) = self.kept.endpoints.get_mut(id) {
             change(e);
         }
     }
 
-    /// Takes notice of a newer intent: what is published around a task, it was made for too.
+    /// Applies a newer intent. Ports published without replacing a task become part of its origin.
     pub fn follow(&mut self, intent: &Intent) {
         for e in self.kept.endpoints.values_mut() {
             let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
             let same = |now: &TaskOrigin| e.made.as_ref().is_none_or(|made| made.generation == now.generation);
             if let Some(mut now) = now.filter(same) {
-                // A new check binds it once its runner has heard of it.
+                // A new health check applies only once the runner knows it.
                 now.checked &= e.made.as_ref().is_none_or(|made| made.checked);
                 e.made = Some(now);
             }
         }
     }
 
-    /// Remembers which endpoints serve, once [`Endpoint::listening`] is known anew.
+    /// Updates `served` after [`Endpoint::listening`] was refreshed.
     pub fn remember(&mut self, intent: &Intent) {
         for e in self.kept.endpoints.values_mut() {
             let ended = e.listening.is_empty() || e.running == Some(false);
@@ -193,7 +185,7 @@ impl Endpoints {
         }
     }
 
-    /// The same after a restart: from this node's last rows.
+    /// Restores `served` from this node's last rows after a restart.
     pub fn recall<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a Row)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
@@ -247,7 +239,7 @@ impl Endpoints {
         (blocks * BLOCK).saturating_sub(used)
     }
 
-    /// An endpoint and those that belong to it; the first one first.
+    /// An endpoint, followed by its secondary endpoints.
     pub fn group(&self, id: &EndpointId) -> BTreeMap<EndpointId, Endpoint> {
         let all = self.kept.endpoints.iter();
         all.filter(|(other, e)| *other == id || e.of.as_ref() == Some(id))
@@ -255,14 +247,14 @@ impl Endpoints {
             .collect()
     }
 
-    /// Adds or replaces some, all of them or none, on disk before it is true.
+    /// Adds or replaces endpoints atomically. They are on disk when this returns.
     pub fn put(&mut self, group: BTreeMap<EndpointId, Endpoint>) -> std::io::Result<()> {
         let mut before = Vec::new();
         for (id, e) in group {
             before.push((id.clone(), self.kept.endpoints.insert(id, e)));
         }
         self.save().inspect_err(|_| {
-            // Nothing is half-made: memory goes back to what the disk holds.
+            // Roll memory back to match the disk.
             for (id, e) in before {
                 match e {
                     Some(e) => self.kept.endpoints.insert(id, e),
@@ -272,7 +264,7 @@ impl Endpoints {
         })
     }
 
-    /// Takes what a runner tells of a task, for each of its endpoints. `true`: something has changed.
+    /// Applies a runner's report to each endpoint of the task. Returns whether anything changed.
     pub fn told(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
         let (running, healthy) = (status.state == TaskState::Running, status.health);
         let task = id.slot();
@@ -285,7 +277,7 @@ impl Endpoints {
             changed |= (e.running, e.healthy) != (Some(running), healthy);
             keep |= e.healthy != healthy;
             (e.running, e.healthy) = (Some(running), healthy);
-            // It may have become what the slot should run now without a restart.
+            // The task may have adopted the slot's current spec without a restart.
             let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
             if let Some(now) = now.filter(|now| now.generation == status.generation && e.made.as_ref() != Some(now)) {
                 e.made = Some(now);
@@ -298,7 +290,7 @@ impl Endpoints {
         Ok(changed)
     }
 
-    /// Takes an endpoint and those that belong to it out; their addresses rest. Tells which there were.
+    /// Removes an endpoint and its secondary endpoints, quarantines their addresses, and returns them.
     pub fn remove(&mut self, id: &EndpointId) -> std::io::Result<BTreeMap<EndpointId, Endpoint>> {
         let now = now_s();
         let group = self.group(id);
@@ -321,7 +313,7 @@ impl Endpoints {
 }
 
 impl Endpoint {
-    /// Life stage, for its row: ready when its task runs, is healthy, and serves.
+    /// The state for its row: ready if the task runs, is healthy and listens.
     pub fn state(&self, intent: &Intent) -> EndpointState {
         if self.draining {
             return EndpointState::Draining;
@@ -333,8 +325,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether nothing that its runner told speaks against it. Where the service asks for a health check, one must have
-    /// succeeded; what was attached by hand is checked by who attached it, if at all.
+    /// Whether the runner's reports allow traffic. If the service has a health check, one must have passed. A manually
+    /// attached endpoint is checked by its owner, if at all.
     pub fn is_fit(&self, intent: &Intent) -> bool {
         let service = self.service.as_ref().and_then(|s| intent.services.get(s));
         let asks = service.is_some_and(|s| match (&self.made, self.slot) {
@@ -345,8 +337,8 @@ impl Endpoint {
         self.running != Some(false) && self.healthy.unwrap_or(!asks || self.slot.is_none())
     }
 
-    /// Whether it listens on a published port of its service at least, if there is any. The others wait for their own
-    /// listeners.
+    /// Whether it listens on at least one published port, if its service has any. Each other port waits for its own
+    /// listener.
     pub fn serves(&self, intent: &Intent) -> bool {
         let published = self.published(intent);
         published.is_empty() || !published.is_disjoint(&self.listening) || (self.served && !self.listening.is_empty())
@@ -357,7 +349,7 @@ impl Endpoint {
         self.listening.is_empty() || !self.published(intent).is_subset(&self.listening)
     }
 
-    /// The ports that published ones of its service lead to here.
+    /// The target ports of its service's published ports.
     pub fn published(&self, intent: &Intent) -> BTreeSet<(Proto, u16)> {
         let service = self.service.as_ref().and_then(|s| intent.services.get(s));
         let ports = service.into_iter().flat_map(|s| s.ports.values().map(move |p| (s, p)));
@@ -366,7 +358,7 @@ impl Endpoint {
             .collect()
     }
 
-    /// The port that a published one of its service leads to here ([`Service::target`]).
+    /// The target of one published port on this endpoint ([`Service::target`]).
     pub fn target(&self, service: &Service, port: &PublishedPort) -> Option<u16> {
         match &self.made {
             Some(made) => service.target_of(made.generation, &made.publish, port),

@@ -140,7 +140,7 @@ fn a_task_is_ready_on_the_ports_that_it_was_made_for() {
     assert!(!silent(Some(2), &[9090, 443]) && silent(Some(2), &[8080, 443]));
     assert!(!silent(None, &[9090, 443]) && silent(None, &[8080]));
 
-    // The change has come as far as the slot, and its task is not replaced yet.
+    // The rollout has reached the slot, but its task is not replaced yet.
     let dir = std::env::temp_dir().join(format!("netd-endpoints-made-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let mut t = Endpoints::open(&dir).unwrap();
@@ -205,7 +205,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Starting, "nobody asks there");
     assert_eq!(look(&mut t, &intent, &[(Tcp, 80), (Tcp, 9000)]), Ready);
     assert_eq!(look(&mut t, &intent, &[(Udp, 53)]), Ready);
-    // Once it serves, a port that is published later does not take it out, also after a restart of netd.
+    // Once it serves, publishing another port does not make it unready, even after netd restarts.
     let ports = std::mem::take(&mut intent.services.get_mut(&shop).unwrap().ports);
     assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Ready);
     intent.services.get_mut(&shop).unwrap().ports = ports;
@@ -234,7 +234,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
         again.recall([(&row.key, &row)]);
         assert_eq!(look(&mut again, &intent, &[(Tcp, 9000)]), after);
     }
-    // Its next process begins anew.
+    // A restarted process must become ready again.
     t.told(&intent, &id, &TaskStatus::of(TaskState::Failed)).unwrap();
     t.remember(&intent);
     t.told(&intent, &id, &TaskStatus::of(TaskState::Running)).unwrap();
@@ -263,7 +263,7 @@ fn a_task_that_is_checked_is_ready_when_it_was_found_healthy_also_after_a_restar
         ..endpoint(vni, 32)
     };
     t.put([(id.clone(), task.clone())].into()).unwrap();
-    // On its second network, and a stranger.
+    // The task's second endpoint, and an unrelated one.
     t.put([("web.1.db".parse().unwrap(), task)].into()).unwrap();
     t.put([("web.2".parse().unwrap(), endpoint(vni, 33))].into()).unwrap();
     let told = |t: &mut Endpoints, i: &Intent, runs, health| {
@@ -333,7 +333,7 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
     t.told(&intent, &id, &says(1, None)).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Ready));
 
-    // The change reaches the slot, which is one of a batch or, by a leader of the first release, one of all.
+    // The rollout reaches the slot: in a batch, or with all slots at once under a leader of the first release.
     let had = service.spec.clone();
     service.spec.health = Some(Health::of(Probe::Tcp { port: 80 }));
     for generation in [1, 2] {
@@ -352,7 +352,7 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
         t.follow(&intent);
         assert_eq!(state(&t, &intent), Some(EndpointState::Ready), "{generation}");
     }
-    // Its runner has begun to ask; netd is started again meanwhile.
+    // The runner has started checking, and netd restarts meanwhile.
     t.told(&intent, &id, &says(1, Some(true))).unwrap();
     let mut again = Endpoints::open(&dir).unwrap();
     again.note(&id, |e| e.attached = true);

@@ -1,7 +1,7 @@
-//! Address blocks of this node that go back to the log.
+//! Returns unused address blocks to the log.
 //!
-//! A block is set aside on disk before a manager hears of it, and stays so until the intent has shown for a while that it
-//! is not this node's: neither a lost answer nor a restart with an older view gives an address out twice.
+//! A block is marked on disk before a manager is asked to take it. The mark stays until the intent has shown the block
+//! as gone for a while. So neither a lost answer nor a restart with an old view allocates an address twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,16 +12,15 @@ use model::{Intent, NodeId, Vni, intent::BLOCK};
 
 use super::{Endpoints, now_s};
 
-/// How long nothing uses a block before it goes back: longer than a task takes to be replaced.
+/// Idle time before a block is returned; longer than replacing a task takes.
 const UNUSED: Duration = Duration::from_secs(10 * 60);
-/// How long the intent must show a released block as somebody else's, or nobody's, before that is relied on. The view on disk
-/// lags by a second or so.
+/// How long the intent must show a block as gone before its mark is cleared. The view on disk lags by about a second.
 const SURE: Duration = Duration::from_secs(60);
 
 /// A block: network and number.
 type Block = (Vni, u32);
 
-/// Since when blocks are as they are.
+/// Tracks how long each block has been unused or gone.
 #[derive(Debug, Default)]
 pub struct UnusedBlocks {
     unused: BTreeMap<Block, Instant>,
@@ -44,11 +43,8 @@ fn lasting(
 }
 
 impl Endpoints {
-    /// Sets blocks aside that nothing has used for [`UNUSED`], and forgets those that are given back. The blocks that a
-    /// manager is to be told of, until they are gone from the intent.
-    ///
-    /// # Errors
-    /// The disk does not take it; then nothing has changed.
+    /// Marks blocks unused for [`UNUSED`] as released, and forgets those already returned. Returns the released blocks
+    /// that the intent still lists, to report to a manager. Changes nothing if the disk write fails.
     pub fn release(
         &mut self,
         unused: &mut UnusedBlocks,
@@ -108,7 +104,7 @@ mod tests {
         let at = |minutes: u64| start + Duration::from_secs(60 * minutes);
         let mut unused = UnusedBlocks::default();
         let mut t = Endpoints::open(&dir).unwrap();
-        // Of blocks 2 and 15 an endpoint is in the first one, later in the other one, where its address then rests.
+        // An endpoint uses block 2, later block 15, where its address is then quarantined.
         t.put([("a".parse().unwrap(), endpoint(vni, 32))].into()).unwrap();
         let none = BTreeMap::new();
         assert_eq!(t.release(&mut unused, &intent, me, at(0)).unwrap(), none);
@@ -121,7 +117,7 @@ mod tests {
         let due = BTreeMap::from([(vni, BTreeSet::from([15]))]);
         assert_eq!(t.release(&mut unused, &intent, me, at(21)).unwrap(), due);
 
-        // Nobody knows whether the managers have heard: also another netd gives nothing out of it, and asks again.
+        // The managers may not have heard, so a restarted netd also avoids the block and asks again.
         let (mut t, mut unused) = (Endpoints::open(&dir).unwrap(), UnusedBlocks::default());
         for offset in 33..48 {
             let id = format!("e{offset}").parse().unwrap();
@@ -131,7 +127,7 @@ mod tests {
         assert_eq!(t.free_offset(&intent, me, vni), Err(NoAddress::NeedBlock));
         assert_eq!(t.release(&mut unused, &intent, me, at(22)).unwrap(), due);
 
-        // It is gone. An older view that comes up right after that changes nothing; later it may be this node's anew.
+        // The block is gone. An older view right afterwards changes nothing; later the node may get the block again.
         let old = intent.clone();
         intent.blocks.get_mut(&vni).unwrap().remove(&15);
         assert_eq!(t.release(&mut unused, &intent, me, at(23)).unwrap(), none);

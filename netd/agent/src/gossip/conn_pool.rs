@@ -1,7 +1,7 @@
-//! Connections that are kept between comparisons, so that nodes which have nothing to say do not shake hands all day.
+//! A pool of connections between comparisons, which spares idle nodes constant TLS handshakes.
 //!
-//! Nothing counts because it counted before: whoever takes a connection from here or puts it back asks the log about its
-//! peer, and what the log, the clock or a new certificate of this node has overtaken is closed, not used.
+//! Every take and put checks the peer against the log again. A connection is closed once the log, its age or a new
+//! local certificate invalidates it.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -9,7 +9,7 @@ use cluster::gossip::POOL_SIZE;
 use model::{ids::NodeId, intent::Intent};
 use netd_identity::{PeerId, admit_node};
 
-/// One that was not used for so long is closed. The other end waits longer, so that it is this one who closes.
+/// Idle timeout. The accepting side waits longer, so that this side closes first.
 const IDLE: Duration = Duration::from_secs(60);
 /// None lives longer: in a cluster of more than [`POOL_SIZE`] nodes the partners change by that.
 const LIFE: Duration = Duration::from_secs(300);
@@ -19,20 +19,19 @@ const LIFE: Duration = Duration::from_secs(300);
 pub(super) struct Conn<S> {
     pub(super) stream: S,
     pub(super) peer: PeerId,
-    /// Where it leads.
     pub(super) addr: SocketAddr,
     /// When it was made.
     pub(super) made: Duration,
-    /// Which of this node's certificates it was made with ([`Tls::replaced`](crate::identity::Tls::replaced)).
+    /// The generation of this node's certificate at the handshake (`Tls::replaced`).
     pub(super) with: u64,
 }
 
-/// What a kept connection is held against.
+/// The current state against which pooled connections are validated.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PoolContext<'a> {
     pub(super) time: Duration,
     pub(super) intent: &'a Intent,
-    /// Number of this node's certificate.
+    /// The generation of this node's certificate.
     pub(super) with: u64,
 }
 
@@ -42,7 +41,7 @@ impl PoolContext<'_> {
     }
 }
 
-/// Connections that nobody uses at the moment, one a node at most.
+/// Idle connections, at most one per node.
 #[derive(Debug)]
 pub(super) struct ConnPool<S>(BTreeMap<NodeId, (Duration, Conn<S>)>);
 
@@ -53,14 +52,14 @@ impl<S> Default for ConnPool<S> {
 }
 
 impl<S> ConnPool<S> {
-    /// The connection to a node at an address, if there is one that counts.
+    /// Takes the connection to `node` at `addr`, if it is still valid.
     pub(super) fn take(&mut self, now: PoolContext<'_>, node: NodeId, addr: SocketAddr) -> Option<Conn<S>> {
         self.sweep(now);
         let (_, c) = self.0.remove(&node)?;
         (c.addr == addr).then_some(c)
     }
 
-    /// Keeps a connection for the next time, if it counts and there is room for it.
+    /// Pools a connection if it is valid and there is room.
     pub(super) fn put(&mut self, now: PoolContext<'_>, c: Conn<S>) {
         self.sweep(now);
         let room = self.0.len() < POOL_SIZE || self.0.contains_key(&c.peer.node);
@@ -69,18 +68,17 @@ impl<S> ConnPool<S> {
         }
     }
 
-    /// Closes those that do not count any more.
+    /// Closes invalid connections.
     pub(super) fn sweep(&mut self, now: PoolContext<'_>) {
         self.0
             .retain(|_, (used, c)| now.time.saturating_sub(*used) < IDLE && now.fits(c));
     }
 
-    /// Whom they lead to.
+    /// The nodes with a pooled connection.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         self.0.keys().copied().collect()
     }
 
-    /// Closes all.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -128,7 +126,7 @@ mod tests {
         format!("198.18.0.{i}:7946").parse().unwrap()
     }
 
-    /// A connection that is seen to be open by a count of its stream.
+    /// A fake connection. The stream's reference count shows whether it is open.
     fn conn(i: u64, made: Duration, stream: &Rc<()>) -> Conn<Rc<()>> {
         Conn {
             stream: stream.clone(),
@@ -169,7 +167,7 @@ mod tests {
         assert!(kept.take(at(S * 2, &all), NodeId(1), addr(1)).is_none(), "it is in use");
         kept.put(at(S * 2, &all), c);
         assert_eq!((kept.nodes(), open()), (vec![NodeId(1), NodeId(2)], 2));
-        // The node has moved: what leads to its old address is closed.
+        // The node has moved, so the connection to its old address is closed.
         assert!(kept.take(at(S * 2, &all), NodeId(1), addr(9)).is_none());
         assert_eq!(open(), 1);
     }
@@ -204,7 +202,7 @@ mod tests {
         let c = kept.take(at(S * 2, &intent(1..=2)), NodeId(2), addr(2)).unwrap();
         kept.put(at(S * 2, &intent(1..=1)), c);
         assert_eq!((kept.nodes(), open()), (vec![NodeId(1)], 1));
-        // And not given out when nobody has swept before.
+        // `take` checks too, even without a sweep.
         let (mut kept, open) = two();
         assert!(kept.take(at(S * 2, &intent(1..=1)), NodeId(2), addr(2)).is_none());
         assert_eq!(open(), 1);
@@ -218,7 +216,7 @@ mod tests {
 
     #[test]
     fn certificates_close_them() {
-        // This node has a new one.
+        // This node has a new certificate.
         let (mut kept, open) = two();
         let all = intent(1..=2);
         kept.sweep(PoolContext {
@@ -226,7 +224,7 @@ mod tests {
             ..at(S * 2, &all)
         });
         assert_eq!(open(), 0);
-        // The peer's has ended.
+        // The peer's certificate has expired.
         let mut old = conn(1, S, &Rc::new(()));
         old.peer.until = UNIX_EPOCH;
         kept.put(at(S * 2, &all), old);
@@ -238,7 +236,7 @@ mod tests {
         let (mut kept, open) = two();
         let all = intent(1..=2);
         let mut now = S;
-        // Used all the time, but not for ever.
+        // Even a connection in constant use expires.
         while now + IDLE / 2 < S + LIFE {
             now += IDLE / 2;
             let c = kept.take(at(now, &all), NodeId(1), addr(1)).unwrap();

@@ -1,4 +1,4 @@
-//! What gossip keeps on disk, in `<state_dir>/gossip`: the last view, and counters that must never go back.
+//! Gossip's files in `<state_dir>/gossip`: the last view, and counters that must never decrease.
 
 use std::{
     fs,
@@ -36,7 +36,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
 }
 
 impl GossipDisk {
-    /// Opens the folder, takes a new generation, and reads the last view; one that does not read counts as none.
+    /// Opens the directory, starts a new generation and reads the last view. An unreadable view counts as empty.
     pub(super) fn open(state_dir: &Path) -> Result<(GossipDisk, Reservation, SavedView), GossipError> {
         let dir = state_dir.join(FOLDER);
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -82,7 +82,7 @@ impl GossipDisk {
         async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(failed) }
     }
 
-    /// Forgets the view: this node will be another one.
+    /// Deletes the view, because this node is giving up its identity.
     pub(super) fn delete_view(&self) {
         let _ = fs::remove_file(self.dir.join(VIEW));
     }

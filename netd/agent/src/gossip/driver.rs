@@ -20,14 +20,14 @@ use tokio::{
 
 use super::{GossipShared, tcp};
 
-/// Datagrams read in one go before anything else is looked at.
+/// Maximum datagrams read before other events get a turn.
 const READ_BURST: usize = 256;
 
 /// Runs until it is aborted.
 pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
     let mut intent = shared.intent.clone();
     let mut certified = shared.tls.replaced();
-    // One octet more than may be, so that longer datagrams are seen as such.
+    // One extra byte, to detect oversized datagrams.
     let mut buf = vec![0; MAX_PACKET + 1];
     let mut driver = Driver {
         shared: shared.clone(),
@@ -182,7 +182,7 @@ fn receive(shared: &GossipShared, packet: &[u8]) {
     });
 }
 
-/// A socket of both families speaks to IPv4 addresses in their mapped form (RFC 4291 2.5.5.2).
+/// A dual-stack socket needs IPv4 addresses in mapped form (RFC 4291 2.5.5.2).
 fn reach(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (listen, to.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(a)) => SocketAddr::new(a.to_ipv6_mapped().into(), to.port()),
@@ -197,7 +197,7 @@ async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<(SocketAddr, Vec<
             .map(|nonce| shared.keys.load().seal(nonce, &plain));
         match sealed {
             Some(Ok(packet)) => {
-                // A datagram may be lost anyway: an unreachable peer is seen by its silence.
+                // Treat this as packet loss. Probes detect an unreachable peer.
                 if let Err(e) = udp.send_to(&packet, reach(shared.listen, addr)).await {
                     tracing::trace!(%addr, error = %e, "a datagram was not sent");
                 }

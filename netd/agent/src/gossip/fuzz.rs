@@ -1,4 +1,4 @@
-//! Packets, streams and the last view of gossip.
+//! Fuzz targets for gossip's packets, streams and saved view.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -64,7 +64,7 @@ fn core(n: u8, last: SavedView) -> Option<GossipNode> {
     Some(core)
 }
 
-/// Goes on for a while: timers, packets, facts.
+/// Runs timers, packets and publishing for a while.
 fn live(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
     *now += Duration::from_millis(150);
     let sent = |action| match action {
@@ -77,7 +77,7 @@ fn live(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Contents of packets, each behind its length in two octets.
+/// The input is packet plaintexts, each with a two-byte length prefix.
 pub fn packets(mut octets: &[u8]) {
     let Some(mut core) = core(1, SavedView::default()) else {
         return;
@@ -91,7 +91,7 @@ pub fn packets(mut octets: &[u8]) {
     }
 }
 
-/// What node 2 says of itself.
+/// The packets in which node 2 announces itself.
 fn said() -> Vec<Vec<u8>> {
     let Some(mut other) = core(2, SavedView::default()) else {
         return Vec::new();
@@ -105,7 +105,6 @@ fn said() -> Vec<Vec<u8>> {
     out
 }
 
-/// The key of a row.
 fn key() -> RowKey {
     "web.1".parse().map_or(RowKey::Node, RowKey::Endpoint)
 }
@@ -118,7 +117,7 @@ pub fn packet_seeds() -> Vec<Vec<u8>> {
     out
 }
 
-/// A message over TCP, in whatever turn.
+/// Handles a TCP message at any step of the conversation.
 pub fn stream(octets: &[u8]) {
     let (Ok(m), Some(mut core)) = (
         postcard::from_bytes::<TcpMessage>(octets),

@@ -45,57 +45,38 @@ use tokio_rustls::client::TlsStream;
 /// How long leaving may take.
 const LEAVE: Duration = Duration::from_secs(1);
 
-/// Settings.
 #[derive(Debug)]
 pub struct GossipConfig {
-    /// This node.
     pub me: NodeId,
-    /// Id of the cluster.
     pub cluster: String,
     /// Address to listen on, UDP and TCP. Port 0: any free one.
     pub listen: SocketAddr,
     /// Address that others reach this node at; port 0: the one listened on.
     pub advertise: SocketAddr,
-    /// Gossip keys, the one to seal with first.
+    /// The first key encrypts.
     pub keys: Vec<GossipKey>,
-    /// Signs this node's rows ([`NodeKey::signer`](crate::identity::NodeKey::signer)).
+    /// Signs this node's rows.
     pub signer: RowSigner,
-    /// This node's TLS settings.
     pub tls: Arc<Tls>,
-    /// The last view is kept in `gossip` below it.
+    /// The last view is saved in its `gossip` subdirectory.
     pub state_dir: PathBuf,
 }
 
-/// What goes wrong.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    /// The port cannot be had.
     #[error("gossip cannot listen on {addr}: {source}; hint: set another cluster.gossip_port in netd's configuration")]
-    Listen {
-        /// Where.
-        addr: SocketAddr,
-        /// Cause.
-        source: std::io::Error,
-    },
+    Listen { addr: SocketAddr, source: std::io::Error },
     /// The state directory cannot be used.
     #[error("cannot use gossip's state {path}: {source}; hint: check node.state_dir in netd's configuration")]
-    Disk {
-        /// File.
-        path: PathBuf,
-        /// Cause.
-        source: std::io::Error,
-    },
-    /// The keys cannot be used.
+    Disk { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Keys(#[from] SealError),
-    /// No random octets.
     #[error(transparent)]
     Random(#[from] IdentityError),
 }
 
 type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 
-/// What the tasks share.
 struct GossipShared {
     core: Mutex<GossipNode>,
     disk: GossipDisk,
@@ -113,7 +94,7 @@ struct GossipShared {
 
 impl GossipShared {
     fn lock(&self) -> MutexGuard<'_, GossipNode> {
-        // No code panics while it holds the lock; if one did, the tables would still be whole.
+        // A panic under the lock would leave the tables consistent.
         self.core.lock().unwrap_or_else(|e| e.into_inner())
     }
 
@@ -140,7 +121,7 @@ impl Drop for Tasks {
     }
 }
 
-/// What was known last, from the disk alone: for a node that may not gossip now.
+/// Reads the last facts from disk, for a node that cannot gossip now.
 pub fn last_facts(
     state_dir: &std::path::Path,
     about: &LockedNode,
@@ -160,7 +141,7 @@ pub fn last_facts(
     Ok(core.facts().clone())
 }
 
-/// Handle; clones are the same gossip, which ends with the last one.
+/// A cloneable handle. Gossip stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Gossip {
     shared: Arc<GossipShared>,
@@ -225,8 +206,8 @@ impl Gossip {
         self.shared.listen
     }
 
-    /// Sets one of this node's rows and gives its version; an unchanged one keeps its version. Errors: it is malformed
-    /// or too long.
+    /// Sets one of this node's rows and returns its version, which stays the same if the row does. Fails if the row is
+    /// malformed or too long.
     pub fn put(&self, key: RowKey, body: RowBody) -> Result<u64, RowError> {
         let mut core = self.shared.lock();
         let (version, actions) = core.put(self.shared.now(), key, body)?;
@@ -242,12 +223,11 @@ impl Gossip {
         self.put(key, RowBody::Tombstone).unwrap_or(0)
     }
 
-    /// Keys of this node's rows, also of those kept from before a restart: what no longer exists is to be removed.
+    /// Keys of this node's rows, including those from before a restart. The caller removes stale ones.
     pub fn own(&self) -> Vec<RowKey> {
         self.shared.lock().own_keys()
     }
 
-    /// What is known, newest.
     pub fn facts(&self) -> watch::Receiver<Arc<Facts>> {
         self.shared.facts.subscribe()
     }
@@ -259,8 +239,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Meets other nodes by their gossip addresses; these stay known and are tried again while nobody is met. `true`:
-    /// one of them answered now.
+    /// Contacts the seeds, and keeps retrying them while no peer is known. Returns whether one answered now.
     pub async fn join(&self, seeds: &[SocketAddr]) -> bool {
         self.shared.handle(GossipEvent::Seeds(seeds));
         let mut met = false;
@@ -268,7 +247,7 @@ impl Gossip {
             match tcp::sync(&self.shared, *seed, None).await {
                 Ok(()) => {
                     met = true;
-                    // Whoever waited for this reads the facts next.
+                    // The caller reads the facts next.
                     self.shared.handle(GossipEvent::PublishNow);
                 }
                 Err(e) => tracing::debug!(%seed, error = %e, "cannot reach a gossip seed"),
@@ -277,22 +256,22 @@ impl Gossip {
         met
     }
 
-    /// This node is reached at another address from now on.
+    /// Changes this node's advertised address.
     pub fn moved(&self, addr: SocketAddr) {
         self.shared.handle(GossipEvent::Moved(addr));
         self.shared.wake.notify_one();
     }
 
-    /// Tells others that this node goes for good, and forgets the view on disk.
+    /// Announces that this node is leaving permanently, and deletes the saved view.
     pub async fn leave(&self) {
         self.shared.handle(GossipEvent::Leave);
         self.shared.wake.notify_one();
-        // Whether it was heard does not matter much: the log says who is a node.
+        // Best effort: the log decides membership.
         let mut left = self.shared.left.subscribe();
         let _ = tokio::time::timeout(LEAVE, left.wait_for(|l| *l)).await;
     }
 
-    /// Keeps the view on disk now; it is kept each second anyway.
+    /// Saves the view now, without waiting for the periodic save.
     pub async fn flush(&self) -> Result<(), GossipError> {
         for action in self.shared.handle(GossipEvent::SaveNow) {
             if let GossipAction::SaveView(view) = action {
@@ -302,18 +281,17 @@ impl Gossip {
         Ok(())
     }
 
-    /// Keeps the view on disk and frees the port, for all handles. To others this looks as if the daemon had died: they
-    /// leave the data path as it is. A node that goes for good says [`Gossip::leave`] before.
+    /// Saves the view and closes the port, for all handles. Peers see a dead daemon and leave the data path unchanged.
+    /// To leave permanently, call [`Gossip::leave`] first.
     pub async fn stop(&self) -> Result<(), GossipError> {
         for t in self.tasks.end() {
-            // Aborted, which is an error too.
+            // An aborted task returns an error.
             let _ = t.await;
         }
         self.shared.with_kept(|kept, _| kept.clear());
         self.flush().await
     }
 
-    /// Counters.
     pub fn stats(&self) -> GossipStats {
         self.shared.lock().stats()
     }

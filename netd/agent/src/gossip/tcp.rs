@@ -33,18 +33,17 @@ use super::{
 
 /// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
 const MAX: usize = 4 << 20;
-/// Connections of others at once.
+/// Maximum concurrent inbound connections.
 const MAX_CONNECTIONS: usize = 256;
-/// Those of them that may wait for another comparison. The rest stays free for pings: who finds no room there is taken
-/// for a dead daemon.
+/// Maximum idle inbound connections. The rest stay free for pings, because a rejected ping makes this daemon look dead.
 const MAX_WAITING: usize = 64;
-/// Each step of a conversation.
+/// Timeout for each step of a conversation.
 const STEP: Duration = Duration::from_secs(5);
-/// How long a connection of another node may wait for its next comparison: longer than the other node lets it.
+/// Idle timeout of an inbound connection; longer than the dialling side's.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// How long a host that took the connection has to answer a ping: it lives, so only its daemon is in question.
+/// Ping timeout once connected. The host is then alive, and only its daemon is in doubt.
 const PONG: Duration = Duration::from_secs(1);
-/// When no connection can be accepted, e.g. for lack of file descriptors.
+/// Pause after a failed accept, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 fn decode(bytes: &[u8]) -> Result<TcpMessage> {
@@ -69,7 +68,7 @@ fn odd() -> Error {
     Error::new(ErrorKind::InvalidData, "the peer sent an unexpected gossip message")
 }
 
-/// Whether a peer counts now, by its certificate and the log.
+/// Checks a peer against its certificate and the current log.
 fn admit(shared: &GossipShared, peer: &PeerId) -> Result<()> {
     let intent = shared.intent.borrow().clone();
     admit_node(&intent, peer).map_err(Error::other)
@@ -125,7 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
     }
 }
 
-/// Answers others until it is aborted, which ends all their connections.
+/// Accepts connections until aborted, which closes them all.
 pub(super) async fn serve(shared: Arc<GossipShared>, tcp: TcpListener) {
     let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let waiting = Arc::new(Semaphore::new(MAX_WAITING));
@@ -159,7 +158,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
         shared.handle(GossipEvent::ConnectionRefused);
         e
     };
-    // From here on: a certificate that changes during the handshake counts too.
+    // Subscribe now, to notice a certificate change during the handshake.
     let mut replaced = shared.tls.replaced();
     let mut intent = shared.intent.clone();
     let acceptor = shared.tls.acceptor();
@@ -179,7 +178,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
                         intent.mark_unchanged();
                         admit(shared, &peer)?;
                     }
-                    // Who trusts whom may have changed: the other end comes again, and is looked at anew.
+                    // Trust may have changed. The peer reconnects and is checked again.
                     _ = replaced.changed() => break None,
                     () = &mut over => break None,
                 }
@@ -187,7 +186,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
         };
         let bytes = match next {
             Some(Ok(bytes)) => bytes,
-            // The other end needs it no more.
+            // The peer closed its idle connection.
             Some(Err(e)) if place.is_some() && e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
             Some(Err(e)) => return Err(e),
             None => return s.shutdown().await,
@@ -217,7 +216,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
     }
 }
 
-/// Compares members and rows with another node; `node`: who must answer, if that is known.
+/// Compares members and rows with a peer. `node` is the expected identity, if known.
 pub(super) async fn sync(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<()> {
     let done = compare(shared, addr, node).await;
     if let Err(e) = &done {
@@ -231,7 +230,7 @@ async fn compare(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) 
     let before = node.and_then(|node| shared.with_kept(|kept, now| kept.take(now, node, addr)));
     if let Some(conn) = before {
         match compare_on(shared, conn).await {
-            // A host that has fallen silent is not asked twice.
+            // Do not retry after a timeout.
             Err(e) if e.kind() != ErrorKind::TimedOut => {
                 tracing::trace!(%addr, error = %e, "a pooled connection failed; reconnecting");
             }
@@ -279,7 +278,7 @@ async fn open(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> 
 }
 
 impl GossipShared {
-    /// Looks at the kept connections as of now.
+    /// Runs `f` on the pool, with the current validation context.
     pub(super) fn with_kept<T>(&self, f: impl FnOnce(&mut Connections, PoolContext<'_>) -> T) -> T {
         let intent = self.intent.borrow().clone();
         let now = PoolContext {
@@ -287,7 +286,7 @@ impl GossipShared {
             intent: &intent,
             with: *self.tls.replaced().borrow(),
         };
-        // No code panics while it holds the lock; if one did, the map would still be whole.
+        // A panic under the lock would leave the map consistent.
         f(&mut self.kept.lock().unwrap_or_else(|e| e.into_inner()), now)
     }
 }
@@ -296,7 +295,7 @@ impl GossipShared {
 pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutcome {
     for _ in 0..PROBE_TRIES {
         match timeout(PROBE_TIMEOUT, TcpStream::connect(addr)).await {
-            // The host took the connection: whatever comes now, it lives.
+            // The host accepted the connection, so it is alive.
             Ok(Ok(tcp)) => {
                 return match timeout(PONG, pong(tls, tcp)).await {
                     Ok(Ok(who)) if who == node => PingOutcome::Pong,
@@ -308,7 +307,7 @@ pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutco
             Ok(Err(e)) if matches!(e.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => {
                 return PingOutcome::Refused;
             }
-            // No route: it may come back within the time of the try.
+            // No route. It may return within the probe timeout.
             Ok(Err(_)) => sleep(PROBE_TIMEOUT).await,
             Err(_) => {}
         }

@@ -1,20 +1,20 @@
-//! When the lines of a file were written.
+//! Looks up the timestamps of log lines.
 
 use std::{fs, path::Path};
 
 use model::stamps::{self, Times};
 use netd_rpc::task_reports::ReadLine;
 
-/// What tells the times of a log, or of what was cut off it.
+/// The timestamps of a log file, current or rotated.
 pub(super) struct LineClock {
     times: Option<Times>,
     length: u64,
-    /// The last write.
+    /// Time of the last write.
     written_ms: u64,
 }
 
 impl LineClock {
-    /// Of a file as it is now: to be asked for after what was read of it. What cannot be read tells nothing.
+    /// Reads a file's timestamps. Call this after reading its content. An unreadable file yields no times.
     pub(super) fn of(file: &Path, cut: u64) -> LineClock {
         let times = stamps::path(file).and_then(|path| Times::open(&path, cut).ok().flatten());
         let now = fs::metadata(file).ok();
@@ -25,12 +25,12 @@ impl LineClock {
         }
     }
 
-    /// Octets of the file.
+    /// File size in bytes.
     pub(super) fn length(&self) -> u64 {
         self.length
     }
 
-    /// How much of the file is older than a time.
+    /// The number of bytes written before `since_ms`.
     pub(super) fn older(&self, since_ms: u64) -> u64 {
         match &self.times {
             Some(times) => times.before(since_ms).unwrap_or(0).min(self.length),
@@ -39,7 +39,7 @@ impl LineClock {
         }
     }
 
-    /// Lines with their times, by where they end; the first one begins at `from`.
+    /// Timestamps each line by its end offset. The first line starts at `from`.
     pub(super) fn tell(&self, from: u64, lines: Vec<(u64, String)>) -> Vec<ReadLine> {
         let to = lines.last().map_or(from, |l| l.0);
         let stamps = self.times.as_ref().and_then(|t| t.between(from, to).ok());
@@ -47,7 +47,7 @@ impl LineClock {
         let told = lines.into_iter().map(|(end, text)| {
             let at_ms = stamps.as_mut().and_then(|stamps| {
                 while stamps.next_if(|s| s.length < end).is_some() {}
-                // What nobody has written down yet was written by the last write.
+                // Lines without a stamp yet get the time of the last write.
                 let at_ms = stamps.peek().map_or(self.written_ms, |s| s.at_ms);
                 Some(at_ms).filter(|at| *at > 0)
             });

@@ -1,8 +1,7 @@
-//! Reading a task's output, a piece at a time, over cuts of its file.
+//! Reads a task's log in chunks, across rotations.
 //!
-//! netd-run appends to `FILE` and, when it is too long, moves what it holds to `FILE.1` and begins anew. A place is told by
-//! which `FILE.1` there was and the octets behind it. When lines were written is told by what netd-run keeps beside them
-//! ([`model::stamps`]).
+//! netd-run moves the content of `FILE` to `FILE.1` when it grows too large. A position consists of the identity of
+//! `FILE.1` and an offset in `FILE`. Timestamps come from a separate file that netd-run keeps.
 
 mod clock;
 #[cfg(test)]
@@ -21,22 +20,21 @@ use model::{
 };
 use netd_rpc::task_reports::{LogFrom, LogPart, ReadLine};
 
-/// Longest line that is not broken up, octets.
+/// Longer lines are split. In bytes.
 const LINE: usize = 16 << 10;
 
-/// How much of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadLimits {
-    /// Only what was written at this time or later, ms since 1970; none: all. Lines of which no time is known are older,
-    /// unless none of their file's is: then the last write to it decides.
+    /// The earliest time to include, in ms since 1970. Lines without a timestamp count as older. If a file has no
+    /// timestamps at all, its last write decides.
     pub since_ms: Option<u64>,
-    /// Octets in all, about.
+    /// Approximate limit of the total size, in bytes.
     pub max: usize,
-    /// A last line that has no end yet is left for later.
+    /// Holds back an unterminated last line.
     pub follow: bool,
 }
 
-/// Octets of a file from `at`, at most `max`, and whether that was all. A missing file is empty.
+/// Reads up to `max` bytes at `at`, and returns whether that reached the end. A missing file is empty.
 fn piece(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
     let mut file = match File::open(path) {
         Ok(f) => f,
@@ -50,16 +48,16 @@ fn piece(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
     Ok((out, u64::try_from(got).unwrap_or(u64::MAX) < max))
 }
 
-/// Whole lines of a file, each with the place behind it.
+/// Complete lines, each with its end offset.
 #[derive(Default)]
 struct Lines {
     all: Vec<(u64, String)>,
-    /// Where the next one begins.
+    /// Offset of the next line.
     at: u64,
 }
 
 impl Lines {
-    /// Takes whole lines off the front of `bytes`, which lie at `at`. `all`: what has no end yet is a line too.
+    /// Splits `bytes`, read at offset `at`, into lines. `all` includes an unterminated last line.
     fn of(bytes: &[u8], at: u64, all: bool) -> Lines {
         let mut out = Lines { all: Vec::new(), at };
         let mut taken = 0;
@@ -87,7 +85,7 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     let max = limits.max.max(2 * LINE);
     let mut place = match (from, limits.since_ms) {
         (LogFrom::Tail(n), _) => return tail(path, n, ReadLimits { max, ..limits }),
-        // Of no cut: all of the former file, then this one.
+        // This matches no rotation, so reading starts with the whole rotated file.
         (LogFrom::Start, None) => LogPosition { cut: u64::MAX, at: 0 },
         (LogFrom::Start, Some(since_ms)) => first_since(path, cut, since_ms)?,
         (LogFrom::At(place), _) => place,
@@ -122,7 +120,7 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     })
 }
 
-/// Where the first line begins that is not older.
+/// The position of the first line written at or after `since_ms`.
 fn first_since(path: &Path, cut: u64, since_ms: u64) -> io::Result<LogPosition> {
     let aside = aside(path);
     let former = LineClock::of(&aside, cut);
@@ -135,7 +133,7 @@ fn first_since(path: &Path, cut: u64, since_ms: u64) -> io::Result<LogPosition> 
     Ok(LogPosition { cut, at })
 }
 
-/// Where the line begins that the octet at `at` is in; of an endless one `at` itself.
+/// The start of the line that contains offset `at`, or `at` itself for an overlong line.
 fn line_at(path: &Path, at: u64) -> io::Result<u64> {
     let begin = at.saturating_sub(u64::try_from(LINE).unwrap_or(0));
     let (bytes, _) = piece(path, begin, usize::try_from(at - begin).unwrap_or(0))?;
@@ -151,7 +149,7 @@ fn tail(path: &Path, n: u64, limits: ReadLimits) -> io::Result<LogPart> {
     let aside = aside(path);
     let cut = cut_of(path)?;
     let wanted = usize::try_from(n).unwrap_or(usize::MAX);
-    // Lines of the last octets of a file, where the next one begins, and whether there can be more before them.
+    // Returns a file's last lines, the offset after them, and whether earlier lines may exist.
     let last = |path: &Path, all: bool| -> io::Result<(Vec<ReadLine>, u64, bool)> {
         let length = LineClock::of(path, cut).length();
         let begin = length.saturating_sub(u64::try_from(limits.max).unwrap_or(u64::MAX));

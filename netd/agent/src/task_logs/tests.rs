@@ -28,11 +28,11 @@ impl Folder {
             .unwrap();
         file.write_all(text.as_bytes()).unwrap();
     }
-    /// As netd-run does it.
+    /// Rotates the log as netd-run does.
     fn cut(&self) {
         let fresh = self.0.join("fresh");
         fs::copy(self.log(), &fresh).unwrap();
-        // Another time than the last cut's, whatever the file system's clock.
+        // Force a distinct time for each rotation, whatever the file system's resolution.
         let at = SystemTime::now() + Duration::from_nanos(self.marks());
         File::options()
             .write(true)
@@ -57,7 +57,7 @@ impl Folder {
         };
         read(&self.log(), from, limits).unwrap()
     }
-    /// As netd-run writes it down: the log was so long at a time, each.
+    /// Writes (length, time) stamps as netd-run does.
     fn times(&self, log: &Path, stamps: &[(u64, u64)]) {
         let mut bytes = stamps::header(cut_of(&self.log()).unwrap()).to_vec();
         for (length, at_ms) in stamps.iter().copied() {
@@ -109,7 +109,7 @@ fn a_log_is_followed_over_its_cuts() {
     let part = f.read(LogFrom::At(part.place));
     assert_eq!(texts(&part), ["five", "six"]);
     assert_eq!(texts(&f.read(LogFrom::At(part.place))), [""; 0]);
-    // Cut and grown beyond the place meanwhile: nothing is read twice, nothing is passed over.
+    // The log is rotated and grows past the position: no line is repeated or skipped.
     f.add("seven\n");
     f.cut();
     f.add("a rather long line, longer than all that was there\n");
@@ -205,7 +205,7 @@ fn lines_have_the_times_at_which_they_were_ended() {
     f.times(&f.log(), &[(4, 0), (14, 2000), (18, 3500), (24, 4000)]);
     assert_eq!(timed(&f.read(LogFrom::At(part.place))), "four@4000 five@4000");
     assert_eq!(timed(&f.read(LogFrom::Tail(2))), "four@4000 five@4000");
-    // Cut: its times go with it; between the two nothing is told, and nothing wrong.
+    // The timestamps rotate too. In between, lines have no time rather than a wrong one.
     f.cut();
     f.add("six\n");
     f.written(5000);
@@ -228,7 +228,7 @@ fn what_was_written_since_a_time() {
         assert_eq!(asked(from, 2000), "one@? two@? three@?");
         assert_eq!(asked(from, 2001), "");
     }
-    // The second line was begun before the first was told.
+    // The second line had begun before the first stamp.
     f.times(&f.log(), &[(6, 1000), (8, 2000), (14, 3000)]);
     let all_of_it = "one@1000 two@2000 three@3000";
     for (since, want) in [
@@ -242,7 +242,7 @@ fn what_was_written_since_a_time() {
         assert_eq!(asked(all, since), want, "the last ones since {since}");
     }
     assert_eq!(asked(LogFrom::Tail(1), 0), "three@3000");
-    // Over a cut.
+    // Across a rotation.
     f.cut();
     f.add("four\n");
     f.times(&aside(&f.log()), &[(6, 1000), (8, 2000), (14, 3000)]);
@@ -251,7 +251,7 @@ fn what_was_written_since_a_time() {
         assert_eq!(asked(LogFrom::Start, since), want, "since {since}");
         assert_eq!(asked(all, since), want, "the last ones since {since}");
     }
-    // It is read on from there, whatever comes.
+    // Reading continues from that position, regardless of time.
     let part = f.since(LogFrom::Start, Some(4001));
     f.add("five\n");
     f.written(1);

@@ -1,4 +1,4 @@
-//! What comes from outside: any octets may, and nothing panics.
+//! Tests that no untrusted input makes the identity parsers panic.
 
 use proptest::prelude::*;
 use rustls::pki_types::CertificateDer;
@@ -9,7 +9,7 @@ use crate::{
     tls::former,
 };
 
-/// Octets of a real thing with some of them changed, cut or doubled.
+/// Mutates valid input by changing, cutting or duplicating bytes.
 fn spoil(good: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let len = good.len();
     let changes = prop::collection::vec((0..len, any::<u8>()), 0..8);
@@ -70,7 +70,7 @@ proptest! {
 
     #[test]
     fn unlock_keys(text in "(NETDKEY-1-)?.{0,140}") {
-        // One in 2^32 has the right check.
+        // One in 2^32 has a valid checksum.
         prop_assert!(text.parse::<UnlockKey>().is_err());
     }
 

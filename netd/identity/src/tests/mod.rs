@@ -143,7 +143,7 @@ fn guesses_are_bounded() {
     assert!(!g.open(t0, a));
     assert!(g.open(t0, b));
     assert!(g.open(t0 + TokenLimiter::WINDOW, a));
-    // A host has a whole /64; its neighbours have others.
+    // One host may own a whole /64, so the limit applies per /64.
     for i in 0..TokenLimiter::PER_ADDRESS {
         g.failed(t0, format!("fd00:1::{i}").parse().unwrap());
     }
@@ -229,7 +229,7 @@ fn the_intent_decides_who_is_a_member() {
         until: SystemTime::now() + Duration::from_secs(60),
     };
     assert!(admit_node(&i, &peer).is_ok());
-    // Neither the log nor its certificate says so, ...
+    // Neither the log nor the certificate says "manager".
     assert!(admit_manager(&i, &peer).is_err());
     for bad in [
         PeerId {
@@ -252,7 +252,7 @@ fn the_intent_decides_who_is_a_member() {
         assert!(admit_node(&i, &bad).is_err(), "{bad:?}");
         assert!(admit_manager(&i, &bad).is_err(), "{bad:?}");
     }
-    // ... or one of the two alone does.
+    // Only one of the two does.
     let shown = PeerId {
         role: Role::Manager,
         ..peer.clone()
@@ -290,7 +290,7 @@ async fn strangers_are_refused() {
     let addr = listen(Tls::new(&c, &key).unwrap(), false).await;
     let pin = s.token(Role::Worker).unwrap().pin;
 
-    // Without a certificate: only the open door, for joining, lets in.
+    // Only the acceptor for joins admits a client without a certificate.
     let (stream, _) = connect_pinned(addr, pin).await.unwrap();
     assert!(!reads(stream).await);
 

@@ -1,4 +1,4 @@
-//! The CA changes: real certificates, real handshakes.
+//! Tests of CA rotation with real certificates and handshakes.
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::net::TcpStream;
@@ -55,7 +55,7 @@ async fn nodes_of_two_roots_understand_each_other_while_the_ca_changes() {
     assert!(new.pin != old.pin && new.secret == old.secret);
     let m3 = certify(&s, &mk, &m2);
     let server = listen(Tls::new(&m3, &mk).unwrap(), true).await;
-    // The worker has not renewed yet: its certificate is of the old root, which still counts.
+    // The worker has not renewed yet, but its root is still trusted.
     assert!(talk(&Tls::new(&w2, &wk).unwrap(), server).await);
     for pin in [old.pin, new.pin] {
         assert!(connect_pinned(server, pin).await.is_ok(), "either token leads in");
@@ -75,15 +75,15 @@ async fn nodes_of_two_roots_understand_each_other_while_the_ca_changes() {
     assert!(e.to_string().contains("does not match the token"), "{e}");
     assert!(connect_pinned(server, new.pin).await.is_ok());
 
-    // A node that was away all the time knows the old root alone. It is not let in, but it can tell a manager: the old
-    // root vouches for the new one. So it can trade in its certificate.
+    // A node that missed the rotation knows only the old root and is refused. The cross-certificate still lets it
+    // verify a manager, and so renew.
     let away = Tls::new(&w1, &wk).unwrap();
     assert!(!talk(&away, server).await);
     let tcp = TcpStream::connect(server).await.unwrap();
     let (_, manager) = away.connect_bare(tcp).await.unwrap();
     assert_eq!((manager.node, manager.role), (NodeId(1), Role::Manager));
     assert_eq!(former(&w1.certificate, s.ca.known()).unwrap().node, NodeId(2));
-    // Of another change it hears too.
+    // This still works after a second rotation.
     s.ca.begin("c1", None, 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();
     s.step(RotationStep::CaFinish, 0, 0).unwrap();
@@ -116,7 +116,7 @@ async fn an_impostor_with_the_old_roots_certificate_is_nobody() {
     assert!(former(&oc.certificate, s.ca.known()).is_err());
 }
 
-/// A CA of somebody's own making: other algorithm, other names.
+/// A third-party CA with a different algorithm and names.
 fn foreign() -> (String, KeyPair) {
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
@@ -139,7 +139,7 @@ fn a_given_root_is_vouched_for() {
     let csr = Csr::parse(&NodeKey::generate().unwrap().csr("h").unwrap()).unwrap();
     assert!(s.ca.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFE).is_err());
     assert!(!serde_json::to_string(&s.ca).unwrap().contains("PRIVATE KEY"));
-    // And away from it again: nobody has the key to vouch with.
+    // Rotate away from it. Its key is not available for cross-signing.
     s.step(RotationStep::CaFinish, 0, 0).unwrap();
     s.ca.begin("c1", None, 0).unwrap();
     s.step(RotationStep::CaRenew, 0, 0).unwrap();

@@ -1,5 +1,5 @@
-//! Changes of the CA and of gossip keys over a cluster whose nodes hear late, die, come back and are removed, and whose
-//! leader changes at any moment.
+//! Model tests of CA and gossip key rotation. Nodes lag, die, return and are removed, and the leader changes at any
+//! time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +18,9 @@ const HOUR: u64 = 3_600_000;
 #[derive(Debug, Clone)]
 struct Node {
     health: NodeHealth,
-    /// What it really holds.
+    /// Its actual keys.
     holds: Holding,
-    /// What it has said.
+    /// Its last report.
     said: Option<Holding>,
     /// It has heard from a manager since it came back.
     current: bool,
@@ -93,14 +93,14 @@ impl World {
         rotation.next_step(self.now_ms, &intent, self.removed_at, &self.seen())
     }
 
-    /// The leader looks.
+    /// Lets the leader take the step that is due.
     fn lead(&mut self) -> Option<RotationStep> {
         let step = self.due()?;
         self.secrets.step(step, self.removed_at, self.now_ms).unwrap();
         Some(step)
     }
 
-    /// Another leader: what it knows is what the log holds.
+    /// Elects a new leader, which knows only the log.
     fn elect(&mut self) {
         let map = self.secrets.to_map().unwrap();
         self.secrets = ClusterSecrets::from_map(|n| map.get(n)?.as_deref()).unwrap();
@@ -176,7 +176,7 @@ impl World {
         }
         if let Some((id, n)) = self.node(i) {
             let knew = n.holds.gossip.clone();
-            // It may have heard of all that was told until now.
+            // Assume that it knows every key distributed so far.
             self.leaked.extend(knew);
             self.leaked.extend(self.secrets.gossip.keys().iter().map(|k| k.id));
             self.nodes.remove(&id);
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// Any two living nodes understand each other.
+    /// Checks that any two live nodes can communicate.
     fn check(&self) -> Result<(), TestCaseError> {
         let living: Vec<_> = self.nodes.iter().filter(|(_, n)| World::up(n) && n.current).collect();
         for (a, x) in &living {
@@ -204,7 +204,7 @@ impl World {
         Ok(())
     }
 
-    /// Everybody hears and says everything, until nothing is due any more.
+    /// Delivers all updates and reports until no step is due.
     fn settle(&mut self) -> Result<(), TestCaseError> {
         for _ in 0..100 {
             for i in 0..self.nodes.len() {
@@ -259,8 +259,8 @@ fn op() -> impl Strategy<Value = Op> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
-    /// Whatever happens in whatever order (but for deadlines, which are for nodes that do not answer), living nodes
-    /// understand each other, every change comes to an end, and who was removed knows no key in use.
+    /// In any order of events, live nodes can communicate, rotations finish, and removed nodes know no key in use.
+    /// Deadlines for unresponsive nodes are excluded.
     #[test]
     fn living_nodes_always_understand_each_other(ops in prop::collection::vec(op(), 1..120)) {
         let mut w = World::new(4);
@@ -282,7 +282,7 @@ proptest! {
                 Op::NewCa => {
                     let _ = w.secrets.ca.begin("c1", None, w.now_ms);
                 }
-                // Hours pass only when nothing is under way: a deadline is another story.
+                // Time jumps only between rotations, so that no deadline expires.
                 Op::Hour => {
                     if w.secrets.ca.change.is_none() && w.secrets.gossip.phase.is_none() {
                         w.now_ms += HOUR;
@@ -306,7 +306,7 @@ fn a_change_waits_for_the_living_and_not_for_the_dead() {
     let old = w.secrets.ca.root().fingerprint();
     w.secrets.ca.begin("c1", None, 0).unwrap();
     assert!(w.secrets.ca.begin("c1", None, 0).is_err(), "one at a time");
-    // All know, none has said so.
+    // All nodes have it, but none has reported to the new leader.
     w.elect();
     for i in 0..3 {
         w.hear(i);
@@ -370,7 +370,7 @@ fn gossip_keys_change_by_time_and_by_removal() {
     w.settle().unwrap();
     assert_eq!(w.secrets.gossip.keys().len(), 1);
 
-    // Removed while a change was under way, when it may have heard of the new key already: one more change.
+    // A node removed during a rotation may know the new key, so another rotation follows.
     w.now_ms += every;
     assert_eq!(w.lead(), Some(RotationStep::GossipReceive));
     let heard = w.secrets.gossip.newest();
@@ -392,7 +392,7 @@ fn a_node_that_does_not_answer_holds_gossip_keys_up_for_a_moment_only() {
     assert_eq!(w.lead(), Some(RotationStep::GossipSend));
 }
 
-/// Gossip keys are changed this often when nothing else is set (Swarm's figure).
+/// Default rotation interval of gossip keys, as in Swarm.
 const GOSSIP_EVERY: Duration = Duration::from_secs(12 * 3600);
 
 #[test]

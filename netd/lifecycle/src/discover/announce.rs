@@ -9,11 +9,11 @@ use super::{DiscoverContext, DiscoverError, PATIENCE, Registry, open};
 
 /// First and longest pause after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Longest time between two looks at an announcement: somebody may have deleted it.
+/// Longest interval between renewals, in case someone deleted the entry.
 const RENEW: Duration = Duration::from_secs(60);
 
-/// Announces an address again and again. Ends with [`Announcer::end`]; when it is only dropped, the registry forgets the
-/// address after the time to live.
+/// Keeps renewing an address in a registry. [`Announcer::end`] withdraws it; after a plain drop it expires with its
+/// TTL.
 pub(crate) struct Announcer {
     addr: watch::Sender<Option<String>>,
     pub(super) problem: watch::Receiver<Option<String>>,
@@ -21,7 +21,7 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Begins. `Err`: the URL does not read, or nothing can be announced there.
+    /// Fails if the URL is invalid or the registry is read-only.
     pub(crate) fn start(url: &str, context: &DiscoverContext) -> Result<Announcer, DiscoverError> {
         let ttl = url.parse::<Url>()?.ttl;
         let registry = open(url, context)?;
@@ -36,7 +36,7 @@ impl Announcer {
         })
     }
 
-    /// What is announced; none: nothing, e.g. while this node is a worker.
+    /// Sets the address to announce; `None` withdraws it, e.g. on a worker.
     pub(crate) fn say(&self, addr: Option<String>) {
         self.addr.send_if_modified(|old| {
             let new = *old != addr;
@@ -45,17 +45,17 @@ impl Announcer {
         });
     }
 
-    /// Why it is not announced.
+    /// Why the announcement is failing.
     pub(crate) fn problem(&self) -> Option<String> {
         self.problem.borrow().clone()
     }
 
-    /// Takes it away and ends.
+    /// Withdraws the announcement and stops.
     pub(crate) async fn end(self) {
         let Announcer { addr, task, .. } = self;
         addr.send_replace(None);
         drop(addr);
-        // A registry that does not answer forgets by itself.
+        // If the registry does not answer, the entry expires.
         let _ = timeout(PATIENCE, task).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Consul: keys that a session holds go with it.
+//! Discovery through Consul. Each key is bound to a session and expires with it.
 
 use std::time::Duration;
 
@@ -16,10 +16,9 @@ use super::{
     sound,
 };
 
-/// Consul takes no shorter time to live.
+/// Consul's minimum session TTL.
 const SHORTEST: Duration = Duration::from_secs(10);
 
-/// A registry in Consul.
 pub(super) struct Consul {
     hosts: Hosts,
     session: Option<String>,
@@ -58,7 +57,7 @@ impl Consul {
         http::ask(&self.hosts, Method::PUT, path, body).await
     }
 
-    /// A session of ours that lives: the old one renewed, or a new one.
+    /// Renews the current session, or creates a new one.
     async fn session(&mut self) -> Result<String, DiscoverError> {
         if let Some(id) = self.session.take() {
             let renewed = self.put(&format!("/v1/session/renew/{id}"), Vec::new()).await?;
@@ -67,12 +66,12 @@ impl Consul {
                     self.session = Some(id.clone());
                     return Ok(id);
                 }
-                // It has ended: the key went with it.
+                // The session expired, and its key with it.
                 404 => {}
                 _ => return Err(renewed.odd(&self.hosts.url)),
             }
         }
-        // Without checks it lives by its time alone: by default a restart of the Consul agent would end it.
+        // Without checks only the TTL ends the session. By default, restarting the Consul agent would too.
         let body = json!({
             "Name": "netd",
             "TTL": format!("{}s", self.time().as_secs()),
@@ -110,7 +109,7 @@ impl Consul {
             {
                 return Ok(self.time());
             }
-            // A session of this node's former life holds it.
+            // A session from this node's previous run holds the key.
             self.delete(&key).await?;
         }
         Err(DiscoverError::Odd {
@@ -125,8 +124,8 @@ impl Consul {
     }
 }
 
-/// An address as the last part of a key: Consul 1.21.5 takes letters, digits and `,_./-?&=` alone. What counts is the
-/// value beside it.
+/// Encodes an address for a key: Consul 1.21.5 accepts only letters, digits and `,_./-?&=`. Readers use the value, not
+/// the key.
 fn encoded(addr: &str) -> String {
     let one = |c| match c {
         ':' => ',',

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{DiscoverError, EACH, Registry, sound};
 
-/// Octets of a UDP answer that is read; more comes by TCP.
+/// UDP receive buffer, in bytes. Longer answers come over TCP.
 const MAX_UDP: usize = 4096;
 /// Record types (RFC 1035 3.2.2, RFC 3596 2.1, RFC 2782).
 const A: u16 = 1;
@@ -26,7 +26,6 @@ const SRV: u16 = 33;
 /// `NXDOMAIN` (RFC 1035 4.1.1).
 const NXDOMAIN: u8 = 3;
 
-/// Names.
 pub(super) struct Dns {
     url: Url,
     resolv_conf: PathBuf,
@@ -65,9 +64,9 @@ impl Dns {
         Ok(sound(out))
     }
 
-    /// What one name stands for: SRV records, else addresses.
+    /// Resolves one name: SRV records first, then addresses.
     async fn managers(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
-        // A port that was said belongs to addresses.
+        // An explicit port selects address records.
         let srv = match (name.starts_with('_'), self.url.port_said) {
             (true, _) => Some(name.to_owned()),
             (false, false) => Some(format!("_netd._tcp.{name}")),
@@ -77,7 +76,7 @@ impl Dns {
             Some(srv) => self.ask(conf, &srv, SRV).await,
             None => Ok(Vec::new()),
         };
-        // Some resolvers refuse SRV and know the addresses all the same.
+        // Some resolvers refuse SRV but still answer address queries.
         let refused = match found {
             Ok(found) if found.is_empty() => None,
             Ok(found) => return Ok(found),
@@ -154,7 +153,7 @@ pub(super) fn query(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     (out.len() <= 12 + 255 + 4).then_some(out)
 }
 
-/// Asks by UDP, and by TCP when the answer is cut.
+/// Queries over UDP, then over TCP if the answer is truncated.
 async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let any: SocketAddr = match server.is_ipv4() {
         true => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -167,7 +166,7 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> 
     let cut = loop {
         let n = socket.recv(&mut buf).await?;
         let answer = buf.get(..n).unwrap_or_default();
-        // Forged ones are waited past.
+        // Ignore forged answers and keep waiting.
         if answer.get(..2) == query.get(..2) && answer.get(2).is_some_and(|f| f & 0x80 != 0) {
             if answer.get(2).is_some_and(|f| f & 2 == 0) {
                 return Ok(answer.to_vec());
@@ -196,7 +195,7 @@ fn u16_at(m: &[u8], at: usize) -> Option<u16> {
 pub(super) fn records(query: &[u8], m: &[u8], kind: u16) -> Option<(u8, Vec<String>)> {
     let code = m.get(3)? & 15;
     if u16_at(m, 4)? != 1 || m.get(12..query.len())? != query.get(12..)? {
-        // Some resolvers change the case of the name; then it is compared without.
+        // Some resolvers change the case of the name.
         let same = |a: &[u8], b: &[u8]| a.eq_ignore_ascii_case(b);
         if u16_at(m, 4)? != 1 || !same(m.get(12..query.len())?, query.get(12..)?) {
             return None;
@@ -216,7 +215,7 @@ pub(super) fn records(query: &[u8], m: &[u8], kind: u16) -> Option<(u8, Vec<Stri
                 _ => {
                     let port = u16_at(data, 4)?;
                     let (target, _) = name(m, at + 6)?;
-                    // The root: decidedly not offered (RFC 2782).
+                    // A target of "." means that the service is not available (RFC 2782).
                     if !target.is_empty() {
                         out.push(format!("{target}:{port}"));
                     }
@@ -228,7 +227,7 @@ pub(super) fn records(query: &[u8], m: &[u8], kind: u16) -> Option<(u8, Vec<Stri
     Some((code, out))
 }
 
-/// A name, and where it ends. Pointers lead backwards only, so it ends.
+/// Reads a name and returns its end offset. Terminates, because pointers must point backwards.
 fn name(m: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels: Vec<String> = Vec::new();
     let mut end = None;

@@ -16,10 +16,9 @@ use super::{
     sound,
 };
 
-/// A registry in etcd.
 pub(super) struct Etcd {
     hosts: Hosts,
-    /// Key and lease of what was announced.
+    /// Key and lease of the current announcement.
     held: Option<(String, String)>,
 }
 
@@ -62,7 +61,7 @@ impl Etcd {
     async fn ask(&self, what: &str, body: Value) -> Result<HttpAnswer, DiscoverError> {
         let body = body.to_string().into_bytes();
         let answer = http::ask(&self.hosts, Method::POST, &format!("/v3/{what}"), body.clone()).await?;
-        // Of an unknown path the gateway says `Not Found`, of an unknown key or lease it says so in JSON.
+        // The gateway answers an unknown path with plain `Not Found`, and an unknown key or lease with JSON.
         let unknown =
             answer.status == 404 && serde_json::from_slice::<Value>(&answer.body).map_or(true, |v| !v.is_object());
         match unknown {
@@ -72,7 +71,7 @@ impl Etcd {
     }
 
     async fn put(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
-        // Each time a new lease: renewing is a stream in this API. The key goes over to it.
+        // Move the key to a new lease each time, because renewal is a streaming call in this API.
         let ttl = self.hosts.url.ttl.as_secs().to_string();
         let lease: Lease = self
             .ask("lease/grant", json!({ "TTL": ttl }))
@@ -86,7 +85,7 @@ impl Etcd {
             if old != key {
                 self.delete(&old).await?;
             }
-            // Nothing hangs on the old lease any more; one that has ended already is as good as revoked.
+            // The old lease is now unused. It does not matter if it has already expired.
             self.ask("lease/revoke", json!({ "ID": lease })).await?;
         }
         Ok(granted)
@@ -99,10 +98,10 @@ impl Etcd {
     }
 }
 
-/// The first key behind all that begin with `prefix` (etcd's own rule: the last octet plus one).
+/// The end of the key range for `prefix`: its last byte plus one, as etcd defines it.
 fn behind(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
-    // A folder ends with a slash, so there is something to add to.
+    // The prefix ends with a slash, so the increment cannot overflow.
     if let Some(last) = end.last_mut() {
         *last = last.saturating_add(1);
     }
@@ -139,7 +138,7 @@ impl Registry for Etcd {
                 return Ok(());
             };
             self.delete(&key).await?;
-            // One that has ended already is as good as revoked.
+            // An expired lease counts as revoked.
             self.ask("lease/revoke", json!({ "ID": lease })).await.map(|_| ())
         })
     }

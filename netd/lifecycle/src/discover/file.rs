@@ -1,4 +1,4 @@
-//! `nodes://` and `file://`: addresses that a person has written.
+//! `nodes://` and `file://`: static lists of addresses.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,10 +9,10 @@ use tokio::io::AsyncReadExt;
 
 use super::{DiscoverError, Registry, sound};
 
-/// Longest file, octets.
+/// In bytes.
 const MAX_FILE: u64 = 1 << 20;
 
-/// Addresses in the URL, or in a file that is read at each look.
+/// Addresses from the URL itself, or from a file that each lookup reads again.
 pub(super) struct FileRegistry {
     url: Url,
     file: Option<PathBuf>,
@@ -31,7 +31,7 @@ impl FileRegistry {
     }
 }
 
-/// Addresses of a file: a range a line, or several with commas; `#` begins a comment.
+/// Parses addresses and ranges, separated by newlines or commas. `#` starts a comment.
 pub(super) fn lines(text: &str) -> Result<Vec<String>, DiscoverError> {
     let mut out = Vec::new();
     for line in text.lines() {

@@ -1,4 +1,4 @@
-//! URLs that people type, and what registries answer.
+//! Fuzz targets for registry URLs and responses.
 
 use netd_config::registry_url::{Url, addresses, ranges};
 
@@ -10,7 +10,7 @@ pub fn url(octets: &[u8]) {
         resolv_conf: "/dev/null".into(),
     };
     if let Ok(url) = text.parse::<Url>() {
-        // As it is shown it means the same.
+        // Exercise `Display` too.
         let _ = url.to_string();
     }
     let _ = open(&text, &context);
@@ -36,7 +36,7 @@ pub fn url_seeds() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// The first octet says whose answer it is.
+/// The first byte selects the kind of registry.
 pub fn answer(octets: &[u8]) {
     let Some((what, rest)) = octets.split_first() else {
         return;
@@ -56,7 +56,7 @@ pub fn answer(octets: &[u8]) {
             for kind in [1, 28, 33] {
                 if let Some(query) = super::dns::query(0x1234, "managers.example.net", kind) {
                     let _ = super::dns::records(&query, rest, kind);
-                    // Behind the very question, as a resolver sends it.
+                    // Prefix the matching question, as a resolver would.
                     let _ = super::dns::records(&query, &[query.as_slice(), rest].concat(), kind);
                 }
             }

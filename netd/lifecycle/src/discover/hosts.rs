@@ -1,4 +1,4 @@
-//! A registry's hosts, of which any will do.
+//! Failover between the hosts of a registry.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{DiscoverError, EACH, PATIENCE};
 
-/// The hosts of a URL. The one that answered last is asked first: silent ones would use up the time of each request.
+/// Tries the host that answered last first, so that dead hosts do not delay every request.
 pub(super) struct Hosts {
     pub(super) url: Url,
     last: AtomicUsize,
@@ -50,7 +50,7 @@ impl Hosts {
     }
 }
 
-/// How long one of `count` hosts may take, so that the last one has its turn within [`PATIENCE`].
+/// Timeout per host, so that all `count` hosts fit within [`PATIENCE`].
 fn turn(count: usize) -> Duration {
     EACH.min(PATIENCE / u32::try_from(count + 1).unwrap_or(u32::MAX))
 }

@@ -1,4 +1,4 @@
-//! One HTTP/1.1 request a connection, to whichever of a registry's hosts answers first.
+//! A minimal HTTP/1.1 client for registries: one request per connection, with failover between hosts.
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Method, Request, body::Bytes, client::conn::http1, header};
@@ -9,17 +9,15 @@ use tokio::net::TcpStream;
 
 use super::{DiscoverError, hosts::Hosts};
 
-/// Largest answer, octets.
+/// In bytes.
 const MAX_ANSWER: usize = 4 << 20;
 
-/// An answer.
 pub(super) struct HttpAnswer {
     pub(super) status: u16,
     pub(super) body: Bytes,
 }
 
 impl HttpAnswer {
-    /// The body as JSON.
     pub(super) fn json<T: DeserializeOwned>(&self, url: &Url) -> Result<T, DiscoverError> {
         if !(200..300).contains(&self.status) {
             return Err(self.odd(url));
@@ -30,7 +28,7 @@ impl HttpAnswer {
         })
     }
 
-    /// What is wrong with it: status and the beginning of its text.
+    /// An error with the status and the start of the body.
     pub(super) fn odd(&self, url: &Url) -> DiscoverError {
         let text = String::from_utf8_lossy(&self.body);
         let text: String = text.chars().filter(|c| !c.is_control()).take(200).collect();
@@ -41,8 +39,7 @@ impl HttpAnswer {
     }
 }
 
-/// Asks the hosts one after the other until one answers. A gateway that does not reach its server (502 to 504) is no
-/// answer.
+/// Tries the hosts in turn until one answers. Gateway errors (502 to 504) count as no answer.
 pub(super) async fn ask(hosts: &Hosts, method: Method, path: &str, body: Vec<u8>) -> Result<HttpAnswer, DiscoverError> {
     let body = Bytes::from(body);
     hosts
@@ -80,7 +77,7 @@ async fn one(host: &str, method: Method, path: &str, body: Bytes) -> Result<Http
     tokio::pin!(talk, connection);
     tokio::select! {
         answer = &mut talk => answer,
-        // The connection is driven beside; its end may come before the last of the body was taken.
+        // The connection may finish before the whole body has been read.
         _ = &mut connection => talk.await,
     }
 }

@@ -1,17 +1,17 @@
-//! Where managers can be found: the schemes that Swarm's users know, behind one trait.
+//! Manager discovery: the URL schemes known from Swarm, behind one trait.
 //!
-//! | URL | asks | can announce |
+//! | URL | source | can announce |
 //! |---|---|---|
-//! | `nodes://a,b,10.0.0.[1:9]:2377` | nobody | no |
+//! | `nodes://a,b,10.0.0.[1:9]:2377` | the URL itself | no |
 //! | `file:///etc/netd/managers` | a file, one address or range a line, `#` comments | no |
 //! | `dns://name[:port]` | the host's resolvers: SRV `_netd._tcp.name`, else A and AAAA | no |
-//! | `token://host[:port]/TOKEN` | a manager: it proves that it holds the token's CA and lists all managers | it needs not |
+//! | `token://host[:port]/TOKEN` | a manager, verified against the token's CA | not needed |
 //! | `etcd://host[:2379],.../path` | etcd v3 by its HTTP gateway | yes |
 //! | `consul://host[:8500],.../path` | Consul's key-value store | yes |
 //! | `zk://host[:2181],.../path` | ZooKeeper | yes |
 //!
-//! The stores hold `<path>/netd/nodes/<address>`, bound to a lease, a session or an ephemeral node: what is not renewed
-//! within the time to live (`?ttl=30s`, default 180 s) is gone.
+//! The stores hold `<path>/netd/nodes/<address>`, bound to a lease, a session or an ephemeral node. An entry expires
+//! unless it is renewed within its TTL (`?ttl=30s`, default 180 s).
 
 mod announce;
 mod consul;
@@ -34,48 +34,32 @@ use netd_config::registry_url::{self, BadUrl, MAX_ADDRESSES, Scheme, Url};
 
 pub(crate) use announce::Announcer;
 
-/// How long a registry may take for one question, and one of its hosts for its part of it.
+/// Timeouts for one registry operation, and for each host within it.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 const EACH: Duration = Duration::from_secs(3);
 /// Folder of the addresses, below the URL's path.
 const FOLDER: &str = "netd/nodes";
 
-/// What goes wrong.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoverError {
-    /// The URL does not read.
     #[error(transparent)]
     Url(#[from] BadUrl),
     /// None of the registry's hosts answers.
     #[error("{url} cannot be asked: {why}")]
     Unreachable {
-        /// URL.
         url: String,
-        /// Of each host, why.
+        /// The error of each host.
         why: String,
     },
-    /// It answers, but not what it should.
+    /// The registry sent an unexpected response.
     #[error("{url} answers oddly: {why}")]
-    Odd {
-        /// URL.
-        url: String,
-        /// What is wrong.
-        why: String,
-    },
-    /// It has no addresses.
+    Odd { url: String, why: String },
+    /// The registry lists no addresses.
     #[error("{url} knows no managers")]
-    Nothing {
-        /// URL.
-        url: String,
-    },
+    Nothing { url: String },
     /// This scheme is read only.
     #[error("nothing can be announced in {url}: {why}")]
-    ReadOnly {
-        /// URL.
-        url: String,
-        /// Why.
-        why: &'static str,
-    },
+    ReadOnly { url: String, why: &'static str },
 }
 
 impl From<DiscoverError> for ApiError {
@@ -95,24 +79,24 @@ impl From<DiscoverError> for ApiError {
 pub trait Registry: Send {
     /// The addresses there, `host:port` each, sorted.
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>>;
-    /// Puts `addr` there, or renews it, and tells how long the registry keeps it: called again after a third of that.
+    /// Adds or renews `addr` and returns its TTL. The caller renews after a third of that.
     fn announce<'a>(&'a mut self, addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>>;
-    /// Ends when what was announced is lost before its time, where the registry's protocol tells.
+    /// Completes if the announcement is lost early, where the protocol can detect that.
     fn lost(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
-    /// Takes away what was announced.
+    /// Removes the announcement.
     fn withdraw(&mut self) -> BoxFuture<'_, Result<(), DiscoverError>>;
 }
 
-/// What schemes need of this host.
+/// Host settings that the registries need.
 #[derive(Debug, Clone)]
 pub struct DiscoverContext {
     /// Names the host's resolvers.
     pub resolv_conf: PathBuf,
 }
 
-/// The registry of a URL. Nothing is opened yet.
+/// Creates the registry client for a URL, without connecting.
 pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, DiscoverError> {
     let url: Url = url.parse()?;
     Ok(match url.scheme {
@@ -126,7 +110,7 @@ pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, D
     })
 }
 
-/// The managers that a URL leads to. `Err`: also when there is none.
+/// Lists the managers at a URL. An empty list is an error.
 pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, DiscoverError> {
     let mut registry = open(url, context)?;
     let shown = url.to_owned();
@@ -144,7 +128,7 @@ pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, D
     }
 }
 
-/// What a registry holds is anybody's: only what reads as an address counts.
+/// Keeps only entries that parse as addresses, since anyone may write to a registry.
 fn sound(entries: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = entries
         .into_iter()

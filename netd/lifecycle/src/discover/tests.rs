@@ -116,7 +116,7 @@ proptest! {
         let to = (from + more).min(255);
         let all = addresses(&format!("10.0.0.[{from}:{to}]:{port}")).unwrap();
         prop_assert_eq!(all.len(), to - from + 1);
-        // What came out reads as itself.
+        // Each result parses to itself.
         for a in &all {
             prop_assert_eq!(addresses(a).unwrap(), vec![a.clone()]);
         }
@@ -157,7 +157,7 @@ fn srv_records_are_read_through_pointers() {
     for cut in 0..bytes.len() {
         let _ = super::dns::records(&q, &bytes[..cut], 33);
     }
-    // A pointer to itself ends.
+    // A pointer to itself must not loop.
     let mut round = q.clone();
     round[7] = 1;
     let at = round.len() as u8;
@@ -165,8 +165,7 @@ fn srv_records_are_read_through_pointers() {
     assert_eq!(super::dns::records(&q, &round, 33), None);
 }
 
-/// A Consul that follows its documented HTTP API, as far as it is used: sessions with `Behavior: delete`, keys that are
-/// acquired, `recurse`.
+/// A mock of Consul's documented HTTP API: sessions with `Behavior: delete`, key acquisition and `recurse`.
 #[derive(Default)]
 struct Played {
     sessions: BTreeMap<String, Value>,
@@ -298,15 +297,15 @@ async fn consul_holds_an_address_as_long_as_its_session() {
         assert_eq!(p.sessions.len(), 2);
         assert_eq!((&session["Checks"], &session["NodeChecks"]), (&json!([]), &json!([])));
     }
-    // Renewed, not made anew.
+    // Renews the existing session.
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(played.lock().unwrap().next, 2);
-    // A session that has ended takes its key along; the next announcement makes both anew.
+    // An expired session deletes its key; the next announcement recreates both.
     end(&mut played.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
     assert_eq!(find(&url, &context()).await.unwrap(), both[1..]);
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(find(&url, &context()).await.unwrap(), both);
-    // After a crash the former life's session still holds the key.
+    // After a crash, the previous run's session still holds the key.
     drop(a);
     let mut a = open(&url, &context()).unwrap();
     a.announce("198.51.100.1:2377").await.unwrap();
@@ -320,7 +319,7 @@ async fn consul_holds_an_address_as_long_as_its_session() {
 
 #[tokio::test]
 async fn who_does_not_answer_is_named() {
-    // A port that nobody listens on, and one where somebody says nothing of sense.
+    // A closed port, and one that gives no valid answer.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let odd = silent.local_addr().unwrap();
     tokio::spawn(async move {
@@ -373,7 +372,7 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
         }
     };
     there(true).await;
-    // Forgotten by the registry: it is put there again within a third of the time to live.
+    // A lost entry is restored within a third of its TTL.
     end(&mut played.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
     there(true).await;
     assert_eq!(a.problem(), None);
@@ -383,7 +382,7 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     there(true).await;
     a.end().await;
     assert!(played.lock().unwrap().keys.is_empty());
-    // A registry that is away is a problem that is told.
+    // An unreachable registry is reported as a problem.
     let a = Announcer::start("zk://127.0.0.1:1", &context()).unwrap();
     a.say(Some("198.51.100.1:2377".into()));
     let mut told = a.problem.clone();
@@ -414,7 +413,7 @@ async fn silent_and_broken_hosts_in_front_of_a_list_cost_time_once() {
     tokio::spawn(async move { axum::serve(broken, router).await });
     let url = format!("consul://{quiet},{quiet_too},{gateway},{good}/a");
     let mut registry = open(&url, &context()).unwrap();
-    // Several requests, of which each would wait for both.
+    // This takes several requests, which must not each wait for both silent hosts.
     let announced = tokio::time::timeout(PATIENCE, registry.announce("a:1")).await;
     announced.expect("in time").unwrap();
     let start = std::time::Instant::now();
@@ -490,7 +489,7 @@ async fn refuses_srv(socket: tokio::net::UdpSocket, known: &'static [u8]) {
 
 #[tokio::test]
 async fn where_srv_is_refused_addresses_are_asked_for_in_the_search_domains_too() {
-    // resolv.conf(5) has no ports: an address of the loopback that is this test's alone.
+    // resolv.conf(5) cannot name a port, so use a loopback address unique to this test.
     let socket = tokio::net::UdpSocket::bind("127.83.4.1:53").await.unwrap();
     tokio::spawn(refuses_srv(socket, b"\x08managers\x04corp\x07example\x00"));
     let dir = std::env::temp_dir().join(format!("netd-discover-dns-{}", std::process::id()));

@@ -1,6 +1,7 @@
-//! `token://host[:port]/TOKEN`: any manager of the cluster knows all the others. Swarm's hosted hub is gone; here the
-//! cluster is its own: the manager proves that it holds the CA that the token pins before the secret is told, as when
-//! joining. Nothing is announced: the log says who the managers are.
+//! `token://host[:port]/TOKEN`: asks one manager for all the others.
+//!
+//! As in a join, the manager must match the CA that the token pins before it gets the secret. Nothing is announced,
+//! because the log lists the managers.
 
 use std::time::Duration;
 
@@ -12,7 +13,6 @@ use tokio::net::lookup_host;
 
 use super::{DiscoverError, Registry, sound};
 
-/// A manager that is asked.
 pub(super) struct TokenRegistry {
     url: Url,
     token: JoinToken,
@@ -21,7 +21,7 @@ pub(super) struct TokenRegistry {
 impl TokenRegistry {
     pub(super) fn new(url: Url) -> Result<TokenRegistry, DiscoverError> {
         let hint = "token://198.51.100.1:2377/TOKEN, with the token of netctl cluster token worker";
-        // The token is no text for errors.
+        // Keep the token out of error messages.
         let token = url
             .path
             .parse()

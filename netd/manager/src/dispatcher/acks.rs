@@ -1,4 +1,5 @@
-//! Which row versions all living nodes hold: what a draining owner waits for (CONTRACTS, Draining).
+//! Tracks which row versions all live nodes have applied. A drain waits for that (docs/design/contracts.md,
+//! "Draining").
 
 use std::collections::BTreeMap;
 
@@ -9,8 +10,7 @@ use model::ids::NodeId;
 pub(super) struct AckTracker(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
 
 impl AckTracker {
-    /// Takes what a node reports; owners it no longer names are forgotten. Gives the owners of whose rows it now holds
-    /// another version.
+    /// Records a node's report, and forgets owners that it no longer lists. Returns the owners whose version changed.
     pub(super) fn report(&mut self, node: NodeId, held: &BTreeMap<NodeId, u64>) -> Vec<NodeId> {
         self.0.retain(|owner, by| {
             if !held.contains_key(owner) {
@@ -28,13 +28,13 @@ impl AckTracker {
         changed
     }
 
-    /// The highest version of an owner's rows that any node holds; 0: none is told of.
+    /// The highest version of an owner's rows that any node has reported, or 0.
     pub(super) fn newest(&self, owner: NodeId) -> u64 {
         let by = self.0.get(&owner);
         by.and_then(|by| by.values().max()).copied().unwrap_or(0)
     }
 
-    /// The version of an owner's rows that all of `living` hold; none: nobody told of them.
+    /// The version of an owner's rows that all of `living` hold. `None` if one has not reported it.
     pub(super) fn by_all(&self, owner: NodeId, mut living: impl Iterator<Item = NodeId>) -> Option<u64> {
         let by = self.0.get(&owner)?;
         living.try_fold(u64::MAX, |least, node| Some(least.min(*by.get(&node)?)))
@@ -54,7 +54,7 @@ mod tests {
         assert_eq!(h.report(n(2), &BTreeMap::from([(n(1), 7), (n(3), 2)])), [n(1), n(3)]);
         assert_eq!((h.newest(n(1)), h.newest(n(3)), h.newest(n(7))), (9, 2, 0));
         assert_eq!(h.by_all(n(1), [n(1), n(2)].into_iter()), Some(7));
-        // n3 lives and has said nothing yet.
+        // n3 is alive but has not reported yet.
         assert_eq!(h.by_all(n(1), [n(1), n(2), n(3)].into_iter()), None);
         assert_eq!(h.report(n(2), &BTreeMap::from([(n(1), 9)])), [n(1)]);
         assert_eq!(h.report(n(2), &BTreeMap::from([(n(1), 9)])), []);

@@ -1,9 +1,8 @@
-//! What streams are told of the intent, in rounds.
+//! Broadcasts the intent to streams in rounds.
 //!
-//! A change goes out at once when nothing went out just before it. What follows right behind waits for the next round and
-//! is one increment then, made and encoded once for all streams that had the round before. A stream that does not keep up
-//! misses rounds, and gets one increment over all of them. So what a burst of changes costs a manager does not grow with
-//! their number times the number of streams.
+//! An isolated change goes out at once. Changes that follow closely merge into the next round's increment, which is
+//! encoded once for all streams. A slow stream skips rounds and gets one combined increment. So a burst does not cost
+//! changes times streams.
 
 use std::{
     collections::BTreeMap,
@@ -19,20 +18,19 @@ use tokio::sync::watch;
 
 use super::backend::DispatcherBackend;
 
-/// For each stream rounds are so much further apart, which is several times what a manager needs to tell one: for a
-/// hundred streams 10 ms, for a thousand 100 ms.
+/// Each stream adds this to the interval between rounds: 10 ms for a hundred, 100 ms for a thousand. It is several
+/// times the cost of one send.
 const PER_STREAM: Duration = Duration::from_micros(100);
-/// The furthest.
+/// Maximum interval between rounds.
 const APART_MAX: Duration = Duration::from_millis(500);
-/// Below that it is not worth waiting.
+/// Shorter intervals are not worth a sleep.
 const APART_MIN: Duration = Duration::from_millis(1);
 
-/// One state of the intent that streams are told of.
+/// One round of the broadcast.
 pub(super) struct IntentBroadcast {
-    /// It.
     pub(super) intent: Arc<Intent>,
     keys: OnceLock<Arc<[GossipKey]>>,
-    /// Increments to it, encoded, by the revision that they begin at.
+    /// Encoded increments to this intent, by starting revision.
     frames: Mutex<BTreeMap<u64, Arc<[u8]>>>,
 }
 
@@ -54,9 +52,9 @@ impl IntentBroadcast {
         Ok(self.keys.get_or_init(|| keys).clone())
     }
 
-    /// The way here from an older intent, as a frame.
+    /// The encoded increment from an older intent.
     pub(super) fn frame(&self, from: &Intent) -> Result<Arc<[u8]>> {
-        // Held while one is made: who waits here wants the same.
+        // Held during encoding, since the waiters want the same frame.
         let mut frames = self.frames.lock().unwrap_or_else(|e| e.into_inner());
         if let Some(frame) = frames.get(&from.revision) {
             return Ok(frame.clone());
@@ -73,13 +71,13 @@ impl IntentBroadcast {
     }
 }
 
-/// How far apart two rounds are at least.
+/// The minimum interval between rounds.
 fn apart(streams: usize) -> Duration {
     let streams = u32::try_from(streams).unwrap_or(u32::MAX);
     PER_STREAM.saturating_mul(streams).min(APART_MAX)
 }
 
-/// Makes rounds until nobody listens any more. `changed` is called with each intent before it goes out.
+/// Broadcasts rounds until all receivers are gone. Calls `changed` with each intent before sending it.
 pub(super) fn start(
     port: &Arc<dyn DispatcherBackend>,
     changed: impl Fn(&Intent) + Send + 'static,

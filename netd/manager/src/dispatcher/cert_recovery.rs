@@ -1,8 +1,8 @@
-//! The way back of a node whose certificate counts no more: it has ended, the CA has changed, or the role has.
+//! Reissues a certificate that has expired, or whose CA or role has changed.
 //!
-//! The node connects without a certificate, but only to a manager that its own roots (or a certificate by which one of
-//! them vouches) prove. There it shows the old certificate and signs, with its key, octets that only this connection has.
-//! The manager looks the key up in the log: a node that was removed finds nothing there.
+//! The node connects without a certificate, and verifies the manager against its own roots or their cross-certificates.
+//! It presents its old certificate and signs the connection's TLS binding. The manager looks the key up in the log, so
+//! a removed node is refused.
 
 use std::{
     net::IpAddr,
@@ -20,11 +20,11 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 
 use super::Dispatcher;
 
-/// A certificate is taken in trade for so long after its end.
+/// How long after expiry a certificate can still be exchanged.
 const BOUND: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl Dispatcher {
-    /// Whether a certificate may be traded in, and the new one.
+    /// Verifies an old certificate and issues its replacement.
     pub(super) async fn take_back(
         &self,
         r: ReturnRequest,

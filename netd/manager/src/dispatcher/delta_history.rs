@@ -4,10 +4,10 @@ use std::{collections::VecDeque, sync::Arc};
 
 use model::Intent;
 
-/// Octets of increments that are kept for nodes that were away.
+/// Size of the history, in bytes.
 const MAX_RECENT: usize = 4 << 20;
 
-/// Increments as frames, one behind the other, and the intent that they lead to.
+/// Consecutive increments as frames, and the resulting intent.
 pub(super) type DeltaPath = (Vec<Arc<[u8]>>, Arc<Intent>);
 
 /// The last increments that were sent, each beginning where the one before it ends.
@@ -15,13 +15,12 @@ pub(super) type DeltaPath = (Vec<Arc<[u8]>>, Arc<Intent>);
 pub(super) struct DeltaHistory {
     chain: VecDeque<(u64, u64, Arc<[u8]>)>,
     octets: usize,
-    /// What a node has that took the last one.
+    /// The intent after the last increment.
     tip: Arc<Intent>,
 }
 
 impl DeltaHistory {
-    /// One more was made. Streams that are looked at at other moments step otherwise: the chain goes on from wherever this
-    /// one begins.
+    /// Appends an increment. Streams advance in different steps, so the chain is cut back to where this one begins.
     pub(super) fn push(&mut self, from: u64, to: &Arc<Intent>, frame: &Arc<[u8]>) {
         if from == 0 || to.revision <= self.tip.revision {
             return;
@@ -46,7 +45,7 @@ impl DeltaHistory {
         }
     }
 
-    /// What leads from a revision to the tip.
+    /// The increments from `revision` to the tip.
     pub(super) fn since(&self, revision: u64) -> Option<DeltaPath> {
         let at = self.chain.iter().position(|(from, _, _)| *from == revision)?;
         let frames = self.chain.iter().skip(at).map(|(_, _, frame)| frame.clone());
@@ -88,10 +87,10 @@ mod tests {
         assert_eq!(lengths(&r, 6), None, "nobody can tell what led on from there");
         r.push(7, &at(8), &frame(12));
         assert_eq!(lengths(&r, 8), Some((vec![13], 9)), "an older one changes nothing");
-        // A stream that stands at 7 goes on in one step.
+        // A stream at revision 7 advances in a single step.
         r.push(7, &at(12), &frame(14));
         assert_eq!(lengths(&r, 5), Some((vec![11, 14], 12)));
-        // One from elsewhere begins anew.
+        // An unconnected increment restarts the chain.
         r.push(20, &at(21), &frame(15));
         assert_eq!((lengths(&r, 7), lengths(&r, 20)), (None, Some((vec![15], 21))));
         assert_eq!(r.octets, 15);

@@ -1,4 +1,4 @@
-//! The manager's side: what nodes reported, and who can be asked.
+//! The dispatcher: holds the nodes' streams and latest reports, and sends them queries.
 
 mod acks;
 mod backend;
@@ -47,15 +47,13 @@ pub use backend::Leader;
 /// A node's last report.
 #[derive(Debug, Clone)]
 pub struct ReceivedReport {
-    /// What it said.
     pub report: NodeReport,
-    /// When.
     pub at: Instant,
     /// Version of its netd.
     pub version: String,
     /// Whether its stream is open.
     pub connected: bool,
-    /// Where it came from; none: this very process.
+    /// The peer's address; `None` for the in-process stream.
     pub from: Option<SocketAddr>,
 }
 
@@ -70,16 +68,15 @@ pub enum AskError {
     Timeout(NodeId),
 }
 
-/// Messages that wait for a node; when there are more, its stream is closed: it has stopped reading.
+/// Maximum messages queued for a node. Beyond that it has stopped reading, and its stream is closed.
 pub(crate) const MAX_WAITING: usize = 256;
-/// Before a question is asked again of a node that has come by another stream.
+/// Delay before repeating a query to a node that has reconnected.
 const ANEW: Duration = Duration::from_millis(20);
 
-/// A stream that is open.
 struct OpenStream {
     number: u64,
     to: mpsc::Sender<ToNode>,
-    /// Somebody holds other rows of this node than before.
+    /// Notified when a node acknowledges a different version of this node's rows.
     held: Arc<Notify>,
 }
 
@@ -90,17 +87,17 @@ struct DispatcherState {
     count: u64,
     asked: BTreeMap<u64, (NodeId, oneshot::Sender<NodeAnswer>)>,
     held: AckTracker,
-    /// For nodes that were away.
+    /// Increments for nodes that reconnect.
     recent: DeltaHistory,
 }
 
-/// Shared by all streams; clones are the same hub.
+/// A handle shared by all streams.
 #[derive(Clone)]
 pub struct Dispatcher {
     pub(crate) port: Arc<dyn DispatcherBackend>,
     state: Arc<Mutex<DispatcherState>>,
     changed: Arc<watch::Sender<u64>>,
-    /// One for all clones: what else listens is a stream.
+    /// Shared by all clones, so that every other receiver counts as a stream.
     rounds: Arc<watch::Receiver<Arc<IntentBroadcast>>>,
 }
 
@@ -111,7 +108,7 @@ impl std::fmt::Debug for Dispatcher {
 }
 
 impl Dispatcher {
-    /// A hub on a manager. Panics outside of an async runtime: what it tells of the intent is made in a task of its own.
+    /// Spawns the task that broadcasts the intent. Panics outside an async runtime.
     pub fn new(port: Arc<dyn DispatcherBackend>) -> Dispatcher {
         let (state, changed) = (
             Arc::<Mutex<DispatcherState>>::default(),
@@ -129,7 +126,7 @@ impl Dispatcher {
         }
     }
 
-    /// What streams are told of the intent.
+    /// Subscribes to intent broadcasts.
     fn rounds(&self) -> watch::Receiver<Arc<IntentBroadcast>> {
         (*self.rounds).clone()
     }
@@ -138,18 +135,18 @@ impl Dispatcher {
         lock(&self.state)
     }
 
-    /// What nodes reported last.
+    /// Each node's last report.
     pub fn snapshot(&self) -> BTreeMap<NodeId, Arc<ReceivedReport>> {
         self.lock().nodes.clone()
     }
 
-    /// Hands every node's last report to `look`; nothing may be asked of the hub meanwhile.
+    /// Calls `look` with each node's last report. `look` must not call the dispatcher.
     pub fn each(&self, mut look: impl FnMut(NodeId, &NodeReport)) {
         let s = self.lock();
         s.nodes.iter().for_each(|(id, n)| look(*id, &n.report));
     }
 
-    /// What nodes reported last of the tasks that `wanted` says.
+    /// The last reported status of the tasks that match `wanted`.
     pub fn tasks(&self, wanted: impl Fn(&EndpointId, &TaskStatus) -> bool) -> ReportedTasks {
         let mut out = ReportedTasks::new();
         self.each(|node, report| {
@@ -165,12 +162,12 @@ impl Dispatcher {
         self.lock().sessions.contains_key(&node)
     }
 
-    /// Rises when a report, or whether a node is connected, has changed.
+    /// Increments when a report or a node's connection state changes.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Asks a node something.
+    /// Sends a query to a node and waits for its answer.
     pub async fn ask(&self, node: NodeId, ask: NodeQuery, timeout: Duration) -> Result<NodeAnswer, AskError> {
         let id = {
             let mut s = self.lock();
@@ -181,7 +178,7 @@ impl Dispatcher {
         let got = loop {
             let (tx, rx) = oneshot::channel();
             self.lock().asked.insert(id, (node, tx));
-            // One that lost its manager tries again each few seconds: it is given twice the time to come.
+            // A disconnected node retries only every few seconds, so allow it twice the time to connect.
             let left = until.saturating_duration_since(Instant::now());
             let Ok(Some(to)) = tokio::time::timeout(left, self.session(node)).await else {
                 break Err(AskError::NotConnected(node));
@@ -193,7 +190,7 @@ impl Dispatcher {
             };
             match tokio::time::timeout(timeout, talk).await {
                 Ok(Some(a)) => break Ok(a),
-                // It has come by another stream meanwhile (it, or this manager, has moved), or will in a moment.
+                // The node has reconnected or is about to, because it or this manager has moved.
                 Ok(None) => tokio::time::sleep(ANEW).await,
                 Err(_) => break Err(AskError::Timeout(node)),
             }
@@ -202,7 +199,7 @@ impl Dispatcher {
         got
     }
 
-    /// The way to a node, as soon as there is one: after a change of leader all nodes come within a moment.
+    /// Waits for a node's stream. After a leader change, all nodes reconnect quickly.
     async fn session(&self, node: NodeId) -> Option<mpsc::Sender<ToNode>> {
         let mut changed = self.changed.subscribe();
         loop {
@@ -214,7 +211,7 @@ impl Dispatcher {
         }
     }
 
-    /// A node's stream begins; a former one of the same node ends.
+    /// Registers a node's stream and ends its previous one.
     pub(crate) fn open(
         &self,
         node: NodeId,
@@ -232,7 +229,7 @@ impl Dispatcher {
             held: held.clone(),
         };
         if s.sessions.insert(node, open).is_some() {
-            // Nobody answers there any more.
+            // Queries on the old stream will get no answer.
             s.asked.retain(|_, (of, _)| *of != node);
         }
         let new = || ReceivedReport {
@@ -280,7 +277,7 @@ impl Dispatcher {
             }
         }
         for (id, next) in &mut report.tasks {
-            // What makes no sense is not believed. After an end it is another task, whose beginning was passed over.
+            // Ignore impossible state changes. After a final state, the report is of a new task whose start was missed.
             if let Some(before) = entry.report.tasks.get(id)
                 && (!next.state.is_told_by_nodes() || (!before.state.is_end() && !follows(before, next)))
             {
@@ -316,15 +313,14 @@ impl Dispatcher {
         retain(&self.state, &self.changed, intent);
     }
 
-    /// The way from an older intent to a round's as a frame, made once for all streams that take it, and kept for nodes
-    /// that come back.
+    /// Encodes the increment from `from` to a round once for all streams, and keeps it for nodes that reconnect.
     fn step(&self, from: &Intent, round: &IntentBroadcast) -> std::io::Result<Arc<[u8]>> {
         let frame = round.frame(from)?;
         self.lock().recent.push(from.revision, &round.intent, &frame);
         Ok(frame)
     }
 
-    /// Increments for a node that was away since a revision, and the intent that they lead to; `None`: too long ago.
+    /// The increments since `revision`, and the resulting intent. Returns `None` if the history is too short.
     pub(crate) fn missed(&self, revision: u64) -> Option<DeltaPath> {
         self.lock().recent.since(revision)
     }
@@ -335,7 +331,7 @@ impl Dispatcher {
 }
 
 impl LocalDispatcher for Dispatcher {
-    /// A stream for the manager's own node, inside this process; hand it to an [`Uplink`](super::Uplink).
+    /// Opens an in-process stream for the manager's own `DispatcherClient`.
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(256 << 10);
         let hub = self.clone();
@@ -353,7 +349,7 @@ impl LocalDispatcher for Dispatcher {
 }
 
 fn lock(state: &Mutex<DispatcherState>) -> MutexGuard<'_, DispatcherState> {
-    // No code panics while it holds the lock; if one did, the maps would still be whole.
+    // A panic under the lock would leave the maps consistent.
     state.lock().unwrap_or_else(|e| e.into_inner())
 }
 

@@ -27,20 +27,19 @@ use tokio_rustls::server::TlsStream;
 
 use super::{Dispatcher, backend::Newcomer, session};
 
-/// How long a node that the log has just let in may be ahead of this manager's intent.
+/// How long to wait for a newly joined node to appear in this manager's intent.
 const CATCH_UP: Duration = Duration::from_secs(2);
-/// Octets of a node's first message.
+/// Maximum size of a node's first message, in bytes.
 const MAX_FIRST: usize = 4 << 10;
 /// How long the log and an external signer may take to let a node in.
 const ANSWER: Duration = Duration::from_secs(12);
-/// A full connection table or file table: give others time to end.
+/// Pause when connections or file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Whoever has connected.
 enum AcceptedConnection {
     /// A node of the cluster, by its certificate.
     Node(Box<TlsStream<TcpStream>>, PeerId),
-    /// Without a certificate: what it said, and what its proof must be bound to.
+    /// A client without a certificate, its message, and the TLS binding that its proof must sign.
     Stranger(Box<TlsStream<TcpStream>>, Opening, [u8; 32]),
 }
 
@@ -88,7 +87,7 @@ impl Dispatcher {
         }
     }
 
-    /// The handshake; whoever has no certificate may say one thing, and that is all.
+    /// Performs the handshake. A client without a certificate may send exactly one message.
     async fn greet(&self, tcp: TcpStream, tls: &Tls) -> Result<AcceptedConnection> {
         tcp.set_nodelay(true)?;
         let mut stream = tls.open_acceptor().accept(tcp).await?;
@@ -101,7 +100,7 @@ impl Dispatcher {
         Ok(AcceptedConnection::Stranger(Box::new(stream), opening, bound))
     }
 
-    /// Lets a stranger in, or not.
+    /// Answers a client without a certificate.
     async fn answer(
         &self,
         mut stream: TlsStream<TcpStream>,
@@ -126,7 +125,7 @@ impl Dispatcher {
         tokio::io::AsyncWriteExt::shutdown(&mut stream).await
     }
 
-    /// What a token opens; wrong ones are counted.
+    /// Returns the role that a token grants. Wrong tokens count towards the rate limit.
     fn let_in(&self, secret: &[u8], from: IpAddr, gate: &Mutex<TokenLimiter>) -> std::result::Result<Role, ApiError> {
         let gate = || gate.lock().unwrap_or_else(|e| e.into_inner());
         if !gate().open(Instant::now(), from) {
@@ -146,7 +145,7 @@ impl Dispatcher {
         })
     }
 
-    /// Who the managers are, for whoever holds a token.
+    /// Lists the managers for a client with a valid token.
     fn list(
         &self,
         secret: &[u8],
@@ -188,7 +187,7 @@ impl Dispatcher {
         };
         let node = self.port.add_node(newcomer).await?;
         let intent = self.port.intent().borrow().clone();
-        // The log has the last word, also on this.
+        // The role in the log overrides the token's.
         let role = intent.nodes.get(&node).map_or(role, |n| n.role);
         let issued = self.port.certify(csr, node, role).await?;
         let managers = || intent.nodes.iter().filter(|(_, n)| n.role == Role::Manager);
@@ -209,7 +208,7 @@ impl Dispatcher {
                 self.wait_for(peer.node).await;
                 session::serve(self, stream, peer.node, Some(peer), Some(from), revision, version).await
             }
-            // Who is refused there is told the revision too: it may be a manager of before a new beginning.
+            // The transport's refusal includes the revision, since the peer may be a manager from before a recovery.
             ToManager::Raft { from, to } => self.port.raft(stream, peer, from, to).await,
             ToManager::Http => {
                 self.managers_only(&peer)?;
@@ -219,13 +218,13 @@ impl Dispatcher {
         }
     }
 
-    /// What follows is looked at again with each message and each request: the role may change meanwhile.
+    /// Only the first check: each later message and request is checked again, since the role may change.
     fn managers_only(&self, peer: &PeerId) -> Result<()> {
         let intent = self.port.intent().borrow().clone();
         admit_manager(&intent, peer).map_err(Error::other)
     }
 
-    /// Waits a little for the intent to know a node; whether it does is checked by the stream.
+    /// Waits briefly for the intent to list a node. The stream checks the outcome.
     async fn wait_for(&self, node: NodeId) {
         let mut intent = self.port.intent();
         let known = intent.wait_for(|i| i.nodes.contains_key(&node));

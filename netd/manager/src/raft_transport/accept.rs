@@ -1,4 +1,4 @@
-//! A stream from another manager.
+//! Receives the Raft stream of another manager.
 
 use std::{
     collections::BTreeMap,
@@ -18,10 +18,10 @@ use super::{
     wire::{self, Frame, MAX_SNAPSHOT, flush},
 };
 
-/// Streams of others, by id in Raft: a newer one of the same manager ends the older one. What is dropped ends a stream.
+/// Inbound streams by Raft id. Dropping a sender ends its stream, so a manager's new stream replaces its old one.
 pub(super) type AcceptedStreams = BTreeMap<u64, oneshot::Sender<()>>;
 
-/// A snapshot that is coming.
+/// A partly received snapshot.
 pub(super) struct SnapshotReceive {
     message: Message,
     octets: u64,
@@ -29,8 +29,8 @@ pub(super) struct SnapshotReceive {
 }
 
 impl RaftTransport {
-    /// Takes messages from a stream until it ends. `peer` is who the certificate says it is, `from` and `to` what its
-    /// first message says.
+    /// Receives messages until the stream ends. `peer` comes from the certificate, `from` and `to` from the first
+    /// message.
     pub async fn accept(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + 'static,
@@ -65,7 +65,7 @@ impl RaftTransport {
                 f = wire::read(&mut rd) => f?,
                 _ = &mut ended => return Err(Error::other("the manager has opened another stream")),
             };
-            // Each message is checked: it may have been demoted or removed since the last one.
+            // Check every message: the peer may have been demoted or removed since the last one.
             if let Err(e) = shared.is_manager(&peer, from) {
                 return refuse(shared, &mut wr, &e.into()).await;
             }
@@ -90,7 +90,7 @@ async fn refuse(shared: &TransportShared, wr: &mut (impl AsyncWrite + Unpin), e:
     Err(Error::new(ErrorKind::PermissionDenied, why))
 }
 
-/// Takes a frame of manager `from` to this one, `raft`; answers are put into `out`.
+/// Handles a frame from manager `from` to this manager, `raft`. Appends replies to `out`.
 pub(super) fn take(
     raft: u64,
     inbox: &dyn Inbox,
@@ -107,7 +107,7 @@ pub(super) fn take(
             if m.from != from || m.to != raft || m.snapshot.is_some() {
                 return odd("a message of somebody else");
             }
-            // What has no room is as good as lost on the way: Raft sends it again.
+            // A full inbox counts as packet loss; Raft resends.
             inbox.message(m);
         }
         Frame::Snapshot { message, octets } => {

@@ -1,4 +1,4 @@
-//! Frames of another manager.
+//! Fuzz target for frames from another manager.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -14,7 +14,6 @@ use super::{
     wire::{Frame, MAX_FRAME},
 };
 
-/// Takes what comes, and forgets it.
 #[derive(Default)]
 struct DiscardingInbox(AtomicU64);
 
@@ -33,7 +32,7 @@ impl Inbox for DiscardingInbox {
 /// A stream of manager 2 to manager 1.
 pub fn open(mut octets: &[u8]) {
     let (pit, mut coming, mut out) = (DiscardingInbox::default(), None, Vec::new());
-    // There is nothing to wait for: what is not there has been cut off.
+    // All input is in memory, so a pending read means a truncated frame.
     while let Some(Ok(bytes)) = frame::read_bytes(&mut octets, MAX_FRAME).now_or_never() {
         let Ok(f) = postcard::from_bytes::<Frame>(&bytes) else {
             return;

@@ -1,4 +1,4 @@
-//! The stream to one other manager, from connecting to its end, again and again.
+//! Keeps the outgoing stream to one manager connected.
 
 use std::{
     future::poll_fn,
@@ -28,15 +28,15 @@ use super::{
 const CONNECT: Duration = Duration::from_secs(3);
 /// Pause after the first failure to connect; it doubles with each one.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The longest pause: a manager that comes back is to be heard within an election.
+/// Short enough to reach a returning manager within one election timeout.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The pause when the other manager says no: asking again soon is of no use.
+/// Pause after a refusal, where a quick retry would not help.
 const REFUSED: Duration = Duration::from_secs(2);
-/// Between two pings.
+/// Ping interval.
 const PING: Duration = Duration::from_millis(250);
 /// A ping that is not answered for so long ends the stream.
 const SILENT: Duration = Duration::from_secs(5);
-/// Pieces of a snapshot under way: what lies in the kernel's buffers delays every heartbeat behind it.
+/// Snapshot pieces in flight. Few, because data in the kernel's buffers delays heartbeats.
 const UNDER_WAY: usize = 4;
 
 pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
@@ -44,7 +44,7 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
     loop {
         let ended = once(&shared, &peer, &mut pause).await;
         if ended.is_ok() {
-            // On with the new certificate, before the old one ends.
+            // Reconnect with the new certificate before the old one expires.
             continue;
         }
         let why = ended
@@ -63,13 +63,13 @@ pub(super) async fn run(shared: Arc<TransportShared>, peer: Arc<OtherManager>) {
         if dropped.is_some() || was_reached {
             shared.lost(peer.raft, dropped.unwrap_or(Dropped { snapshot: false }));
         }
-        // Half of it is chance, so that two managers do not keep missing each other.
+        // Jitter keeps two managers from missing each other repeatedly.
         sleep(pause.mul_f64(0.5 + rand::random::<f64>() / 2.0)).await;
         pause = (pause * 2).min(BACKOFF_MAX);
     }
 }
 
-/// One stream. `Ok`: this node's certificate was renewed.
+/// Runs one stream. Returns `Ok` if it ended because this node's certificate was renewed.
 async fn once(shared: &TransportShared, peer: &OtherManager, pause: &mut Duration) -> Result<()> {
     let replaced = shared.tls.replaced();
     let connected = timeout(CONNECT, async {
@@ -103,7 +103,7 @@ async fn once(shared: &TransportShared, peer: &OtherManager, pause: &mut Duratio
     .await
 }
 
-/// A snapshot on its way.
+/// A partly sent snapshot.
 struct SnapshotSend {
     data: Vec<u8>,
     at: usize,
@@ -172,7 +172,7 @@ impl Link<'_> {
         }
     }
 
-    /// Puts what is to be sent behind what waits: messages first, then a piece of a snapshot. Whether anything waits.
+    /// Buffers queued messages, then a snapshot piece. Returns whether there is anything to write.
     fn fill(&mut self) -> Result<bool> {
         let peer = self.peer;
         let mut out = peer.out();
@@ -269,7 +269,7 @@ impl Link<'_> {
                 }
                 return Err(Error::other(why));
             }
-            // Not for this end of a stream.
+            // These frames only travel in the other direction.
             Frame::Message(_) | Frame::Snapshot { .. } | Frame::Piece(_) | Frame::Ping(_) => {
                 return Err(Error::new(ErrorKind::InvalidData, "a frame out of turn"));
             }

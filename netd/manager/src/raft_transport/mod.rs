@@ -1,10 +1,11 @@
-//! Raft between managers: messages over mutual TLS on the managers' port.
+//! Raft transport over mutual TLS on the managers' port.
 //!
-//! Each manager keeps one stream open to every other one, and sends on it alone; answers of the stream itself (pongs,
-//! what became of a snapshot) come back on it. Queues are bounded and what does not fit, or cannot be sent soon, is
-//! dropped and told to Raft, which sends again: nobody ever waits here. A snapshot goes in pieces between other messages,
-//! few at a time under way, so that heartbeats are heard while it travels. Pings measure round trips and carry where the
-//! other manager stands. Who a manager is, is read from the log at every stream and every message.
+//! Each manager opens one stream to every other and sends its messages only there. Just pongs and snapshot
+//! acknowledgements come back on it. Sending never blocks: a full or stale queue drops messages and notifies Raft,
+//! which resends.
+//!
+//! Snapshots travel in small pieces between other messages, so that heartbeats get through. Pings measure round trips
+//! and fetch the peer's log position. Every message checks the peer's role against the log.
 
 mod accept;
 pub mod fuzz;
@@ -35,10 +36,9 @@ use tokio::{
 };
 use writer::StreamWriter;
 
-/// Where a manager stands in its log, as told in a pong.
+/// A manager's log position, as carried in a pong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Standing {
-    /// Term.
     pub term: u64,
     /// Last entry.
     pub last_index: u64,
@@ -46,61 +46,59 @@ pub struct Standing {
     pub applied: u64,
 }
 
-/// What the transport needs of the log's thread. None of these may block.
+/// The transport's interface to the Raft thread. No method may block.
 pub trait Inbox: Send + Sync + 'static {
-    /// A message has come; `false`: there is no room, it is dropped.
+    /// Delivers a message. Returns `false` if it was dropped for lack of room.
     fn message(&self, m: Message) -> bool;
     /// Messages to a manager were dropped.
     fn unreachable(&self, raft: u64);
-    /// What became of a snapshot.
+    /// Reports whether a snapshot arrived.
     fn snapshot_sent(&self, raft: u64, arrived: bool);
-    /// Time to a manager and back, smoothed.
+    /// Reports the smoothed round-trip time.
     fn round_trip(&self, raft: u64, time: Duration);
-    /// Where this manager stands.
+    /// This manager's log position.
     fn standing(&self) -> Standing;
 }
 
-/// How another manager is seen from here.
+/// The status of the link to another manager.
 #[derive(Debug, Clone, Default)]
 pub struct PeerView {
     /// It answers now.
     pub reached: bool,
-    /// Time to it and back, smoothed.
+    /// Smoothed.
     pub round_trip: Option<Duration>,
-    /// Where it stood at the last pong.
+    /// Its log position in the last pong.
     pub standing: Option<Standing>,
     /// Why there is no stream to it.
     pub problem: Option<String>,
 }
 
-/// Settings.
 pub struct RaftTransportConfig {
     /// This manager's id in Raft.
     pub raft: u64,
-    /// This node's TLS settings.
     pub tls: Arc<Tls>,
-    /// The newest intent known here: it says who is a manager.
+    /// Determines which nodes are managers.
     pub intent: watch::Receiver<Arc<Intent>>,
     /// The log's thread.
     pub inbox: Arc<dyn Inbox>,
 }
 
-/// A manager's other end.
+/// The sending state for one peer.
 struct OtherManager {
     raft: u64,
     node: NodeId,
     addr: SocketAddr,
     queue: Mutex<Queue>,
-    /// Locked before the queue, by whoever needs both.
+    /// Lock order: this before the queue.
     out: Mutex<StreamWriter>,
-    /// The link has something to send, or to look at.
+    /// Wakes the link task.
     wake: Notify,
     view: Mutex<PeerView>,
 }
 
 impl OtherManager {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        // No code panics while it holds the lock; if one did, the queue would still be whole.
+        // A panic under the lock would leave the queue consistent.
         self.queue.lock().unwrap_or_else(|e| e.into_inner())
     }
 
@@ -108,12 +106,12 @@ impl OtherManager {
         self.out.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Takes a message, and writes it if the stream takes it now.
+    /// Queues a message, and writes it at once if that does not block.
     fn send(&self, m: Message) -> Option<queue::Dropped> {
         let now = Instant::now();
         let snapshot = m.snapshot.is_some();
         let dropped = self.queue().push(m, now);
-        // Whoever holds it looks into the queue once more when it is woken.
+        // If another thread holds the writer, the wake-up makes it check the queue again.
         let sent = !snapshot
             && self
                 .out
@@ -139,14 +137,14 @@ struct TransportShared {
     intent: watch::Receiver<Arc<Intent>>,
     inbox: Arc<dyn Inbox>,
     peers: Mutex<PeerTable>,
-    /// Changes when a manager is reached, or not any more.
+    /// Changes when a manager becomes reachable or unreachable.
     changed: watch::Sender<u64>,
-    /// A manager of a later epoch was met there: the cluster was begun anew without this one.
+    /// The address of a manager from a later epoch: the cluster was recovered without this one.
     superseded: watch::Sender<Option<SocketAddr>>,
     accepted: Mutex<accept::AcceptedStreams>,
 }
 
-/// The streams to all other managers; clones are the same ones. They end with [`Peers::stop`] or the last clone.
+/// A shared handle to the streams to all other managers. They end on `stop` or with the last clone.
 #[derive(Clone)]
 pub struct RaftTransport(Arc<Inner>);
 
@@ -188,7 +186,7 @@ impl RaftTransport {
         RaftTransport(Arc::new(Inner { shared, follow }))
     }
 
-    /// Sends a message; one for nobody known, or that does not fit, is dropped. Never blocks.
+    /// Never blocks. Drops the message if the recipient is unknown or its queue is full.
     pub fn send(&self, m: Message) {
         let to = m.to;
         let snapshot = m.snapshot.is_some();
@@ -202,23 +200,23 @@ impl RaftTransport {
         }
     }
 
-    /// How the others are seen, by id in Raft.
+    /// Link status by Raft id.
     pub fn views(&self) -> BTreeMap<u64, PeerView> {
         let peers = self.0.shared.table();
         peers.iter().map(|(raft, (p, _))| (*raft, p.view().clone())).collect()
     }
 
-    /// Rises when a manager is reached, or not any more.
+    /// Increments when a manager becomes reachable or unreachable.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.shared.changed.subscribe()
     }
 
-    /// Where a manager of a later epoch was met: this one was left behind when the cluster was begun anew.
+    /// Yields the address of a manager from a later epoch, if the cluster was recovered without this one.
     pub fn superseded(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.0.shared.superseded.subscribe()
     }
 
-    /// This node's own address has changed: streams that hang on the old one would only be missed after a while.
+    /// Reconnects after this node's address changed, instead of waiting for the old streams to time out.
     pub fn anew(&self) {
         for (_, (_, task)) in std::mem::take(&mut *self.0.shared.table()) {
             task.abort();
@@ -251,8 +249,8 @@ impl TransportShared {
             let stays = wanted.get(raft) == Some(&(peer.node, peer.addr));
             if !stays {
                 task.abort();
-                // Else Raft would wait for word of it for minutes, and send nothing to the manager's new address. One that
-                // the link has taken is told by the link.
+                // Report a queued snapshot as failed, or Raft would send this manager nothing for minutes. The link
+                // reports one that it has already taken.
                 if peer.queue().snapshot.take().is_some() {
                     self.inbox.snapshot_sent(*raft, false);
                 }

@@ -1,4 +1,4 @@
-//! What waits to be sent to one manager.
+//! The bounded send queue for one manager.
 
 use std::{
     collections::VecDeque,
@@ -9,14 +9,13 @@ use cluster::raft::Message;
 
 use crate::store::octets;
 
-/// Messages that wait for one manager; what comes on top is dropped.
+/// Further messages are dropped.
 const MAX_MESSAGES: usize = 4096;
-/// Octets of their entries.
+/// Maximum bytes of queued entries.
 const MAX_OCTETS: usize = 16 << 20;
-/// What has waited this long is not worth sending: its term or its entries were sent anew.
+/// Older messages are dropped, because Raft has superseded them by then.
 pub(super) const STALE: Duration = Duration::from_secs(1);
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct Queue {
     messages: VecDeque<(Instant, Message)>,
@@ -25,20 +24,19 @@ pub(super) struct Queue {
     pub(super) snapshot: Option<Message>,
 }
 
-/// Something was dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Dropped {
-    /// And it was a snapshot.
+    /// Whether a snapshot was dropped.
     pub(super) snapshot: bool,
 }
 
 impl Queue {
-    /// Octets of the messages that wait.
+    /// Total queued bytes.
     pub(super) fn octets(&self) -> usize {
         self.octets
     }
 
-    /// Takes a message, or says that it dropped one.
+    /// Queues a message. Returns `Some` if one was dropped.
     pub(super) fn push(&mut self, m: Message, now: Instant) -> Option<Dropped> {
         if m.snapshot.is_some() {
             let before = self.snapshot.replace(m);
@@ -64,8 +62,8 @@ impl Queue {
         None
     }
 
-    /// The stream broke, or none could be opened. What is fresh and holds no entries (votes, say) is kept for the next try:
-    /// a candidate does not ask twice.
+    /// Clears the queue after a connection failure. Keeps fresh messages without entries, such as votes, because a
+    /// candidate does not ask twice.
     pub(super) fn broke(&mut self, now: Instant) -> Option<Dropped> {
         let before = self.messages.len();
         let fresh = |at: &Instant| now.saturating_duration_since(*at) < STALE;

@@ -10,7 +10,7 @@ use tokio::{net::TcpListener, time::timeout};
 
 use super::{wire::Frame, *};
 
-/// What the log's thread was told.
+/// A recorded call to the inbox.
 #[derive(Debug, PartialEq)]
 enum Told {
     Message(Box<Message>),
@@ -137,7 +137,7 @@ fn end(place: &Place, node: u64) -> End {
     }
 }
 
-/// What the managers' port does with a stream between managers.
+/// Accepts Raft streams, as the managers' port does.
 fn serve(listener: TcpListener, tls: Arc<Tls>, peers: RaftTransport) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
@@ -208,7 +208,7 @@ async fn messages_come_in_order_and_a_round_trip_is_measured() {
     let view = &a.peers.views()[&12];
     assert_eq!(view.standing, Some(b.peers.0.shared.inbox.standing()));
     assert!(view.round_trip.unwrap() < Duration::from_secs(5));
-    // Nobody listens for a: what b wants to send is dropped and told.
+    // a is not listening, so b drops its messages and reports that.
     drop(place.listeners);
     b.peers.send(heartbeat(12, 11));
     b.peers.send(heartbeat(12, 99));
@@ -248,7 +248,7 @@ async fn a_snapshot_does_not_hold_heartbeats_up() {
 async fn a_snapshot_that_waits_for_a_manager_that_moves_is_told_to_be_lost() {
     let place = place(2).await;
     let a = end(&place, 1);
-    // Nobody accepts: the stream is being opened for as long as this takes.
+    // Nothing accepts, so the stream stays in its connecting state.
     let mut m = heartbeat(11, 12);
     m.kind = MessageKind::Snapshot;
     m.snapshot = Some(Snapshot {
@@ -295,7 +295,7 @@ async fn a_workers_certificate_opens_nothing() {
     let listener = place.listeners.pop().unwrap();
     let addr = listener.local_addr().unwrap();
     serve(listener, tls(&place, 2, Role::Manager), b.peers.clone());
-    // The log says manager, the certificate does not: neither alone is enough. And an id that is not its own.
+    // Refused: a worker's certificate although the log says manager, and wrong Raft ids.
     for (role, from, to) in [(Role::Worker, 11, 12), (Role::Manager, 13, 12), (Role::Manager, 11, 13)] {
         let tls = tls(&place, 1, role);
         let tcp = tokio::net::TcpStream::connect(addr).await.unwrap();

@@ -14,21 +14,20 @@ use tokio::{
 
 use super::Standing;
 
-/// Octets of a frame: Raft puts at most one long entry, or 1 MiB of short ones, into a message.
+/// In bytes. A Raft message holds one large entry, or up to 1 MiB of small ones.
 pub(super) const MAX_FRAME: usize = 8 << 20;
-/// Octets of a piece of a snapshot.
+/// Size of a snapshot piece, in bytes.
 pub(super) const PIECE: usize = 64 << 10;
-/// Octets of a snapshot: as many as the log takes.
+/// In bytes; the same limit as in the log.
 pub(super) const MAX_SNAPSHOT: u64 = 1 << 30;
 
-/// What goes over a stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// A message, encoded by `cluster::raft`.
+    /// An encoded Raft message.
     Message(Vec<u8>),
-    /// A snapshot's message without its data, and how many octets of that follow.
+    /// Starts a snapshot: its Raft message without the data, and the data's length.
     Snapshot { message: Vec<u8>, octets: u64 },
-    /// The next piece of it.
+    /// The next piece of the snapshot.
     Piece(Vec<u8>),
     /// Microseconds of the sender's clock, to be sent back.
     Ping(u64),
@@ -39,11 +38,11 @@ pub(super) enum Frame {
         last_index: u64,
         applied: u64,
     },
-    /// One more piece has come.
+    /// Acknowledges one piece.
     Taken,
     /// The snapshot has come whole, and was handed to Raft.
     Arrived,
-    /// The stream ends: the sender is no manager of this cluster as the log stands at a revision.
+    /// Ends the stream: as of `revision`, the dialling node is not a manager of this cluster.
     Refused { revision: u64, why: String },
 }
 
@@ -80,14 +79,13 @@ pub(super) async fn flush(to: &mut (impl AsyncWrite + Unpin), buffer: &mut Vec<u
     Ok(())
 }
 
-/// Reads a frame. Must not be broken off, but at the end of the stream. Fails after silence of [`IDLE`].
+/// Reads a frame. Not cancel-safe. Fails after [`IDLE`] of silence.
 pub(super) async fn read(rd: &mut (impl AsyncRead + Unpin)) -> Result<Frame> {
     let bytes = timeout(IDLE, frame::read_bytes(rd, MAX_FRAME)).await??;
     postcard::from_bytes(&bytes).map_err(|e| Error::new(ErrorKind::InvalidData, e))
 }
 
-/// Reads frames in a task of its own, for who has other things to do meanwhile. Ends with the stream, or when the receiver
-/// is dropped.
+/// Reads frames in a separate task, until the stream ends or the receiver is dropped.
 pub(super) fn read_all(mut rd: impl AsyncRead + Unpin + Send + 'static) -> mpsc::Receiver<Result<Frame>> {
     let (tx, rx) = mpsc::channel(64);
     tokio::spawn(async move {

@@ -1,8 +1,7 @@
-//! The sending end of a stream to one manager.
+//! The writer of the stream to one manager.
 //!
-//! Whoever has something to say writes it at once as long as the stream takes it: most often that is the log's thread,
-//! and a message does not wait for another thread to wake up. What the stream does not take is left to the link, which can
-//! wait for it.
+//! The sender, usually the Raft thread, writes directly while the socket accepts data, which saves a thread wake-up.
+//! The link task writes whatever would block.
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -18,28 +17,26 @@ use super::{
     wire::{Frame, PIECE},
 };
 
-/// Octets of messages that are put into the buffer before it is written.
+/// Bytes to buffer before a write.
 const BATCH: usize = 256 << 10;
-/// More octets than this are the link's to send: sealing them would hold up the log's thread.
+/// The link task sends anything larger, because encrypting it would stall the Raft thread.
 const MAX_AT_ONCE: usize = PIECE;
 
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// See the module.
 #[derive(Default)]
 pub(super) struct StreamWriter {
     /// The stream, while one is open.
     to: Option<Writer>,
-    /// Frames; those before `at` were taken.
+    /// Encoded frames. The bytes before `at` are already written.
     buffer: Vec<u8>,
     at: usize,
-    /// The stream was asked to wake the link when it takes more: nobody else may ask it meanwhile.
+    /// The link task's waker is registered with the stream, so no one else may poll it.
     blocked: bool,
     failed: Option<Error>,
 }
 
 impl StreamWriter {
-    /// A stream is open.
     pub(super) fn open(&mut self, to: Writer) {
         *self = StreamWriter {
             to: Some(to),
@@ -47,17 +44,17 @@ impl StreamWriter {
         };
     }
 
-    /// It is not any more; what was not written is gone.
+    /// Drops the stream and any unwritten data.
     pub(super) fn close(&mut self) {
         *self = StreamWriter::default();
     }
 
-    /// Puts a frame behind those that wait.
+    /// Appends a frame to the buffer.
     pub(super) fn put(&mut self, frame: &Frame) -> Result<()> {
         frame.put(&mut self.buffer)
     }
 
-    /// Puts messages behind the frames that wait.
+    /// Moves queued messages to the buffer.
     pub(super) fn fill(&mut self, queue: &mut Queue, now: Instant) -> Result<()> {
         while self.buffer.len() < BATCH
             && let Some(m) = queue.pop(now)
@@ -72,12 +69,12 @@ impl StreamWriter {
         self.blocked || self.at < self.buffer.len()
     }
 
-    /// What went wrong while somebody else was writing.
+    /// Takes the error of a direct write by another thread.
     pub(super) fn take_failure(&mut self) -> Option<Error> {
         self.failed.take()
     }
 
-    /// Writes the messages that wait. `false`: the link has to look after it.
+    /// Writes queued messages without blocking. Returns `false` if the link task must take over.
     pub(super) fn send_now(&mut self, queue: &mut Queue, now: Instant) -> bool {
         if self.to.is_none() || self.waits() || self.failed.is_some() || queue.octets() > MAX_AT_ONCE {
             return false;
@@ -95,7 +92,7 @@ impl StreamWriter {
         })
     }
 
-    /// Writes what waits.
+    /// Writes the buffer.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         let done = self.write(cx);
         self.blocked = done.is_pending();
@@ -148,7 +145,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_the_stream_does_not_take_is_left_to_the_link_whole_and_in_order() {
-        // A few octets at a time.
+        // A few bytes at a time.
         let (to, mut from) = tokio::io::duplex(7);
         let (mut out, mut queue) = (StreamWriter::default(), Queue::default());
         let now = Instant::now();

@@ -1,5 +1,4 @@
-//! The thread around a manager: brings it what is asked and what the time is, sends, and answers. What is decided is
-//! decided in `cluster::manager`.
+//! The Raft thread. It feeds requests and time to the core's `RaftNode`, sends its messages and answers callers.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,15 +21,13 @@ use tokio::sync::{oneshot, watch};
 
 use super::{ProposeError, StoreError};
 
-/// What is asked before it is worked on shares one write: so many inputs at most.
+/// Maximum inputs that share one disk write.
 const BATCH: usize = 512;
 
-/// Where an answer goes.
 pub(super) type ReplyTo<T> = oneshot::Sender<Result<T, ProposeError>>;
-/// Takes messages to other managers; must not block.
+/// Sends messages to other managers. Must not block.
 pub type RaftSender = Box<dyn FnMut(Message) + Send>;
 
-/// What is asked of the thread.
 pub(super) enum StoreRequest {
     Propose {
         request: u128,
@@ -51,7 +48,7 @@ pub(super) enum StoreRequest {
     Stop,
 }
 
-/// What the thread shares with the handles.
+/// State shared between the thread and its handles.
 pub(super) struct StoreShared {
     pub(super) state: Arc<RwLock<State>>,
     pub(super) intent: watch::Sender<Arc<Intent>>,
@@ -61,7 +58,7 @@ pub(super) struct StoreShared {
     pub(super) fatal: watch::Sender<Option<String>>,
     /// Proposals that wait for the thread.
     pub(super) queued: AtomicUsize,
-    /// Octets of messages that wait for the thread.
+    /// Bytes of messages queued for the thread.
     pub(super) inbound: AtomicUsize,
 }
 
@@ -72,31 +69,31 @@ pub(super) struct StoreThread<D> {
     proposals: BTreeMap<u128, VecDeque<ReplyTo<RequestOutcome>>>,
     reads: BTreeMap<u64, ReplyTo<u64>>,
     changes: BTreeMap<u128, ReplyTo<Conf>>,
-    /// Number of the last read or change.
+    /// The last id assigned to a read or membership change.
     count: u64,
     started: Instant,
 }
 
 impl<D: Disk> StoreThread<D> {
-    /// A new cluster of which this node is the only manager. What follows must be `init`'s proposal.
+    /// Creates a single-manager cluster. The first proposal must be the `init` command.
     pub(super) fn create(disk: D, key: &[u8; 32], transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
         let manager = RaftNode::create(Duration::ZERO, disk, key, random()?, Options::default())?;
         StoreThread::start(manager, transport)
     }
 
-    /// An empty log that joins others, under a Raft id given out by theirs.
+    /// Creates an empty log, under a Raft id assigned by the existing managers.
     pub(super) fn join(disk: D, key: &[u8; 32], id: u64, transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
         let manager = RaftNode::join(Duration::ZERO, disk, key, random()?, Options::default(), id)?;
         StoreThread::start(manager, transport)
     }
 
-    /// A log that begins with a state from elsewhere.
+    /// Creates a log from a recovered state.
     pub(super) fn restore(disk: D, key: &[u8; 32], id: u64, state: &State) -> Result<(), StoreError> {
         RaftNode::restore(Duration::ZERO, disk, key, random()?, Options::default(), id, state)?;
         Ok(())
     }
 
-    /// Goes on from what is on disk. `None`: nothing is.
+    /// Resumes from disk. Returns `None` if there is no log.
     pub(super) fn open(disk: D, key: &[u8; 32], transport: RaftSender) -> Result<Option<StoreThread<D>>, StoreError> {
         let Some(found) = RaftNode::open(Duration::ZERO, disk, key, random()?, Options::default())? else {
             return Ok(None);
@@ -142,12 +139,12 @@ impl<D: Disk> StoreThread<D> {
         f(&self.manager.read())
     }
 
-    /// Whether this manager did not begin its cluster.
+    /// Whether this manager joined an existing cluster.
     pub(super) fn joins(&self) -> bool {
         self.manager.id() != FOUNDER
     }
 
-    /// Runs until it is told to stop, every handle is gone, or nothing can be acknowledged any more.
+    /// Runs until it is stopped, all handles are dropped, or a fatal error occurs.
     pub(super) fn run(mut self, asks: &Receiver<StoreRequest>) {
         if let Err(e) = self.serve(asks) {
             tracing::error!("this manager stops: {e}");
@@ -201,7 +198,7 @@ impl<D: Disk> StoreThread<D> {
             StoreRequest::Input(input) => self.handle(input),
             StoreRequest::Message { message, octets } => {
                 self.shared.inbound.fetch_sub(octets, Ordering::Relaxed);
-                // Who sent it was checked against its certificate.
+                // The transport has checked the sender against its certificate.
                 let from = message.from;
                 self.handle(Input::Message { from, message });
             }
@@ -216,8 +213,8 @@ impl<D: Disk> StoreThread<D> {
         }
     }
 
-    /// Lets the manager work, and answers: who has an answer sees what it did. What nobody waits for comes after that:
-    /// word to the followers of what is agreed on, and to those who follow intent and status.
+    /// Advances Raft, publishes the state, then answers callers, so that they see their own writes. Commit notices to
+    /// followers and notifications of subscribers come last, since no caller waits for them.
     pub(super) fn work(&mut self) -> Result<(), RaftNodeError> {
         let mut answers = Vec::new();
         let mut later = Vec::new();
@@ -228,7 +225,7 @@ impl<D: Disk> StoreThread<D> {
                 later.push(message)
             }
             Output::Send(message) => {
-                // None overtakes another one.
+                // Preserve message order.
                 later.drain(..).for_each(&mut *transport);
                 transport(message);
             }
@@ -244,7 +241,7 @@ impl<D: Disk> StoreThread<D> {
     }
 
     fn answer(&mut self, output: Output) {
-        // Who asked may have given up: what was decided stands all the same.
+        // The caller may have given up; the result stands regardless.
         match output {
             Output::Answer { request, answer } => {
                 if let Some(all) = self.proposals.get_mut(&request) {
@@ -270,7 +267,7 @@ impl<D: Disk> StoreThread<D> {
         }
     }
 
-    /// Puts what is known now where handles look. Those who wait for changes are told by [`Driver::tell`].
+    /// Makes the current state visible to handles. `tell` notifies subscribers later.
     fn publish(&mut self) -> ChangedParts {
         let intent = self.read(State::intent);
         self.manager.set_limits(Limits {
@@ -297,7 +294,7 @@ impl<D: Disk> StoreThread<D> {
             *old = status;
             false
         });
-        // Whoever waits for this has an asker who waits.
+        // Notify now, because these waiters have clients waiting on them.
         self.shared
             .applied
             .send_if_modified(|old| std::mem::replace(old, applied) != applied);
@@ -314,14 +311,14 @@ impl<D: Disk> StoreThread<D> {
     }
 }
 
-/// What those who wait for changes are to be told of.
+/// The changes that subscribers must be notified of.
 #[derive(Default)]
 struct ChangedParts {
     intent: bool,
     status: bool,
 }
 
-/// Whether a status says more than how far the log of voters has come.
+/// Whether the status changed in more than the voters' log progress.
 fn is_news(old: &Status, new: &Status) -> bool {
     let whole = |s: &Status| (s.id, s.term, s.leader, s.leads, s.disk_full, s.tick_ms);
     let seat = |m: &MemberStatus| (m.id, m.voter, m.heard, m.snapshot, m.matched.filter(|_| !m.voter));
@@ -338,14 +335,14 @@ impl From<RequestError> for ProposeError {
                 message: why,
                 hint,
             }),
-            // While the lead is handed over nothing is taken: in a moment somebody does.
+            // Proposals are refused during a leadership transfer, but a retry will soon succeed.
             e @ (RequestError::Unknown { .. } | RequestError::Overloaded) => ProposeError::Unknown(e.to_string()),
             e @ RequestError::DiskFull => ProposeError::Unavailable(e.to_string()),
         }
     }
 }
 
-/// Octets from the kernel's generator.
+/// Random bytes from the kernel.
 pub(super) fn random<const N: usize>() -> Result<[u8; N], StoreError> {
     use ring::rand::{SecureRandom, SystemRandom};
     let mut out = [0; N];

@@ -1,4 +1,4 @@
-//! The log's files: real ones, in one folder that one netd at a time may open.
+//! The log's files on disk, in a directory that only one netd may open at a time.
 
 use std::{
     collections::BTreeMap,
@@ -11,21 +11,20 @@ use std::{
 use cluster::log::Disk;
 use nix::fcntl::{Flock, FlockArg};
 
-/// Ends the name of a file that is being made.
+/// Suffix of a file that is still being created.
 const UNFINISHED: &str = ".new";
 /// Held as long as the folder is open.
 const LOCK: &str = "lock";
 
-/// See the module.
 pub(super) struct LogFiles {
     dir: PathBuf,
-    /// Those that were written to.
+    /// Files open for writing.
     open: BTreeMap<String, File>,
     _lock: Flock<File>,
 }
 
 impl LogFiles {
-    /// Opens the folder, or makes it. [`io::ErrorKind::WouldBlock`]: another process has it open.
+    /// Opens or creates the directory. Fails with [`io::ErrorKind::WouldBlock`] if another process has it open.
     pub(super) fn open(dir: &Path) -> io::Result<LogFiles> {
         if !dir.is_dir() {
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -53,7 +52,7 @@ impl LogFiles {
         Ok(files)
     }
 
-    /// Deletes every file of the log: of one that was never begun properly.
+    /// Deletes all files of a log that was never fully initialised.
     pub(super) fn wipe(&mut self) -> io::Result<()> {
         for name in self.list()? {
             self.remove(&name)?;
@@ -96,7 +95,7 @@ impl Disk for LogFiles {
     fn create(&mut self, name: &str, head: &[u8], len: u64) -> io::Result<()> {
         let unfinished = self.dir.join(format!("{name}{UNFINISHED}"));
         if let Err(e) = fill(&unfinished, head, len) {
-            // On a full disk its half would take the room that is missing.
+            // On a full disk, the partial file would waste needed space.
             let _ = fs::remove_file(&unfinished);
             return Err(e);
         }
@@ -119,7 +118,7 @@ impl Disk for LogFiles {
     }
 }
 
-/// A file of `len` octets that begins with `head`, durable.
+/// Durably creates a file of `len` bytes that starts with `head`.
 fn fill(path: &Path, head: &[u8], len: u64) -> io::Result<()> {
     static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
     let mut file = OpenOptions::new()

@@ -1,9 +1,10 @@
-//! The managers' log: intent as it was agreed on, on disk before anybody is told.
+//! The managers' store: the I/O shell around Raft, the log and the state machine.
 //!
-//! The shell around `cluster::raft`, `cluster::log` and `cluster::state`: [`files`](self::files) is the disk, one thread
-//! (`driver`) ticks Raft, writes and syncs, applies, and answers. A [`Store`] is a cheap handle. What [`Store::propose`]
-//! returned survives `kill -9` and a power cut. When a write fails nothing is acknowledged any more: the thread ends,
-//! [`Store::fatal`] says why, and netd must exit at once, because after a failed fsync nobody knows what is on disk.
+//! One thread ticks Raft, writes, syncs, applies and answers. A [`Store`] is a cheap handle to it. Once
+//! [`Store::propose`] returns, the change survives `kill -9` and a power cut.
+//!
+//! After a failed fsync the disk's content is unknown. The thread then stops, [`Store::fatal`] gives the reason, and
+//! netd must exit at once.
 
 mod driver;
 mod files;
@@ -36,27 +37,21 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Most proposals that wait for the thread; more are refused as overload.
 const MAX_QUEUED: usize = 4096;
 
-/// Octets of other managers' messages that wait for the thread; what comes on top is dropped.
+/// Maximum bytes of queued messages from other managers. Further ones are dropped.
 const MAX_INBOUND: usize = 64 << 20;
 
 /// Why the log cannot be opened, or can no longer be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The folder.
     #[error("cannot open the log's folder {dir}: {source}; hint: check its owner and the disk")]
-    Folder {
-        /// Which.
-        dir: String,
-        /// Cause.
-        source: io::Error,
-    },
+    Folder { dir: String, source: io::Error },
     /// Another netd has it open.
     #[error("the log in {0} is open in another process; hint: stop the other netd, or set another state folder")]
     Locked(String),
     /// There is no log.
     #[error("there is no log in {0}; try: netctl cluster restore FILE")]
     Missing(String),
-    /// [`Store::create`] where there is a cluster.
+    /// [`Store::create`] found an existing cluster.
     #[error("there is a cluster in {0} already; try: netctl status")]
     Exists(String),
     /// The first command was refused; nothing was left behind.
@@ -68,12 +63,11 @@ pub enum StoreError {
     /// The kernel gave no entropy.
     #[error("the kernel gives no random octets; hint: a kernel with getrandom(2)")]
     Random,
-    /// No thread.
     #[error("cannot start the log's thread: {0}; hint: a higher limit of processes")]
     Thread(io::Error),
 }
 
-/// Why a proposal has no answer of its own.
+/// Why a proposal failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The state machine, or its codec, refused it. Nothing was changed.
@@ -82,13 +76,13 @@ pub enum ProposeError {
     /// Another manager leads, or nobody does. Nothing was changed.
     #[error("this manager does not lead{}; hint: ask the leader: netctl cluster members", leader.map(|l| format!(", n{l} does")).unwrap_or_default())]
     NotLeader {
-        /// Who does, if known.
+        /// The leader's Raft id, if known.
         leader: Option<u64>,
     },
-    /// The leader changed, or went, while it was under way: it may or may not come true. The same request may be sent again.
+    /// Leadership changed in flight, so the command may or may not commit. Retrying under the same id is safe.
     #[error("the change may have been made or not: {0}; try: netctl cluster members")]
     Unknown(String),
-    /// It may or may not come true: no majority in time, overload, or the log has failed.
+    /// The command may or may not commit: no majority in time, overload, or a failed log.
     #[error("the change was not agreed on: {0}; try: netctl cluster members")]
     Unavailable(String),
 }
@@ -103,7 +97,7 @@ impl From<CodecError> for ProposeError {
     }
 }
 
-/// The log of this manager; clones are handles of the same. The thread ends with [`Store::shutdown`] or the last handle.
+/// A shared handle to this manager's log. The thread ends on [`Store::shutdown`] or with the last clone.
 #[derive(Clone)]
 pub struct Store {
     asks: mpsc::Sender<StoreRequest>,
@@ -112,9 +106,9 @@ pub struct Store {
 }
 
 impl Store {
-    /// Begins a cluster of which this node is the only manager, and carries `init` out. Blocks on the disk.
+    /// Creates a single-manager cluster and applies `init`. Blocks on the disk.
     ///
-    /// What an earlier attempt left that died before its first command was acknowledged is swept.
+    /// Removes the leftovers of an attempt that died before its first command was acknowledged.
     pub fn create(
         dir: &Path,
         log_key: [u8; 32],
@@ -153,7 +147,7 @@ impl Store {
         Err(StoreError::Refused(refused))
     }
 
-    /// Opens the log that is there. `None`: this node is no manager of a cluster. Blocks on the disk.
+    /// Opens the existing log. Returns `None` if this node is not a manager. Blocks on the disk.
     pub fn open(dir: &Path, log_key: [u8; 32], transport: RaftSender) -> Result<Option<Store>, StoreError> {
         match Store::opened(dir, &log_key, transport)? {
             Some(driver) => Store::spawn(driver).map(Some),
@@ -161,19 +155,18 @@ impl Store {
         }
     }
 
-    /// An empty log under the Raft id that the managers' log gave this node; theirs comes over the network. `id` must not
-    /// have been used before. Blocks on the disk.
+    /// Creates an empty log for the leader to fill. The Raft `id` must never have been used. Blocks on the disk.
     pub fn join(dir: &Path, log_key: [u8; 32], id: u64, transport: RaftSender) -> Result<Store, StoreError> {
         Store::spawn(StoreThread::join(Store::files(dir)?, &log_key, id, transport)?)
     }
 
-    /// A log that begins with a state from elsewhere, with this manager alone. The folder must be empty. Blocks on the disk.
+    /// Creates a single-manager log from `state`. The directory must be empty. Blocks on the disk.
     pub fn restore(dir: &Path, log_key: [u8; 32], id: u64, state: &State) -> Result<(), StoreError> {
         StoreThread::restore(Store::files(dir)?, &log_key, id, state)
     }
 
-    /// Replaces the log in a folder by one that holds all that it held, with this manager alone: see [`State::alone`]. A
-    /// crash leaves the one or the other. Blocks on the disk.
+    /// Atomically replaces the log with one that has the same state and only this manager; see [`State::alone`]. Blocks
+    /// on the disk.
     pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
         let found = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
         let mut state = found.ok_or_else(|| StoreError::Missing(dir.display().to_string()))?;
@@ -194,7 +187,7 @@ impl Store {
             nix::fcntl::RenameFlags::RENAME_EXCHANGE,
         )
         .map_err(|e| folder(dir, e.into()))?;
-        // What is beside now is the old log: of no use, and full of secrets.
+        // `beside` now holds the old log, which is useless and full of secrets.
         let gone = std::fs::remove_dir_all(&beside);
         gone.map_err(|e| folder(&beside, e))
     }
@@ -214,7 +207,7 @@ impl Store {
         let Some(driver) = StoreThread::open(Store::files(dir)?, key, transport)? else {
             return Ok(None);
         };
-        // One that joins others has no state before it hears of theirs.
+        // A joining manager has no state until the leader sends it.
         if driver.read(State::is_initialised) || driver.joins() {
             return Ok(Some(driver));
         }
@@ -245,15 +238,14 @@ impl Store {
         })
     }
 
-    /// Puts a command into the log, and waits until it is applied here. Returns the revision that holds it, and what it
-    /// gave out.
+    /// Proposes a command and waits until it is applied here. Returns its revision and result.
     pub async fn propose(&self, command: Command) -> Result<(u64, Applied), ProposeError> {
         let request = request().map_err(|e| ProposeError::Unavailable(e.to_string()))?;
         self.propose_as(request, command).await
     }
 
-    /// As [`Store::propose`], under an id chosen by the caller: a second time it is not carried out again, and the answer
-    /// is the first one.
+    /// Like [`Store::propose`], with the caller's request id. A repeated id returns the first result without applying
+    /// the command again.
     pub async fn propose_as(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
         if self.shared.queued.fetch_add(1, Ordering::Relaxed) >= MAX_QUEUED {
             self.shared.queued.fetch_sub(1, Ordering::Relaxed);
@@ -269,26 +261,25 @@ impl Store {
         Ok(outcome?)
     }
 
-    /// Waits until the state here holds all that was acknowledged before the call, by whatever manager. Returns the index
-    /// of the last entry in it.
+    /// Waits until the local state includes all writes acknowledged before the call. Returns the last applied index.
     pub async fn settle(&self) -> Result<u64, ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.ask(StoreRequest::Read(answer), answered).await
     }
 
-    /// Changes who is a member; returns who is.
+    /// Changes Raft's membership and returns the new configuration.
     pub async fn change(&self, change: ConfChange, force: bool) -> Result<Conf, ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.ask(StoreRequest::Change { change, force, answer }, answered).await
     }
 
-    /// Brings in what the network did: messages, what became of those sent, round trips, a wish to hand over.
+    /// Passes an event to Raft: a message, a delivery report, a round-trip time or a transfer request.
     pub fn input(&self, input: Input) {
-        // A store that has ended is told by [`Store::fatal`].
+        // `Store::fatal` reports a stopped store.
         let _ = self.asks.send(StoreRequest::Input(input));
     }
 
-    /// Brings in another manager's message. `false`: too many wait, it is dropped; Raft sends it again.
+    /// Queues another manager's message. Returns `false` if the queue is full; Raft will resend it.
     pub fn message(&self, message: Message) -> bool {
         let octets = octets(&message);
         if self.shared.inbound.fetch_add(octets, Ordering::Relaxed) > MAX_INBOUND {
@@ -321,13 +312,13 @@ impl Store {
         why.unwrap_or_else(|| "this manager's log is closed".into())
     }
 
-    /// The intent as of the last applied entry. Changes once for all entries that were applied together. Who is answered
-    /// finds in it what the answer is about; those who wait for its changes are told after that.
+    /// Watches the intent, which changes once for each applied batch. It is updated before proposers are answered;
+    /// subscribers are notified afterwards.
     pub fn intent(&self) -> watch::Receiver<Arc<Intent>> {
         self.shared.intent.subscribe()
     }
 
-    /// Looks at the whole state, secrets included. `f` must be short: nothing is applied meanwhile.
+    /// Reads the whole state, including secrets. `f` must be quick, because it blocks applying entries.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
         f(&self.shared.state.read().unwrap_or_else(|e| e.into_inner()))
     }
@@ -337,13 +328,12 @@ impl Store {
         self.shared.status.borrow().clone()
     }
 
-    /// As [`Store::status`], to be waited on. Tells who leads, who is a member and how a learner comes on, and not of each
-    /// entry: for that there is [`Store::reached`].
+    /// Notifies of changes in leader, membership and learner progress. To wait for an entry, use [`Store::reached`].
     pub fn watch_status(&self) -> watch::Receiver<Status> {
         self.shared.status.subscribe()
     }
 
-    /// Waits until the entry at an index is applied here; for ever, once the thread has ended.
+    /// Waits until the entry at `index` is applied here. Never completes if the thread has stopped.
     pub async fn reached(&self, index: u64) {
         if self.shared.applied.subscribe().wait_for(|a| *a >= index).await.is_err() {
             std::future::pending::<()>().await;
@@ -355,7 +345,7 @@ impl Store {
         self.shared.fatal.subscribe()
     }
 
-    /// Ends the thread and closes the files. What was acknowledged is on disk already; what waits is not answered.
+    /// Stops the thread and closes the files. Acknowledged writes are already durable; pending ones get no answer.
     pub async fn shutdown(&self) {
         let _ = self.asks.send(StoreRequest::Stop);
         let thread = self.thread.lock().unwrap_or_else(|e| e.into_inner()).take();
@@ -372,7 +362,7 @@ fn folder(dir: &Path, source: io::Error) -> StoreError {
     }
 }
 
-/// For a manager that is alone.
+/// A sender that discards messages, for a single manager.
 pub fn nobody() -> RaftSender {
     Box::new(|_| {})
 }
@@ -381,7 +371,7 @@ fn request() -> Result<u128, StoreError> {
     Ok(u128::from_le_bytes(driver::random()?))
 }
 
-/// About how many octets a message has.
+/// Approximate size of a message, in bytes.
 pub(crate) fn octets(m: &Message) -> usize {
     let body = |e: &Entry| match &e.body {
         EntryBody::Command(bytes) => bytes.len(),

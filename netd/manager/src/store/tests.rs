@@ -13,7 +13,7 @@ use super::{driver, *};
 
 const KEY: [u8; 32] = [5; 32];
 
-/// A folder that is gone afterwards, also when the test panics.
+/// A temporary directory, removed even if the test panics.
 struct Dir(PathBuf);
 
 impl Dir {
@@ -86,7 +86,7 @@ async fn a_cluster_begins_goes_on_and_is_found_again() {
 
     let (revision, applied) = store.propose(service("web")).await.unwrap();
     assert_eq!(applied, Applied::Service { index: 1 });
-    // The answer comes after the intent: who got it sees what it did. Those who follow are told after the answer.
+    // The intent is updated before the answer, so the caller sees its write. Subscribers are notified afterwards.
     let intent = store.intent().borrow().clone();
     assert_eq!((intent.revision, intent.services.len()), (revision, 1));
     let told = tokio::time::timeout(Duration::from_secs(10), intents.changed()).await;
@@ -150,7 +150,7 @@ async fn what_had_not_begun_is_swept() {
         LogFiles::open(&dir.raft()).unwrap().list().unwrap(),
         Vec::<String>::new()
     );
-    // Died between its folder and its first command.
+    // Simulate a crash between creating the directory and the first command.
     drop(StoreThread::create(LogFiles::open(&dir.raft()).unwrap(), &KEY, nobody()).unwrap());
     std::fs::write(dir.raft().join("log-0000000000000002.new"), b"half").unwrap();
     assert!(Store::open(&dir.raft(), KEY, nobody()).unwrap().is_none());
@@ -191,7 +191,7 @@ async fn many_at_once_and_snapshots_between() {
     store.shutdown().await;
 }
 
-/// Not a test of its own: the process that `kill_9` kills. It tells on stdout what was acknowledged.
+/// The child process that `kill_9` kills, not a test by itself. Prints each acknowledged write.
 #[tokio::test]
 async fn child_that_is_killed() {
     let Ok(dir) = std::env::var("NETD_STORE_TEST_DIR") else {
@@ -244,7 +244,7 @@ async fn what_was_acknowledged_survives_kill_9() {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut seen = 0;
         for line in lines.map_while(Result::ok) {
-            // The harness may put its own words in front of the first.
+            // The test harness may prefix the first line.
             let Some((_, rest)) = line.split_once("acknowledged ") else {
                 continue;
             };
@@ -324,7 +324,7 @@ async fn a_failed_fsync_acknowledges_nothing_more() {
     let seen = store.intent().borrow().services.len();
     assert_eq!(seen, 1, "nobody saw it");
     store.shutdown().await;
-    // It may be there after a restart or not; what was acknowledged is.
+    // The failed write may or may not survive a restart. Acknowledged ones must.
     let store = Store::open(&dir.raft(), KEY, nobody()).unwrap().unwrap();
     assert!(store.intent().borrow().services.contains_key(&name("web")));
     store.shutdown().await;

@@ -1,4 +1,4 @@
-//! What the mesh should do on this node.
+//! Derives this node's desired load-balancing state from the view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +20,8 @@ use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
 use super::{HostFacts, underlay};
 
-/// What the mesh should do here. `own`: this node's endpoints; they are in the maps from the moment that the kernel holds
-/// them, before anybody can have read in their rows that they are ready: the first packet of another node finds them.
+/// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
+/// ready. So the first packet from another node finds them.
 pub fn mesh_wanted(
     intent: &Intent,
     facts: &Facts,
@@ -31,7 +31,7 @@ pub fn mesh_wanted(
     mesh_wanted_of(intent, facts, here, own, None)
 }
 
-/// The same with some services alone; none: all.
+/// Like `mesh_wanted`, for selected services. `None` selects all.
 pub(super) fn mesh_wanted_of(
     intent: &Intent,
     facts: &Facts,
@@ -80,7 +80,7 @@ pub(super) fn mesh_wanted_of(
             continue;
         };
         let state = match (out_because(intent, facts, e), e.row.state) {
-            // Of our own endpoints we know better than the row from before a restart.
+            // Local state overrides a row from before a restart.
             (None, _) if e.node == here.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
                 BackendState::Draining
             }
@@ -129,7 +129,7 @@ pub(super) fn mesh_wanted_of(
             node: here.me,
             endpoint: id.clone(),
         };
-        // Of our own endpoints we know better than the row.
+        // For our own endpoints, local state overrides the row.
         let listens = |port| e.listening.contains(&port);
         lead(wanted, &key, service, here, |p| e.target(service, p), listens);
         if e.listening.is_empty() {
@@ -162,14 +162,14 @@ pub(super) fn mesh_wanted_of(
     }
 }
 
-/// The share of new flows that a node's label asks for.
+/// A node's balancing weight, from its label.
 fn weight(intent: &Intent, node: NodeId) -> u16 {
     let label = intent.nodes.get(&node).and_then(|n| n.labels.get(Lb::WEIGHT));
     label.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-/// Backends that listen nowhere get no new flows while others of their service do listen: where no port is published nothing
-/// else tells that they are still starting.
+/// Keeps new connections from backends that listen nowhere, if others in the service do listen. Without a published
+/// port, that is the only sign that they are still starting.
 fn step_back(service: &mut mesh::MeshService, quiet: &BTreeSet<BackendId>) {
     let listens = |(id, b): (&BackendId, &Backend)| b.state == BackendState::Active && !quiet.contains(id);
     if service.backends.iter().any(listens) {
@@ -178,8 +178,8 @@ fn step_back(service: &mut mesh::MeshService, quiet: &BTreeSet<BackendId>) {
     }
 }
 
-/// Says where published ports lead at a backend, and which of them wait for a listener. A task that was made before a port was
-/// published may happen to listen there.
+/// Sets a backend's target ports, and marks those without a listener. A task started before a port was published may
+/// already listen on it.
 fn lead(
     wanted: &mut mesh::MeshService,
     id: &BackendId,
@@ -206,7 +206,7 @@ fn lead(
     }
 }
 
-/// A published port, with the addresses of this host that are meant.
+/// A published port with the local addresses that it applies to.
 fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
     let spec = &published.spec;
     MeshPort {
@@ -223,7 +223,8 @@ fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
     }
 }
 
-/// Where an endpoint is, seen from here; `None`: not reachable (yet: its interface or its node's row is still on its way).
+/// Locates an endpoint. Returns `None` if it is unreachable, e.g. because its interface or its node's row is still
+/// missing.
 fn location(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
     if e.node == here.me {
         return here.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });

@@ -20,31 +20,30 @@ pub(crate) use underlay::unreached;
 pub use balancing::mesh_wanted;
 pub use network::overlay_desired;
 
-/// What of this host the cores need to know beside intent and facts.
+/// Host properties that the cores need besides intent and facts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostFacts {
-    /// This node.
     pub me: NodeId,
-    /// Its data path.
     pub datapath: Datapath,
     /// Address of this host that VXLAN is sent from.
     pub vtep: IpAddr,
     /// UDP port of VXLAN.
     pub vxlan_port: u16,
-    /// MTU of the device that holds `vtep`, octets.
+    /// MTU of the device that holds `vtep`, in bytes.
     pub underlay_mtu: u32,
     /// Devices that lead outside.
     pub uplinks: BTreeSet<String>,
     /// All devices that packets for tasks may come by.
     pub ways: BTreeSet<String>,
-    /// See [`overlay::Node::answers`]. By IPVS; the programs ask the policy rules themselves.
+    /// Routing table for replies from each local address. IPVS only; the eBPF programs consult the policy rules
+    /// themselves.
     pub answers: BTreeMap<IpAddr, u32>,
-    /// Programs may send and take the tunnel's packets by themselves: the host transforms none by policy.
+    /// The eBPF programs may encapsulate and decapsulate directly, because the host has no IPsec policies.
     pub direct: bool,
-    /// Every address that a packet for this host may bear.
+    /// All local addresses.
     pub addresses: BTreeSet<IpAddr>,
-    /// Those of each device.
+    /// Addresses by device.
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Host side interface of each endpoint that the kernel holds.
+    /// Host-side interface index of each attached endpoint.
     pub ifindex: BTreeMap<EndpointId, u32>,
 }

@@ -1,4 +1,4 @@
-//! What of the overlay should exist on this node.
+//! Derives this node's desired overlay from the view.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,19 +19,19 @@ use super::{HostFacts, underlay};
 fn overhead(underlay: IpAddr) -> u32 {
     if underlay.is_ipv4() { 50 } else { 70 }
 }
-/// Source of a task's flow to itself through its VIP: the address that RFC 7600 has for hosts without one. Not of 169.254.0.0/16:
-/// the programs let no task send there.
+/// Source address when a task reaches itself through its VIP: the dummy address of RFC 7600. 169.254.0.0/16 would not
+/// work, because the programs block it for tasks.
 const HAIRPIN4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
-/// The same for IPv6, of the range that RFC 6666 gave to nothing that answers.
+/// The same for IPv6, from the discard prefix (RFC 6666).
 const HAIRPIN6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, 0x64, 2);
 
-/// What the programs are told of the node.
+/// The node's configuration flags for the eBPF programs.
 fn flags(here: &HostFacts, early: bool) -> u32 {
     let flag = |on: bool, flag: u32| if on { flag } else { 0 };
     flag(here.direct, ebpf_abi::CFG_DIRECT) | flag(early, ebpf_abi::CFG_EARLY)
 }
 
-/// The overlay as it should be here. Only what facts already tell of remote nodes is in it.
+/// The desired overlay. Includes only remote nodes that gossip already describes.
 pub fn overlay_desired(
     intent: &Intent,
     facts: &Facts,
@@ -95,7 +95,7 @@ pub fn overlay_desired(
             vtep: here.vtep,
             own4: underlay::own4(here),
             vxlan_port: here.vxlan_port,
-            // An underlay below 576 octets (RFC 791) is none.
+            // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
             mtu: u16::try_from(here.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX),
             mac: node_mac(here.me),
             hairpin4: HAIRPIN4,

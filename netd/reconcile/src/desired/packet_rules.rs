@@ -1,4 +1,4 @@
-//! What the packet filter of the IPVS data path is about.
+//! Derives the inputs of the IPVS data path's packet filter.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use overlay::{ipvs::marks::answer, names};
 
 use super::{HostFacts, underlay};
 
-/// The rules' inputs of the host's namespace.
+/// Inputs of the rules in the host's namespace.
 pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, here: &HostFacts) -> rules::HostRules {
     let networks = desired.networks.iter().map(|(vni, n)| rules::HostNetwork {
         device: names::host_end(*vni),
@@ -40,21 +40,21 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     }
 }
 
-/// Stands for a host that has no IPv4 address, among those in its networks: what a service leads back to the task that
-/// asked, and what the host asks at 127.0.0.1, needs a source that is answered by way of the host. Of the range that
-/// RFC 1112 4 reserves; one for each node, as two with the same port would not be told apart at a backend.
+/// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Hairpin connections and those to
+/// 127.0.0.1 need a source whose replies pass through the host. It differs per node, so that backends can distinguish
+/// clients with the same port.
 fn stand_in4(me: NodeId) -> Ipv4Addr {
     let [.., a, b, c] = me.0.to_be_bytes();
     Ipv4Addr::new(240, a, b, c)
 }
 
-/// The same for IPv6, of the range that RFC 6666 gave to nothing that answers.
+/// The same for IPv6, from the discard prefix (RFC 6666).
 fn stand_in6(me: NodeId) -> Ipv6Addr {
     let [.., a, b, c, d] = me.0.to_be_bytes().map(u16::from);
     Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, a << 8 | b, c << 8 | d)
 }
 
-/// The rules' inputs of each network's namespace.
+/// Inputs of the rules in each network's namespace.
 pub(crate) fn sandbox_rules(
     desired: &overlay::DesiredOverlay,
     lowered: &Lowered,
@@ -71,7 +71,7 @@ pub(crate) fn sandbox_rules(
     desired.networks.keys().map(of).collect()
 }
 
-/// Which packets bear which mark.
+/// The packet mark for each destination.
 fn marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     let to = |address: IpAddr, proto: Proto, port: Option<u16>| rules::Destination {
         address,

@@ -1,5 +1,5 @@
-//! Over which underlay nodes reach each other. Tunnels of both families would need addresses of both on each node; one
-//! address a node is told, so nodes of two families are apart, and say so.
+//! Reachability over the underlay. Each node advertises one tunnel address, so nodes of different address families
+//! cannot reach each other, and report that.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,13 +8,10 @@ use model::{Feature, Intent, NodeRow};
 
 use super::HostFacts;
 
-/// Nodes that are named one by one.
+/// Maximum nodes listed individually.
 const NAMED: usize = 3;
 
-/// Where VXLAN to a node goes to.
-///
-/// # Errors
-/// From here it does not: why, and what to try.
+/// The VXLAN destination for a node. If it is unreachable, returns the reason and a hint.
 pub(super) fn way(here: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
     let there = to.datapath_addr;
     match (here.datapath, here.vtep.is_ipv4() == there.is_ipv4()) {
@@ -34,8 +31,8 @@ pub(super) fn way(here: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'s
     }
 }
 
-/// What is to be told of members that this node's tunnels do not lead to. Their blocks are unreachable here, and their
-/// endpoints no backends.
+/// Problem reports for members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints
+/// are not used as backends.
 pub(crate) fn unreached(intent: &Intent, facts: &Facts, here: &HostFacts) -> Vec<String> {
     let others = intent.nodes.iter().filter(|(id, _)| **id != here.me);
     let mut all: Vec<(String, &'static str)> = others
@@ -62,7 +59,7 @@ fn outside(here: &HostFacts) -> impl Iterator<Item = IpAddr> {
     [here.vtep].into_iter().chain(devices.flatten().copied())
 }
 
-/// The IPv4 address that stands for this host: where its tunnels begin, or of a device that leads outside.
+/// This host's IPv4 address: the tunnel source, or else an uplink's address.
 pub(super) fn own4(here: &HostFacts) -> Option<Ipv4Addr> {
     outside(here).find_map(|a| match a {
         IpAddr::V4(a) if !a.is_loopback() => Some(a),
@@ -175,7 +172,7 @@ mod tests {
         };
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         assert_eq!(own("198.18.0.1", &["198.18.0.1"]), pair("198.18.0.1", ""));
-        // The underlay's first, though another one is smaller.
+        // The underlay's address wins, although another sorts first.
         let both = ["10.0.0.1", "198.18.0.1", "2001:db8::1", "fd18::1"];
         assert_eq!(own("198.18.0.1", &both), pair("198.18.0.1", "2001:db8::1"));
         assert_eq!(own("fd18::1", &both), pair("10.0.0.1", "fd18::1"));

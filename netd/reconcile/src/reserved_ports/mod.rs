@@ -1,6 +1,7 @@
-//! Published ports inside the ephemeral range are kept from being handed to connections that begin here
-//! (`net.ipv4.ip_local_reserved_ports`): their replies would be taken for the published port's. That is the host's setting,
-//! and each task's: what a task sends outside leaves with the host's address and the task's own port.
+//! Reserves published ports in the ephemeral range (`net.ipv4.ip_local_reserved_ports`).
+//!
+//! If an outgoing connection used such a port, its replies would look like traffic for the service. Tasks need the
+//! setting too, because their outgoing packets keep their port under the host's address.
 
 mod tasks;
 
@@ -18,7 +19,7 @@ pub(crate) use tasks::ReserveInTasks;
 const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
 const RANGE: &str = "net/ipv4/ip_local_port_range";
 
-/// Numbers of published ports. They are brought up to date at the cost of what changes.
+/// The set of published port numbers, updated incrementally.
 #[derive(Debug, Default)]
 pub(crate) struct PublishedNumbers {
     seen: Map<Name, Service>,
@@ -28,7 +29,7 @@ pub(crate) struct PublishedNumbers {
 }
 
 impl PublishedNumbers {
-    /// The ports that these services publish.
+    /// Updates the set from `services` and returns it.
     pub(crate) fn follow(&mut self, services: &Map<Name, Service>) -> &BTreeSet<u16> {
         let before = std::mem::replace(&mut self.seen, services.clone());
         let ports = |service: Option<&Service>| -> Vec<u16> {
@@ -53,14 +54,13 @@ impl PublishedNumbers {
         &self.ports
     }
 
-    /// The same as of the last time.
+    /// The result of the last `follow`.
     pub(crate) fn ports(&self) -> &BTreeSet<u16> {
         &self.ports
     }
 }
 
-/// What netd added to the list, kept beside the state so that the operator's own entries are told from ours after a
-/// restart.
+/// The ports that netd reserved. Saved in the state directory, to distinguish them from the operator's after a restart.
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
     file: PathBuf,
@@ -74,12 +74,12 @@ impl ReservedPorts {
         ReservedPorts { file, ours }
     }
 
-    /// What netd has in the list.
+    /// The ports that netd has reserved.
     pub(crate) fn held(&self) -> BTreeSet<u16> {
         self.ours.clone()
     }
 
-    /// Makes the list hold these ports beside what others put there; the number of writes.
+    /// Reserves these ports and keeps other programs' entries. Returns the number of writes.
     pub(crate) fn sync(&mut self, published: &BTreeSet<u16>) -> Result<u64, SysctlError> {
         let Some(range) = range()? else {
             return Ok(0);
@@ -91,7 +91,7 @@ impl ReservedPorts {
         let now = parse(&sysctl::read(RESERVED)?.unwrap_or_default());
         let (list, ours) = merge(&now, &self.ours, &want);
         if ours != self.ours {
-            // First what is ours, then the list: after a crash in between nothing of the operator's is taken away.
+            // Record our entries before writing the sysctl, so that a crash in between never removes the operator's.
             if let Err(e) = netd_config::write_atomic(&self.file, print(&ours).as_bytes(), 0o600) {
                 tracing::warn!("{}: {e}", self.file.display());
             }
@@ -105,14 +105,14 @@ impl ReservedPorts {
     }
 }
 
-/// Ports that connections of the calling thread's namespace begin from.
+/// The ephemeral port range of the calling thread's namespace.
 fn range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
     let text = sysctl::read(RANGE)?.unwrap_or_default();
     let mut ends = text.split_whitespace().filter_map(|n| n.parse::<u16>().ok());
     Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
 }
 
-/// The list to write, and which of it is ours: an entry that others have is never ours.
+/// Returns the list to write and our share of it. An entry that someone else added never becomes ours.
 fn merge(now: &BTreeSet<u16>, ours: &BTreeSet<u16>, want: &BTreeSet<u16>) -> (BTreeSet<u16>, BTreeSet<u16>) {
     let foreign: BTreeSet<u16> = now.difference(ours).copied().collect();
     let ours = want.difference(&foreign).copied().collect();

@@ -1,4 +1,4 @@
-//! The list of each task's namespace.
+//! Reserves published ports in each task's namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use model::error::chain;
 use super::{RESERVED, merge, parse, print, range};
 use crate::outcome::KernelError;
 
-/// What netd added to the lists of tasks, kept beside the state: a task outlives netd, and may have entries of its own.
+/// The ports that netd reserved in tasks. Saved on disk, because a task outlives netd and may have its own entries.
 #[derive(Debug)]
 pub(crate) struct ReserveInTasks {
     file: PathBuf,
@@ -27,7 +27,7 @@ pub(crate) struct ReserveInTasks {
 
 #[derive(Debug)]
 struct TaskNamespace {
-    /// Host's ends of the task's devices. A namespace that is made anew under the same path has others.
+    /// Host-side indices of the task's veths. They reveal a namespace that was recreated under the same path.
     devices: BTreeSet<u32>,
     range: Option<RangeInclusive<u16>>,
     wanted: BTreeSet<u16>,
@@ -45,8 +45,8 @@ impl ReserveInTasks {
         }
     }
 
-    /// Makes the lists hold these ports beside what others put there: the number of writes. `tasks`: every namespace of an
-    /// endpoint, with the host's ends of its devices that are there. Enters only those where something differs.
+    /// Reserves these ports in every task and keeps other entries. `tasks` maps each namespace to the host-side indices
+    /// of its veths. Enters only namespaces that need a change. Returns the number of writes.
     pub(crate) fn sync(
         &mut self,
         published: &BTreeSet<u16>,
@@ -87,7 +87,7 @@ impl ReserveInTasks {
             };
             due.push((*path, (list != now).then_some(list), seen));
         }
-        // First what is ours, then the lists: after a crash in between no entry of others is taken away.
+        // Record our entries before writing the sysctls, so that a crash in between never removes anyone else's.
         if self.ours != before {
             self.write();
         }
@@ -107,7 +107,7 @@ impl ReserveInTasks {
         writes
     }
 
-    /// Takes our entries out of namespaces that are no task's any more, and still there.
+    /// Removes our entries from detached namespaces that still exist.
     fn give_back(&mut self, tasks: &BTreeMap<&Path, BTreeSet<u32>>, problems: &mut Vec<String>) -> u64 {
         let mut writes = 0;
         self.ours.retain(|path, ours| {
@@ -138,7 +138,7 @@ impl ReserveInTasks {
     }
 }
 
-/// Runs something in a task's namespace; `None`: that is gone.
+/// Runs `f` in a task's namespace. Returns `None` if the namespace is gone.
 fn inside<T: Send>(path: &Path, f: impl FnOnce() -> Result<T, SysctlError> + Send) -> Result<Option<T>, KernelError> {
     match Netns::open(path) {
         Ok(ns) => Ok(Some(netns::run_in(&ns, f)??)),
@@ -179,7 +179,7 @@ mod tests {
             (1, "40000,50000".to_owned())
         );
         assert_eq!(sync(&mut reserve, &[80, 81, 40_000, 50_000], 7).0, 0);
-        // Another netd knows what the one before it has added, and leaves the task's own entry.
+        // A restarted netd recognises its entries and leaves the task's own.
         let mut reserve = ReserveInTasks::open(&dir);
         assert_eq!(sync(&mut reserve, &[80, 40_000], 7), (0, "40000,50000".to_owned()));
         assert_eq!(sync(&mut reserve, &[80], 7), (1, "50000".to_owned()));

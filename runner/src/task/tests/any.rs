@@ -1,4 +1,4 @@
-//! Any order of events.
+//! Property tests of the task state machine with random events.
 
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ fn any_event() -> impl Strategy<Value = TaskEvent> {
     ]
 }
 
-/// The world as the machine's actions make it: which requests are open, whether a process lives.
+/// Models the effects of actions: open requests, and whether a process lives.
 #[derive(Default)]
 struct World {
     attach: u32,
@@ -116,7 +116,7 @@ impl World {
 }
 
 proptest! {
-    /// No order of events, however foolish, panics; a timer never lies in the past for ever.
+    /// No sequence of events panics, or leaves a timer stuck in the past.
     #[test]
     fn any_order_of_events_is_survived(events in prop::collection::vec(any_event(), 0..60)) {
         let mut t = task();
@@ -132,7 +132,7 @@ proptest! {
         }
     }
 
-    /// Whatever was wished for in between and however unlucky it went: in the end what runs is what is wanted.
+    /// After any assignments and failures, the last assignment ends up running.
     #[test]
     fn the_last_wish_comes_true(
         wishes in prop::collection::vec((prop::option::of(1u64..4), 0usize..6), 1..12),

@@ -1,4 +1,4 @@
-//! Health checks.
+//! Tests of health checks.
 
 use super::*;
 
@@ -54,7 +54,7 @@ fn health_is_told_and_the_unhealthy_are_replaced_in_place() {
     play(
         &mut t,
         &[
-            // The leader's end is told when nothing of it is left.
+            // The exit is reported only once no process is left.
             (2107, well(), &[]),
             (2108, TaskEvent::Empty, &["Failed: unhealthy: late, next try in 0.1 s"]),
             (2208, TaskEvent::Tick, &["Starting", "start 1"]),
@@ -89,7 +89,7 @@ fn another_health_check_needs_no_restart() {
         &[
             (52, TaskEvent::Tick, &["probe 1"]),
             (53, answer(1, Ok(())), &["Running"]),
-            // None any more: nothing is said of its health.
+            // With the check removed, reports carry no health.
             (60, wanted(order(1)), &["Running"]),
         ],
     );
@@ -97,7 +97,7 @@ fn another_health_check_needs_no_restart() {
     assert_eq!(t.next_timer(), None);
 }
 
-/// An order whose task is asked on `port`, with what is published told.
+/// An assignment with a health check on `port`, and with its published ports set.
 fn asked(generation: u64, port: Option<u16>) -> TaskOrder {
     let mut order = order(generation);
     order.task.published = Some(Vec::new());
@@ -139,7 +139,7 @@ fn a_new_health_check_binds_a_running_task_once_it_has_passed() {
     assert_eq!(told(&t), Some((1, Some(true))), "it goes on as what it was");
     play(&mut t, &[(61, answer(FIRST, Ok(())), &["Running"])]);
     assert_eq!(told(&t), Some((2, Some(true))));
-    // From then on it counts.
+    // From then on the new check applies.
     let numbers = [FIRST + 1, FIRST + 2];
     let probes = numbers.map(|n| format!("probe {n}"));
     play(
@@ -176,7 +176,7 @@ fn a_task_that_does_not_pass_a_new_health_check_goes_on_and_says_so() {
     }
     let last = t.last.clone().unwrap();
     assert!(last.is_declined() && last.health == Some(true) && last.generation == 1);
-    // The change is taken back, under its old number or a new one: nothing has happened.
+    // Reverting the change, under the old generation or a new one, leaves the task alone.
     for generation in [1, 3] {
         let mut t = unchecked();
         t.handle(ms(10), wanted(asked(2, Some(81))));
@@ -193,7 +193,7 @@ fn what_a_task_is_made_from_still_replaces_it() {
         (|o: &mut TaskOrder| o.task.env = BTreeMap::from([("NETD_RESTART".into(), "9".into())])) as fn(&mut TaskOrder),
         |o| o.task.command.push("-v".into()),
         |o| o.task.hostname = Some("a".into()),
-        // As an older netd tells it.
+        // As an older netd sends it.
         |o| o.task.published = None,
     ] {
         let mut t = unchecked();

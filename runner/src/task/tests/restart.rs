@@ -1,4 +1,4 @@
-//! What follows an end.
+//! Tests of restart policies.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn a_job_that_ended_well_stays_ended() {
         ],
     );
     assert_eq!(t.next_timer(), None);
-    // netd-run starts anew: it stays ended.
+    // The task stays ended after netd-run restarts.
     let done = t.finished.clone();
     let again = Leftover {
         order: order(1),
@@ -80,7 +80,7 @@ fn restarts_that_are_used_up_are_told() {
         ],
     );
     assert!(t.last.as_ref().unwrap().exhausted);
-    // More are allowed: it goes on.
+    // Raising the limit restarts it.
     play(&mut t, &[(200, wanted(order(1)), &["Preparing", "attach"])]);
 }
 

@@ -1,4 +1,4 @@
-//! The API on the socket: bodies in JSON, and values written as text.
+//! Fuzz targets for the socket API: JSON bodies and values in text form.
 
 use model::{
     ClusterSettings, Intent, NetworkSpec, PortSpec, ServiceSpec,

@@ -1,5 +1,5 @@
-//! Where octets come in: from peers, registries and the disk. A door is the very code that takes them, with examples of
-//! what it takes, so that the workspace's fuzzer can bring it everything else. Nothing of the daemon calls this.
+//! Fuzz targets for bytes from peers, registries and the disk. Each pairs the real parsing code with seed inputs. Only
+//! the fuzzer calls them.
 
 use cluster::{rows::Facts, testing::example_intent};
 use model::Intent;
@@ -10,18 +10,17 @@ use netd_reconcile::desired::{self, HostFacts};
 
 use super::rpc;
 
-/// Code that takes octets from outside.
+/// Code that parses untrusted bytes.
 #[derive(Clone, Copy)]
 pub struct FuzzTarget {
-    /// Its name: small letters and hyphens.
+    /// Lower-case letters and hyphens.
     pub name: &'static str,
-    /// Examples of what it takes.
+    /// Valid inputs for the fuzzer to mutate.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Takes octets; must come back soon, and never panics.
+    /// Must return quickly and never panic.
     pub open: fn(&[u8]),
 }
 
-/// The daemon's doors.
 pub(super) fn all() -> Vec<FuzzTarget> {
     vec![
         FuzzTarget {
@@ -92,7 +91,7 @@ pub(super) fn all() -> Vec<FuzzTarget> {
     ]
 }
 
-/// Octets as PEM, with a label.
+/// Encodes DER as PEM.
 pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     use base64::{Engine, engine::general_purpose::STANDARD};
     let text = STANDARD.encode(der);
@@ -104,14 +103,14 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// What PEM holds.
+/// Decodes PEM to DER.
 fn der(pem: &str) -> Vec<u8> {
     use base64::{Engine, engine::general_purpose::STANDARD};
     let body: String = pem.lines().filter(|l| !l.starts_with('-')).collect();
     STANDARD.decode(body).unwrap_or_default()
 }
 
-/// A request for a certificate, a certificate, a CA's: DER, which any stranger may send.
+/// Parses DER as a certificate request, a certificate and a CA certificate. Unauthenticated peers can send these.
 fn certificate(octets: &[u8]) {
     let _ = Csr::parse(&pem("CERTIFICATE REQUEST", octets));
     let as_pem = pem("CERTIFICATE", octets);
@@ -153,13 +152,13 @@ fn token_seeds() -> Vec<Vec<u8>> {
     out
 }
 
-/// A file whose rounds are few: how long they take is not the question here.
+/// Opens a backup with few PBKDF2 rounds, since key derivation is not under test.
 fn backup(octets: &[u8]) {
     let mut file = octets.to_vec();
     if let Some(rounds) = file.get_mut(12..16) {
         rounds.copy_from_slice(&2u32.to_le_bytes());
     }
-    // With the right digest what is behind it is read too.
+    // Fix the digest, to reach the code behind that check.
     let end = file.len().saturating_sub(32);
     let sum = file
         .get(..end)
@@ -175,7 +174,7 @@ fn backup_seeds() -> Vec<Vec<u8>> {
     vec![backup::example(b"long enough")]
 }
 
-/// The view on disk, and what is made of it.
+/// Parses a saved intent and derives state from it.
 fn intent(octets: &[u8]) {
     if let Ok(intent) = serde_json::from_slice::<Intent>(octets) {
         look_at(&intent);
@@ -186,7 +185,7 @@ fn intent_seeds() -> Vec<Vec<u8>> {
     vec![serde_json::to_vec(&example_intent()).unwrap_or_default()]
 }
 
-/// Everything that a node makes of an intent.
+/// Derives everything that a node computes from an intent.
 pub(crate) fn look_at(intent: &Intent) {
     let facts = Facts::default();
     let here = HostFacts {

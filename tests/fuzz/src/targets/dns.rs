@@ -1,4 +1,4 @@
-//! Names: what tasks ask, and what resolvers of the host answer.
+//! Fuzz targets for DNS: tasks' queries and upstream answers.
 
 use dns::{NameTable, Transport, View, answer, upstream::UpstreamQuery};
 use model::Intent;
@@ -38,7 +38,7 @@ fn query(name: &str, kind: u16, edns: bool) -> Vec<u8> {
     out
 }
 
-/// The first octet says how it came.
+/// The first byte selects how the query arrived.
 pub(super) fn open(octets: &[u8]) {
     let Some((what, query)) = octets.split_first() else {
         return;
@@ -76,7 +76,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     out
 }
 
-/// Two pieces: what was asked, and what a resolver says.
+/// Two pieces: the query and the upstream answer.
 pub(super) fn open_upstream(octets: &[u8]) {
     let all = pieces(octets);
     let [query, message, ..] = all.as_slice() else {

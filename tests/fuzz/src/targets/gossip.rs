@@ -1,4 +1,4 @@
-//! What nodes gossip: who lives, rows, and the seal around both.
+//! Fuzz targets for gossip: membership, rows, and the encryption of both.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -34,7 +34,7 @@ fn meet(m: &mut Membership, others: std::ops::RangeInclusive<u64>) {
     m.apply(Duration::ZERO, &states);
 }
 
-/// SWIM's packets, with a tenth of a second behind each.
+/// SWIM packets, 100 ms apart.
 pub(super) fn open_swim(octets: &[u8]) {
     let mut m = Membership::new(member(1), 1);
     meet(&mut m, 2..=4);
@@ -47,7 +47,7 @@ pub(super) fn open_swim(octets: &[u8]) {
     }
 }
 
-/// What member 1 hears while four of them talk, and one falls silent.
+/// The packets that member 1 of four receives while another falls silent.
 pub(super) fn swim_seeds() -> Vec<Vec<u8>> {
     let mut all: Vec<Membership> = (1..=4).map(|n| Membership::new(member(n), n)).collect();
     all.iter_mut().for_each(|m| meet(m, 1..=4));
@@ -117,7 +117,7 @@ fn sample_rows() -> Vec<Row> {
     ]
 }
 
-/// Rows as they came, merged by a node that knows their owner; a page of theirs compared.
+/// Merges received rows of a known owner, and compares a page of them.
 pub(super) fn open(octets: &[u8]) {
     let Ok(rows) = decode_all(octets) else {
         return;

@@ -1,4 +1,4 @@
-//! The doors of the cores, and those of the daemon.
+//! The fuzz targets of the cores and the daemon.
 
 mod api;
 mod daemon;
@@ -13,7 +13,6 @@ pub use raft::raft_kinds;
 
 pub use daemon::FuzzTarget;
 
-/// Every door.
 pub fn all() -> Vec<FuzzTarget> {
     let mut out = vec![
         FuzzTarget {
@@ -81,7 +80,7 @@ pub fn all() -> Vec<FuzzTarget> {
     out
 }
 
-/// Lays pieces end to end, each behind its length in two octets.
+/// Concatenates pieces, each with a two-byte length prefix.
 fn join(pieces: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     for p in pieces {
@@ -91,7 +90,7 @@ fn join(pieces: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// The pieces that [`join`] laid end to end; what is left is the last one.
+/// Reverses [`join`]. Any remainder is the last piece.
 fn pieces(mut from: &[u8]) -> Vec<&[u8]> {
     let mut out = Vec::new();
     while let Some((len, rest)) = from.split_first_chunk::<2>() {
@@ -102,7 +101,7 @@ fn pieces(mut from: &[u8]) -> Vec<&[u8]> {
     out
 }
 
-/// What the examples are made of is right by itself.
+/// Unwraps a result that cannot fail for the examples.
 fn sure<T, E: std::fmt::Debug>(made: Result<T, E>) -> T {
     made.unwrap_or_else(|e| panic!("an example cannot be made: {e:?}"))
 }

@@ -1,4 +1,4 @@
-//! A manager's Raft, brought messages of the others in whatever state it is.
+//! Fuzz target for Raft messages to a manager in any role.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl Node {
         }
     }
 
-    /// Writes, applies and answers what there is to answer. `None`: the manager would end here, saying why.
+    /// Persists, applies and returns outgoing messages. Returns `None` where the manager would exit with an error.
     fn work(&mut self) -> Option<Vec<Message>> {
         let mut out = Vec::new();
         for _ in 0..100 {
@@ -60,7 +60,7 @@ impl Node {
     }
 }
 
-/// The first octet says what the manager is: a follower, a candidate, a leader; the rest is messages, a tick behind each.
+/// The first byte selects follower, candidate or leader. Messages follow, with a tick after each.
 pub(super) fn open(octets: &[u8]) {
     let Some((what, rest)) = octets.split_first() else {
         return;
@@ -113,14 +113,14 @@ fn lead(node: &mut Node) -> Option<()> {
     node.work().map(|_| ())
 }
 
-/// What manager 1 hears while three of them elect, write, and change who votes.
+/// The messages that manager 1 receives while three managers elect a leader, write, and change voters.
 fn heard() -> Vec<Vec<u8>> {
     let mut nodes: BTreeMap<u64, Node> = [1, 2, 3].map(|id| (id, Node::new(id))).into();
     let mut wire: Vec<Message> = Vec::new();
     let mut heard: Vec<Vec<u8>> = Vec::new();
     for round in 0..80u64 {
         for (id, node) in &mut nodes {
-            // Manager 2 is the one that stands.
+            // Manager 2 is the candidate.
             if *id == 2 || round > 40 {
                 let _ = node.peer.tick();
             }

@@ -1,4 +1,4 @@
-//! Files of a manager's log, as a disk gives them back. Checksums are put right, or nothing behind them would be tried.
+//! Fuzz targets for a manager's log files. They repair checksums, so that inputs reach the code behind them.
 
 use std::{cell::RefCell, collections::BTreeMap, io, rc::Rc};
 
@@ -90,7 +90,7 @@ fn written() -> Files {
 
 fn file(files: &Files, name: &str) -> Vec<u8> {
     let mut file = files.0.borrow().get(name).cloned().unwrap_or_default();
-    // The zeros behind the last record only make it long.
+    // Trim the zero padding after the last record.
     let end = file.iter().rposition(|b| *b != 0).map_or(0, |i| i + 33);
     file.truncate(end);
     file
@@ -104,7 +104,7 @@ fn right(bytes: &mut [u8], from: usize, at: usize) {
     }
 }
 
-/// The first octet says which checksums are put right; two pieces: a segment, and perhaps one more.
+/// The first byte selects the checksums to repair. One or two segments follow.
 pub(super) fn open(octets: &[u8]) {
     let Some((what, rest)) = octets.split_first() else {
         return;
@@ -132,7 +132,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// A snapshot's file beside a segment that is as it should be.
+/// Reads a snapshot file beside a valid segment.
 pub(super) fn open_snapshot(octets: &[u8]) {
     let Some((what, rest)) = octets.split_first() else {
         return;

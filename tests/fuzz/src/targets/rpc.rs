@@ -1,4 +1,4 @@
-//! Messages on the managers' port, from whoever may send them.
+//! Fuzz targets for messages on the managers' port.
 
 use cluster::testing::example_intent;
 use futures_util::FutureExt;
@@ -15,7 +15,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::daemon::{self, look_at};
 
-/// The next message; there is nothing to wait for.
+/// Reads the next message from memory.
 fn next<T: DeserializeOwned>(octets: &mut &[u8], max: usize) -> Option<T> {
     frame::read(octets, max).now_or_never()?.ok()
 }
@@ -26,7 +26,7 @@ fn frames<T: Serialize>(all: &[T]) -> Vec<Vec<u8>> {
     out
 }
 
-/// What one without a certificate may say.
+/// Messages from a client without a certificate.
 pub(crate) fn stranger(mut octets: &[u8]) {
     match next::<Opening>(&mut octets, MAX_JOIN) {
         Some(Opening::Join(r)) => drop(Csr::parse(&r.csr)),
@@ -108,7 +108,7 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
     frames(&all)
 }
 
-/// A manager's stream, and its answers to one who joins or looks for managers.
+/// A manager's stream, and its replies to join and list requests.
 pub(crate) fn manager(octets: &[u8]) {
     let mut from = octets;
     let mut intent = Intent::default();

@@ -1,4 +1,4 @@
-//! The state machine: a snapshot of another manager's, and commands of the log.
+//! Fuzz targets for the state machine: snapshots and log commands.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ fn after(n: usize) -> State {
     state
 }
 
-/// The first octet says how much has happened; the rest is commands.
+/// The first byte selects the starting state. Commands follow.
 pub(super) fn open(octets: &[u8]) {
     let Some((what, rest)) = octets.split_first() else {
         return;
@@ -168,7 +168,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     out
 }
 
-/// A snapshot that is read is gone on with.
+/// A snapshot that decodes must also be usable afterwards.
 pub(super) fn open_snapshot(octets: &[u8]) {
     let Ok(mut state) = State::decode(octets) else {
         return;

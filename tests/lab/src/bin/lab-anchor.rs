@@ -1,9 +1,9 @@
-//! Holds one host of a lab: `lab-anchor hold` makes the namespaces, its child `lab-anchor init` is PID 1 in them.
+//! Holds one host of a lab. `lab-anchor hold` creates the namespaces; its child `lab-anchor init` is PID 1 in them.
 //!
-//! Life is a pipe: standard input is held open by the process that owns the lab. When that ends, however it ends, PID 1
-//! reads end-of-file and exits, and the kernel ends every process of the host with it. (A parent-death signal for the
-//! anchor would fire when the *thread* that started it ends, and a test's thread ends before its lab.) A host that is
-//! told `stay` through the pipe lives on until its anchor is killed: `cargo xtask demo --down`.
+//! The lab's owner holds standard input open. When the owner ends, PID 1 reads end-of-file and exits, and the kernel
+//! kills the host's processes. A parent-death signal would not do: it fires when the starting *thread* ends.
+//!
+//! After `stay` on the pipe, a host runs until its anchor is killed: `cargo xtask demo --down`.
 
 use std::fs;
 use std::io::Write;
@@ -149,7 +149,7 @@ fn reap() {
 struct OwnMounts(());
 
 impl OwnMounts {
-    /// In PID 1 and not in the anchor, which must see the machine's own folders at the end.
+    /// Call it in PID 1: the anchor must still see the machine's directories when it exits.
     fn unshare() -> anyhow::Result<OwnMounts> {
         let namespace = || fs::read_link("/proc/self/ns/mnt").context("reading the mount namespace's identity");
         let before = namespace()?;
@@ -171,7 +171,7 @@ fn mounts(args: &HostArgs, _own: &OwnMounts) -> anyhow::Result<()> {
     fresh("sysfs", Path::new("/sys"))?;
     fresh("bpf", Path::new("/sys/fs/bpf")).context("try: a kernel with CONFIG_BPF_SYSCALL")?;
 
-    // Both may lie below /run, or lead there by a link: taken hold of before /run is covered.
+    // Open both before mounting over /run, since they may be below it or link there.
     let run_dir = fs::File::open(&args.run_dir).with_context(|| format!("opening {}", args.run_dir.display()))?;
     let resolv_target = fs::canonicalize("/etc/resolv.conf").unwrap_or_else(|_| PathBuf::from("/etc/resolv.conf"));
     let resolv_inside =
@@ -200,7 +200,7 @@ fn bind(fd: i32, at: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("binding a file of the lab on {}", at.display()))
 }
 
-/// One line to whoever started the lab. It may have gone: then there is nobody to tell.
+/// Prints a line for the lab's owner, and ignores errors because the owner may be gone.
 fn say(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}");

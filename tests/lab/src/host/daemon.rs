@@ -14,8 +14,8 @@ use crate::host::Host;
 /// A daemon that is not ready after this time has failed.
 const READY: Duration = Duration::from_secs(30);
 
-/// Which data path the daemons use where neither the lab nor the host says so: a whole suite runs over one or the other.
-/// Without it `ebpf`, on every kernel: what `auto` takes depends on the machine, and a figure must not.
+/// Environment variable with the data path, for labs and hosts that set none. The default is `ebpf`, because `auto`
+/// would make results depend on the machine.
 const DATAPATH: &str = "NETD_LAB_DATAPATH";
 
 /// How daemons are started.
@@ -46,11 +46,8 @@ impl Daemons {
 }
 
 impl Host {
-    /// Starts netd and waits for its sd_notify READY=1. Answers the time that took.
-    ///
-    /// # Errors
-    ///
-    /// When it runs already, ends, or is not ready in 30 s; with its log.
+    /// Starts netd, waits up to 30 s for its READY=1, and returns the time taken. Fails if it already runs. Errors
+    /// include its log.
     pub fn start_netd(&self) -> anyhow::Result<Duration> {
         let start = Instant::now();
         let socket = self.launch()?;
@@ -70,7 +67,7 @@ impl Host {
                 continue;
             }
             let said = netd.output().trim_end().to_owned();
-            // It is not held any more: one that hangs is ended.
+            // Dropping the handle kills a hung daemon.
             daemons.netd = None;
             match ended {
                 Some(code) => bail!("netd on {} ended with {code}: {said}", self.name()),
@@ -79,16 +76,12 @@ impl Host {
         }
     }
 
-    /// Starts netd and waits for nothing: for who ends it in the middle.
-    ///
-    /// # Errors
-    ///
-    /// When it runs already, or cannot be started.
+    /// Starts netd without waiting, for tests that interrupt its startup. Fails if it already runs.
     pub fn begin_netd(&self) -> anyhow::Result<()> {
         self.launch().map(drop)
     }
 
-    /// Starts netd; answers where it says that it is ready.
+    /// Starts netd and returns its sd_notify socket.
     fn launch(&self) -> anyhow::Result<UnixDatagram> {
         let config = self.write_config()?;
         let notify = self.folder().join("notify.sock");
@@ -113,11 +106,7 @@ impl Host {
         Ok(socket)
     }
 
-    /// Starts netd-run beside netd.
-    ///
-    /// # Errors
-    ///
-    /// When it cannot be started.
+    /// Starts netd-run.
     pub fn start_runner(&self) -> anyhow::Result<()> {
         // Hosts share this machine's files: each has its own logs.
         let logs = self.folder().join("log").display().to_string();
@@ -126,21 +115,13 @@ impl Host {
         Ok(())
     }
 
-    /// `kill -9` for netd-run alone; netd and the tasks live on.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Sends SIGKILL to netd-run only; netd and the tasks keep running.
     pub fn kill_runner(&self) -> anyhow::Result<()> {
         self.take_runner()?.kill();
         Ok(())
     }
 
-    /// SIGTERM for netd-run; waits until it has ended. The tasks live on. Answers its exit code.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run or does not end in 10 s.
+    /// Sends SIGTERM to netd-run, waits up to 10 s, and returns its exit code. The tasks keep running.
     pub fn stop_runner(&self) -> anyhow::Result<i32> {
         let mut runner = self.take_runner()?;
         runner.signal(Signal::SIGTERM)?;
@@ -152,11 +133,7 @@ impl Host {
         runner.with_context(|| format!("no netd-run on {}", self.name()))
     }
 
-    /// `kill -9` for netd alone; the host, its tasks and netd-run live on.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run.
+    /// Sends SIGKILL to netd only; netd-run and the tasks keep running.
     pub fn kill_netd(&self) -> anyhow::Result<()> {
         let mut netd = self
             .daemons()?
@@ -167,11 +144,7 @@ impl Host {
         Ok(())
     }
 
-    /// SIGTERM for netd; waits until it has ended. Answers its exit code.
-    ///
-    /// # Errors
-    ///
-    /// When it does not run or does not end in 10 s.
+    /// Sends SIGTERM to netd, waits up to 10 s, and returns its exit code.
     pub fn stop_netd(&self) -> anyhow::Result<i32> {
         let mut netd = self
             .daemons()?
@@ -182,12 +155,8 @@ impl Host {
         Ok(netd.wait(Duration::from_secs(10))?.code)
     }
 
-    /// Kills everything that runs on the host at once and pulls its cable: a power cut, as the others see it. The tasks
-    /// live in a process tree of their own, so PID 1's children are all killed.
-    ///
-    /// # Errors
-    ///
-    /// When the kernel refuses.
+    /// Simulates a power cut: disconnects the host and kills all its processes, including tasks, which have their own
+    /// process trees.
     pub fn power_cut(&self) -> anyhow::Result<()> {
         self.cut()?;
         let mut guard = self.daemons()?;
@@ -214,11 +183,7 @@ impl Host {
         format!("/proc/{}/root/run/netd/netd.sock", self.init_pid()).into()
     }
 
-    /// What netd has logged since its last start.
-    ///
-    /// # Errors
-    ///
-    /// When none runs.
+    /// The running netd's log since its start.
     pub fn netd_log(&self) -> anyhow::Result<String> {
         let daemons = self.daemons()?;
         Ok(daemons
@@ -228,11 +193,7 @@ impl Host {
             .output())
     }
 
-    /// Process number of netd, as the owner of the lab sees it.
-    ///
-    /// # Errors
-    ///
-    /// When none runs.
+    /// netd's pid in the lab owner's namespace.
     pub fn netd_pid(&self) -> anyhow::Result<u32> {
         self.daemons()?
             .netd
@@ -241,12 +202,7 @@ impl Host {
             .pid()
     }
 
-    /// The programs that netd has executed, itself left out; empty is what is wanted. Needs
-    /// [`DaemonOptions::strace`].
-    ///
-    /// # Errors
-    ///
-    /// When nothing was recorded.
+    /// The other programs that netd has executed; normally none. Needs [`DaemonOptions::strace`].
     pub fn executed_by_netd(&self) -> anyhow::Result<Vec<String>> {
         let path = self.folder().join("netd.strace");
         let text = fs::read_to_string(&path).with_context(|| format!("reading {}", path.display()))?;
@@ -267,11 +223,7 @@ impl Host {
             .map_err(|_| anyhow::anyhow!("another step of this lab panicked"))
     }
 
-    /// Lines for the end of this host's configuration file alone, from the next start on.
-    ///
-    /// # Errors
-    ///
-    /// When another step of this lab panicked.
+    /// Sets lines for the end of this host's configuration file. They apply from the next start.
     pub fn configure(&self, lines: &str) -> anyhow::Result<()> {
         *self
             .more_config
@@ -280,11 +232,7 @@ impl Host {
         Ok(())
     }
 
-    /// Which data path this host's daemon is told to use (`[datapath] mode`), from the next start on, whatever the lab's is.
-    ///
-    /// # Errors
-    ///
-    /// When another step of this lab panicked.
+    /// Overrides `[datapath] mode` for this host from the next start.
     pub fn use_data_path(&self, mode: &str) -> anyhow::Result<()> {
         let own = self.data_path.lock();
         *own.map_err(|_| anyhow::anyhow!("another step of this lab panicked"))? = Some(mode.to_owned());
@@ -342,7 +290,7 @@ impl Host {
     }
 }
 
-/// A configuration that says which data path, where it did not say so before.
+/// Adds the data path to a configuration that has none.
 fn with_data_path(text: &str, mode: &str) -> String {
     const SECTION: &str = "[datapath]\n";
     // No other section has a setting of this name.

@@ -1,4 +1,4 @@
-//! The acts of a script, carried out.
+//! Executes the acts of a script.
 
 use cluster::{raft_node::Input, state::Command};
 use model::{NodeId, intent::Role};
@@ -129,7 +129,7 @@ impl World {
             .nodes
             .iter()
             .filter(|(id, n)| n.role == Role::Manager && !self.demoting.contains(id));
-        // Somebody must be left who has the log, also while others are on their way.
+        // A manager with the log must remain, even while others are joining or leaving.
         let mut rafts = intent.nodes.values().filter_map(|n| n.raft);
         let whole = rafts.all(|r| self.has_log(r));
         if self.is_manager(node) && stay.count() >= 3 && self.demoting.is_empty() && whole {
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// Whether there is the log of an id in Raft.
+    /// Whether some host still has the log of this Raft id.
     pub(crate) fn has_log(&self, raft: u64) -> bool {
         let home = self.homes.get(&raft).map(|i| &self.hosts[*i]);
         home.is_some_and(|h| h.has_log(raft))

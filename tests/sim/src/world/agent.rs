@@ -1,5 +1,5 @@
-//! What a node does beside Raft: follows the intent, holds blocks and endpoints, tells rows, watches the others. The glue
-//! that netd has around the same cores, without its sockets.
+//! A simulated agent: follows the intent, holds blocks and endpoints, gossips rows and detects failures. It wraps the
+//! same cores as netd, without sockets.
 
 mod agree;
 mod gossip;
@@ -36,7 +36,7 @@ use crate::{
 
 /// Id of the simulated cluster.
 pub(crate) const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
-/// Between two rounds of an agent, µs.
+/// Interval between agent rounds, µs.
 const ROUND: u64 = 100_000;
 
 thread_local! {
@@ -50,7 +50,6 @@ fn key_pair(host: usize) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&seed).unwrap_or_else(|_| unreachable!())
 }
 
-/// A host's public key.
 pub(crate) fn public_key(host: usize) -> Vec<u8> {
     KEYS.with_borrow_mut(|keys| {
         let key = || key_pair(host).public_key().as_ref().to_vec();
@@ -58,7 +57,6 @@ pub(crate) fn public_key(host: usize) -> Vec<u8> {
     })
 }
 
-/// An endpoint of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SimEndpoint {
     vni: Vni,
@@ -67,18 +65,17 @@ pub(crate) struct SimEndpoint {
 }
 
 impl SimEndpoint {
-    /// Where.
     pub(crate) fn place(&self) -> (Vni, u32) {
         (self.vni, self.offset)
     }
 
-    /// Of what its task is made from.
+    /// The generation of its task's specification.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 }
 
-/// What a host has on its disk beside the log.
+/// A host's persistent state, apart from the Raft log.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeDisk {
     /// Endpoints by service and slot.
@@ -89,12 +86,12 @@ pub(crate) struct NodeDisk {
     releasing: BTreeSet<(Vni, u32)>,
     counters: Counters,
     gossip_view: SavedView,
-    /// Whether blocks that it finds to be its own may hold addresses that it has forgotten.
+    /// The host's blocks may contain addresses that it has forgotten.
     pub forgetful: bool,
 }
 
 impl World {
-    /// A host's agent begins, with what is on its disk.
+    /// Starts a host's agent from its disk.
     pub(crate) fn start_agent(&mut self, host: usize) {
         let boot = self.hosts[host].boot;
         let first = self.rng.below(ROUND);
@@ -110,7 +107,7 @@ impl World {
         self.gossip_event(host, GossipEvent::Intent(view));
     }
 
-    /// An agent goes round.
+    /// Runs one round of an agent.
     pub(crate) fn agent_round(&mut self, host: usize) -> Check {
         let boot = self.hosts[host].boot;
         self.plan(ROUND, crate::event::Event::Agent { host, boot });
@@ -125,7 +122,6 @@ impl World {
         self.tick_gossip(host)
     }
 
-    /// A packet has come to a living host.
     pub(crate) fn on_packet(&mut self, from: usize, host: usize, packet: Packet) -> Check {
         match packet {
             Packet::Pull(have) => self.on_pull(from, host, have),
@@ -151,7 +147,7 @@ impl World {
         })
     }
 
-    /// Makes the endpoints be what is placed here.
+    /// Makes the endpoints match the slots placed on this host.
     fn endpoints(&mut self, host: usize) -> Check {
         let view = Arc::clone(&self.hosts[host].view);
         let Some(me) = self.hosts[host].node.filter(|me| view.nodes.contains_key(me)) else {
@@ -226,7 +222,7 @@ impl World {
         offsets.find(|o| !kept.used.contains(&(vni, *o)))
     }
 
-    /// Gives back blocks that nothing is in, and those that may hold what was forgotten.
+    /// Releases empty blocks, and those that may contain forgotten addresses.
     fn blocks(&mut self, host: usize, me: NodeId, view: &Intent) {
         let idle = self.clients[of_host(host)].is_idle();
         let tired = self.rng.chance(20);

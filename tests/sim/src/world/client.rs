@@ -1,4 +1,4 @@
-//! Clients: ask, ask again, and remember what they were told.
+//! Simulated clients: they send requests, retry, and record the replies.
 
 use std::collections::VecDeque;
 
@@ -22,12 +22,12 @@ use crate::{
     script::{CLIENTS, MAX_HOSTS, Want},
 };
 
-/// Whoever asks on behalf of a host: its place among the clients.
+/// The index of the client that acts for a host.
 pub(crate) const fn of_host(host: usize) -> usize {
     CLIENTS as usize + host
 }
 
-/// Whoever administers the cluster.
+/// The index of the administrator's client.
 pub(crate) const ADMIN: usize = CLIENTS as usize + MAX_HOSTS as usize;
 /// Clients in all.
 pub(crate) const ALL: usize = LeaderTask::KeyRotation.client(MAX_HOSTS as usize);
@@ -48,7 +48,7 @@ impl LeaderTask {
     }
 }
 
-/// Why something is asked.
+/// The reason for a request.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Purpose {
     /// The script wants it.
@@ -57,27 +57,22 @@ pub(crate) enum Purpose {
     Join(usize),
     /// A host that lost its log asks for its id.
     WhoAmI,
-    /// It wants another one.
+    /// The host needs a new Raft id.
     Renew,
     /// Nothing waits for it.
     Other,
 }
 
-/// Something to ask.
 #[derive(Debug, Clone)]
 pub(crate) struct Job {
-    /// What.
     pub ask: ClientRequest,
-    /// Why.
     pub purpose: Purpose,
     /// To two managers at once.
     pub twice: bool,
 }
 
-/// A client.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
-    /// What waits.
     pub queue: VecDeque<Job>,
     current: Option<Current>,
 }
@@ -92,7 +87,6 @@ struct Current {
 }
 
 impl Client {
-    /// Whether nothing is asked.
     pub(crate) fn is_idle(&self) -> bool {
         self.current.is_none() && self.queue.is_empty()
     }
@@ -104,7 +98,7 @@ fn name(kind: &str, n: u8) -> Name {
 }
 
 impl World {
-    /// What the script's `want` asks for. `None`: it makes no sense now.
+    /// The request for a scripted `want`, or `None` if it does not apply now.
     pub(crate) fn asked(&mut self, want: &Want) -> Option<ClientRequest> {
         self.unique += 1;
         let node = |host: u8| self.hosts.get(usize::from(host)).and_then(|h| h.node);
@@ -274,7 +268,7 @@ impl World {
         self.try_now(client);
     }
 
-    /// A try's time has come; an old one's is passed over.
+    /// Sends the next attempt, unless the event is outdated.
     pub(crate) fn on_try(&mut self, client: usize, request: u128, turn: u32) {
         let due = |c: &Current| c.request == request && c.turn == turn;
         if self.clients[client].current.as_ref().is_some_and(due) {
@@ -290,7 +284,7 @@ impl World {
         };
         c.turn += 1;
         if c.turn > TRIES && c.job.purpose == Purpose::Script && !self.quiet {
-            // What became of it nobody will know.
+            // Give up; the outcome stays unknown.
             self.clients[client].current = None;
             return self.next_job(client);
         }
@@ -327,7 +321,6 @@ impl World {
         }
     }
 
-    /// An answer has come.
     pub(crate) fn on_told(&mut self, client: usize, request: u128, told: ClientReply) -> Check {
         let Some(c) = self.clients[client].current.as_mut().filter(|c| c.request == request) else {
             return Ok(());

@@ -29,15 +29,14 @@ use crate::{
 pub(crate) const KEY: [u8; 32] = [7; 32];
 /// Intents that a manager remembers, for increments.
 const RECENT: usize = 8;
-/// Inputs that wait for a thread that stands still.
+/// Most inputs queued for a stalled manager.
 const MAX_INBOX: usize = 4096;
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct SimHost {
     /// Id, once it has joined.
     pub(crate) node: Option<NodeId>,
-    /// Place in the log at which it is known to be a member.
+    /// The log index at which it is known to be a member.
     pub(crate) joined_at: u64,
     /// It has power.
     pub(crate) up: bool,
@@ -51,7 +50,7 @@ pub(crate) struct SimHost {
     pub(crate) busy_until: u64,
     /// The daemon stands still until then.
     pub(crate) stopped_until: u64,
-    /// Its clock is so much before the simulation's, µs.
+    /// The offset of its clock from the simulation's, µs.
     pub(crate) offset: u64,
     pub(crate) inbox: Vec<Input>,
     pub(crate) proposals: BTreeMap<u128, Vec<usize>>,
@@ -59,17 +58,17 @@ pub(crate) struct SimHost {
     pub(crate) next_read: u64,
     pub(crate) checked: u64,
     pub(crate) seen: (u64, u64, u64),
-    /// Highest id in Raft that it has begun a log for; on its disk before the log is.
+    /// The highest Raft id for which it has started a log. Persisted before that log.
     pub(crate) used: u64,
     /// It lost its disk, and does not know which ids it has used.
     pub(crate) amnesia: bool,
-    /// The highest id that it may have used as of when it asked, after it lost its log.
+    /// After it lost its log: the highest Raft id that it may have used, as of its query.
     pub(crate) tainted: Option<u64>,
-    /// The highest id that it knew to be used when it asked: an answer from before it began another log is none.
+    /// The highest used id at the time of the query. An answer is stale if it has started another log since.
     pub(crate) asked_with: u64,
     pub(crate) renewing: bool,
     pub(crate) next_round: u64,
-    /// What it knows of the intent, on its disk.
+    /// Its persisted copy of the intent.
     pub(crate) view: Arc<Intent>,
     pub(crate) recent: VecDeque<Arc<Intent>>,
     pub(crate) agent: Option<Agent>,
@@ -78,7 +77,7 @@ pub(crate) struct SimHost {
     pub(crate) leader: LeaderState,
     pub(crate) keys: NodeKeys,
     pub(crate) no_runner: bool,
-    /// What its disk keeps when its next write is torn.
+    /// The writes that survive when its next write is torn.
     pub(crate) keep: Option<Keep>,
 }
 
@@ -196,7 +195,7 @@ impl World {
         Ok(())
     }
 
-    /// Another disk is in the machine: all is forgotten but who it is.
+    /// Replaces the disk. The host keeps only its identity.
     pub(crate) fn wipe(&mut self, host: usize, back: u64) {
         self.crash(host, Keep::Nothing, back);
         let h = &mut self.hosts[host];
@@ -211,7 +210,7 @@ impl World {
         self.clients[of_host(host)] = super::client::Client::default();
     }
 
-    /// Makes a host's manager go round at a time, or before.
+    /// Schedules a host's manager to run no later than `at`.
     pub(crate) fn wake(&mut self, host: usize, at: u64) {
         let h = &mut self.hosts[host];
         let at = at.max(h.busy_until).max(h.stopped_until).max(self.now);
@@ -222,7 +221,7 @@ impl World {
         }
     }
 
-    /// Something for a host's manager.
+    /// Queues an input for a host's manager.
     pub(crate) fn input(&mut self, host: usize, input: Input) {
         if self.hosts[host].inbox.len() < MAX_INBOX {
             self.hosts[host].inbox.push(input);
@@ -252,7 +251,7 @@ impl World {
         self.input(host, input);
     }
 
-    /// A manager's thread goes round.
+    /// Runs one iteration of a manager.
     pub(crate) fn run_manager(&mut self, host: usize) -> Check {
         let now = self.now;
         let h = &mut self.hosts[host];
@@ -402,7 +401,7 @@ impl World {
         }
     }
 
-    /// What a manager has applied was agreed on, also if it dies of a later write: its disk may begin with a snapshot of it.
+    /// Records a dying manager's applied entries as committed, because it may restart from a snapshot of them.
     fn last_words(&mut self, host: usize) -> Check {
         let h = &self.hosts[host];
         let Some(m) = h.manager.as_ref() else { return Ok(()) };
@@ -414,12 +413,12 @@ impl World {
         Ok(())
     }
 
-    /// What must be true of a manager by itself and beside the others.
+    /// Checks a manager's invariants, alone and against the others.
     fn check_manager(&mut self, host: usize) -> Check {
         let h = &mut self.hosts[host];
         let Some(m) = h.manager.as_ref() else { return Ok(()) };
         if m.is_stalled() {
-            // What Raft believes is not written yet, and nobody was told.
+            // Raft's state is not persisted yet, and no message has revealed it.
             return Ok(());
         }
         let (peer, id) = (m.peer(), m.id());

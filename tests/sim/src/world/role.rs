@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl World {
-    /// An agent asks a manager for what is new.
+    /// Requests an intent delta from a manager.
     pub(crate) fn pull(&mut self, host: usize) {
         let managers: Vec<usize> = self.managers().filter(|m| *m != host).collect();
         if let Some(&to) = self.rng.pick(&managers) {
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    /// A manager tells what is new.
+    /// Answers a pull with the changes since `have`.
     pub(crate) fn on_pull(&mut self, from: usize, host: usize, have: u64) {
         let h = &self.hosts[host];
         let Some(m) = &h.manager else { return };
@@ -40,7 +40,7 @@ impl World {
         self.packet(host, from, Packet::View(delta));
     }
 
-    /// An increment has come.
+    /// Applies a received delta.
     pub(crate) fn on_view(&mut self, host: usize, delta: IntentDelta) -> Check {
         if self.hosts[host].removed || delta.to <= self.hosts[host].view.revision {
             return Ok(());
@@ -66,7 +66,7 @@ impl World {
         self.role(host)
     }
 
-    /// What the intent says of this host: a manager under an id, a worker, or removed.
+    /// Applies this host's role in the intent: manager, worker or removed.
     pub(crate) fn role(&mut self, host: usize) -> Check {
         let h = &mut self.hosts[host];
         let Some(me) = h.node else { return Ok(()) };

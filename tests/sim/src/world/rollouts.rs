@@ -1,5 +1,4 @@
-//! What a leader's daemon does for rollouts and moves: the core decides, from what the agents' hosts have now; and whether
-//! it may.
+//! Drives rollouts and moves as a leader's daemon does, and checks the core's decisions.
 
 use cluster::{
     rollout::{ObservedTask, Rollouts, SlotNode},
@@ -19,7 +18,7 @@ impl World {
         let Some(m) = self.hosts[host].manager.as_ref().filter(|_| self.script.shape.agents) else {
             return Ok(());
         };
-        // What was ordered is waited for: the next step is decided from what has become of it.
+        // Wait for the previous command, since the next step depends on its result.
         if !self.clients[of_host(host)].is_idle() {
             return Ok(());
         }
@@ -56,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// What a leader sees of a slot at a place: what is there now, if its host is reached.
+    /// The leader's view of a slot on a node: its current state, if the host is reachable.
     fn slot_node(&self, leader: usize, name: &Name, node: NodeId, slot: u32, leaving: bool) -> SlotNode {
         let at = self.host_of(node).filter(|at| self.connected(*at, leader));
         let endpoint = at.and_then(|at| self.hosts[at].kept.endpoints.get(&(name.clone(), slot)));
@@ -79,7 +78,7 @@ impl World {
     }
 }
 
-/// Whether what the leader decided is right, whatever led it there.
+/// Checks the leader's decision independently of the core's logic.
 fn allowed(name: &Name, service: &model::intent::Service, places: &[SlotNode], command: &Command) -> Check {
     let runs = |slot: u32| {
         let place = places.iter().find(|p| p.slot == slot && !p.leaving);

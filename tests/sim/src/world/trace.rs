@@ -1,4 +1,4 @@
-//! What happened: as a hash, and as text.
+//! Records events in the trace hash, and prints them.
 
 use super::World;
 use crate::{
@@ -40,7 +40,7 @@ impl World {
         self.trace = mix(self.trace.rotate_left(9) ^ what ^ mix(self.now));
     }
 
-    /// Says what happens, for whoever looks for the reason.
+    /// Prints an event, for debugging.
     pub(crate) fn tell_story(&self, event: &Event) {
         let at = self.now / 1000;
         match event {

@@ -8,17 +8,14 @@ use anyhow::Context;
 /// Microseconds over which a quota is counted (the kernel's default).
 const PERIOD: f64 = 100_000.0;
 
-/// Quotas, one group a process; dropped, the groups are gone and the processes are free.
+/// One cgroup per process. Dropping this removes the groups and their quotas.
 pub(super) struct Limits {
     root: PathBuf,
     groups: Vec<(PathBuf, u32)>,
 }
 
 impl Limits {
-    /// Each process gets `share` of a CPU.
-    ///
-    /// # Errors
-    /// This host has no cpu controller, or it refuses.
+    /// Limits each process to `share` of a CPU. Needs the cpu controller.
     pub(super) fn new(pids: &[u32], share: f64) -> anyhow::Result<Limits> {
         let v2 = Path::new("/sys/fs/cgroup");
         let controllers = fs::read_to_string(v2.join("cgroup.controllers")).unwrap_or_default();

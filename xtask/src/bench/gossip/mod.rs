@@ -1,8 +1,8 @@
-//! `cargo xtask bench gossip`: how soon everybody knows, beside serf with its LAN profile.
+//! `cargo xtask bench gossip`: propagation time, compared with serf's LAN profile.
 //!
-//! Both clusters stand at once, one host a member, and are measured in turns. An event counts from the moment when its
-//! own member tells of it to the moment when another one does, as a reader of its stream sees it; a death from before the
-//! host is switched off.
+//! Both clusters run at once, with one host per member, and are measured in turns. An event is timed from its
+//! appearance in its origin's stream to its appearance in another member's. A death is timed from just before the host
+//! is switched off.
 
 mod limit;
 mod netd;
@@ -20,7 +20,7 @@ use super::figure::Figure;
 use super::{Effort, Extra};
 use crate::ui;
 
-/// What a member told, and when it was read.
+/// An event from a member's stream, and when it was read.
 struct GossipEvent {
     /// Number of the member, from 0.
     by: usize,
@@ -32,19 +32,17 @@ struct GossipEvent {
 enum Word {
     /// An event, by its name.
     Event(String),
-    /// Member so and so is dead.
+    /// The member with this number is dead.
     Dead(usize),
 }
 
 /// One of the two that are measured in turns.
 trait Side {
-    /// Whose members they are.
     fn name(&self) -> &'static str;
-    /// Lets a member tell something under a name.
+    /// Emits a named event from member `by`.
     fn tell(&mut self, by: usize, name: &str) -> anyhow::Result<()>;
-    /// What members told.
+    /// The events that members report.
     fn told(&self) -> &Receiver<GossipEvent>;
-    /// Members.
     fn members(&self) -> usize;
 }
 
@@ -89,7 +87,7 @@ pub(super) fn run(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::Res
     drop(other);
     let mut deaths = Vec::new();
     for round in 0..effort.rounds {
-        // From the last one on: the first is the manager.
+        // Start with the last member, because the first is the manager.
         let seen = death(&mut ours, members - 1 - round as usize)?;
         eprintln!("    death: seen by all after {seen:.3} s");
         deaths.push(seen);
@@ -132,7 +130,7 @@ fn death(side: &mut netd::Cluster, victim: usize) -> anyhow::Result<f64> {
     Ok(percentile(&mut all, 0.99))
 }
 
-/// When `own` told a word first, and when each of the others did; `without` are not waited for.
+/// Waits for an event. Returns when `own` first reported it and when each other member did, except those in `without`.
 fn wait(
     side: &impl Side,
     word: &Word,
@@ -166,7 +164,7 @@ fn wait(
     Ok((first, others))
 }
 
-/// The value below which a share of all lie; 0 of none.
+/// Returns 0 for empty input.
 fn percentile(all: &mut [f64], share: f64) -> f64 {
     all.sort_by(f64::total_cmp);
     #[allow(

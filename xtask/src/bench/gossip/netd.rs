@@ -32,7 +32,7 @@ fn lab(name: &str, programs: &Path, nodes: u8) -> anyhow::Result<Lab> {
     Ok(lab)
 }
 
-/// Ids by place: the node that joined first is the first. The log gives ids in the order of joining.
+/// A node's index. The log assigns ids in the order of joining.
 fn place(id: NodeId) -> usize {
     usize::try_from(id.0).unwrap_or(usize::MAX).saturating_sub(1)
 }
@@ -56,7 +56,7 @@ impl Cluster {
         self.lab.nodes().get(member).context("no such node")?.power_cut()
     }
 
-    /// CPU, memory and octets on the wire while nothing happens: the daemon that costs most.
+    /// Idle CPU, memory and traffic of the most expensive daemon.
     pub(super) fn idle(&self, time: Duration) -> anyhow::Result<Vec<Figure>> {
         let look = || -> anyhow::Result<Vec<(f64, f64, f64)>> { self.lab.nodes().iter().map(cost).collect() };
         let before = look()?;
@@ -79,7 +79,7 @@ impl Cluster {
     }
 }
 
-/// CPU seconds, MiB of memory, octets sent by a node's daemon since its start.
+/// A daemon's CPU seconds, memory in MiB, and bytes sent since its start.
 fn cost(node: &Host) -> anyhow::Result<(f64, f64, f64)> {
     let pid = node.netd_pid()?;
     let cpu = process::cpu_seconds(pid)?;
@@ -164,7 +164,7 @@ fn watch_nodes(by: usize, node: &Host, tell: Sender<GossipEvent>) -> anyhow::Res
     })
 }
 
-/// How many living nodes were held for dead while some had hardly any CPU.
+/// Counts living nodes that are declared dead while some are starved of CPU.
 pub(super) fn false_deaths(programs: &Path, nodes: u8, time: Duration) -> anyhow::Result<Figure> {
     let lab = lab("gossip-slow", programs, nodes)?;
     let (tell, told) = channel();

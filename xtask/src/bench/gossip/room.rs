@@ -1,4 +1,4 @@
-//! Room in the machine's table of neighbours, for as long as the bench runs.
+//! Raises the machine's neighbour table limit while the benchmark runs.
 
 use std::sync::{Arc, Weak};
 
@@ -6,8 +6,8 @@ use anyhow::Context;
 use lab::neighbours::{Limit, Raised, needed};
 use nix::sys::signal::{SigSet, Signal};
 
-/// Makes room for both clusters until the answer is dropped, or the bench is broken off (Ctrl-C, SIGTERM). After a
-/// `kill -9` the limit stays raised, which costs nothing.
+/// Raises the limit for both clusters until the result is dropped, or until Ctrl-C or SIGTERM. After `kill -9` it stays
+/// raised, which is harmless.
 pub(super) fn for_neighbours(members: usize) -> anyhow::Result<Arc<Raised>> {
     let raised = Limit::v4()
         .raise(2 * needed(members))
@@ -25,7 +25,7 @@ fn put_back_when_broken_off(raised: Weak<Raised>) -> anyhow::Result<()> {
     let mut ends = SigSet::empty();
     ends.add(Signal::SIGINT);
     ends.add(Signal::SIGTERM);
-    // Threads made from here on do not take them either; processes do, std gives them an empty mask.
+    // Later threads inherit this mask. Child processes do not, because std clears it.
     ends.thread_block().context("blocking SIGINT and SIGTERM")?;
     std::thread::Builder::new()
         .name("broken-off".into())
@@ -34,7 +34,7 @@ fn put_back_when_broken_off(raised: Weak<Raised>) -> anyhow::Result<()> {
             if let Some(raised) = raised.upgrade() {
                 raised.put_back();
             }
-            // As a shell tells of a process that a signal has ended.
+            // The shell's exit code for death by a signal.
             std::process::exit(128 + signal as i32);
         })
         .context("a thread that waits for SIGINT")?;

@@ -1,7 +1,7 @@
-//! `cargo xtask bench ipvs`: the mesh over IPVS beside what others make of the same kernel, in User-Mode Linux.
+//! `cargo xtask bench ipvs`: compares netd's IPVS mesh with other setups on the same kernel, in User-Mode Linux.
 //!
-//! The bench is this very program, run in a guest: one kernel, one run, all in turns. What it measures with and against are
-//! labs with the same hops: client -> published port on n1 -> VXLAN -> backend on n2.
+//! This program reruns itself in one guest and measures all sides in turns. All have the same hops: client -> published
+//! port on n1 -> VXLAN -> backend on n2.
 
 mod bare;
 mod passes;
@@ -24,29 +24,23 @@ use crate::build::{self, Profile};
 use crate::test_kernels::ipvs;
 use crate::ui;
 
-/// Where the program is that tells the kernel of services.
+/// The package with the example that programs IPVS.
 const KERNEL: build::Programs = ("kernel", &[]);
 
 /// How long a guest may take for the whole bench.
 const LIMIT: Duration = Duration::from_secs(60 * 60);
 
-/// What of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     All,
-    /// Those that netd is compared with.
+    /// Only the contenders.
     Others,
-    /// How long the kernel takes to be told.
+    /// The time to program the kernel.
     Programming,
-    /// What is written when netd is started again.
+    /// Kernel writes after a restart of netd.
     Restart,
 }
 
-/// Builds what a part of the bench needs.
-///
-/// # Errors
-///
-/// When the build fails.
 pub(super) fn build(part: Part) -> anyhow::Result<PathBuf> {
     let release = Profile::Release;
     match part {
@@ -72,7 +66,7 @@ pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Ve
     });
     let (mut figures, mut unread) = (Vec::new(), None);
     let status = ipvs::own(&words, programs, LIMIT, &mut |line| {
-        // A figure is an object, all else is for people.
+        // JSON objects are figures; other lines are for the user.
         if !line.starts_with('{') {
             eprintln!("{line}");
             return;
@@ -89,7 +83,7 @@ pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Ve
     Ok(figures)
 }
 
-/// The bench itself, on a kernel with IPVS. The baseline is what the others make of the path without a balancer.
+/// Runs the benchmark on a kernel with IPVS. The baseline compares the contenders with the path without a balancer.
 pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Result<Vec<Figure>> {
     match part {
         Part::Programming => {
@@ -142,13 +136,13 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
 
 /// The values of each side, one a round.
 fn in_turns(sides: &[(&str, Side)], load: &str, unit: &str, effort: Effort) -> anyhow::Result<Vec<Vec<f64>>> {
-    // Once each, thrown away: caches and neighbours are warm for all.
+    // Warm up caches and neighbours for every side.
     for (name, side) in sides {
         measure(side, load, 0.3).with_context(|| format!("{name}'s side"))?;
     }
     let mut values = vec![Vec::new(); sides.len()];
     for round in 0..effort.rounds as usize {
-        // Who comes first changes, so that a drift of the machine favours nobody.
+        // Rotate the order, so that drift favours no side.
         for turn in 0..sides.len() {
             let at = (turn + round) % sides.len();
             if let (Some((name, side)), Some(values)) = (sides.get(at), values.get_mut(at)) {
@@ -172,8 +166,8 @@ fn netd(programs: &Path) -> anyhow::Result<Side> {
     Ok(side)
 }
 
-/// The kernel of a host has IPVS connections: what is measured is what is meant. They are kept for a while after their end;
-/// the kernel's sums are some seconds old.
+/// Verifies that traffic went through IPVS. Checks connections, which linger after their end, because the kernel's
+/// counters lag by seconds.
 fn balanced(host: &Host) -> anyhow::Result<()> {
     let script = "cat /proc/net/ip_vs_conn; for n in /run/netns/* /run/netd/netns/*; do \
                   [ ! -e $n ] || nsenter --net=$n cat /proc/net/ip_vs_conn; done";

@@ -1,8 +1,8 @@
-//! netd's own pass over many services (netd/examples/passes.rs): from nothing, with nothing to do (with a look at all objects,
-//! as each ten seconds, and without), and with one backend that changed; then by a process that comes anew and finds all of it, below strace.
+//! Times reconciler passes over many services (netd/examples/passes.rs). Cases: from scratch, idle with and without the
+//! 10 s full resync, one changed backend, and a restart under strace.
 //!
-//! Beside IPVS a pass is about the overlay (here 20 nodes with the blocks of all backends), the VIPs' routes and the packet
-//! filter, whose map of marks is a tree of chains where the kernel has no nf_tables, as this one.
+//! Besides IPVS, a pass covers the overlay (20 nodes here), the VIPs' routes and the packet filter. This kernel has no
+//! nf_tables, so the marks are a tree of chains.
 
 use std::path::Path;
 use std::time::Duration;
@@ -60,7 +60,7 @@ fn lab(programs: &Path) -> anyhow::Result<Lab> {
 
 type Said = std::collections::BTreeMap<String, String>;
 
-/// Runs the passes on a host; `before`: words before the program's.
+/// Runs the passes on a host. `before` is a command prefix.
 fn passes(programs: &Path, host: &Host, services: &str, before: &[&str]) -> anyhow::Result<Said> {
     let load = programs.join("examples").join(LOAD).display().to_string();
     let (folder, vtep) = (host.folder().display().to_string(), host.v4().to_string());
@@ -71,7 +71,7 @@ fn passes(programs: &Path, host: &Host, services: &str, before: &[&str]) -> anyh
     Ok(pairs(&said.stdout))
 }
 
-/// Writes of a process that finds all of it there, before it changes anything.
+/// Counts the writes of a restarted process that finds everything in place.
 fn restarted(programs: &Path, host: &Host, services: &str) -> anyhow::Result<f64> {
     let trace = host.folder().join("passes.strace").display().to_string();
     let mut before = traced::words(&trace);

@@ -1,4 +1,4 @@
-//! How long the kernel takes to be told: services from nothing, and one backend that changes.
+//! Times IPVS programming: all services from scratch, and one changed backend.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ pub(super) const LOAD: &str = "ipvs_load";
 /// Backends of each service.
 pub(super) const BACKENDS: &str = "10";
 
-/// Services, scheduler, and the names of what is told: all of them from nothing, and one change.
+/// Service count, scheduler, and the metric names for the full load and for one change.
 const SIZES: [(&str, &str, Option<&str>, &str); 4] = [
     ("100", "rr", None, "change_100_ms"),
     ("1000", "rr", None, "change_1k_ms"),

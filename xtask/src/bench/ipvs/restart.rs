@@ -1,10 +1,8 @@
-//! A whole netd with many services: how long it takes to program them all, and that one which was killed and comes back
-//! writes nothing.
+//! Times how long a whole netd takes to program many services, and checks that it writes nothing after a restart.
 //!
-//! The services are created by netd's own interface. One of them has backends on this node, the others have a VIP and a
-//! published port: what is balanced, the rules and the routes of each are there; one more is created when all of them are
-//! programmed, which is what a user waits for then. A second node joins when all is made, so it programs everything at
-//! once. Then netd is killed on the first and started below strace.
+//! The services are created through the API. One has local backends; the others have a VIP and a published port. Then
+//! the benchmark times one more service, and the join of a second node that programs everything at once. Finally it
+//! kills the first netd and restarts it under strace.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,9 +27,9 @@ const BACKENDS: u32 = 10;
 /// Requests under way.
 const CLIENTS: u32 = 16;
 const LIMIT: Duration = Duration::from_secs(1200);
-/// Between two looks at what takes long.
+/// Poll interval.
 const LOOK: Duration = Duration::from_millis(250);
-/// A restarted netd is watched for this long after its first pass: the next ones find nothing either.
+/// How long to watch a restarted netd after its first pass. Later passes must not write either.
 const WATCHED: Duration = Duration::from_secs(15);
 
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
@@ -105,7 +103,7 @@ fn one(programs: &Path, services: u32, name: &str) -> anyhow::Result<Vec<Figure>
     ])
 }
 
-/// Creates services; the revision that holds them all.
+/// Creates services and returns the revision that includes them all.
 async fn create(host: &Host, services: u32) -> anyhow::Result<u64> {
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
@@ -125,14 +123,14 @@ async fn create(host: &Host, services: u32) -> anyhow::Result<u64> {
     Ok(last)
 }
 
-/// Creates one; the revision that holds it.
+/// Creates one service and returns its revision.
 async fn put(socket: &mut Socket, n: u32) -> anyhow::Result<u64> {
     let answer = socket.ask(Method::PUT, &format!("/v1/services/s{n}"), spec(n)).await?;
     let changed: ChangeAnswer = serde_json::from_slice(&answer).context("reading what netd changed")?;
     Ok(changed.revision)
 }
 
-/// A service as it is asked for.
+/// The request body for service `n`.
 fn spec(n: u32) -> String {
     let port = FIRST_PORT + n;
     format!(
@@ -154,7 +152,7 @@ async fn applied(host: &Host, revision: u64) -> anyhow::Result<()> {
     }
 }
 
-/// What of the status is looked at: the services, which are most of it, are left out.
+/// The needed fields of the status. Omits the services, which make up most of it.
 #[derive(Debug, Deserialize)]
 struct Status {
     applied: u64,
@@ -168,7 +166,7 @@ async fn status(host: &Host) -> anyhow::Result<Status> {
     serde_json::from_slice(&body).context("reading the status")
 }
 
-/// Kills netd and starts it below strace; the writes that were seen until some passes were over.
+/// Kills netd, restarts it under strace, and counts its writes over several passes.
 fn restart(host: &Host, runtime: &tokio::runtime::Runtime, revision: u64) -> anyhow::Result<f64> {
     host.kill_netd()?;
     let trace = host.folder().join("restart.strace").display().to_string();

@@ -1,11 +1,11 @@
-//! The contender `swarm`: what Docker Swarm's ingress mesh makes of a kernel, by hand.
+//! The contender `swarm`: a replica of the kernel setup of Docker Swarm's ingress mesh.
 //!
-//! On each node a bridge to the outside (`gw`), a namespace with the network's own bridge and VXLAN device, whose neighbours
-//! and forwarding entries stand for each remote endpoint, and on the ingress node a namespace (`sbox`) on both. The published
-//! port is translated to that namespace on the host, marked there, given by the mark to a virtual server (rr, masquerading),
-//! and its source is replaced by the namespace's address on the network, so that the answer comes back here: the backend does
-//! not see its client. The settings of IPVS are Swarm's. Left out, in its favour: the chains of its filter table, and the
-//! redirection of ports in the task's namespace.
+//! Each node has a bridge to the outside (`gw`), and a namespace with the network's bridge and VXLAN device. That has a
+//! neighbour and an FDB entry per remote endpoint. The ingress node also has a namespace (`sbox`) on both bridges.
+//!
+//! The host DNATs the published port to `sbox`, which marks packets for a virtual server (rr, masquerading) and SNATs
+//! them. So the backend does not see the client. The IPVS settings are Swarm's. In Swarm's favour, this omits its
+//! filter chains and the port redirection in the task's namespace.
 
 use std::path::Path;
 

@@ -1,9 +1,9 @@
-//! What a process and those that it ran told the kernel of its network, by strace(1).
+//! Parses strace(1) output to count the network reads and writes of a process and its children.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// strace's words before those of the program; `trace` is where it writes. All strings are told as numbers: of a message the
-/// first one says what it is for.
+/// The strace command prefix, writing to `trace`. Strings are printed as numbers, because a message's first byte is its
+/// command.
 pub(super) fn words(trace: &str) -> Vec<&str> {
     let calls = "trace=execve,socket,sendto,sendmsg,sendmmsg,setsockopt,openat,unshare,mount,umount2,bpf";
     vec![
@@ -22,15 +22,14 @@ pub(super) fn words(trace: &str) -> Vec<&str> {
     ]
 }
 
-/// What was told.
+/// The totals of a trace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct TraceEvent {
     /// Writes, by what they were: `NETLINK_ROUTE 24`, `IPVS 1`, ...
     pub(super) writes: BTreeMap<String, u64>,
-    /// What was tried out, and left nothing: in namespaces without a name that were made for it, and with nf_tables in
-    /// transactions that the kernel refuses (that of User-Mode Linux has no nf_tables for netd).
+    /// Probes without effect: writes in temporary namespaces, and nf_tables transactions that the User-Mode Linux
+    /// kernel refuses.
     pub(super) tried: u64,
-    /// Questions.
     pub(super) reads: u64,
     /// Programs that were run.
     pub(super) programs: BTreeMap<String, u64>,
@@ -50,7 +49,6 @@ const CONTROL: u32 = 0x10;
 /// `SOCK_DIAG_BY_FAMILY` of linux/sock_diag.h.
 const SOCK_DIAG: u32 = 20;
 
-/// Reads a trace.
 pub(super) fn read(text: &str) -> TraceEvent {
     let calls = text.lines().filter_map(|line| line.split_once(' '));
     let calls: Vec<(&str, &str)> = calls.map(|(thread, call)| (thread, call.trim_start())).collect();
@@ -103,15 +101,14 @@ pub(super) fn read(text: &str) -> TraceEvent {
     told
 }
 
-/// What a netlink message is for.
 enum Kind {
     Asks,
     Tries,
     Writes(String),
 }
 
-/// The family of each netlink socket: strace itself finds it out of those of its own namespace alone. All threads have the
-/// same descriptors, and what netd runs speaks no netlink.
+/// Tracks each netlink socket's family, which strace resolves only in its own namespace. One table suffices: threads
+/// share descriptors, and netd's children use no netlink.
 #[derive(Default)]
 struct Sockets<'t> {
     family: BTreeMap<&'t str, &'t str>,
@@ -143,7 +140,7 @@ impl<'t> Sockets<'t> {
         let number = message.kind.split(' ').next().and_then(|n| n.strip_prefix("0x"));
         let number = number.and_then(|n| u32::from_str_radix(n, 16).ok());
         let asks = match (family, number, message.command) {
-            // Four kinds of message for each object: new, gone, asked for, set.
+            // Each object has four message types: NEW, DEL, GET, SET.
             ("NETLINK_ROUTE", Some(n), _) => n % 4 == 2,
             ("NETLINK_GENERIC", Some(CONTROL), _) => true,
             ("NETLINK_GENERIC", _, Some(command)) => message.kind == "nlctrl" || IPVS_READS.contains(&command),
@@ -162,7 +159,7 @@ impl<'t> Sockets<'t> {
 struct Message<'t> {
     /// Its type: a name, or a number and a remark.
     kind: &'t str,
-    /// The first octet of what follows the header.
+    /// The first byte after the header.
     command: Option<u32>,
 }
 
@@ -177,7 +174,7 @@ fn messages(args: &str) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// The strings of a call, which are told as `\x2f\x70...`.
+/// Decodes a call's strings from the form `\x2f\x70...`.
 fn strings(args: &str) -> impl Iterator<Item = String> + '_ {
     let quoted = args.split('"').skip(1).step_by(2);
     quoted.map(|text| {

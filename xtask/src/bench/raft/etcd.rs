@@ -95,7 +95,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Puts a value of some octets under one of a hundred keys.
+    /// Puts a small value under one of a hundred keys.
     pub(super) async fn write(&mut self, n: u64) -> anyhow::Result<()> {
         let message = put(format!("settings/{}", n % 100).as_bytes(), n.to_string().as_bytes());
         let request = Request::post("http://etcd/etcdserverpb.KV/Put")
@@ -114,11 +114,11 @@ impl Connection {
     }
 }
 
-/// `PutRequest { key = 1, value = 2 }` of etcd's rpc.proto in a gRPC frame: not compressed, four octets of length.
+/// `PutRequest { key = 1, value = 2 }` of etcd's rpc.proto, in an uncompressed gRPC frame with a four-byte length.
 fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut message = Vec::new();
     for (number, bytes) in [(1u8, key), (2, value)] {
-        // Below 128 octets a length is one octet (protobuf's varint).
+        // A length below 128 is a one-byte varint.
         message.extend([number << 3 | 2, u8::try_from(bytes.len()).unwrap_or(127).min(127)]);
         message.extend(bytes.iter().take(127));
     }

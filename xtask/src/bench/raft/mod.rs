@@ -18,7 +18,7 @@ use super::Effort;
 use super::figure::Figure;
 use crate::ui;
 
-/// Who is written to.
+/// A cluster under test.
 trait Cluster {
     /// Opens a connection to one of the servers, by number.
     fn writer(&self, server: usize) -> impl Future<Output = anyhow::Result<Writer>> + Send;

@@ -1,4 +1,4 @@
-//! Three managers.
+//! netd's side of the Raft benchmark: three managers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(in crate::bench) struct Managers {
 }
 
 impl Managers {
-    /// Three of them in a lab of that name, with so many hosts beside them; their logs lie in `disk`.
+    /// Starts three managers and `clients` further hosts. The logs go into `disk`.
     pub(in crate::bench) fn new(name: &str, programs: &Path, disk: &Path, clients: u8) -> anyhow::Result<Managers> {
         let daemon = DaemonOptions {
             // Each host has its own.
@@ -50,7 +50,6 @@ impl Managers {
         Ok(ours)
     }
 
-    /// The hosts.
     pub(in crate::bench) fn lab(&self) -> &Lab {
         &self.lab
     }
@@ -83,7 +82,6 @@ impl Managers {
         Ok(())
     }
 
-    /// Who leads.
     pub(in crate::bench) fn leader(&self) -> anyhow::Result<usize> {
         let members = self.members()?;
         let leader = members.iter().find(|m| m.leader).context("nobody leads")?;
@@ -95,7 +93,7 @@ impl Managers {
         self.node(server)?.kill_netd()
     }
 
-    /// Starts a manager again and waits until it takes part; how long it took to be ready.
+    /// Restarts a manager, waits until it has rejoined, and returns its time to readiness.
     pub(super) fn start(&self, server: usize) -> anyhow::Result<Duration> {
         let ready = self.node(server)?.start_netd()?;
         self.whole()?;
@@ -121,7 +119,7 @@ impl Cluster for Managers {
 pub(super) struct Connection(Socket);
 
 impl Connection {
-    /// Sets a setting of the cluster: an entry of the log whose state is small.
+    /// Changes a cluster setting, which adds a log entry but keeps the state small.
     pub(super) async fn write(&mut self, n: u64) -> anyhow::Result<()> {
         let body = format!("{{\"set\":{{\"task-history-limit\":\"{}\"}}}}", n % 100 + 1);
         self.0.ask(Method::POST, "/v1/cluster/update", body).await?;

@@ -1,20 +1,18 @@
-//! Tests on a kernel with IPVS, which not every machine's own kernel has: User-Mode Linux.
+//! Runs tests in User-Mode Linux, because not every machine's kernel has IPVS.
 //!
-//! Each test program runs in a guest of its own, so that one that brings its kernel down takes no other with it; a guest has
-//! one CPU, so as many run at once as this machine has.
+//! Each test program gets its own guest, so a kernel crash affects no other. One guest runs per host CPU.
 //!
-//! What that kernel (Debian's 6.1) has and has not, as far as it matters:
-//! - nf_tables without IPv4, IPv6 and inet: rules are those of iptables-legacy;
-//! - bpf(2), bpffs and clsact, but neither BTF nor a BPF compiler, and no unaligned access (its verifier: "misaligned packet
-//!   access"): netd's programs are not taken, so that a cluster of both data paths cannot be made in one guest;
-//! - cgroups, and all namespaces;
-//! - one CPU, a clock of 100 Hz with high resolution timers, and slow system calls (15 to 25 microseconds each, a page fault
-//!   50, a program started 11 ms; with two hundred threads in a process a new one costs several ms): a lab takes longer than
-//!   elsewhere, and what makes load in it has one thread and few calls;
-//! - a session of its own, which `nice` does not reach where the machine's scheduler groups by session
-//!   (`/proc/sys/kernel/sched_autogroup_enabled`): on a machine that does other work too, `/proc/<pid of linux.uml>/autogroup`
-//!   is what counts;
-//! - neither SMP nor preemption: what needs two CPUs to go wrong is not found here.
+//! Limits of this kernel (Debian's 6.1):
+//!
+//! - nf_tables lacks IPv4, IPv6 and inet, so netd uses iptables-legacy.
+//! - It has bpf(2), bpffs and clsact, but no BTF, JIT or unaligned access. It rejects netd's programs ("misaligned
+//!   packet access"), so mixed clusters cannot run.
+//! - It has cgroups and all namespaces, one CPU, and a 100 Hz clock with high resolution timers.
+//! - A system call takes 15 to 25 microseconds, a page fault 50, and a program start 11 ms. With two hundred threads,
+//!   another costs several ms. So load generators use one thread and few calls.
+//! - It runs in its own session. With `sched_autogroup_enabled`, `nice` has no effect; use `/proc/<pid of
+//!   linux.uml>/autogroup`.
+//! - It has no SMP or preemption, so it cannot reveal races between CPUs.
 
 mod own;
 mod uml;
@@ -31,38 +29,36 @@ use crate::test_programs::{self, TestProgram};
 pub(crate) use own::own;
 pub(super) use own::{host, visible};
 
-/// Which tests of crate `kernel` are the lane's, by what their names begin with: IPVS, the rules of its mode (iptables'
-/// here), the overlay of its mode. Each part has a guest of its own.
+/// Name prefixes of this lane's tests in `kernel`: IPVS, its rules and its overlay. Each part gets its own guest.
 const KERNEL: [(&str, &str); 3] = [
     ("ipvs", "ipvs::"),
     ("firewall", "firewall::"),
     ("overlay", "fabric::tests::routed::"),
 ];
-/// Those of them that are for kernels with nf_tables.
+/// The prefix of the tests that need nf_tables.
 const NFTABLES: &str = "firewall::tests::nft::";
 /// The end-to-end tests that are for kernels with both data paths (lane `kernel61`).
 const BOTH: [&str; 2] = ["two_datapaths::", "datapath_switch::"];
-/// Which of this program's own: what becomes of a guest that goes wrong.
+/// The prefix of xtask's own tests of failing guests.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.
 const BY_HAND: &str = "rules-by-hand";
 /// How long one test program may take.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
 
-/// What of the lane is run.
+/// The parts of the lane to run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Selection {
     /// The tests of crate `kernel`.
     pub(crate) unit: bool,
-    /// As a part of `cargo xtask test`: with the test programs that it has built, and without what others' figures are
-    /// measured by.
+    /// Run as part of `cargo xtask test`: reuse its test programs, and skip the check of the benchmark's contenders.
     pub(crate) short: bool,
     /// The end-to-end tests.
     pub(crate) e2e: bool,
 }
 
 impl Selection {
-    /// The unit tests of one crate, which `words` for cargo build alone.
+    /// One crate's unit tests. `words` are the cargo arguments that build only those.
     fn tests_of(self, krate: &str, words: &[&str]) -> anyhow::Result<TestProgram> {
         let all = match self.short {
             true => test_programs::everything()?,
@@ -72,11 +68,7 @@ impl Selection {
     }
 }
 
-/// Runs the lane in `guests` guests at once.
-///
-/// # Errors
-///
-/// Something that the lane needs is missing, a test failed, or not every test was run.
+/// Runs the lane in `guests` concurrent guests. Fails unless every test ran and passed.
 pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
     if what.e2e {
@@ -91,7 +83,7 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
     if what.unit {
         let kernel = what.tests_of("kernel", &["-p", "kernel", "--lib"])?;
         for (name, part) in KERNEL {
-            // Some are ignored where they are run without being asked for: most machines have no IPVS.
+            // Some are ignored by default, because most machines have no IPVS.
             let mut some = chosen(vec![kernel.clone()], part, filter, " --include-ignored")?;
             for one in &mut some {
                 name.clone_into(&mut one.name);
@@ -103,7 +95,7 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
         work.push(by_hand()?);
     }
     if what.e2e {
-        // As people run them: the guests' one processor has no room for checks of a debug build.
+        // Use a release build: a debug build is too slow for the guest's single CPU.
         let built = build::programs(Profile::Release, build::ALL)?;
         let programs = test_programs::build(&["-p", "tests", "--tests"])?;
         // One lab at a time in a guest, as elsewhere.
@@ -122,7 +114,7 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
     parallel_guests::run(work, guests, &|script, each| uml::run(script, &visible, LIMIT, each))
 }
 
-/// The tests of the lane itself, which boot their guests: what it says of others could not be believed otherwise.
+/// Runs the lane's self-tests, which show that it detects failing guests.
 fn itself(what: Selection) -> anyhow::Result<()> {
     let program = what.tests_of("xtask", &["-p", "xtask", "--bins"])?;
     let status = std::process::Command::new(&program.path)
@@ -137,7 +129,7 @@ fn itself(what: Selection) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What others' figures are measured by: their rules still carry, on the programs of this build.
+/// Checks that the benchmark contenders' rules still carry traffic with this build.
 fn by_hand() -> anyhow::Result<Work> {
     let programs = build::programs(Profile::Debug, build::LAB)?;
     let folder = programs.to_str().context("a folder whose name is no text")?;
@@ -149,7 +141,7 @@ fn by_hand() -> anyhow::Result<Work> {
     })
 }
 
-/// The tests whose whole name, `program::test`, contains the filter; of those whose own begins with `within`.
+/// The tests that begin with `within` and whose full name, `program::test`, contains the filter.
 fn chosen(programs: Vec<TestProgram>, within: &str, filter: Option<&str>, options: &str) -> anyhow::Result<Vec<Work>> {
     let keep = |name: &str| {
         let test = name.split_once("::").map_or(name, |(_, test)| test);

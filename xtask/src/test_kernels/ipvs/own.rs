@@ -1,4 +1,4 @@
-//! A verb of this very program, run in a guest: benches and the demo are the same there as here.
+//! Reruns xtask inside a guest, for benchmarks and the demo.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use super::uml;
 use crate::build;
 use crate::test_kernels::init::quoted;
 
-/// Which data path the daemons of a lab are told to use: what the lane is for, unless whoever runs it says otherwise.
+/// Environment variable with the labs' data path. It overrides the lane's default.
 const DATAPATH: &str = "NETD_LAB_DATAPATH";
 
 /// The mode that the lane is for.
 const MODE: &str = "ipvs";
 
-/// What daemons of a lab are told.
+/// The data path for the labs' daemons.
 fn datapath() -> String {
     std::env::var(DATAPATH).unwrap_or_else(|_| MODE.to_owned())
 }
 
-/// Lines of a script that make the surroundings of a lab: where the programs under test are, and their data path.
+/// Script lines that export the directory of the programs under test, and their data path.
 pub(super) fn environment(programs: &Path) -> String {
     let programs = quoted(&programs.display().to_string());
     let host = host();
@@ -37,19 +37,15 @@ pub(in crate::test_kernels) fn host() -> String {
         .unwrap_or_default()
 }
 
-/// Runs `cargo xtask` with these words in a guest; calls `each` with every line that it writes. `programs` are those that
-/// were built for it. Answers its status.
-///
-/// # Errors
-///
-/// When the guest does not start, or ends before its work is done.
+/// Runs `cargo xtask` with `words` in a guest, calls `each` with every output line, and returns its status. `programs`
+/// is the directory of built binaries.
 pub(crate) fn own(words: &[&str], programs: &Path, limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<i32> {
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     uml::run(&script(words, programs)?, &visible, limit, each)
 }
 
-/// The script that does so.
+/// The guest script for [`own`].
 pub(super) fn script(words: &[&str], programs: &Path) -> anyhow::Result<String> {
     let exe = build::this()?;
     let mut script = environment(programs);

@@ -11,7 +11,7 @@ const CHARACTER_DEVICE: u32 = 0o020_600;
 /// An archive that is being written. Paths are relative to the root.
 pub(super) struct Archive<W> {
     to: W,
-    /// Of each entry: the kernel takes two entries with one number for one file.
+    /// Unique per entry, because the kernel treats equal numbers as one file.
     inode: u32,
     folders: BTreeSet<String>,
 }
@@ -25,7 +25,7 @@ impl<W: Write> Archive<W> {
         }
     }
 
-    /// A folder and those that it lies in, each once.
+    /// Adds a directory and its parents, each once.
     pub(super) fn folder(&mut self, path: &str) -> io::Result<()> {
         if let Some((above, _)) = path.rsplit_once('/') {
             self.folder(above)?;
@@ -51,7 +51,6 @@ impl<W: Write> Archive<W> {
         self.entry(path, CHARACTER_DEVICE, number, &[])
     }
 
-    /// Ends the archive.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.entry("TRAILER!!!", 0, (0, 0), &[])?;
         self.to.flush()?;
@@ -97,7 +96,7 @@ impl<W: Write> Archive<W> {
         self.pad(bytes.len())
     }
 
-    /// Both parts of an entry fill words of four octets.
+    /// Pads to a multiple of four bytes, as both parts of an entry require.
     fn pad(&mut self, len: usize) -> io::Result<()> {
         self.to.write_all(&[0; 3][..len.wrapping_neg() % 4])
     }

@@ -1,4 +1,4 @@
-//! A machine under emulation, on this machine's files.
+//! Boots a QEMU guest on this machine's files.
 
 use std::fs::File;
 use std::path::Path;
@@ -12,25 +12,20 @@ use super::linux::Linux;
 use crate::test_kernels::init::{self, Guest};
 use crate::test_kernels::machine::Machine;
 
-/// What a stock kernel says of this odd hardware is of no interest; where it warns of itself or stumbles, the guest stops,
-/// and its last words are shown. Fresh memory is not filled with zeros where nobody asks for it, and the string
-/// instructions that processors do well and the emulator octet by octet (`REP_GOOD`, `ERMS`, `FSRM` of cpufeatures.h) are
-/// left aside: a third of the time.
+/// Quiet boot; an oops or warning stops the guest and shows its console. Disables the zeroing of new memory, and the
+/// string instructions that QEMU emulates byte by byte (`REP_GOOD`, `ERMS`, `FSRM` in cpufeatures.h). They account for
+/// a third of the run time.
 const COMMAND_LINE: &str =
     "console=ttyS0 loglevel=4 panic_on_warn=1 oops=panic panic=-1 init_on_alloc=0 clearcpuid=112,297,580";
 
-/// The guest's memory in MiB, taken as it is used: a lab of six hosts with what it writes to its disks, which are memory too.
+/// Guest memory in MiB, allocated on use. Enough for six hosts with in-memory disks.
 const MEMORY: u32 = 3072;
 
-/// This machine's root, for reading: the guest's kernel can ask for nothing else.
+/// Exports this machine's root read-only, which the guest cannot override.
 const FILES: &str = "local,id=files,path=/,security_model=none,readonly=on,multidevs=remap";
 
-/// Boots a guest that runs `script` in a shell, with `visible` folders of this machine; calls `each` with every line that the
-/// script writes. Answers the script's status.
-///
-/// # Errors
-///
-/// The emulator does not start, the guest's kernel panics, or it takes longer than `limit`: the end of its console is told.
+/// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
+/// returns the script's status. On a boot failure, panic or timeout, the error has the console's tail.
 pub(super) fn run(
     lane: &str,
     linux: &Linux,

@@ -1,4 +1,4 @@
-//! What a guest boots with, in memory: busybox and the modules that lead to this machine's files, where the rest is.
+//! Builds the initramfs: busybox and the modules needed to mount this machine's files.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Seek};
@@ -11,14 +11,14 @@ use super::archive::Archive;
 use super::modules;
 use crate::packages;
 
-/// What leads there; a stock kernel has all of it as modules.
+/// Needed for the 9p mount. A stock kernel builds them all as modules.
 const MODULES: &[&str] = &["virtio_pci", "9pnet_virtio", "9p"];
 
 /// Device nodes: the kernel opens the first for this program before `/dev` is mounted.
 const CONSOLE: (u32, u32) = (5, 1);
 
-/// Runs first. Nothing changes these files while the guest runs: what it has read, it need not ask for again. The program
-/// that goes on lies in the guest's own `/dev`.
+/// The first init. It may cache the host's files, since they do not change during a run. The next init is in the
+/// guest's own `/dev`.
 const INIT: &str = r#"#!/bin/busybox sh
 export PATH=/bin HOME=/
 off() {
@@ -37,12 +37,8 @@ busybox umount /proc
 exec busybox switch_root /root /dev/init
 "#;
 
-/// Packs it, for a kernel with these modules; `next` is the program that goes on when this machine's files are there. The
-/// archive has no name in any file system: however the lane ends, nothing of it is left.
-///
-/// # Errors
-///
-/// Something is missing or cannot be read.
+/// Packs the initramfs into an anonymous file, which leaves nothing behind. `next` is the init that runs once the
+/// host's files are mounted.
 pub(super) fn pack(modules: &Path, next: &str) -> anyhow::Result<File> {
     let memory = memfd_create("netd-lane", MFdFlags::MFD_CLOEXEC).context("making a file in memory")?;
     let mut archive = Archive::new(BufWriter::new(File::from(memory)));

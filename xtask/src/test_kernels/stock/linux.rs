@@ -17,17 +17,12 @@ const META: &str = "linux-image-amd64";
 pub(super) struct Linux {
     /// As `uname -r` will say it.
     pub(super) release: String,
-    /// The kernel itself.
     pub(super) vmlinuz: PathBuf,
     /// The folder that holds its modules and `modules.builtin`.
     pub(super) modules: PathBuf,
 }
 
-/// A kernel below `dir`; it is fetched and unpacked where it is not there yet.
-///
-/// # Errors
-///
-/// This machine's Debian has no kernel of that series, or it cannot be fetched.
+/// Returns the kernel in `dir`, downloading and unpacking it first if needed.
 pub(super) fn get(dir: &Path, stock: &Stock) -> anyhow::Result<Linux> {
     fs::create_dir_all(dir).with_context(|| format!("making {}", dir.display()))?;
     let lock = dir.join("lock");
@@ -35,7 +30,7 @@ pub(super) fn get(dir: &Path, stock: &Stock) -> anyhow::Result<Linux> {
     // Two lanes at once: the second one finds what the first one has unpacked.
     lock.lock().context("waiting for another lane to unpack the kernel")?;
     let new = dir.join("new");
-    // What a run left that was ended while it unpacked.
+    // Remove leftovers of an interrupted run.
     remove(&new)?;
     let kept = dir.join("linux");
     if !kept.is_dir() {
@@ -56,8 +51,7 @@ pub(super) fn get(dir: &Path, stock: &Stock) -> anyhow::Result<Linux> {
     Ok(linux)
 }
 
-/// Makes what `modprobe` reads, as the package would when it is installed. Once: the file that is looked for is the last
-/// that is written.
+/// Runs `depmod` once, as installing the package would. The file that it checks for is written last.
 fn depend(kept: &Path, linux: &Linux) -> anyhow::Result<()> {
     if linux.modules.join("modules.devname").is_file() {
         return Ok(());

@@ -1,8 +1,8 @@
-//! Both data paths on Debian's stock kernels, which are what a user's machine runs, and not what a developer's does.
+//! Tests both data paths on Debian's stock kernels, which users run.
 //!
-//! The eBPF programs are asked about by the verifier of an older kernel, which has no tcx and knows fewer flags; and nowhere
-//! else in these tests are IPVS and nf_tables in one kernel, and both data paths on one host. A guest has this machine's
-//! files, as in lane `ipvs`, and two emulated CPUs, each about a tenth of this machine's.
+//! An older verifier checks the eBPF programs, on a kernel with no tcx and fewer flags. Only these lanes have IPVS with
+//! nf_tables, and both data paths on one host. A guest sees this machine's files and has two emulated CPUs, each at
+//! about a tenth of native speed.
 
 mod archive;
 mod guest;
@@ -22,11 +22,10 @@ use crate::build::{self, Profile};
 use crate::packages;
 use crate::test_programs;
 
-/// A kernel.
 pub(super) struct Stock {
     /// Name of its lane.
     pub(super) lane: &'static str,
-    /// How its version begins.
+    /// Version prefix.
     pub(super) series: &'static str,
     /// Debian suite that it is from, where that is not this machine's.
     pub(super) suite: Option<&'static str>,
@@ -44,27 +43,23 @@ pub(super) const KERNEL510: Stock = Stock {
     series: "5.10.",
     suite: Some("bullseye-security"),
 };
-/// Which tests of crate `kernel`, by what their names begin with, and options for them. Each part has a guest of its own.
+/// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 4] = [
     ("bpf", "bpf::", ""),
-    // Some are ignored where they are run without being asked for: most machines have no IPVS.
-    // One at a time: with two CPUs another namespace's services move while one lists its own (`kernel::ipvs`).
+    // Some are ignored by default, because most machines have no IPVS. They run serially, because changes in another
+    // namespace disturb an IPVS dump.
     ("ipvs", "ipvs::", " --include-ignored --test-threads=1"),
     ("firewall", "firewall::", " --include-ignored"),
     ("overlay", "fabric::tests::routed::", " --include-ignored"),
 ];
-/// The end-to-end stories that are run, over each data path, where none is asked for.
+/// The default stories, run on each data path.
 const SMOKE: [&str; 2] = ["mesh", "dns"];
-/// Those that are of both.
+/// Stories that need both data paths.
 const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
 /// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(40 * 60);
 
-/// Runs the lane.
-///
-/// # Errors
-///
-/// Something that the lane needs is missing, a test failed, or not every test was run.
+/// Runs the lane. Fails unless every test ran and passed.
 pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyhow::Result<()> {
     packages::ensure(packages::KERNEL61)?;
     let wanted = filter.unwrap_or_default();
@@ -96,7 +91,7 @@ pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyho
     })
 }
 
-/// The stories, each over each data path; those of both once.
+/// Runs each story on each data path, and those that need both once.
 fn stories(filter: Option<&str>) -> anyhow::Result<Vec<Work>> {
     let built = build::programs(Profile::Debug, build::ALL)?;
     let programs = match filter {
@@ -109,7 +104,7 @@ fn stories(filter: Option<&str>) -> anyhow::Result<Vec<Work>> {
     let mut all = Vec::new();
     for program in programs {
         let (modes, options): (&[&str], _) = match BOTH.contains(&program.name.as_str()) {
-            // It is ignored where nobody asks for it: most kernels have one of them.
+            // Ignored by default, because most kernels support only one data path.
             true => (&[""], " --test-threads=1 --include-ignored"),
             // One lab at a time in a guest, as elsewhere.
             false => (&["ebpf", "ipvs"], " --test-threads=1"),

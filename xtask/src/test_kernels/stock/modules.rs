@@ -1,5 +1,5 @@
-//! Which modules, in which order: each after those that it depends on. An unpacked kernel has no `modules.dep`, which
-//! `depmod` makes when the package is installed; every module bears the names itself (`.modinfo`).
+//! Orders kernel modules by their dependencies. Reads them from each module's `.modinfo`, because an unpacked kernel
+//! has no `modules.dep`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,11 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-/// The files of these modules and of all that they depend on, in the order of loading.
-///
-/// # Errors
-///
-/// The kernel has one of them neither as a module nor built in.
+/// The files of these modules and their dependencies, in load order. Fails if one is neither a module nor built in.
 pub(super) fn in_order(dir: &Path, wanted: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = BTreeMap::new();
     collect(&dir.join("kernel"), &mut found)?;
@@ -72,7 +68,7 @@ fn name_of(path: &str) -> Option<String> {
     Some(file.strip_suffix(".ko")?.replace('-', "_"))
 }
 
-/// The `depends=` of a module: its strings of `.modinfo` are each ended by a zero octet.
+/// Finds `depends=` among the NUL-terminated strings of `.modinfo`.
 fn dependencies(module: &[u8]) -> Vec<String> {
     const KEY: &[u8] = b"\0depends=";
     let Some(at) = module.windows(KEY.len()).position(|w| w == KEY) else {

@@ -1,10 +1,11 @@
-//! Hosts at a switch, and what each of them wants.
+//! Test fixture: hosts on one switch, and their desired overlays.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use super::*;
 
-/// Whether the kernel has filters; without them the rows about who may send are left out, and it says so. The lane has them.
+/// Whether the kernel has tc filters. If not, the tests skip the sender checks and say so. The test lane's kernel has
+/// them.
 pub(super) static CLASSIFIERS: LazyLock<bool> = LazyLock::new(|| {
     let lacks = routed_lacks().unwrap();
     if !lacks.is_empty() {
@@ -62,7 +63,7 @@ impl Cluster {
         Cluster::over(Underlay::V4, test, &["198.18.0.N/24", "fd18::N/64"])
     }
 
-    /// `addresses` have a host's number for `N`.
+    /// `N` in `addresses` stands for the host's number.
     pub(super) fn over(underlay: Underlay, test: &str, addresses: &[&str]) -> Self {
         let folder = Folder::new(test);
         let switch = netns::create(&folder.path().join("switch")).unwrap();
@@ -119,7 +120,7 @@ impl Cluster {
         Netns::open(&self.sandbox(host, net)).unwrap().rtnl().unwrap()
     }
 
-    /// What a host wants: networks 4096 (both families) and 4097 (IPv4), hosts 1 and 2 with a block each.
+    /// A host's desired overlay: networks 4096 (both families) and 4097 (IPv4), with one block each for hosts 1 and 2.
     pub(super) fn desired(&self, host: u8, tasks: &[(&str, u32, u8)]) -> DesiredOverlay {
         let blocks = |h: u8| {
             let base = 16 * (h - 1);
@@ -216,7 +217,7 @@ impl Cluster {
         self.settle(2, &self.desired(2, &[("b", 4096, 21)]));
         tasks
     }
-    /// Nothing of ours is on a host.
+    /// Asserts that netd left nothing on the host.
     pub(super) fn is_clean(&self, host: u8) {
         let mut rtnl = self.hosts[&host].rtnl().unwrap();
         let mut left: Vec<String> = rtnl.links().unwrap().into_iter().map(|l| l.name).collect();

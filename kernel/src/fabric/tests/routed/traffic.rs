@@ -1,4 +1,4 @@
-//! What is sent there.
+//! Traffic helpers for the tests: ping, TCP and crafted VXLAN frames.
 
 use std::{
     io::{Read, Write},
@@ -18,8 +18,8 @@ pub(super) fn at(address: &str, port: u16) -> String {
     SocketAddr::new(address.parse().unwrap(), port).to_string()
 }
 
-/// Echo requests until one is answered; the answer's source, `None`: none within five seconds. (A new cable may lose the
-/// first: linkwatch of the kernel wakes some of them up to a second later.)
+/// Pings for up to five seconds and returns the reply's source. A new veth may drop packets for a second, until
+/// linkwatch runs.
 pub(super) fn ping(from: &Netns, to: &str) -> Option<IpAddr> {
     let to: IpAddr = to.parse().unwrap();
     let (family, protocol, ask, answer) = match to {
@@ -30,7 +30,7 @@ pub(super) fn ping(from: &Netns, to: &str) -> Option<IpAddr> {
         let fd = nix::sys::socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol).unwrap();
         setsockopt(&fd, ReceiveTimeout, &nix::sys::time::TimeVal::new(0, 250_000)).unwrap();
         let mut echo = [ask, 0, 0, 0, 0x6e, 0x65, 0, 1];
-        // RFC 1071; of ICMPv6 the kernel fills it in.
+        // RFC 1071. The kernel computes the ICMPv6 checksum itself.
         let sum: u32 = echo
             .chunks(2)
             .map(|w| u32::from(u16::from_be_bytes([w[0], w[1]])))
@@ -41,7 +41,7 @@ pub(super) fn ping(from: &Netns, to: &str) -> Option<IpAddr> {
         let start = Instant::now();
         let mut buffer = [0u8; 256];
         while start.elapsed() < Duration::from_secs(5) {
-            // Refused is: not yet.
+            // An error means that the path is not ready yet.
             let _ = sendto(fd.as_raw_fd(), &echo, &to_socket, MsgFlags::empty());
             let Ok(n) = recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) else {
                 continue;
@@ -61,7 +61,7 @@ pub(super) fn ping(from: &Netns, to: &str) -> Option<IpAddr> {
     .unwrap()
 }
 
-/// A megabyte there and back; the segment size that was agreed.
+/// Echoes a megabyte and returns the negotiated MSS.
 pub(super) fn tcp(client: &Netns, server: &Netns, address: &str, port: u16, seen: &str) -> u32 {
     let listener = netns::run_in(server, || TcpListener::bind(at(address, port)).unwrap()).unwrap();
     let echo = thread::spawn(move || {
@@ -98,12 +98,12 @@ pub(super) fn tcp(client: &Netns, server: &Netns, address: &str, port: u16, seen
 
 /// Whether datagrams over IPv6 leave without a checksum.
 pub(super) fn without_checksum(socket: &UdpSocket, on: bool) {
-    /// Of linux/udp.h.
+    /// From linux/udp.h.
     const UDP_NO_CHECK6_TX: libc::c_int = 101;
     let on = libc::c_int::from(on);
     let length = libc::socklen_t::try_from(size_of_val(&on)).unwrap();
     let fd = socket.as_raw_fd();
-    // SAFETY: the kernel reads `length` octets at the pointer, which are those of `on`.
+    // SAFETY: the kernel reads `length` bytes, the size of `on`.
     let done = unsafe { libc::setsockopt(fd, libc::SOL_UDP, UDP_NO_CHECK6_TX, (&raw const on).cast(), length) };
     assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
 }

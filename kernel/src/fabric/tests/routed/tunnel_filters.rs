@@ -1,4 +1,4 @@
-//! Who may send by a network's VXLAN device, and which way replies go.
+//! Tests which senders a network's VXLAN device accepts, and the return path of replies.
 
 use mesh::{
     ipvs::{
@@ -18,7 +18,7 @@ fn members_alone_may_send() {
     }
     let c = Cluster::new("routed-members");
     let a = c.task("a");
-    // Host 3 is no machine of ours in this story: it says what the test wants it to say.
+    // Host 3 only sends frames that the test crafts.
     let mut d = c.desired(1, &[("a", 4096, 5)]);
     c.settle(1, &d);
     let evil = socket(&c.hosts[&3], "198.18.0.3:4789");
@@ -29,7 +29,7 @@ fn members_alone_may_send() {
             .unwrap()
     };
     let theirs = [10, 77, 16, 21];
-    // No member; a member with another one's address, with its network's, and with its own.
+    // Senders: a non-member, then a member using another member's address, its network's, and its own.
     send(MACS[3], theirs, 1);
     send(MACS[2], [10, 77, 16, 6], 2);
     send(MACS[2], [10, 77, 0, 1], 3);
@@ -43,20 +43,19 @@ fn members_alone_may_send() {
     send(MACS[2], [10, 77, 99, 9], 5);
     assert_eq!(hear(&server, &mut text).unwrap().0, 1);
     assert_eq!(text[0], 5, "a single address of its own");
-    // It becomes a member: what comes in by it from outside is let in.
+    // Once it is a member, external traffic that it forwards is accepted.
     d.remotes.insert(NodeId(3), third());
     c.settle(1, &d);
     send(MACS[3], [203, 0, 113, 9], 6);
     let (_, from) = hear(&server, &mut text).unwrap();
     assert_eq!((text[0], from), (6, "203.0.113.9:12345".parse().unwrap()));
-    // And is one no more.
     d.remotes.remove(&NodeId(3));
     c.settle(1, &d);
     send(MACS[3], [203, 0, 113, 9], 7);
     send(MACS[2], theirs, 8);
     assert_eq!(hear(&server, &mut text).unwrap().0, 1);
     assert_eq!(text[0], 8);
-    // Somebody takes the filters away: they are back with the next look.
+    // The next round restores deleted filters.
     let mut sandbox = c.in_sandbox(1, 4096);
     let index = index_of(&mut sandbox, "nx4096");
     let seen = sandbox.classifiers(index, &|_| None).unwrap();
@@ -79,7 +78,7 @@ fn third() -> RemoteNode {
     }
 }
 
-/// A node that the test plays: what it sends by the tunnel, and what comes back to it.
+/// A simulated node that sends and receives tunnel packets.
 struct Member {
     mac: Mac,
     at: UdpSocket,
@@ -93,7 +92,7 @@ impl Member {
         Member { mac, at }
     }
 
-    /// Brings in what the client sends, and takes the answer that is led back: its text, after a look at the addresses.
+    /// Forwards a client's datagram, checks the reply's addresses, and returns its payload.
     fn brings(&self, server: &UdpSocket, text: u8) -> u8 {
         let packet = frame(self.mac, MACS[1], [203, 0, 113, 9], [10, 77, 16, 5], text);
         self.at.send_to(&packet, "198.18.0.1:4789").unwrap();
@@ -102,7 +101,7 @@ impl Member {
         let (n, _) = hear(&self.at, &mut back).unwrap();
         let inner = &back[8..n];
         assert_eq!((&inner[..6], &inner[6..12]), (&self.mac.0[..], &MACS[1].0[..]));
-        // From the task itself, untranslated: that is for the node that the client asked.
+        // The reply has the task's own address: the ingress node would translate it.
         assert_eq!(
             (&inner[26..30], &inner[30..34]),
             (&[10, 77, 16, 5][..], &[203, 0, 113, 9][..])
@@ -112,7 +111,7 @@ impl Member {
     }
 }
 
-/// The task hears the client's text and says it again, and 100 more.
+/// Receives `text` as the task and replies with `text + 100`.
 fn answer(server: &UdpSocket, text: u8) {
     let mut heard = [0; 8];
     let (n, from) = hear(server, &mut heard).unwrap();
@@ -201,7 +200,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
         }
     }
 
-    // What the service leads back to the task that it came from goes by the host, which gives it another source.
+    // Hairpin traffic passes through the host, which gives it another source.
     let host = HostRules {
         tunnel: Some((ip("198.18.0.1"), 4789)),
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
@@ -228,7 +227,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     let (n, from) = hear(&own, &mut heard).unwrap();
     assert_eq!((&heard[..n], from), (&[140][..], "10.77.0.1:80".parse().unwrap()));
 
-    // In fragments, there and back. (They do not take a connection back.)
+    // Fragmented in both directions. Fragments do not change a connection's return path.
     let fresh = socket(&c.hosts[&1], "203.0.113.9:12346");
     for (text, by) in [(1, None), (2, Some(&third)), (3, None)] {
         let large = [text; 3000];
@@ -246,7 +245,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
         by.at.send_to(&packet, "198.18.0.1:4789").unwrap();
         let (_, from) = hear(&server, &mut whole).unwrap();
         server.send_to(&large, from).unwrap();
-        // 8 octets of UDP and 20 of IP in each: 1450 is the MTU.
+        // The MTU is 1450; UDP takes 8 bytes and IP 20.
         let mut came = 0;
         while came < 3008 {
             let (n, _) = hear(&by.at, &mut whole).unwrap();
@@ -256,7 +255,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
         assert_eq!(came, 3008);
     }
 
-    // Another source than its own is not led back, whatever its connection is.
+    // A reply with a foreign source is not forwarded, whatever its connection.
     set_up(&a, "eth0", &["10.77.16.6/32"], None);
     let liar = socket(&a, "10.77.16.6:700");
     liar.send_to(b"a lie", "203.0.113.9:12345").unwrap();

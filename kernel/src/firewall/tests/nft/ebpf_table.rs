@@ -155,7 +155,7 @@ fn it_is_written_once_read_back_and_repaired() {
             assert!(set(&two).unwrap());
             assert!(holds(&two));
         }
-        // Another port of the tunnel is another set of rules, and is read back.
+        // A new tunnel port changes the rules, and is read back.
         let moved = Filter {
             tunnel: Some(("198.18.0.1".parse().unwrap(), 4790)),
             ..two.clone()
@@ -238,7 +238,7 @@ fn socket(ns: &Netns, at: &str) -> UdpSocket {
     s
 }
 
-/// Sends, and tells the source that the receiver saw.
+/// Sends `text` and returns the source that the receiver saw.
 fn pass(from: &UdpSocket, to: &UdpSocket, text: &str) -> String {
     from.send_to(text.as_bytes(), to.local_addr().unwrap()).unwrap();
     let mut buffer = [0; 64];
@@ -247,7 +247,7 @@ fn pass(from: &UdpSocket, to: &UdpSocket, text: &str) -> String {
     source.ip().to_string()
 }
 
-/// What must not arrive is followed by what must: no time is waited for.
+/// Call after a later packet has arrived, so that no timeout is needed.
 fn nothing_arrived(at: &UdpSocket) {
     at.set_nonblocking(true).unwrap();
     assert_eq!(at.recv_from(&mut [0; 64]).unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -289,7 +289,7 @@ fn tasks_reach_the_outside_by_their_nodes_address_and_are_not_reached_unasked() 
         inside.send_to(b"out", fourth.local_addr().unwrap()).unwrap();
         let (_, seen) = hear(&fourth, &mut [0; 64]).unwrap();
         assert_eq!(seen.ip().to_string(), n, "masqueraded");
-        // Nobody's packet to the task first: it is dropped. Then the answer, which arrives.
+        // The unsolicited packet is dropped; the reply arrives.
         let stranger = socket(&outsider, &at(o, 3000));
         stranger.send_to(b"unasked", inside.local_addr().unwrap()).unwrap();
         fourth.send_to(b"answer", seen).unwrap();

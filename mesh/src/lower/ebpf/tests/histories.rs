@@ -1,4 +1,4 @@
-//! One wanted mesh after the other, whatever they are.
+//! Property tests over arbitrary sequences of desired meshes.
 
 use proptest::prelude::*;
 
@@ -66,7 +66,7 @@ fn service_of(ports: &[String], backends: Vec<(BackendId, Backend)>) -> MeshServ
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
-    /// Whatever is wanted one after the other: it is reached, by good steps alone, and then there is nothing left to do.
+    /// Each desired state is reached through valid steps, and the next plan is empty.
     #[test]
     fn any_history_converges(history in proptest::collection::vec(any_wanted(), 1..6), cut in any::<proptest::sample::Index>()) {
         let mut o = small();

@@ -1,4 +1,4 @@
-//! Changes of a few services leave the maps as a plan for all would have them.
+//! Tests that incremental plans give the same maps as full plans.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Nodes that balance by IPVS in the same cluster: what goes to them and comes from them is translated early.
+//! Tests of early translation, for clusters that include IPVS nodes.
 
 use ebpf_abi::{BACKEND_EARLY, TARGET_EARLY};
 

@@ -1,4 +1,4 @@
-//! What cannot be had is said, and the rest goes on: full maps, allow lists, rows that are not ours.
+//! Tests that problems are reported while the rest is applied: full maps, allow lists, invalid rows.
 
 use ebpf_abi::SvcVal;
 
@@ -85,7 +85,7 @@ fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports(
         Some([1, 2].into()),
         "the service goes on within its networks"
     );
-    // Open again as soon as everybody may come; a protocol that is not carried stays the host's.
+    // Without the allow list the port opens again. The host keeps ports of unsupported protocols.
     let s = w.services.get_mut(&7).unwrap();
     s.traffic.allow_from.clear();
     s.ports.insert(port("3868/sctp"));

@@ -35,7 +35,7 @@ fn a_task_on_two_networks_is_one_door_and_two_vips() {
     }
     assert_eq!(leads_to(&o, &key("10.77.0.2", 4096, 80, 6)), Some([1, 2].into()));
     assert_eq!(leads_to(&o, &key("10.78.0.2", 5000, 80, 6)), Some([101, 102].into()));
-    // A task of the second network that asks a node is led there; every other one as anybody.
+    // Client tasks on the second network reach backends there. All others use the default entry.
     let flags = |o: &ObservedMaps, ip: &str, net| o.services.get(&key(ip, net, 80, 6)).map(|v| v.flags);
     for ip in ["198.18.0.1", "2001:db8::1"] {
         for (port, proto) in [(80, 6), (53, 17)] {
@@ -49,7 +49,7 @@ fn a_task_on_two_networks_is_one_door_and_two_vips() {
         assert_eq!(flags(&o, ip, 4096), None, "{ip}");
     }
     assert_eq!(leads_to(&o, &key("127.0.0.1", 5000, 80, 6)), None, "no task reaches it");
-    // A task that is not there yet is asked on its own network all the same.
+    // A task that has not joined the second network yet is reached on its first.
     let mut some = w.clone();
     let s = some.services.get_mut(&7).unwrap();
     s.backends.remove(&further(2, 2).0);
@@ -143,7 +143,7 @@ fn a_port_of_one_address_is_the_hosts_on_others() {
 
 #[test]
 fn a_changed_target_holds_where_the_change_has_come() {
-    // Two here, two elsewhere; 1 and 3 are not reached yet.
+    // Two local and two remote backends. The update has not reached 1 and 3.
     let all = [backend(1, 1), backend(2, 1), backend(3, 2), backend(4, 2)];
     let ids: Vec<BackendId> = all.iter().map(|b| b.0.clone()).collect();
     let mut w = web(&["80:9090", "53/udp"], all);
@@ -189,7 +189,7 @@ fn a_changed_target_holds_where_the_change_has_come() {
     );
     let here = 6 | TARGET_HERE;
     assert_eq!([at(&o, 1, here), at(&o, 2, here)], [Some(8080), None]);
-    // It drains: its flows go on, where it listens, also when all others of the old port are gone.
+    // While it drains, its flows keep the old port, even if no other backend uses that.
     let state = |w: &mut DesiredMesh, n: usize, state| {
         w.services.get_mut(&7).unwrap().backends.get_mut(&ids[n]).unwrap().state = state;
     };
@@ -200,7 +200,6 @@ fn a_changed_target_holds_where_the_change_has_come() {
     settle(&w, &mut o);
     assert_eq!(seen(&o), ([2].into(), 9090, SVC_TARGETS));
     assert_eq!(at(&o, 1, here), Some(8080));
-    // It has come.
     for n in [2, 3] {
         state(&mut w, n, BackendState::Active);
     }
@@ -213,7 +212,7 @@ fn a_changed_target_holds_where_the_change_has_come() {
         o.targets.keys().all(|k| k.proto & TARGET_HERE == 0),
         "nothing is looked up any more"
     );
-    // A port of single nodes as well.
+    // The same for a host-mode port.
     let host = |at: u16| BTreeMap::from([(port("80:9090,mode=host"), at)]);
     let mut own = web(&["80:9090,mode=host"], [backend(1, 1)]);
     own.services.get_mut(&7).unwrap().others = BTreeMap::from([(ids[0].clone(), host(8080))]);
@@ -225,7 +224,7 @@ fn a_changed_target_holds_where_the_change_has_come() {
         [None, Some(8080)],
         "nobody sends it from elsewhere"
     );
-    // What a node that balances by IPVS has is translated to here, so its ports are looked up here.
+    // This node translates for backends on IPVS nodes, so it needs their ports.
     let far = |n: u8| {
         let mut b = backend(n, 2);
         b.1.location = BackendLocation::Remote {

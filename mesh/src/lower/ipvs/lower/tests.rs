@@ -142,7 +142,7 @@ fn show(l: &Lowered) -> String {
     out
 }
 
-/// Indentation of the test goes, that of the text stays.
+/// Compares with `text`, ignoring the test's own indentation.
 fn same(l: &Lowered, text: &str) {
     let lines: Vec<&str> = text.lines().filter(|l| !l.trim().is_empty()).collect();
     let cut = lines.iter().map(|l| l.len() - l.trim_start().len()).min().unwrap_or(0);
@@ -453,7 +453,7 @@ fn a_backend_that_leaves_is_one_step_a_mark_and_family() {
     let zero =
         |s: &crate::ipvs::IpvsStep| matches!(s, crate::ipvs::IpvsStep::SetDest { value, .. } if value.weight == 0);
     assert!(steps.iter().all(zero));
-    // It comes back: as soon, and nothing else changes.
+    // The backend returns just as quickly, and nothing else changes.
     let steps = plan(&table(&after), &table(&before));
     assert_eq!(steps.len(), 4, "{steps:?}");
     let full =
@@ -522,13 +522,13 @@ fn a_service_alone_changes_as_it_does_among_all() {
     assert_eq!(change(&drains), (true, true, 4));
     assert_eq!(change(&|s| s.backends.retain(|id, _| *id != of(2))), (true, true, 4));
     assert_eq!(change(&|s| s.backends.extend([backend(3, APP, 3)])), (true, true, 4));
-    // A port that leads elsewhere, at the backends that the change has reached.
+    // A new target port, on the backends that the update has reached.
     let elsewhere = |s: &mut WantedService| {
         s.ports = [port("80:8080", 1)].into();
         s.others = [(of(1), [(port("80:8080", 1), 80)].into())].into();
     };
     assert_eq!(change(&elsewhere), (true, true, 4));
-    // What rules are about, and what stands in another's way.
+    // Changes that affect rules or cause conflicts.
     assert!(!change(&|s| s.ports = [port("81", 1)].into()).0);
     assert!(!change(&|s| s.vips.clear()).0);
     let nowhere =

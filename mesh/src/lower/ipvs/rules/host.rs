@@ -1,4 +1,4 @@
-//! The rules of a node's namespace (IPVS, items 3 to 6).
+//! The packet rules of the host's namespace (docs/design/datapaths.md, "Rules").
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,20 +12,21 @@ use super::{
     rule::{Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport},
 };
 
-/// What a node's namespace is about.
+/// The input for the host's rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostRules {
     /// Data-path address and UDP port of this node's VXLAN. Its packets are not tracked: their source port differs for
     /// each inner flow, so each would be an entry.
     pub tunnel: Option<(IpAddr, u16)>,
-    /// Addresses that other members send tunnel packets from; of others they are dropped. (A member's MAC can be guessed.)
+    /// The members' tunnel addresses. Tunnel packets from other sources are dropped, because a member's MAC can be
+    /// guessed.
     pub members: BTreeSet<IpAddr>,
-    /// What the devices of `networks` begin with (`nvh`), and no other device's name.
+    /// Name prefix (`nvh`) of the devices in `networks`. No other device may have it.
     pub prefix: String,
     /// Networks of this node.
     pub networks: BTreeSet<HostNetwork>,
-    /// Addresses of this node that those in a network see in place of 127.0.0.0/8, of themselves when a service leads
-    /// them back to themselves, and of other networks. None: no such traffic in that family.
+    /// The node's source address for traffic into a network from 127.0.0.0/8, from hairpins and from other networks.
+    /// With `None`, this family has no such traffic.
     pub v4: Option<Ipv4Addr>,
     /// The same for IPv6. There is no `[::1]`: it is refused.
     pub v6: Option<Ipv6Addr>,
@@ -46,20 +47,18 @@ pub struct HostNetwork {
     pub outside: bool,
 }
 
-/// Who reaches a published port.
+/// The sources that may reach a published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Allow {
-    /// Everybody.
     All,
-    /// Sources within these, and nobody of a family that is not among them. The node itself and the service's own
-    /// networks always do: they are not asked.
+    /// Only these sources; a family without a prefix is closed. The node itself and the service's own networks are
+    /// always allowed.
     Only(BTreeSet<IpNet>),
 }
 
 /// A published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Published {
-    /// Protocol.
     pub transport: Transport,
     /// Port on the node, 1-65535.
     pub port: u16,
@@ -71,16 +70,15 @@ pub struct Published {
     pub v6: Option<Ipv6Addr>,
     /// Port there.
     pub target: u16,
-    /// Who reaches it.
     pub allow: Allow,
     /// Backends see the node's address in place of the client's.
     pub masquerade: bool,
 }
 
-/// What is published on every address of the node, and on one.
+/// Lists of ports published on every address of the node, and on a single one.
 const PORTS: &str = "ports";
 const PORTS_ON: &str = "portson";
-/// Published ports with an allow list, and who is allowed; each for every address and for one.
+/// Lists of ports with an allow list, and of their allowed sources; each for every address and for a single one.
 const GUARDED: &str = "guarded";
 const GUARDED_ON: &str = "guardedon";
 const ALLOWED: &str = "allowed";
@@ -89,7 +87,7 @@ const ALLOWED_ON: &str = "allowedon";
 const MASKED: &str = "masked";
 /// Addresses of all networks, and of those that reach the outside.
 const POOLS: &str = "pools";
-/// Of whom tunnel packets are taken.
+/// List of accepted tunnel sources.
 const MEMBERS: &str = "members";
 const OUTSIDE: &str = "outside";
 
@@ -123,7 +121,7 @@ impl HostRules {
         Device::prefix(&self.prefix)
     }
 
-    /// The tunnel is not tracked; a source in our pools comes from a network or not at all.
+    /// Exempts the tunnel from conntrack, and drops outside packets with a source in the cluster's subnets.
     fn raw(&self, r: &mut Rules) {
         use {Hook::*, Match::*, TableName::Raw};
         if let Some((address, port)) = self.tunnel {
@@ -162,7 +160,7 @@ impl HostRules {
         r.lists.insert(OUTSIDE, sources(outside));
     }
 
-    /// Who is not allowed ends before the port is translated, so that nothing of the host's answers instead.
+    /// Drops disallowed sources before DNAT, so that no process on the host answers instead.
     fn guard(&self, r: &mut Rules) {
         use {Hook::Prerouting, Match::*, TableName::Mangle};
         let set = |key| List::new(key, Holds::Nothing);
@@ -204,7 +202,8 @@ impl HostRules {
         }
     }
 
-    /// A reply is routed before it gets the source that the client knows, so the node's policy rules do not see that.
+    /// Marks replies for policy routing. They are routed before NAT restores their source, so source-based rules would
+    /// miss them.
     fn lead_back(&self, r: &mut Rules) {
         use {Hook::Prerouting, Match::*, TableName::Mangle};
         for (address, mark) in &self.answers {
@@ -217,7 +216,7 @@ impl HostRules {
         }
     }
 
-    /// Published ports lead to VIPs, for those who come and for the node's own.
+    /// DNATs published ports to VIPs, for external and local clients.
     fn translate(&self, r: &mut Rules) {
         use {Hook::*, Match::*, TableName::Nat};
         let mut every = List::new(PORT, Holds::Targets);
@@ -250,7 +249,7 @@ impl HostRules {
         );
     }
 
-    /// Whose source changes on the way.
+    /// The SNAT and masquerade rules.
     fn sources(&self, r: &mut Rules) {
         use {Hook::Postrouting, Match::*, TableName::Nat};
         let own = [self.v4.map(IpAddr::from), self.v6.map(IpAddr::from)];
@@ -260,7 +259,7 @@ impl HostRules {
             let matches = local.into_iter().chain([Out(self.inside())]);
             r.add(Nat, Postrouting, matches, Action::Source(v4.into()));
         }
-        // Out of a network and into one: back to itself by a service, or to what another network publishes.
+        // From a network into a network: a hairpin through a service, or another network's published port.
         for a in own() {
             r.add(
                 Nat,
@@ -293,11 +292,11 @@ impl HostRules {
         r.add(Nat, Postrouting, [Listed(OUTSIDE)], Action::Masquerade);
     }
 
-    /// Tasks are reached through their services and the overlay, and by nobody else; what comes from them passes, also
-    /// where the host forwards nothing by itself.
+    /// Tasks are reachable only through their services and the overlay. Their own traffic passes even if the host
+    /// otherwise forwards nothing.
     fn forward(&self, r: &mut Rules) {
         use {Hook::Forward, Match::*, TableName::Filter};
-        // Packets of flows under way meet these two alone, however many networks there are.
+        // Established flows hit only these two rules, however many networks exist.
         r.add(Filter, Forward, [Out(self.inside()), Known], Action::Accept);
         r.add(Filter, Forward, [In(self.inside()), Known], Action::Accept);
         r.add(Filter, Forward, [Out(self.inside()), Translated], Action::Accept);

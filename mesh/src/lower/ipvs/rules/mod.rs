@@ -1,14 +1,11 @@
-//! The packet filter of the IPVS data path: rules as data, and what each of the kernel's two filters is told.
+//! The packet filter of the IPVS data path: rules as data, and their lowering to nf_tables and iptables.
 //!
-//! [`Host`] and [`Sandbox`] are plain inputs; their `rules()` is the whole rule set of a node's namespace and of a
-//! network's. A [`Rules`] is lowered
+//! [`HostRules`] and [`SandboxRules`] produce the [`Rules`] of the host's namespace and of a network's. With nf_tables,
+//! everything that grows with services is in maps. With iptables-legacy it is a tree of chains, so a packet passes
+//! dozens of rules instead of thousands.
 //!
-//! - by [`nft::table`] to one nf_tables table, where what grows with services and ports is in maps, never in rules;
-//! - by [`iptables::tables`] to chains `NETD-*` of iptables-legacy, for kernels without nf_tables; there what grows is
-//!   a tree of chains, so that a packet meets a few dozen rules, not thousands.
-//!
-//! Each lowering has its way from what is seen to what is wanted beside it: [`nft::change`], [`iptables::change`].
-//! `tests/snapshots` shows both forms in full.
+//! Each lowering has a `change` function that diffs observed against wanted state. `tests/snapshots` shows both forms
+//! in full.
 
 mod host;
 pub mod iptables;
@@ -25,7 +22,7 @@ pub use rule::{
 };
 pub use sandbox::{Destination, SandboxRules};
 
-/// FNV-1a, 64 bits (draft-eastlake-fnv), as text: what a rule or chain of ours says of itself in the kernel.
+/// The hash in the comment of a rule or chain: 64-bit FNV-1a (draft-eastlake-fnv), as text.
 fn fingerprint<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     let octets = parts.into_iter().flat_map(|p| p.bytes().chain([0]));
     let hash = octets.fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
@@ -34,7 +31,7 @@ fn fingerprint<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
     format!("{OWNER}{hash:016x}")
 }
 
-/// What begins the comment of every rule that netd makes; sixteen hexadecimal digits follow.
+/// Prefix of netd's rule comments; sixteen hexadecimal digits follow.
 pub const OWNER: &str = "netd:";
 
 /// Whether a comment is one of netd's.

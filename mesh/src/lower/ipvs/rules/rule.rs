@@ -14,9 +14,7 @@ use super::super::{Family, Mark};
 /// A transport protocol with ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
     /// SCTP. Its destination port is where that of the others is (RFC 9260, 3.1).
     Sctp,
@@ -53,7 +51,7 @@ impl fmt::Display for Transport {
     }
 }
 
-/// A table, as iptables names them: what is done at a hook in which order.
+/// An iptables table name. It determines the order of rules within a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TableName {
     /// Before connection tracking.
@@ -62,15 +60,12 @@ pub enum TableName {
     Mangle,
     /// Addresses; only a flow's first packet passes.
     Nat,
-    /// Who may pass.
     Filter,
 }
 
 impl TableName {
-    /// All of them.
     pub const ALL: [TableName; 4] = [TableName::Raw, TableName::Mangle, TableName::Nat, TableName::Filter];
 
-    /// Its name.
     pub const fn as_str(self) -> &'static str {
         match self {
             TableName::Raw => "raw",
@@ -87,16 +82,12 @@ impl fmt::Display for TableName {
     }
 }
 
-/// Where in a packet's way.
+/// A netfilter hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
-    /// As it came in.
     Prerouting,
-    /// On its way through.
     Forward,
-    /// Of the namespace's own.
     Output,
-    /// Before it goes out.
     Postrouting,
 }
 
@@ -112,95 +103,86 @@ impl Hook {
     }
 }
 
-/// A device by its name, or all whose names begin so.
+/// Selects devices by name or by name prefix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Device {
-    /// This one.
     Named(String),
-    /// Those.
     Prefix(String),
 }
 
 impl Device {
-    /// This one.
     pub fn named(name: &str) -> Self {
         Device::Named(name.to_owned())
     }
-    /// All whose names begin so.
     pub fn prefix(name: &str) -> Self {
         Device::Prefix(name.to_owned())
     }
 }
 
-/// What must be true of a packet. A rule's matches must all be.
+/// A condition on a packet. A rule applies if all of its matches hold.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Match {
     /// It is of this family. Matches with addresses imply theirs.
     Of(Family),
-    /// It came by this device. At [`Hook::Postrouting`]: Linux 5.7 and newer.
+    /// Input device. At [`Hook::Postrouting`] this needs Linux 5.7.
     In(Device),
-    /// It goes by this device.
+    /// Output device.
     Out(Device),
     /// Its source.
     From(IpNet),
     /// Its destination.
     To(IpNet),
-    /// Its destination is outside.
+    /// The destination is outside this prefix.
     NotTo(IpNet),
     /// Its destination port.
     Port(Transport, u16),
-    /// Its destination is an address of the namespace: a lookup in the FIB, so for first packets alone.
+    /// The destination is a local address. This costs a FIB lookup, so use it only for a flow's first packet.
     Local,
     /// It begins a flow.
     New,
-    /// It belongs to a flow that is known, or is related to one.
+    /// Conntrack state established or related.
     Known,
-    /// It belongs to a flow whose destination was changed here.
+    /// The flow was DNATed here.
     Translated,
     /// It is a reply in a flow that began with a packet to this address.
     Answers(IpAddr),
-    /// The way back to its source is not by the device that it came by.
+    /// The reverse-path check fails.
     NoWayBack,
     /// It is in a list.
     Listed(&'static str),
 }
 
-/// What becomes of a packet for which all matches are true.
+/// The action on a matching packet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
     /// It passes this table.
     Accept,
-    /// It passes this table if it is in a list, however long that is.
+    /// Accepts the packet if it is in a list of any length.
     AcceptBy(&'static str),
-    /// It ends.
     Drop,
-    /// It passes the rest of the chain.
+    /// Skips the rest of the chain.
     Return,
     /// It is not tracked. The chain goes on.
     NoTrack,
-    /// It bears this mark. The chain goes on.
+    /// Sets the mark and continues.
     Mark(Mark),
-    /// It bears the mark that a list has for it, if one. The chain goes on.
+    /// Sets the mark from the packet's list entry, if any, and continues.
     MarkBy(&'static str),
-    /// Its destination is the one that a list has for it, if one.
+    /// DNATs to the destination in the packet's list entry, if any.
     TranslateBy(&'static str),
-    /// Its source is this address.
+    /// SNATs to this address.
     Source(IpAddr),
-    /// Its source is the address of the device that it goes by.
+    /// SNATs to the output device's address.
     Masquerade,
 }
 
-/// A rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// What must be true.
     pub matches: Vec<Match>,
-    /// What then.
     pub action: Action,
 }
 
 impl Rule {
-    /// A rule.
     pub fn new(matches: impl IntoIterator<Item = Match>, action: Action) -> Self {
         Rule {
             matches: matches.into_iter().collect(),
@@ -209,7 +191,7 @@ impl Rule {
     }
 }
 
-/// Families that a rule can be about; none: its matches exclude each other.
+/// The families that a rule can match. Empty if its matches contradict each other.
 pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
     let of = |net: &IpNet| Family::of(net.addr());
     let mut out = BTreeSet::from([Family::V4, Family::V6]);
@@ -227,7 +209,7 @@ pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
     out
 }
 
-/// What of a packet a list is about.
+/// The packet fields that form a list's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListKey {
     /// Its source, by network.
@@ -236,60 +218,51 @@ pub struct ListKey {
     pub to: bool,
     /// Its transport protocol.
     pub transport: bool,
-    /// Its destination port; only beside the protocol.
+    /// Destination port; requires `transport`.
     pub port: bool,
 }
 
-/// An entry of a list; what its [`Key`] has not is `None` in each.
+/// An entry of a list. Fields outside the list's [`ListKey`] are `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListEntry {
     /// Family of the packets, of `from`, of `to`, and of the value.
     pub family: Family,
-    /// Source.
     pub from: Option<IpNet>,
-    /// Destination.
     pub to: Option<IpAddr>,
-    /// Protocol.
     pub transport: Option<Transport>,
     /// Destination port.
     pub port: Option<u16>,
 }
 
-/// What a list has for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListValue {
-    /// Nothing but that it is there.
+    /// Membership only.
     There,
-    /// A mark.
     Mark(Mark),
     /// A destination.
     To(IpAddr, u16),
 }
 
-/// What a list has for all of its entries.
+/// The type of a list's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holds {
-    /// [`Value::There`].
+    /// [`ListValue::There`].
     Nothing,
-    /// [`Value::Mark`].
+    /// [`ListValue::Mark`].
     Marks,
-    /// [`Value::To`].
+    /// [`ListValue::To`].
     Targets,
 }
 
 /// A list. Sources of entries that are otherwise the same do not overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct List {
-    /// What it is about.
     pub key: ListKey,
-    /// What it has for them.
     pub holds: Holds,
-    /// What is in it.
     pub entries: BTreeMap<ListEntry, ListValue>,
 }
 
 impl List {
-    /// An empty one.
     pub fn new(key: ListKey, holds: Holds) -> Self {
         List {
             key,
@@ -297,7 +270,7 @@ impl List {
             entries: BTreeMap::new(),
         }
     }
-    /// What is in it of one family.
+    /// The entries of one family.
     pub fn of(&self, family: Family) -> impl Iterator<Item = (&ListEntry, &ListValue)> {
         self.entries.iter().filter(move |(e, _)| e.family == family)
     }

@@ -1,4 +1,4 @@
-//! The rules of a network's namespace (IPVS, items 11 and 12).
+//! The packet rules of a network's namespace (docs/design/datapaths.md, "Rules").
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -7,26 +7,23 @@ use super::{
     rule::{Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport},
 };
 
-/// What a network's namespace is about.
+/// The input for a sandbox's rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SandboxRules {
     /// The network's VXLAN device: `nx<vni>`.
     pub tunnel: String,
-    /// What the devices of its tasks begin with, and the one towards the node too: `nv`.
+    /// Name prefix of the tasks' veths and of the veth to the host: `nv`.
     pub prefix: String,
-    /// The one towards the node: `nvup`.
+    /// The veth to the host: `nvup`.
     pub up: String,
-    /// Marks by where a packet of a task, or of the node, goes to: VIPs with the ports of their services; this node's
-    /// addresses with the ports that the network's services publish on them.
+    /// Marks by destination, for packets from tasks or the host. Covers VIPs, and the ports that this network's
+    /// services publish on the node's addresses.
     pub marks: BTreeMap<Destination, Mark>,
 }
 
-/// Where a packet goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
-    /// Address.
     pub address: IpAddr,
-    /// Protocol.
     pub transport: Transport,
     /// Port; none: every port that has no mark of its own.
     pub port: Option<u16>,
@@ -43,8 +40,8 @@ impl SandboxRules {
         let mut r = Rules::default();
         let (tunnel, tasks) = (Device::named(&self.tunnel), Device::prefix(&self.prefix));
 
-        // Nothing here asks for the tracking of connections, so the kernel's hooks for it are not there: what has to be
-        // remembered of flows from outside is at the devices (`overlay::routed`).
+        // No rule here uses conntrack, so the kernel registers no hooks for it. The overlay's tc filters track flows
+        // from outside.
         r.add(Raw, Prerouting, [In(tunnel)], Action::Return);
 
         let key = |port| ListKey {
@@ -72,13 +69,14 @@ impl SandboxRules {
             if name == ANY_PORT && list.entries.is_empty() {
                 continue;
             }
-            // A port's own mark comes last, and counts. (In raw: each table more is more hooks that every packet passes.)
+            // A port's own mark comes last and wins. This is in `raw`, because each further table adds hooks for every
+            // packet.
             r.add(Raw, Prerouting, [In(tasks.clone())], Action::MarkBy(name));
             r.lists.insert(name, list);
         }
 
-        // rp_filter of the tasks' devices does this for IPv4. Not at the device towards the node: what a task answers to
-        // itself comes back there, from the task's address.
+        // For IPv4, rp_filter on the tasks' devices does this. The veth to the host is exempt: hairpin replies return
+        // through it with the task's address.
         let up = [Of(Family::V6), In(Device::named(&self.up))];
         r.add(Raw, Prerouting, up, Action::Return);
         let spoofed = [Of(Family::V6), In(tasks), NoWayBack];

@@ -1,4 +1,4 @@
-//! `http:8080/healthz,interval=5s,timeout=2s,retries=3,start=10s`
+//! Parses `--health`: `http:8080/healthz,interval=5s,timeout=2s,retries=3,start=10s`.
 
 use std::str::FromStr;
 
@@ -9,14 +9,14 @@ use crate::context::duration;
 
 const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isready -q'";
 
-/// A health check in words: the probe, then what differs from the defaults.
+/// A health check as typed: the probe, then options that override the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HealthFlag(pub(super) Health);
 
 impl FromStr for HealthFlag {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
-        // A comma may be part of a path or command: only what looks like one of ours is taken off its end.
+        // A path or command may contain commas, so strip only trailing parts that look like our options.
         let mut head = s;
         let mut options = Vec::new();
         while let Some((before, last)) = head.rsplit_once(',') {
@@ -69,7 +69,7 @@ fn probe(text: &str) -> Result<Probe, String> {
     }
 }
 
-/// A line in words: blanks part them, quotes of both kinds hold them together. No shell is asked; `cmd:sh -c '...'` does.
+/// Splits on whitespace, honouring single and double quotes. No shell runs; `cmd:sh -c '...'` provides one.
 fn words(line: &str) -> Option<Vec<String>> {
     let (mut out, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for c in line.chars() {

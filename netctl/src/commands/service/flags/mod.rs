@@ -1,4 +1,4 @@
-//! Flags that say what a service should be: `create` lays them over the defaults, `update` over what there is.
+//! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 
 mod health;
 mod placement;
@@ -14,7 +14,7 @@ pub(super) use task::Pair;
 use clap::Args;
 use model::{ApiError, Code, ServiceSpec};
 
-/// All of them; what is not given stays as it is.
+/// All flags of a service spec. An omitted flag leaves its value unchanged.
 #[derive(Debug, Args)]
 pub(super) struct SpecFlags {
     #[command(flatten)]
@@ -30,7 +30,6 @@ pub(super) struct SpecFlags {
 }
 
 impl SpecFlags {
-    /// Changes what is given.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         self.task.apply(spec)?;
         self.publish.apply(spec)?;
@@ -41,12 +40,12 @@ impl SpecFlags {
 }
 
 impl SpecFlags {
-    /// Values that are probably not what was meant.
+    /// Warnings about values that are probably mistakes.
     pub(super) fn surprises(&self) -> Vec<String> {
         self.placement.surprises()
     }
 
-    /// Whether tasks are asked for by number.
+    /// Whether the flags request a number of tasks.
     pub(super) fn asks_for_tasks(&self) -> bool {
         self.task.asks_for_tasks() || self.placement.is_global()
     }

@@ -1,4 +1,4 @@
-//! Which nodes.
+//! Placement flags of a service.
 
 use clap::Args;
 use model::{
@@ -10,42 +10,42 @@ use model::{
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Placement")]
 pub(super) struct PlacementFlags {
-    /// One task on each node that may have one, instead of --replicas; --global=false goes back.
+    /// Run one task on every eligible node, instead of --replicas; --global=false switches back.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global: Option<bool>,
-    /// Nodes that tasks may be on, e.g. node.labels.zone==a, node.hostname!=db*, node.role==worker,
-    /// node.address==10.0.0.0/8, node.platform.arch==/x86.*/; may be repeated, all must hold; '' takes all away.
+    /// Run only on nodes that match, e.g. node.labels.zone==a, node.hostname!=db*, node.role==worker,
+    /// node.address==10.0.0.0/8, node.platform.arch==/x86.*/; may be repeated, and all must match; '' clears the list.
     #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
     constraint: Vec<String>,
-    /// Only on nodes that have tasks of this service; may be repeated; '' takes all away.
+    /// Run only on nodes that have a task of the named service; may be repeated; '' clears the list.
     #[arg(long, value_name = "SERVICE", value_parser = service)]
     near: Vec<Option<Name>>,
-    /// Only on nodes that have none of this service's tasks; its own name: one task a node; may be repeated; '' takes
-    /// all away.
+    /// Run only on nodes that have no task of the named service; the service's own name means one task per node; may be
+    /// repeated; '' clears the list.
     #[arg(long, value_name = "SERVICE", value_parser = service)]
     apart: Vec<Option<Name>>,
-    /// Not before this service is placed; may be repeated; '' takes all away.
+    /// Place tasks only after the named service is placed; may be repeated; '' clears the list.
     #[arg(long, value_name = "SERVICE", value_parser = service)]
     after: Vec<Option<Name>>,
-    /// Label over whose values tasks are spread evenly, e.g. zone, or node.hostname; may be repeated, the first one comes
-    /// first; '' takes all away.
+    /// Spread tasks evenly over the values of a node label, e.g. zone or node.hostname; may be repeated, in order of
+    /// priority; '' clears the list.
     #[arg(long, value_name = "LABEL")]
     spread: Vec<String>,
-    /// Which node is taken: spread (the emptiest), binpack (the fullest with room), random; default: spread.
+    /// How to choose a node: spread (the emptiest), binpack (the fullest with room) or random; default: spread.
     #[arg(long, value_name = "NAME", value_parser = strategy)]
     strategy: Option<Strategy>,
-    /// Most tasks of this service on one node; 0: no limit.
+    /// Maximum number of this service's tasks on one node; 0: no limit.
     #[arg(long, value_name = "N")]
     max_per_node: Option<u32>,
-    /// CPUs that each task is counted as, e.g. 0.5; 0: none.
+    /// CPUs to reserve for each task during placement, e.g. 0.5; 0: none.
     #[arg(long, value_name = "CPUS", value_parser = cpus)]
     reserve_cpu: Option<u64>,
-    /// Memory that each task is counted as, e.g. 512M, 2G; 0: none.
+    /// Memory to reserve for each task during placement, e.g. 512M or 2G; 0: none.
     #[arg(long, value_name = "SIZE", value_parser = size)]
     reserve_memory: Option<u64>,
 }
 
-/// A constraint as it is kept: `node.id==@2` is written `node.id==n2`, which managers of every version read.
+/// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which managers of every release accept.
 pub(crate) fn constraint(text: &str) -> Result<String, String> {
     let Some(rest) = text.trim_start().strip_prefix("node.id") else {
         return Ok(text.to_owned());
@@ -64,7 +64,7 @@ pub(crate) fn constraint(text: &str) -> Result<String, String> {
     }
 }
 
-/// The name of a service; empty: none.
+/// Parses a service name; an empty one gives `None`.
 fn service(text: &str) -> Result<Option<Name>, String> {
     match text {
         "" => Ok(None),
@@ -83,7 +83,7 @@ fn strategy(text: &str) -> Result<Strategy, String> {
     }
 }
 
-/// `2`, `0.5`, `.25`: thousandths.
+/// Parses `2`, `0.5` or `.25` into thousandths of a CPU.
 fn cpus(text: &str) -> Result<u64, String> {
     let bad = || format!("{text:?} is not a number of CPUs in thousandths; use 0.5");
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -100,7 +100,7 @@ fn cpus(text: &str) -> Result<u64, String> {
     milli.and_then(|m| m.checked_add(part)).ok_or_else(bad)
 }
 
-/// Bytes.
+/// Parses a size into bytes.
 fn size(text: &str) -> Result<u64, String> {
     units::parse_size(text).ok_or_else(|| format!("{text:?} is not a size; use {}", units::SIZE_EXAMPLES))
 }
@@ -118,7 +118,7 @@ impl PlacementFlags {
         self.global == Some(true)
     }
 
-    /// Less than a megabyte is most likely a number of megabytes.
+    /// Warns about a reservation below one megabyte: the user probably forgot the unit.
     pub(super) fn surprises(&self) -> Vec<String> {
         let small = self.reserve_memory.filter(|n| (1..1 << 20).contains(n));
         let told = |n| format!("--reserve-memory {n} is {n} bytes; for megabytes: --reserve-memory {n}M");

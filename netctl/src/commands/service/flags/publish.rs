@@ -1,4 +1,4 @@
-//! Published ports, and what the service's name leads to.
+//! Flags for published ports, load balancing and name resolution.
 
 use std::str::FromStr;
 
@@ -10,18 +10,20 @@ use model::{
 
 #[derive(Debug, Args)]
 pub(super) struct PublishFlags {
-    /// Port to publish: 80, 80:8080 (on the nodes, then in the tasks), 53/udp, 3868/sctp (not while a node balances by
-    /// eBPF), auto:80 (a free one of 30000-32767),
-    /// 192.0.2.1:80, [2001:db8::1]:80 or eth0:80 (there alone), 8000-8010:9000-9010, or the long form
-    /// published=80,target=8080,protocol=tcp,mode=host (on the nodes of its tasks alone); may be repeated. An update keeps
-    /// the other published ports; '' takes all away.
+    /// Port to publish, e.g. 80, 80:8080 (node port:task port) or 53/udp; may be repeated.
+    ///
+    /// Other forms: auto:80 (a free port in 30000-32767); 8000-8010:9000-9010 (a range); 192.0.2.1:80, [2001:db8::1]:80
+    /// or eth0:80 (one address or interface); 3868/sctp (not while any node uses eBPF);
+    /// published=80,target=8080,protocol=tcp,mode=host (only on nodes that run a task).
+    ///
+    /// An update keeps the other published ports; '' removes them all.
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Ports>,
-    /// What its name leads to: a virtual address (vip), or the addresses of its ready tasks (dnsrr); default: vip.
+    /// Resolve the service's name to a virtual address (vip) or to its ready tasks (dnsrr); default: vip.
     #[arg(long, visible_alias = "mode", value_name = "vip|dnsrr")]
     endpoint_mode: Option<EndpointModeArg>,
-    /// Whether tasks.NAME and the names of single tasks lead to tasks that are not ready yet, too: for members of a database
-    /// that become ready once they have found each other. The virtual address never does.
+    /// Include tasks that are not ready in tasks.NAME and in per-task names, e.g. for database members that must find
+    /// each other first. The virtual address still uses only ready tasks.
     #[arg(
         long,
         alias = "publish-not-ready",
@@ -33,7 +35,7 @@ pub(super) struct PublishFlags {
     names_before_ready: Option<bool>,
 }
 
-/// What one `--publish` says: a port, a range of them, or none.
+/// The value of one `--publish`: a port, a range, or empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ports(pub(crate) Vec<PortSpec>);
 
@@ -47,8 +49,7 @@ impl FromStr for Ports {
     }
 }
 
-/// Lays ports over those that are published. One takes the place of another that is published at the same port; an empty
-/// one takes all away.
+/// Merges `given` into `ports`. A port replaces one with the same published port; an empty value clears the list.
 pub(crate) fn put(ports: &mut Vec<PortSpec>, given: &[Ports]) {
     if given.iter().any(|Ports(p)| p.is_empty()) {
         ports.clear();

@@ -1,4 +1,4 @@
-//! How changes are carried out.
+//! Flags for rolling updates and rollbacks.
 
 use std::time::Duration;
 
@@ -14,42 +14,42 @@ use crate::context::duration;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Updates and rollbacks")]
 pub(super) struct RollingFlags {
-    /// Tasks replaced at a time; 0: all at once; default: 1.
+    /// Number of tasks to replace at a time; 0: all at once; default: 1.
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
-    /// Between two such batches; default: 0s.
+    /// Delay between batches of an update; default: 0s.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     update_delay: Option<Duration>,
-    /// stop-first: each task is drained and stopped, then its successor starts; start-first: never fewer ready tasks than
-    /// asked for; default: stop-first.
+    /// Order of replacement: stop-first drains and stops a task before starting the new one; start-first keeps the
+    /// requested number of tasks ready; default: stop-first.
     #[arg(long, value_name = "ORDER")]
     update_order: Option<OrderArg>,
-    /// How long new tasks are watched for a failure once they are ready; default: 5s, and 1s between two batches after the
+    /// How long to watch new tasks for failure once they are ready; default: 5s, but 1s between batches after the
     /// first.
     #[arg(long, env = "NETD_UPDATE_MONITOR", value_parser = duration, value_name = "TIME")]
     update_monitor: Option<Duration>,
-    /// Share of tasks that may fail, 0.0 to 1.0; default: 0.
+    /// Fraction of tasks that may fail during an update, 0.0 to 1.0; default: 0.
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     update_max_failure_ratio: Option<u16>,
-    /// When more fail: pause, continue, or rollback; default: pause.
+    /// Action when too many tasks fail during an update: pause, continue or rollback; default: pause.
     #[arg(long, value_name = "ACTION")]
     update_failure_action: Option<ActionArg>,
-    /// As --update-parallelism, for a rollback.
+    /// Like --update-parallelism, for a rollback.
     #[arg(long, value_name = "N")]
     rollback_parallelism: Option<u32>,
-    /// As --update-delay, for a rollback.
+    /// Like --update-delay, for a rollback.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     rollback_delay: Option<Duration>,
-    /// As --update-order, for a rollback.
+    /// Like --update-order, for a rollback.
     #[arg(long, value_name = "ORDER")]
     rollback_order: Option<OrderArg>,
-    /// As --update-monitor, for a rollback; default: 1s.
+    /// Like --update-monitor, for a rollback; default: 1s.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     rollback_monitor: Option<Duration>,
-    /// As --update-max-failure-ratio, for a rollback.
+    /// Like --update-max-failure-ratio, for a rollback.
     #[arg(long, value_parser = ratio, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<u16>,
-    /// When more fail in a rollback: pause or continue; default: pause.
+    /// Action when too many tasks fail during a rollback: pause or continue; default: pause.
     #[arg(long, value_name = "ACTION")]
     rollback_failure_action: Option<BackArg>,
 }
@@ -115,7 +115,7 @@ fn ratio(text: &str) -> Result<u16, String> {
     all.filter(|n| *n <= 1000).ok_or_else(bad)
 }
 
-/// The flags of one of the two.
+/// Either the `--update-*` or the `--rollback-*` flags.
 struct Given {
     parallelism: Option<u32>,
     delay: Option<Duration>,

@@ -1,4 +1,4 @@
-//! What a task is: its command's surroundings, its life.
+//! Flags for tasks: networks, environment, health checks, restarts and shutdown.
 
 use std::{collections::BTreeSet, str::FromStr, time::Duration};
 
@@ -16,43 +16,44 @@ pub(super) struct TaskFlags {
     /// Number of tasks; default: 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     replicas: Option<u32>,
-    /// Environment of the command; may be repeated. Values may have templates: {{.Service}}, {{.Slot}}, {{.Node}}.
+    /// Environment variable for the tasks; may be repeated. Values may use the templates {{.Service}}, {{.Slot}} and
+    /// {{.Node}}.
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<Pair>,
-    /// Host name inside the tasks, with templates, e.g. '{{.Service}}-{{.Slot}}'; "": the node's.
+    /// Host name inside the tasks; may use templates, e.g. '{{.Service}}-{{.Slot}}'; "" uses the node's host name.
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Label, for people and filters; may be repeated.
+    /// Label to set on the service, for reference and filtering; may be repeated.
     #[arg(long = "label", value_name = "NAME=VALUE")]
     labels: Vec<Pair>,
-    /// When a task is fit for new flows, and given up: http:PORT/PATH, tcp:PORT or cmd:COMMAND, then
-    /// ,interval=5s,timeout=2s,retries=3,start=0s as wanted.
+    /// Health check that decides when a task gets new connections and when it has failed: http:PORT/PATH, tcp:PORT or
+    /// cmd:COMMAND, optionally followed by ,interval=5s,timeout=2s,retries=3,start=0s.
     #[arg(long, value_name = "CHECK", conflicts_with = "no_health")]
     health: Option<HealthFlag>,
-    /// No health check: a task is fit when it listens.
+    /// Disable the health check; a task is then ready once it listens.
     #[arg(long)]
     no_health: bool,
-    /// After which ends a task is started again; default: any.
+    /// When to restart a task that has exited; default: any.
     #[arg(long, value_enum, value_name = "WHEN")]
     restart_condition: Option<When>,
-    /// Before a start; while tasks end soon it doubles, up to 30s; default: 100ms.
+    /// Delay before a restart; doubles up to 30s while tasks keep exiting early; default: 100ms.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     restart_delay: Option<Duration>,
-    /// Restarts on one node after which another node is tried; 0: no limit, the default.
+    /// Number of restarts on one node before another node is tried; default: 0 (no limit).
     #[arg(long, value_name = "N")]
     restart_max_attempts: Option<u32>,
-    /// The time that restarts are counted in; 0s: for ever, the default.
+    /// Time window in which restarts are counted; default: 0s (unlimited).
     #[arg(long, value_parser = duration, value_name = "TIME")]
     restart_window: Option<Duration>,
-    /// Between SIGTERM and SIGKILL; default: 10s.
+    /// Time between SIGTERM and SIGKILL when a task is stopped; default: 10s.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     stop_grace: Option<Duration>,
-    /// How long established flows may go on after a task was asked to stop; default: 10s.
+    /// How long established connections may continue before a task is stopped; default: 10s.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     drain_timeout: Option<Duration>,
 }
 
-/// Swarm's words.
+/// Restart conditions, named as in Docker Swarm.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum When {
     Any,
@@ -74,7 +75,7 @@ impl FromStr for Pair {
     }
 }
 
-/// Milliseconds; the parser's bound of a year keeps them far below the limit.
+/// Cannot overflow: the parser limits durations to a year.
 pub(super) fn ms(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! What becomes of a service's traffic on its way.
+//! Flags for a service's traffic: source addresses, allowed clients and idle timeouts.
 
 use std::{str::FromStr, time::Duration};
 
@@ -14,24 +14,25 @@ use crate::context::duration;
 
 #[derive(Debug, Args)]
 pub(super) struct TrafficFlags {
-    /// Who of its tasks gets a new flow: by hash of the client's address and port (maglev), in turn (rr; by weights of
-    /// the nodes: wrr), the one with the fewest flows (lc, wlc), by hash of the client's address (sh); default: maglev.
-    /// Only maglev while a node balances by eBPF. A node's weight is its label netd.weight (1).
+    /// How new connections are spread over the tasks: maglev (hash of client address and port), rr (round robin), lc
+    /// (least connections), wrr and wlc (the same, weighted by node), or sh (hash of client address); default: maglev.
+    /// Only maglev is available while any node uses eBPF. The label netd.weight sets a node's weight (default 1).
     #[arg(long, value_name = "maglev|rr|wrr|lc|wlc|sh")]
     lb: Option<Lb>,
-    /// What its tasks see as the source of what comes by a published port: the client (preserve), or the node that it asked
-    /// (masquerade; not while a node balances by eBPF); default: preserve.
+    /// Source address that tasks see on published ports: the client's (preserve) or the ingress node's (masquerade; not
+    /// while any node uses eBPF); default: preserve.
     #[arg(long, value_name = "preserve|masquerade")]
     source_ip: Option<SourceIp>,
-    /// Who reaches its published ports: clients of this network or address alone; may be repeated; all: everybody, the
-    /// default. It is asked when a flow begins; not asked are a node of itself, and tasks on the service's networks. Not
-    /// while a node balances by eBPF.
+    /// Allow only clients from this subnet or address to reach the published ports; may be repeated; default: all.
+    /// Checked when a connection starts. A node's connections to itself and tasks on the service's networks are exempt.
+    /// Not available while any node uses eBPF.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
-    /// How long its flows are remembered without a packet: tcp=TIME (2h4m unless told), tcp-fin=TIME after the first FIN
-    /// (2m), udp=TIME (5m; by a published port not longer than net.netfilter.nf_conntrack_udp_timeout_stream), or =usual.
-    /// One network has one set: the longest of its services' counts, see netctl network inspect. Not while a node
-    /// balances by eBPF.
+    /// How long idle connections are tracked: tcp=TIME (default 2h4m), tcp-fin=TIME (after the first FIN; 2m) or
+    /// udp=TIME (5m); =usual restores a default. Not available while any node uses eBPF.
+    ///
+    /// On published ports, net.netfilter.nf_conntrack_udp_timeout_stream caps the UDP timeout. A network uses the
+    /// longest timeouts among its services; see netctl network inspect.
     #[arg(long, value_name = "tcp=2h,udp=5m", value_delimiter = ',')]
     idle_timeout: Vec<Timeout>,
 }

@@ -1,4 +1,4 @@
-//! Connections that are kept.
+//! Tests of pooled gossip connections.
 
 use super::*;
 use crate::gossip::tcp;
@@ -15,7 +15,7 @@ async fn comparisons_go_over_kept_connections() {
     }
     let after = g[0].stats();
     assert!(after.syncs - before.syncs >= 40);
-    // One to each; more only where the node's own comparison had the kept one in use.
+    // One per peer, plus extras when a background comparison was using the pooled one.
     assert!(after.opened - before.opened < 8, "{before:?} {after:?}");
     // Rows travel on them too.
     g[1].shared
@@ -44,7 +44,7 @@ async fn a_new_certificate_closes_what_was_kept() {
     g[0].shared.tls.replace(c, key1).unwrap();
     let closed = timeout(Duration::from_secs(5), conn.stream.read(&mut [0; 1])).await;
     assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
-    // Node 1's own goes too, and the next comparison makes a new one.
+    // Node 1's outgoing connection closes too, and the next comparison opens a new one.
     let opened = g[0].stats().opened;
     soon(|| (g[0].stats().opened > opened && kept(&g[0]) == [NodeId(2)]).then_some(())).await;
 }
@@ -67,7 +67,7 @@ async fn a_removed_node_loses_its_connections_at_once() {
     w.change(|i| {
         i.nodes.remove(&NodeId(2));
     });
-    // Not a word was said on it.
+    // It closes without any message being sent.
     let closed = timeout(Duration::from_secs(5), conn.stream.read(&mut [0; 1])).await;
     assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
     soon(|| one.shared.with_kept(|kept, _| kept.nodes()).is_empty().then_some(())).await;
@@ -78,7 +78,7 @@ async fn a_removed_node_loses_its_connections_at_once() {
 async fn a_seed_that_lives_is_not_asked_as_a_seed() {
     let w = World::new(3);
     let g = w.all().await;
-    // All but the first one met it as a seed, and everybody lives: far is nobody.
+    // Node 1 is everyone's seed and all nodes are alive, so there is no far partner.
     let near: Vec<NodeId> = vec![NodeId(1), NodeId(3)];
     for _ in 0..50 {
         let (node, _) = g[1].shared.lock().partner(true, &[]).unwrap();

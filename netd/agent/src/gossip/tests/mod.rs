@@ -1,4 +1,4 @@
-//! Whole nodes on loopback: real sockets, real TLS, real time.
+//! Tests of whole gossip nodes on loopback, with real sockets, TLS and time.
 
 mod conn_pool;
 mod saved;
@@ -133,7 +133,7 @@ impl World {
         self.start_at(i, (Ipv4Addr::LOCALHOST, 0).into()).await
     }
 
-    /// All nodes, met.
+    /// Starts all nodes and connects them.
     async fn all(&self) -> Vec<Gossip> {
         let mut out: Vec<Gossip> = Vec::new();
         for i in self.nodes.keys() {
@@ -188,7 +188,7 @@ fn has(f: &Facts, node: u64, k: &str) -> bool {
     f.rows.get(&NodeId(node)).is_some_and(|r| r.contains_key(&key(k)))
 }
 
-/// Waits until the facts are so, at most 10 s.
+/// Waits up to 10 s for the facts to satisfy `what`.
 async fn until(g: &Gossip, what: impl Fn(&Facts) -> bool) -> Arc<Facts> {
     let mut facts = g.facts();
     let wait = facts.wait_for(|f| what(f));
@@ -212,7 +212,7 @@ async fn a_node_that_is_met_before_the_intent_has_it_is_ready_afterwards() {
     let (two, three) = (w.start(2).await, w.start(3).await);
     assert!(two.join(&[one.listen()]).await && three.join(&[two.listen()]).await);
     until(&two, |f| ready(f) == 3).await;
-    // The first one hears of the third by gossip, and knows nothing of it.
+    // Node 1 hears of node 3 through gossip before its intent lists it.
     let mut met = false;
     for _ in 0..200 {
         met = one.shared.lock().members().iter().any(|m| m.member.node == NodeId(3));
@@ -302,7 +302,7 @@ async fn tampered_rows_and_strangers_are_refused() {
     }
     let pin = w.secrets.token(Role::Worker).unwrap().pin;
     let done = timeout(Duration::from_secs(5), async {
-        // No certificate: the handshake of a client ends before it is refused.
+        // Without a certificate, the client's handshake completes before the server refuses it.
         let e = connect_pinned(g[0].listen(), pin).await.map(|_| ()).unwrap_err();
         assert!(e.to_string().contains("no manager"), "{e}");
         loop {
@@ -359,7 +359,7 @@ async fn a_silent_host_is_down_within_five_seconds() {
     assert!(took > SUSPICION && took < Duration::from_secs(5), "{took:?}");
 }
 
-/// Makes a port silent as a dead host's: its queue is full, so that a SYN gets no answer.
+/// Simulates a dead host: fills the port's accept queue, so that a SYN gets no answer.
 async fn mute(addr: SocketAddr) -> (tokio::net::TcpListener, Vec<TcpSocketTask>) {
     let s = TcpSocket::new_v4().unwrap();
     s.set_reuseaddr(true).unwrap();
@@ -368,7 +368,7 @@ async fn mute(addr: SocketAddr) -> (tokio::net::TcpListener, Vec<TcpSocketTask>)
     let fill = (0..4)
         .map(|_| tokio::spawn(tokio::net::TcpStream::connect(addr)))
         .collect();
-    // A connection that does not come about shows that the queue is full.
+    // A connection attempt that hangs shows that the queue is full.
     timeout(Duration::from_secs(5), async {
         let short = Duration::from_millis(100);
         while timeout(short, tokio::net::TcpStream::connect(addr)).await.is_ok() {}
@@ -397,7 +397,7 @@ async fn a_restart_withdraws_nothing() {
     assert_eq!(now.rows, f.rows);
     assert_eq!(now.health, f.health);
     assert_eq!(again.own().len(), 2);
-    // The same row: the same version; a changed one rises above all before.
+    // An unchanged row keeps its version; a changed one exceeds all earlier versions.
     assert_eq!(again.put(key("b"), endpoint(514, EndpointState::Ready)).unwrap(), mine);
     assert!(again.put(key("b"), endpoint(514, EndpointState::Draining)).unwrap() > mine);
 }
@@ -413,7 +413,7 @@ async fn a_lost_disk_does_not_lose_rows() {
     g.pop().unwrap().stop().await.unwrap();
     std::fs::remove_dir_all(w.dir.join("n2")).unwrap();
     let again = w.start_at(2, addr).await;
-    // It says something new with a low version, then hears of what it said before.
+    // It publishes a change with a low version, then receives its own older row.
     again.put(key("b"), endpoint(514, EndpointState::Draining)).unwrap();
     assert!(again.join(&[g[0].listen()]).await);
     let draining = |f: &Facts| {
@@ -514,7 +514,7 @@ async fn more_nodes_than_are_told_at_once() {
     assert!(times[2] < Duration::from_secs(5), "{times:?}");
 }
 
-/// What must become so, within 10 s.
+/// Waits up to 10 s for `what` to return a value.
 async fn soon<T>(mut what: impl FnMut() -> Option<T>) -> T {
     let found = timeout(Duration::from_secs(10), async {
         loop {

@@ -1,11 +1,11 @@
-//! What a daemon that is killed goes on from.
+//! Tests of the saved view from which a killed daemon resumes.
 
 use cluster::gossip::{Counters, SavedView};
 
 use super::*;
 
-/// A daemon that is killed soon after it met the others goes on with what it heard from them: what it lacks would be
-/// withdrawn from the kernel if nobody answered.
+/// A daemon killed soon after meeting its peers must keep their rows. Otherwise a restart without peers would withdraw
+/// them from the kernel.
 #[tokio::test(flavor = "multi_thread")]
 #[allow(clippy::disallowed_methods, reason = "it is about time")]
 async fn what_was_heard_is_on_disk_soon() {

@@ -8,18 +8,17 @@ pub(super) const PING: i32 = 11;
 pub(super) const CLOSE: i32 = -11;
 /// `xid` of a ping.
 pub(super) const PING_XID: i32 = -2;
-/// `xid` of an event; none is asked for, but some are sent all the same.
+/// `xid` of an event. The server sends some even without a watch.
 pub(super) const EVENT_XID: i32 = -1;
 /// `KeeperException.Code`.
 pub(super) const NO_NODE: i32 = -101;
 pub(super) const NODE_EXISTS: i32 = -110;
 /// `ZooDefs.Perms.ALL`.
 const ALL: i32 = 31;
-/// `CreateMode`: for ever, or as long as the session.
+/// `CreateMode`: persistent, or deleted with the session.
 pub(super) const PERSISTENT: i32 = 0;
 pub(super) const EPHEMERAL: i32 = 1;
 
-/// A message that is being written.
 #[derive(Debug, Default)]
 pub(super) struct JuteWriter(Vec<u8>);
 
@@ -53,7 +52,7 @@ impl JuteWriter {
         self
     }
 
-    /// The list of rights that lets everybody do everything: who may come near is the registry's to say.
+    /// An ACL that allows everything. Access control is left to the registry.
     pub(super) fn open_to_all(self) -> JuteWriter {
         self.int(1).int(ALL).bytes(b"world").bytes(b"anyone")
     }
@@ -65,7 +64,7 @@ impl JuteWriter {
     }
 }
 
-/// The first message: protocol 0, nothing seen, the session's time, a new session.
+/// The connect request: protocol 0, no last zxid, the session timeout, a new session.
 pub(super) fn connect(timeout_ms: i32) -> Vec<u8> {
     JuteWriter::default()
         .int(0)
@@ -77,7 +76,7 @@ pub(super) fn connect(timeout_ms: i32) -> Vec<u8> {
         .frame()
 }
 
-/// A message that is being read; `None` where it is cut short.
+/// Reads a message. Methods return `None` if it is truncated.
 #[derive(Debug)]
 pub(super) struct JuteReader<'a>(pub(super) &'a [u8]);
 
@@ -96,7 +95,7 @@ impl<'a> JuteReader<'a> {
         self.take().map(i64::from_be_bytes)
     }
 
-    /// A buffer or a string; one that is not there (length -1) is empty.
+    /// Reads a buffer or string. Null (length -1) reads as empty.
     pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         let len = match self.int()? {
             -1 => 0,

@@ -1,4 +1,4 @@
-//! ZooKeeper: an ephemeral node for each manager, which goes with its session.
+//! Discovery through ZooKeeper. Each manager has an ephemeral node, deleted with its session.
 
 mod jute;
 #[cfg(test)]
@@ -23,12 +23,11 @@ use tokio::{
 
 use super::{DiscoverError, EACH, FOLDER, Registry, hosts::Hosts, sound};
 
-/// Largest message, octets (ZooKeeper's own `jute.maxbuffer`).
+/// In bytes; ZooKeeper's `jute.maxbuffer`.
 const MAX_MESSAGE: usize = 1 << 20;
-/// Session of a look.
+/// Session timeout for a lookup.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// A registry in ZooKeeper.
 pub(super) struct Zk {
     hosts: Hosts,
     held: Option<ZkAnnouncement>,
@@ -85,7 +84,7 @@ impl Zk {
             }
             let path = format!("{folder}/{addr}");
             if !session.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
-                // It belongs to a session of this node's former life, which has not ended yet.
+                // A session from this node's previous run still owns the node.
                 session.delete(&path).await?;
                 if !session.create(&path, addr.as_bytes(), jute::EPHEMERAL).await? {
                     return Err(Error::other(format!("another session holds {path}")));
@@ -146,11 +145,11 @@ impl Registry for Zk {
     }
 }
 
-/// A connection with a session of its own. One request after the other.
+/// A connection with its own session. Handles one request at a time.
 struct ZkSession {
     stream: TcpStream,
     xid: i32,
-    /// As the server grants it.
+    /// The session timeout that the server granted.
     time: Duration,
 }
 
@@ -172,7 +171,7 @@ impl ZkSession {
         })
     }
 
-    /// The body of the answer, or the server's code.
+    /// Returns the response body, or the server's error code.
     async fn ask(
         &mut self,
         op: i32,
@@ -199,7 +198,7 @@ impl ZkSession {
         timeout(EACH, talk).await?
     }
 
-    /// `false`: it is there already.
+    /// Returns `false` if the node already exists.
     async fn create(&mut self, path: &str, data: &[u8], mode: i32) -> Result<bool> {
         let body = |o: JuteWriter| o.bytes(path.as_bytes()).bytes(data).open_to_all().int(mode);
         match self.ask(jute::CREATE, body).await? {
@@ -231,7 +230,7 @@ impl ZkSession {
         self.ask(jute::CLOSE, |o| o).await.map(|_| ())
     }
 
-    /// Says that it lives until it is told to end, or the connection breaks.
+    /// Sends pings until `end` fires or the connection breaks.
     async fn keep(mut self, mut end: oneshot::Receiver<()>) {
         let mut beat = interval(self.time / 3);
         loop {
@@ -255,7 +254,7 @@ impl ZkSession {
     }
 }
 
-/// Session time in the answer to the first message; 0: refused.
+/// Reads the session timeout from the connect response; 0 means refused.
 fn granted(message: &[u8]) -> Option<Duration> {
     let mut m = JuteReader(message);
     let _protocol = m.int()?;
@@ -264,7 +263,7 @@ fn granted(message: &[u8]) -> Option<Duration> {
     Some(Duration::from_millis(ms))
 }
 
-/// What an answer says, whatever was asked.
+/// Parses a message as every kind of response, for the fuzzer.
 pub(super) fn look_at(message: &[u8]) {
     let _ = granted(message);
     let mut m = JuteReader(message);

@@ -1,4 +1,4 @@
-//! Who is let in.
+//! Tests of joining and admission.
 
 use netd_agent::join_client::JoinError;
 use netd_identity::connect_pinned;
@@ -35,7 +35,7 @@ async fn a_leader_that_was_not_reached_is_tried_again() {
         ..NodeReport::default()
     });
     hub_has(&m, |all| all.contains_key(&w.id)).await;
-    // The leader's host takes the connection, and its daemon has other things to do.
+    // The leader's host accepts the connection, but its daemon does not respond.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let id = NodeId(m.port.next.fetch_add(1, Ordering::SeqCst));
@@ -56,7 +56,7 @@ async fn a_leader_that_was_not_reached_is_tried_again() {
     let key = l.port.intent.borrow().nodes[&id].clone();
     m.port.change(|i| drop(i.nodes.insert(id, key)));
     l.port.intent.send_replace(m.port.intent.borrow().clone());
-    // Nobody tells the node again who leads.
+    // The redirect to the leader is not repeated.
     hub_has(&l, |all| all.contains_key(&w.id)).await;
 }
 
@@ -64,7 +64,7 @@ async fn a_leader_that_was_not_reached_is_tried_again() {
 async fn wrong_tokens_are_refused_and_soon_not_looked_at() {
     let m = manager().await;
     let key = NodeKey::generate().unwrap();
-    // A wrong pin: the manager is not told the secret, so it counts nothing.
+    // With a wrong pin the secret is never sent, so the manager counts no failure.
     let mut token = m.token();
     token.pin[0] ^= 1;
     for _ in 0..10 {
@@ -80,7 +80,7 @@ async fn wrong_tokens_are_refused_and_soon_not_looked_at() {
         let e = join(&token, m.addr, &key, &OFFER).await.unwrap_err();
         assert!(matches!(&e, JoinError::Refused(e) if e.code == Code::Forbidden), "{e}");
     }
-    // The good one waits too: a guesser must not learn when it is right.
+    // The valid token is blocked too, so that a guesser cannot recognise it.
     let e = join(&m.token(), m.addr, &key, &OFFER).await.unwrap_err();
     assert!(
         matches!(&e, JoinError::Refused(e) if e.code == Code::Unavailable),

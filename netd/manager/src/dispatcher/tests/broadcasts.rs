@@ -1,11 +1,11 @@
-//! What streams are told of the intent, and how often.
+//! Tests of the content and pacing of intent broadcasts.
 
 use netd_rpc::{MAX_DOWN, frame};
 
 use super::*;
 use crate::dispatcher::session;
 
-/// A node's end of a stream that takes few octets at a time: while nobody reads here, the manager's end waits.
+/// A stream with a tiny buffer, so that the manager blocks until the test reads.
 fn narrow(m: &Manager, id: NodeId) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(64);
     let hub = m.hub.clone();
@@ -40,12 +40,12 @@ async fn a_slow_stream_gets_one_increment_over_all_that_it_missed() {
         m.port
             .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = format!("h{n}"));
         let want = m.port.intent.borrow().revision;
-        // The fast one is told of each, so each was a round of its own.
+        // The fast node receives each change, so each is a separate round.
         soon(fast.intent.wait_for(|i| i.revision >= want)).await.unwrap();
         told += 1;
     }
     assert_eq!(told, 50);
-    // The first of them fills the stream; the others are one.
+    // The first increment fills the stream; the rest are merged.
     let mut increments = Vec::new();
     let last = m.port.intent.borrow().clone();
     while known.revision < last.revision {
@@ -85,7 +85,7 @@ async fn many_streams_are_told_of_many_changes_in_few_rounds() {
         tokio::task::yield_now().await;
     }
     let count = count.await.unwrap();
-    // Each takes its time, but the first and the last one.
+    // One round per interval, plus the first and the last.
     let most = u32::try_from(begun.elapsed().as_millis() / 100).unwrap() + 2;
     assert!(count <= most, "{count} rounds in {:?}", begun.elapsed());
     drop(streams);
@@ -105,7 +105,7 @@ async fn a_single_change_is_told_at_once_however_many_streams_there_are() {
         soon(w.intent.wait_for(|i| i.revision >= want)).await.unwrap();
         let time = begun.elapsed();
         took.push(time);
-        // Rounds are 400 ms apart: what waits for one takes longer each time, a busy machine not.
+        // Rounds are 400 ms apart. Waiting for one would slow every attempt; a busy machine slows only some.
         if time < Duration::from_millis(300) {
             break;
         }

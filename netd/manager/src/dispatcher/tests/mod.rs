@@ -1,4 +1,4 @@
-//! A manager with a port in memory, and nodes, on loopback.
+//! Tests of nodes against a manager with an in-memory backend, on loopback.
 
 mod admission;
 mod broadcasts;
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::leader_client::serve_http;
 
-/// Where these nodes would be managers.
+/// Placeholder for these nodes' manager address.
 const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1);
 
 const OFFER: JoinOffer<'static> = JoinOffer {
@@ -249,7 +249,7 @@ async fn worker(m: &Manager) -> Worker {
     }
 }
 
-/// Waits for what must come soon.
+/// Awaits `f` with a timeout.
 async fn soon<T>(f: impl Future<Output = T>) -> T {
     timeout(Duration::from_secs(10), f)
         .await
@@ -346,7 +346,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         ..report.clone()
     });
     hub_has(&m, |s| s[&w.id].report.applied == 10).await;
-    // A task that runs was not just assigned, whatever a node says; one that has ended may have begun anew unseen.
+    // A running task cannot go back to assigned. An ended one may have restarted unseen.
     let say = |state, restarts, applied| {
         let mut next = report.clone();
         next.applied = applied;
@@ -363,7 +363,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         (TaskState::Failed, 0, TaskState::Failed),
         (TaskState::Running, 0, TaskState::Running),
         (TaskState::Starting, 1, TaskState::Starting),
-        // Reports come in bursts: what ends as soon as it begins was never seen to run.
+        // Reports are coalesced, so a short-lived task may never be seen running.
         (TaskState::Preparing, 2, TaskState::Preparing),
         (TaskState::Complete, 2, TaskState::Complete),
     ]
@@ -465,7 +465,7 @@ async fn a_node_comes_back_when_the_manager_does() {
     m.port.change(|i| {
         i.nodes.insert(w.id, entry);
     });
-    // The last report is told again by itself.
+    // The client resends its last report automatically.
     hub_has(&m, |s| {
         s.get(&w.id).is_some_and(|n| n.connected && n.report.applied == 3)
     })

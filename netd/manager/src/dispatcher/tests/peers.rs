@@ -1,4 +1,4 @@
-//! Every kind of peer with every message: who may say what.
+//! Tests the authorisation of every message for every kind of peer.
 
 use netd_agent::cert_renewal::trade_in;
 use netd_identity::{PeerId, binding, connect_pinned};
@@ -9,7 +9,6 @@ use netd_rpc::{
 
 use super::*;
 
-/// Who knocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Peer {
     /// No certificate, no history.
@@ -22,7 +21,6 @@ enum Peer {
     Promoted,
     /// Not in the log any more.
     Removed,
-    /// Its certificate has ended.
     Expired,
     /// Its certificate names a node whose key is another one.
     Impostor,
@@ -32,12 +30,11 @@ enum Peer {
     OtherCa,
 }
 
-/// What it says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Says {
-    /// A token that is good.
+    /// A valid token.
     Join,
-    /// A token that is not.
+    /// An invalid token.
     BadToken,
     /// Trades in its certificate.
     Return,
@@ -68,7 +65,7 @@ const PEERS: [Peer; 10] = [
     Peer::OtherCa,
 ];
 
-/// Who may say what. A column a message, a row a peer in the order of [`PEERS`].
+/// Whether each message is allowed: one row per message, one column per peer in the order of [`PEERS`].
 const TABLE: [(Says, [bool; 10]); 12] = {
     const Y: bool = true;
     const N: bool = false;
@@ -78,7 +75,7 @@ const TABLE: [(Says, [bool; 10]); 12] = {
         (Says::Join, [Y, Y, N, Y, N, Y, Y, Y, Y, Y]),
         (Says::BadToken, [N, N, N, N, N, N, N, N, N, N]),
         (Says::Return, [N, Y, Y, Y, Y, N, Y, N, N, N]),
-        // What a worker may say: a demoted manager is one, whatever its old certificate says.
+        // Messages for workers. A demoted manager is a worker, whatever its certificate says.
         (Says::Hello, [N, Y, Y, Y, Y, N, N, N, N, N]),
         (Says::Report, [N, Y, Y, Y, Y, N, N, N, N, N]),
         (Says::NeedBlock, [N, Y, Y, Y, Y, N, N, N, N, N]),
@@ -87,12 +84,12 @@ const TABLE: [(Says, [bool; 10]); 12] = {
         (Says::Renew, [N, Y, Y, Y, Y, N, N, N, N, N]),
         (Says::RenewOther, [N, N, N, N, N, N, N, N, N, N]),
         (Says::Leave, [N, Y, Y, Y, Y, N, N, N, N, N]),
-        // What a manager alone may say: both its certificate and the log must call it one.
+        // Messages for managers only. Both the certificate and the log must say manager.
         (Says::Http, [N, N, Y, N, N, N, N, N, N, N]),
     ]
 };
 
-/// A node of a kind: what it holds. The manager's intent is made to fit.
+/// Creates credentials for this kind of peer, and adjusts the manager's intent to match.
 async fn knock(m: &Manager, peer: Peer) -> (NodeKey, Credentials) {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("p").unwrap()).unwrap();
@@ -140,7 +137,7 @@ async fn knock(m: &Manager, peer: Peer) -> (NodeKey, Credentials) {
     (key, credentials)
 }
 
-/// Whether the manager does what is said.
+/// Whether the manager accepts the message.
 async fn said(m: &Manager, key: &NodeKey, c: &Credentials, peer: Peer, says: Says) -> bool {
     match says {
         Says::Join | Says::BadToken => {
@@ -259,7 +256,7 @@ async fn who_may_say_what() {
         .iter()
         .flat_map(|(says, row)| PEERS.into_iter().zip(row).map(|(peer, may)| (*says, peer, *may)));
     let wrong = futures_util::future::join_all(cases.map(|(says, peer, may)| async move {
-        // A manager of its own each time: nobody is refused because of what another one did.
+        // Use a fresh manager, so that cases cannot affect each other.
         let m = manager().await;
         let (key, c) = knock(&m, peer).await;
         if peer == Peer::Expired {
@@ -301,7 +298,7 @@ async fn a_proof_is_worth_something_on_its_own_connection_alone() {
         let tcp = TcpStream::connect(m.addr).await.unwrap();
         tls.connect_bare(tcp).await.unwrap().0
     };
-    // Somebody has seen what the node said on one connection, and says it again on another.
+    // Replay one connection's proof on another.
     let first = connect().await;
     let proof = key.sign(&binding(first.get_ref().1).unwrap()).unwrap();
     let mut second = connect().await;
@@ -358,7 +355,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
         let limit = if change == "expired" {
             Duration::from_secs(8)
         } else {
-            // By itself it would go on for as long as its certificate holds.
+            // Otherwise the stream would last until its certificate expires.
             Duration::from_secs(5)
         };
         assert!(begun.elapsed() < limit, "{change}: {:?}", begun.elapsed());

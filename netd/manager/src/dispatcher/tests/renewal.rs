@@ -1,4 +1,4 @@
-//! A node keeps its credentials fresh over a stream that goes on.
+//! Tests that a node renews its credentials without breaking its stream.
 
 use std::path::PathBuf;
 
@@ -73,7 +73,7 @@ async fn keeper(m: &Manager, name: &str) -> Node {
 }
 
 impl Manager {
-    /// Takes a step, and tells the nodes.
+    /// Applies a rotation step and publishes it.
     fn step(&self, step: RotationStep) {
         self.port.secrets.lock().unwrap().step(step, 0, 0).unwrap();
         self.tell();
@@ -107,7 +107,7 @@ async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
     // Certificates count whole seconds, which is a quarter of this life.
     assert!(points.iter().all(|p| (0.4..0.95).contains(p)), "{points:?}");
     assert!(!connected.has_changed().unwrap(), "the stream was broken off");
-    // The first certificate has ended by now: the stream lives by the later ones.
+    // The first certificate has expired by now; the renewed ones keep the stream valid.
     assert_eq!(n.uplink.query("/v1/x").await.unwrap().0, 200);
     let kept = Credentials::load(&n.vault).unwrap().unwrap();
     assert_eq!(n.holding.borrow().issuer, kept.issuer);

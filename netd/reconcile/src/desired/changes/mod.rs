@@ -1,4 +1,4 @@
-//! What of a view may have changed since another one: with ten thousand services a row must not cost a look at all of them.
+//! Finds the differences between two views, so that one changed row does not cost a scan of ten thousand services.
 
 #[cfg(test)]
 mod tests;
@@ -17,32 +17,27 @@ use netd_agent::endpoints::Endpoint;
 
 use super::{HostFacts, balancing::mesh_wanted_of};
 
-/// What a view is made of.
 #[derive(Debug, Clone)]
 pub(crate) struct ViewInputs {
-    /// Intent.
     pub intent: Arc<Intent>,
-    /// Facts.
     pub facts: Arc<Facts>,
-    /// This host.
     pub here: HostFacts,
     /// Endpoints of this node.
     pub endpoints: BTreeMap<EndpointId, Endpoint>,
 }
 
 impl ViewInputs {
-    /// What the mesh should do for some services alone.
+    /// The desired mesh for the selected services.
     pub(crate) fn mesh_wanted_of(&self, some: &ServiceSelection) -> mesh::DesiredMesh {
         mesh_wanted_of(&self.intent, &self.facts, &self.here, &self.endpoints, Some(some))
     }
 
-    /// Whether the overlay is surely the same: [`overlay_desired`](super::overlay_desired) would yield what it did. The
-    /// indices of interfaces play no part in it.
+    /// Whether `overlay_desired` would certainly return the same as for `before`. Interface indices do not affect it.
     pub(crate) fn has_overlay_of(&self, before: &ViewInputs) -> bool {
         self.has_ground_of(before) && self.intent.services == before.intent.services
     }
 
-    /// The same with other services, whose VIPs are in the overlay.
+    /// Like `has_overlay_of`, ignoring services and their VIPs.
     pub(crate) fn has_ground_of(&self, before: &ViewInputs) -> bool {
         self.has_host_of(before)
             && self.endpoints == before.endpoints
@@ -50,7 +45,7 @@ impl ViewInputs {
             && nodes_told(&before.facts, &self.facts)
     }
 
-    /// Host, nodes and networks.
+    /// Whether host, nodes and networks are unchanged.
     fn has_host_of(&self, before: &ViewInputs) -> bool {
         let (a, b) = (&before.intent, &self.intent);
         let bare = |here: &HostFacts| HostFacts {
@@ -60,7 +55,7 @@ impl ViewInputs {
         bare(&self.here) == bare(&before.here) && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks)
     }
 
-    /// Services for which the mesh may do something else than before; `None`: any.
+    /// The services whose mesh state may have changed. `None` means any of them.
     pub(crate) fn services_changed(&self, before: &ViewInputs) -> Option<BTreeSet<Name>> {
         if !self.has_host_of(before)
             || self.facts.health != before.facts.health
@@ -68,7 +63,7 @@ impl ViewInputs {
         {
             return None;
         }
-        // Which nodes there are is the same: [`nodes_told`].
+        // `nodes_told` has checked that the set of nodes is the same.
         let mut out = services_told((&before.intent, &before.facts), (&self.intent, &self.facts));
         if self.endpoints != before.endpoints {
             each_difference(&before.endpoints, &self.endpoints, |_, a, b| {
@@ -88,7 +83,7 @@ impl ViewInputs {
     }
 }
 
-/// Whether the same nodes tell the same of themselves.
+/// Whether both have the same nodes with the same node rows.
 fn nodes_told(a: &Arc<Facts>, b: &Arc<Facts>) -> bool {
     if Arc::ptr_eq(a, b) {
         return true;

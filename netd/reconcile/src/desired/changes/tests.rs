@@ -117,7 +117,7 @@ fn changed(facts: impl FnOnce(&mut Facts)) -> Option<Vec<String>> {
     facts(Arc::make_mut(&mut now.facts));
     let told = now.services_changed(&before)?;
     assert!(now.has_overlay_of(&before));
-    // The index of before leads to what one from the beginning finds, and the rows of both are enough.
+    // The updated index finds the same as a rebuilt one, and both select enough rows.
     let mut index = EndpointIndex::new(&before.facts);
     let chosen = index.follow(&before.facts, &now.facts, told.clone());
     assert_eq!(index, EndpointIndex::new(&now.facts));

@@ -9,7 +9,7 @@ use lab::traffic::{Checker, PATTERN};
 /// A request line longer than this is refused.
 const LINE: u64 = 8 * 1024;
 
-/// What a server says of itself, and the pattern that it sends.
+/// A server's identity, and the pattern that it sends.
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) pattern: Vec<u8>,
@@ -20,7 +20,8 @@ impl Server {
         format!("{} {}\n", self.name, plain(client.ip()))
     }
 
-    /// Serves a connection to its end. An error ends it: the client tells. `before`: what was read of it already.
+    /// Serves a connection until it ends or fails; the client reports failures. `before` holds bytes that were already
+    /// read.
     pub(crate) fn connection(&self, stream: &TcpStream, client: SocketAddr, before: &[u8]) -> std::io::Result<()> {
         let mut reader = BufReader::new(before.chain(stream));
         let mut line = String::new();
@@ -88,7 +89,7 @@ impl Server {
     }
 }
 
-/// Reads to the blank line; answers whether the client wants the connection closed.
+/// Reads up to the blank line. Returns whether the client asked to close the connection.
 fn skip_headers(reader: &mut impl BufRead) -> std::io::Result<bool> {
     let mut close = false;
     let mut line = String::new();
@@ -102,7 +103,7 @@ fn skip_headers(reader: &mut impl BufRead) -> std::io::Result<bool> {
     Ok(close)
 }
 
-/// An IPv4 client of a dual-stack socket under its own name.
+/// Unmaps the IPv4-mapped address of a dual-stack socket's client.
 pub(crate) fn plain(ip: IpAddr) -> IpAddr {
     ip.to_canonical()
 }

@@ -13,11 +13,11 @@ use crate::answer::plain;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Way {
     Datagram,
-    /// One that this side closes.
+    /// TCP, closed by the client.
     Connection,
-    /// One that the server closes.
+    /// TCP, closed by the server.
     Bye,
-    /// One by SCTP, that this side closes.
+    /// SCTP, closed by the client.
     Sctp,
 }
 
@@ -70,7 +70,7 @@ fn connection(to: SocketAddr, from: Option<u16>, bye: bool, timeout: Duration) -
 
 fn association(to: SocketAddr, from: Option<u16>, timeout: Duration) -> Result<Answer, String> {
     let stream = crate::ports::connect(to, SockProtocol::Sctp, from, timeout).map_err(kind)?;
-    // Its socket has all addresses of this side; what the kernel takes is what it takes for a datagram.
+    // An SCTP socket binds all local addresses. The kernel picks the same source as for UDP.
     let own = towards(to, None).and_then(|s| s.local_addr()).map_err(kind)?;
     ask(&stream, own, false, timeout)
 }
@@ -107,7 +107,7 @@ fn datagram(to: SocketAddr, from: Option<u16>, number: u64, timeout: Duration) -
     answer_to(number, &text, own)
 }
 
-/// The answer to a datagram, which came back with it.
+/// Parses the answer to a datagram, which echoes its payload.
 pub(crate) fn answer_to(number: u64, text: &str, own: IpAddr) -> Result<Answer, String> {
     if text.split_ascii_whitespace().nth(2) != Some(number.to_string().as_str()) {
         return Err("wrong answer".to_owned());
@@ -131,7 +131,7 @@ pub(crate) fn kind(error: std::io::Error) -> String {
         ErrorKind::TimedOut | ErrorKind::WouldBlock => "timed out".to_owned(),
         ErrorKind::ConnectionRefused => "refused".to_owned(),
         ErrorKind::ConnectionReset => "reset".to_owned(),
-        // A packet filter's refusal is the first by IPv4, and the last by IPv6.
+        // A firewall's reject gives the first kind over IPv4 and the last over IPv6.
         ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable | ErrorKind::PermissionDenied => {
             "unreachable".to_owned()
         }

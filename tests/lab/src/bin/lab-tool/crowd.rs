@@ -1,5 +1,5 @@
-//! Many connections in one thread, in as few system calls as it takes: what a client costs is not what is measured, and where
-//! system calls are slow (User-Mode Linux: 25 microseconds each) it would be most of it.
+//! Drives many connections from one thread with few system calls. Otherwise the client's own cost would dominate where
+//! calls are slow (25 microseconds in User-Mode Linux).
 
 use std::io::{ErrorKind, Read, Result, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,12 +13,12 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, conne
 /// The longest answer.
 const LINE: usize = 512;
 
-/// Begins a connection; the first request can be written when it is writable, and a failure is told then.
+/// Starts a non-blocking connect. Once the socket is writable, the first write succeeds or reports the failure.
 pub(super) fn begin(to: SocketAddr) -> Result<TcpStream> {
     open(to, SockType::Stream)
 }
 
-/// A socket of its own for datagrams; reading and writing are the same. The first one can be written at once.
+/// A connected UDP socket, wrapped as a stream. It is writable at once.
 pub(super) fn datagrams(to: SocketAddr) -> Result<TcpStream> {
     open(to, SockType::Datagram)
 }
@@ -44,17 +44,15 @@ pub(super) fn ask(mut stream: &TcpStream, request: &[u8]) -> Result<()> {
     }
 }
 
-/// What was read of an answer.
+/// A partly or fully read answer.
 pub(super) struct Line {
     octets: [u8; LINE],
     length: usize,
 }
 
-/// How far an answer has come.
 pub(super) enum Progress {
-    /// There is more to wait for.
     Part,
-    /// To its end of line.
+    /// The line is complete.
     Whole,
     /// The other side has closed.
     End,
@@ -68,7 +66,7 @@ impl Line {
         }
     }
 
-    /// Reads what is there.
+    /// Reads the available bytes.
     pub(super) fn read(&mut self, mut stream: &TcpStream) -> Result<Progress> {
         let rest = self.octets.get_mut(self.length..).unwrap_or_default();
         if rest.is_empty() {
@@ -88,7 +86,7 @@ impl Line {
         }
     }
 
-    /// Empty where it is no text.
+    /// Empty unless the line is valid UTF-8.
     pub(super) fn text(&self) -> &str {
         let octets = self.octets.get(..self.length).unwrap_or_default();
         std::str::from_utf8(octets).unwrap_or_default()
@@ -99,16 +97,15 @@ impl Line {
     }
 }
 
-/// What a connection waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interest {
-    /// That it can be written to, or has failed.
+    /// Writable, or failed.
     Writable,
-    /// That there is something to read, the end included.
+    /// Data or end-of-file is available.
     Readable,
 }
 
-/// Waits until one of the connections has what it waits for, or until `due`; tells of each whether it has.
+/// Polls until a connection is ready or `due` passes. Returns each one's readiness.
 pub(super) fn wait<'s>(
     all: impl Iterator<Item = (&'s TcpStream, Interest)>,
     now: Instant,
@@ -123,7 +120,7 @@ pub(super) fn wait<'s>(
             PollFd::new(stream.as_fd(), flags)
         })
         .collect();
-    // A part of a millisecond is a whole one: else the last one is a circle of questions.
+    // Round up, or the last millisecond becomes a busy loop.
     let time = |due: Instant| {
         let left = due.saturating_duration_since(now) + Duration::from_micros(999);
         i32::try_from(left.as_millis()).unwrap_or(i32::MAX)
@@ -135,6 +132,6 @@ pub(super) fn wait<'s>(
         Ok(_) | Err(Errno::EINTR) => {}
         Err(error) => return Err(error.into()),
     }
-    // Errors and hang-ups too: who reads or writes is told what it is.
+    // Errors and hang-ups count as ready; the next read or write reports them.
     Ok(asked.iter().map(|fd| fd.any().unwrap_or(true)).collect())
 }

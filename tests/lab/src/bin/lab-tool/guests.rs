@@ -1,5 +1,5 @@
-//! `lab-tool serve --one-thread`: all connections wait in one thread. A thread for each makes a machine that is busy busier:
-//! on one where they are dear (User-Mode Linux) two hundred of them were most of what it did.
+//! `lab-tool serve --one-thread`: one thread polls all connections. In User-Mode Linux, two hundred threads would take
+//! most of the CPU.
 
 use std::io::{ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,18 +13,17 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::answer::Server;
 use crate::crowd::{Line, Progress};
 
-/// A connection, which is read from when there is something to read alone: so that nothing need tell it not to wait.
+/// A connection. It is read only when readable, so it can stay in blocking mode.
 struct Guest {
     stream: TcpStream,
     client: SocketAddr,
     line: Line,
 }
 
-/// What becomes of one that had something to read.
 enum Next {
     Stays,
     Leaves,
-    /// It asks for more than an answer of one line.
+    /// The request needs more than a one-line answer.
     Moves,
 }
 
@@ -60,7 +59,7 @@ pub(crate) fn serve(server: &Arc<Server>, listener: &TcpListener) -> anyhow::Res
         for guest in moving {
             let server = server.clone();
             std::thread::spawn(move || {
-                // A client that went away is its own business.
+                // Ignore clients that disconnect.
                 let _ = server.connection(&guest.stream, guest.client, guest.line.text().as_bytes());
             });
         }
@@ -80,7 +79,7 @@ impl Guest {
             Ok(Progress::Part) => return Next::Stays,
             Ok(Progress::Whole) => {}
             Ok(Progress::End) => return Next::Leaves,
-            // Longer than a line of ours: whoever reads the rest says so.
+            // The line is too long for this buffer. The full handler deals with it.
             Err(e) if e.kind() == ErrorKind::InvalidData => return Next::Moves,
             Err(_) => return Next::Leaves,
         }

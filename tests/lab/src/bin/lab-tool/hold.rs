@@ -1,4 +1,4 @@
-//! `lab-tool hold`: long connections, each with a request now and then, made again when their time is over.
+//! `lab-tool hold`: long-lived connections with periodic requests, reopened when their lifetime ends.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -12,7 +12,6 @@ use crate::crowd::{self, Interest, Line, Progress};
 use crate::report;
 use crate::transfer::resolve;
 
-/// What is asked.
 const REQUEST: &[u8] = b"WHO\n";
 
 #[derive(clap::Args)]
@@ -23,16 +22,16 @@ pub(crate) struct Args {
     /// Connections at once.
     #[arg(long, default_value_t = 20)]
     connections: u32,
-    /// Seconds that each lives.
+    /// Lifetime of each connection in seconds.
     #[arg(long, default_value_t = 3.0)]
     life: f64,
     /// Milliseconds between two requests on one connection.
     #[arg(long, default_value_t = 50)]
     every_ms: u64,
-    /// Seconds in all: later no connection begins.
+    /// Stop opening connections after this many seconds.
     #[arg(long, default_value_t = 5.0)]
     duration: f64,
-    /// Connections also begin after --duration until this file is there; ten times as long at most.
+    /// Continue past --duration until this file exists, for at most ten times as long.
     #[arg(long, value_name = "FILE")]
     until: Option<PathBuf>,
     /// A request fails after so many milliseconds.
@@ -43,21 +42,19 @@ pub(crate) struct Args {
     announce: bool,
 }
 
-/// How one connection ended.
 enum End {
-    /// By itself.
+    /// Its lifetime ended.
     Own,
-    /// By the other side, between two requests.
+    /// The server closed it between two requests.
     Cut,
-    /// In the middle of something.
+    /// A connect or request failed.
     Failed(String),
 }
 
-/// What a connection is at.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum At {
     Connecting,
-    /// It has asked.
+    /// Waiting for an answer.
     Waiting,
     /// Between two requests.
     Resting,
@@ -66,10 +63,10 @@ enum At {
 struct One {
     stream: TcpStream,
     at: At,
-    /// When what it is at is over.
+    /// Deadline of the current state.
     due: Instant,
     life: Duration,
-    /// When it is to end.
+    /// End of its lifetime.
     until: Instant,
     line: Line,
 }
@@ -97,7 +94,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let mut held = HeldConnections::default();
     let mut all: Vec<One> = Vec::new();
     for n in 0..args.connections {
-        // The first ones end one after the other, so that at any time some are young and some old.
+        // Stagger the first lifetimes, so that connections always have mixed ages.
         let share = life.mul_f64(f64::from(n) / f64::from(args.connections));
         all.extend(holder.begin(start, share.max(holder.every), &mut held));
     }
@@ -108,7 +105,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             for _ in all.len()..wanted {
                 all.extend(holder.begin(now, life, &mut held));
             }
-            // For those that could not even begin.
+            // Retry later if a connection could not start.
             again = now + holder.every;
         }
         let Some(first) = all.iter().map(|one| one.due).chain(more.then_some(again)).min() else {
@@ -133,7 +130,6 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     report(&held)
 }
 
-/// What is the same for all of them.
 struct Holder {
     to: SocketAddr,
     every: Duration,
@@ -158,7 +154,7 @@ impl Holder {
         }
     }
 
-    /// Goes a step on; how it ended, if it did.
+    /// Advances a connection. Returns how it ended, if it did.
     fn go_on(&self, one: &mut One, ready: bool, now: Instant, held: &mut HeldConnections) -> Option<End> {
         let failed = |what: &str, error| Some(End::Failed(format!("{what}: {}", kind(error))));
         let late = || std::io::Error::from(std::io::ErrorKind::TimedOut);

@@ -28,12 +28,12 @@ enum Kind {
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What to do.
+    /// The kind of load.
     kind: Kind,
     /// `host:port` of a `lab-tool serve`.
     #[arg(long)]
     to: String,
-    /// Seconds.
+    /// Run time in seconds.
     #[arg(long, default_value_t = 2.0)]
     duration: f64,
     /// Milliseconds between an answer and the next request (requests).

@@ -1,6 +1,7 @@
-//! What talks inside a lab: a server that tells who answered whom, clients that count, and load generators.
+//! Traffic tools for a lab: a server that reports its name and the client's address, counting clients, and load
+//! generators.
 //!
-//! Its words on the wire and its reports are in `lab::wire`.
+//! The `lab` library defines the protocol and the reports.
 #![allow(clippy::disallowed_methods, reason = "a tool that measures time")]
 
 mod answer;
@@ -34,11 +35,11 @@ enum Verb {
     Serve(serve::Args),
     /// Make connections and count who answered.
     Tally(tally::Args),
-    /// Take a stream and tell what was lost.
+    /// Receive a stream and report lost bytes.
     Fetch(transfer::FetchArgs),
-    /// Send datagrams from one socket, answer what came back.
+    /// Send raw datagrams from one socket.
     Send(transfer::SendArgs),
-    /// Keep connections for a while, with a request now and then, and tell what failed.
+    /// Hold connections open with periodic requests, and report failures.
     Hold(hold::Args),
     /// Load for a benchmark.
     Load(load::Args),

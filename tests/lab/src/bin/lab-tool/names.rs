@@ -1,7 +1,7 @@
-//! `lab-tool names`: the resolver that stands behind a host, so that forwarding has somewhere to go.
+//! `lab-tool names`: an upstream resolver for tests of DNS forwarding.
 //!
-//! Every A question is answered with one address, AAAA with another; names that begin with `missing` do not exist. `dev` is
-//! a top-level domain: it has a server.
+//! It answers every A query with one address and every AAAA query with another. Names that begin with `missing` do not
+//! exist. `dev` is a top-level domain with an NS record.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! Connections whose port on this side is told.
+//! Connections from a chosen local port.
 
 use std::io::{ErrorKind, Result};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeVal;
 
-/// All addresses of this side that a socket towards `to` can have, with a port; none: the kernel chooses one.
+/// The wildcard address in the family of `to`. Without a port in `from`, the kernel chooses one.
 pub(crate) fn any(to: SocketAddr, from: Option<u16>) -> SocketAddr {
     let port = from.unwrap_or(0);
     match to {
@@ -38,7 +38,7 @@ pub(crate) fn connect(at: SocketAddr, by: SockProtocol, from: Option<u16>, timeo
         bind(fd.as_raw_fd(), &SockaddrStorage::from(any(at, from)))?;
     }
     match to(fd.as_raw_fd(), &SockaddrStorage::from(at)) {
-        // What a connect says whose time is over.
+        // A connect that times out returns EINPROGRESS.
         Err(Errno::EINPROGRESS) => Err(ErrorKind::TimedOut.into()),
         done => {
             done?;

@@ -28,10 +28,10 @@ pub(crate) struct Args {
     /// SCTP on that port too.
     #[arg(long, conflicts_with = "one_thread")]
     sctp: bool,
-    /// Name of the task in the answers; default: the one that netd-run's environment tells.
+    /// Task name in the answers. Default: taken from netd-run's environment variables.
     #[arg(long)]
     task: Option<String>,
-    /// All TCP connections that ask for an answer of one line wait in one thread.
+    /// Serve all TCP connections with one-line answers from a single thread.
     #[arg(long)]
     one_thread: bool,
     /// Wait so many milliseconds before listening: a service that starts slowly.
@@ -101,16 +101,15 @@ fn sockets(port: u16) -> std::io::Result<(TcpListener, UdpSocket)> {
         Err(error) if no_ipv6(&error) => (TcpListener::bind(four)?, four),
         Err(error) => return Err(error),
     };
-    // The standard library's 128 are full after an eighth of a second of a busy machine's: the client's next try is a
-    // second later, and would count as lost on the way.
+    // On a busy machine the default backlog of 128 fills in an eighth of a second. The client retries a second later,
+    // which would count as packet loss.
     listen(&tcp, Backlog::new(QUEUE)?)?;
-    // What is accepted has it too.
+    // Accepted sockets inherit it.
     setsockopt(&tcp, sockopt::TcpNoDelay, &true)?;
     Ok((tcp, UdpSocket::bind(at)?))
 }
 
-/// A thread that accepts and serves. Threads that wait in accept(2) cost a connection no thread of its own, so the
-/// server is not what a benchmark measures.
+/// Starts a thread that accepts and serves. Reusing threads keeps the server from being a benchmark's bottleneck.
 fn accept(server: &Arc<Server>, tcp: &Arc<TcpListener>, idle: &Arc<AtomicUsize>, all: &Arc<AtomicUsize>) {
     if all.fetch_add(1, Ordering::Relaxed) >= MOST_THREADS {
         all.fetch_sub(1, Ordering::Relaxed);
@@ -126,7 +125,7 @@ fn accept(server: &Arc<Server>, tcp: &Arc<TcpListener>, idle: &Arc<AtomicUsize>,
             if idle.fetch_sub(1, Ordering::Relaxed) == 1 {
                 accept(&server, &tcp, &idle, &all);
             }
-            // A client that went away is its own business.
+            // Ignore clients that disconnect.
             let _ = server.connection(&stream, client, &[]);
             drop(stream);
             idle.fetch_add(1, Ordering::Relaxed);
@@ -134,11 +133,11 @@ fn accept(server: &Arc<Server>, tcp: &Arc<TcpListener>, idle: &Arc<AtomicUsize>,
     });
 }
 
-/// Each datagram is answered with who saw whom, a blank, and the datagram itself.
+/// Answers each datagram with the server's name, the client's address, a space, and the payload.
 fn datagrams(server: &Server, udp: &UdpSocket) -> anyhow::Result<()> {
     let mut buffer = vec![0; 65_536];
     loop {
-        // An ICMP error for an earlier answer is reported here once: not ours to end for.
+        // Ignore ICMP errors about earlier answers, which surface here.
         let Ok((n, client)) = udp.recv_from(&mut buffer) else {
             continue;
         };

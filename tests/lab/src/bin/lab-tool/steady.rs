@@ -10,21 +10,20 @@ use crate::answer::plain;
 use crate::attempt::{Answer, Try, Way, answer, answer_to, kind, millis};
 use crate::crowd::{self, Interest, Line, Progress};
 
-/// How often it is asked whether [`Plan::until`] is there.
+/// How often to check whether the file [`Plan::until`] exists.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// What is to be done.
 pub(crate) struct Plan {
     pub(crate) to: SocketAddr,
     pub(crate) way: Way,
-    /// Tries a second.
+    /// Attempts per second.
     pub(crate) rate: f64,
-    /// How many at least.
+    /// Minimum number of attempts.
     pub(crate) count: u64,
-    /// How many at most: what is more than `count` is made until the file is there.
+    /// Maximum number of attempts. Those beyond `count` stop once the file exists.
     pub(crate) most: u64,
     pub(crate) until: Option<PathBuf>,
-    /// For each thing that is waited for.
+    /// Applies to each wait separately.
     pub(crate) timeout: Duration,
 }
 
@@ -39,7 +38,7 @@ struct Open {
     line: Line,
 }
 
-/// Carries it out; what came of each try.
+/// Returns the outcome of each attempt.
 pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
     let since_1970 = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -56,7 +55,7 @@ pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
             }
         }
         while made < most && due(made, plan.rate, start) <= now {
-            // A stalled client tells of its own time, not of the one that it should have had.
+            // Record the actual start time, which differs from the scheduled one if the client stalled.
             let started = millis(since_1970 + (now - start));
             match begin(plan, made) {
                 Ok((stream, waits)) => open.push(Open {
@@ -106,7 +105,7 @@ fn due(number: u64, rate: f64, start: Instant) -> Instant {
     start + after
 }
 
-/// Begins a try, and what it waits for then.
+/// Starts an attempt and returns the readiness to wait for.
 fn begin(plan: &Plan, number: u64) -> std::io::Result<(TcpStream, Interest)> {
     if plan.way != Way::Datagram {
         return Ok((crowd::begin(plan.to)?, Interest::Writable));
@@ -117,7 +116,7 @@ fn begin(plan: &Plan, number: u64) -> std::io::Result<(TcpStream, Interest)> {
 }
 
 impl Open {
-    /// What it came to, if that is known now.
+    /// Advances the attempt and returns its outcome once known.
     fn go_on(&mut self, plan: &Plan, now: Instant) -> Option<Result<Answer, String>> {
         match self.step(plan, now) {
             Ok(true) => {
@@ -145,7 +144,7 @@ impl Open {
             return Ok(false);
         }
         Ok(match self.line.read(&self.stream)? {
-            // A datagram is one, with or without an end of line.
+            // A datagram is complete even without a newline.
             Progress::Part => plan.way == Way::Datagram && !self.line.text().is_empty(),
             Progress::Whole => plan.way != Way::Bye,
             Progress::End => true,

@@ -29,22 +29,22 @@ pub(crate) struct Args {
     /// Number of tries.
     #[arg(long, short = 'n', default_value_t = 100)]
     count: u64,
-    /// Tries a second, independent of one another; without it one follows the other.
+    /// Independent attempts per second. By default they run one after another.
     #[arg(long)]
     rate: Option<f64>,
     /// Try for so many seconds instead of a count (with --rate).
     #[arg(long, requires = "rate")]
     duration: Option<f64>,
-    /// Go on after --duration until this file is there; ten times as long at most.
+    /// Continue past --duration until this file exists, for at most ten times as long.
     #[arg(long, requires = "duration", value_name = "FILE")]
     until: Option<PathBuf>,
     /// A try fails after so many milliseconds.
     #[arg(long, default_value_t = 1000)]
     timeout_ms: u64,
-    /// The server closes: a port of this side is free again at once, instead of a minute later.
+    /// Let the server close, which frees the local port at once instead of a minute later.
     #[arg(long, conflicts_with = "udp")]
     bye: bool,
-    /// Ports of this side, of one try after the other: `first-last`. Else the kernel chooses.
+    /// Local ports to use in turn, as `first-last`. By default the kernel chooses.
     #[arg(long, value_parser = ports, value_name = "FIRST-LAST", conflicts_with = "rate")]
     ports: Option<(u16, u16)>,
     /// Say `ready` on standard error before the first try.
@@ -93,7 +93,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Some(_) => count.saturating_mul(10),
         None => count,
     };
-    // A name is looked up before each try, which waits.
+    // Only for literal addresses: a name needs a blocking lookup before each attempt.
     if let (Some(rate), Ok(to), false) = (args.rate, args.to.parse(), args.sctp) {
         let plan = Plan {
             to,
@@ -131,8 +131,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     report(&tally)
 }
 
-/// Threads that make tries: a new one whenever all are busy, so that no try waits for another. Threads for each try would
-/// cost more than what they measure.
+/// A thread pool that grows when all threads are busy, so no attempt waits. A thread per attempt would cost more than
+/// the attempt.
 struct Workers<'a> {
     args: &'a Args,
     timeout: Duration,
@@ -155,7 +155,7 @@ impl<'a> Workers<'a> {
         }
     }
 
-    /// Has a try made, now.
+    /// Starts an attempt immediately.
     fn make(&mut self, number: u64) -> anyhow::Result<()> {
         let take = |idle: usize| idle.checked_sub(1);
         let found = self.idle.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
@@ -208,7 +208,7 @@ fn summary(mut tries: Vec<Try>, start: Instant) -> Tally {
     tally
 }
 
-/// The port of a try. Where the last run ended its ports are in use for a while: this one begins elsewhere.
+/// The local port of an attempt. Each run starts elsewhere, because the last run's ports stay in use for a while.
 fn own(ports: Option<(u16, u16)>, number: u64) -> Option<u16> {
     let (first, last) = ports?;
     let count = u64::from(last - first) + 1;

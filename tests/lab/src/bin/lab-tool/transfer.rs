@@ -14,10 +14,10 @@ pub(crate) struct FetchArgs {
     /// `host:port` of a `lab-tool serve`.
     #[arg(long)]
     to: String,
-    /// Octets to ask for.
+    /// Bytes to request.
     #[arg(long, default_value_t = 10_000_000)]
     octets: u64,
-    /// Octets a second that the server shall send; 0 is no limit.
+    /// Bytes per second that the server sends; 0 is unlimited.
     #[arg(long, default_value_t = 0)]
     rate: u64,
     /// Give up after so many seconds without data.
@@ -25,8 +25,8 @@ pub(crate) struct FetchArgs {
     patience: u64,
 }
 
-/// Takes a stream; says `receiving` on standard error with the first octets. Ends with 0 also when octets were lost:
-/// the report tells.
+/// Receives a stream, printing `receiving` to standard error at the first bytes. Lost bytes appear in the report, not
+/// in the exit code.
 pub(crate) fn fetch(args: &FetchArgs) -> anyhow::Result<()> {
     let to = resolve(&args.to)?;
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Whether all is as it should be, once nothing happens any more.
+//! Checks that the cluster has converged after the last fault.
 
 use cluster::rows::grant;
 use model::api::NodeHealth;
@@ -6,7 +6,7 @@ use model::api::NodeHealth;
 use super::*;
 
 impl World {
-    /// Whether all agents know the same, and what the log wants is there.
+    /// Checks that all agents agree and that the intent is realised.
     pub(crate) fn agents_agree(&self) -> Result<(), String> {
         let intent = self.oracle.state.intent();
         let mut first = None;

@@ -182,7 +182,7 @@ impl World {
         Ok(())
     }
 
-    /// A host tells rows of another one, signed by itself.
+    /// Gossips rows of `owner` signed with the key of `host`.
     pub(crate) fn forge(&mut self, host: usize, owner: usize) {
         let victim = self.hosts[owner].node.filter(|_| host != owner);
         let (Some(victim), Some(gossip)) = (victim, self.gossip(host)) else {

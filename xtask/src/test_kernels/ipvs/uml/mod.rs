@@ -1,12 +1,11 @@
-//! User-Mode Linux: a kernel as a process, whose files are those of this machine.
+//! Boots User-Mode Linux, a kernel that runs as a process on this machine's files.
 //!
-//! Debian's package ships it with IPVS, which many a machine's own kernel has not. It boots in two seconds on the file
-//! system of this machine, so what was just built runs in it as it is. The guest sees all of it and writes none of it: its
-//! root is mounted for reading, its process is nobody's and may read only, and what it writes lies in its own memory. All its
-//! processes are in a PID namespace that ends with its first one, and its memory is a file in a mount of that namespace
-//! alone: however a run ends, `kill -9` included, the kernel of this machine takes all of it away, and there is nothing for
-//! a next run to sweep. That matters: what a guest's programs do are system calls that the guest's kernel catches by
-//! ptrace(2), and must never become this machine's.
+//! Debian's package includes IPVS and boots in two seconds, so fresh builds run in it unchanged. The guest runs as
+//! `nobody` with a read-only root, and writes only to its own memory.
+//!
+//! Its processes are in one PID namespace, and its memory is a file in a private mount. So the host kernel cleans up
+//! everything, even after `kill -9`. That matters: the guest kernel intercepts its programs' system calls with
+//! ptrace(2), and they must never reach the host.
 
 mod seat;
 
@@ -23,32 +22,32 @@ use crate::test_kernels::init::{self, Guest};
 use crate::test_kernels::machine::Machine;
 use seat::Seat;
 
-/// The guest's memory in MiB, taken as it is used: a lab of six hosts with what it writes to its disks, which are memory too;
-/// two daemons with ten thousand services.
+/// Guest memory in MiB, allocated on use. Enough for six hosts with in-memory disks, or two daemons with ten thousand
+/// services.
 const MEMORY: u32 = 4096;
 
-/// Where the guest's memory and its first program lie, in a mount that it alone has.
+/// A private mount that holds the guest's memory and init script.
 const OWN: &str = "/dev/shm";
 
 /// Where Debian's package has its modules.
 const MODULES: &str = "/usr/lib/uml/modules";
 
-/// Nobody's user and group.
+/// The uid and gid of `nobody`.
 const NOBODY: &str = "65534";
 
-/// Run in the new namespaces, with the words that start the kernel; standard input is the first program.
+/// Runs in the new namespaces. Its arguments start the kernel, and its standard input is the init script.
 const WRAP: &str = r#"mount -t tmpfs -o mode=1777 netd-lane /dev/shm || exit
 cat >/dev/shm/init && chmod 755 /dev/shm/init || exit
 exec "$@" </dev/null"#;
 
-/// Where it stumbles or warns of itself, the guest ends, and its last words are shown. The script has a terminal of its own.
+/// A kernel oops or warning stops the guest and shows its console. The script has its own terminal.
 const COMMAND_LINE: &[&str] = &[
     "root=/dev/root",
     "rootfstype=hostfs",
     "rootflags=/",
     "ro",
     "init=/dev/shm/init",
-    // Else it would cover /dev/shm before the first program is read; that one mounts it.
+    // devtmpfs would hide /dev/shm before the init script is read. The script mounts it instead.
     "devtmpfs.mount=0",
     "con0=null,fd:2",
     "con1=null,fd:1",
@@ -61,12 +60,8 @@ const COMMAND_LINE: &[&str] = &[
     "panic=-1",
 ];
 
-/// Boots a guest that runs `script` in a shell, with `visible` folders of this machine where they are here; calls `each` with
-/// every line that the script writes. Answers the script's status.
-///
-/// # Errors
-///
-/// The guest does not start, its kernel panics, or it takes longer than `limit`: the end of its console is told.
+/// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
+/// returns the script's status. On a boot failure, panic or timeout, the error has the console's tail.
 pub(crate) fn run(script: &str, visible: &[&Path], limit: Duration, each: &mut dyn FnMut(&str)) -> anyhow::Result<i32> {
     let guest = Guest {
         lane: "ipvs",
@@ -86,16 +81,17 @@ pub(crate) fn run(script: &str, visible: &[&Path], limit: Duration, each: &mut d
     init::follow(machine, limit, each)
 }
 
-/// As root the guest becomes nobody, who may read everything; else it is whoever runs us, in a user namespace.
+/// Started by root, the guest runs as `nobody` with read access to everything. Otherwise it runs as the caller, in a
+/// user namespace.
 fn command(root: bool, seat: Option<&Seat>) -> Command {
     let mut command = Command::new("setpriv");
-    // All of it ends with us even when we are killed: this process with us, the guest's first one with this.
+    // Killing xtask kills this process, which kills the guest's init.
     command.args(["--pdeathsig", "KILL", "unshare", "--kill-child=KILL", "--fork"]);
     if !root {
         command.args(["--user", "--map-root-user"]);
     }
     command.args(["--mount", "--pid", "--", "sh", "-c", WRAP, "sh"]);
-    // A kernel that panics ends by a signal that the first process of a namespace does not take, after one to its group.
+    // A panicking kernel signals its process group, then ends by a signal that a namespace's PID 1 would ignore.
     command.args(["setsid", "--fork", "--wait", "setpriv"]);
     command.args(["--no-new-privs"]);
     if root {

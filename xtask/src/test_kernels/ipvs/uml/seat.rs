@@ -1,40 +1,38 @@
-//! Which CPU of this machine is a guest's.
+//! Pins each guest to one host CPU.
 //!
-//! A guest has one CPU, but the processes in it are processes of this machine, which its kernel stops and starts in turn, one at
-//! a time (ptrace(2)). Where they are on several CPUs, each system call of the guest wakes one CPU to leave another, and what
-//! else runs there is in the way: on a machine with two CPUs, system calls took two to three times as long as on one of them.
+//! A guest's processes are host processes that its kernel runs one at a time with ptrace(2). Across several CPUs, each
+//! system call must wake another CPU. On two CPUs that made system calls two to three times slower.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 
-/// Those that guests of this process have.
+/// The CPUs in use by this process's guests.
 static TAKEN: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 
 fn taken() -> MutexGuard<'static, Vec<usize>> {
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The guest's for as long as this lives.
+/// Reserves a CPU until dropped.
 #[derive(Debug)]
 pub(super) struct Seat(usize);
 
 impl Seat {
-    /// `None`: this machine does not tell its CPUs; a guest runs where it may.
+    /// Returns `None` if the allowed CPUs are unknown; the guest then runs unpinned.
     pub(super) fn take() -> Option<Seat> {
         let allowed = sched_getaffinity(Pid::from_raw(0)).ok()?;
         let allowed: Vec<usize> = (0..CpuSet::count())
             .filter(|cpu| allowed.is_set(*cpu).unwrap_or(false))
             .collect();
         let mut taken = taken();
-        // Two lanes on one machine do not know of each other.
+        // Start at an offset from the pid, because concurrent lanes do not coordinate.
         let cpu = choose(&allowed, &taken, Pid::this().as_raw().unsigned_abs() as usize)?;
         taken.push(cpu);
         Some(Seat(cpu))
     }
 
-    /// Its number.
     pub(super) fn cpu(&self) -> usize {
         self.0
     }
@@ -49,7 +47,7 @@ impl Drop for Seat {
     }
 }
 
-/// One that the fewest have; of those the first from a place on.
+/// The least used CPU. Ties go to the first one from index `from`.
 fn choose(allowed: &[usize], taken: &[usize], from: usize) -> Option<usize> {
     let (before, after) = allowed.split_at_checked(from.checked_rem(allowed.len())?)?;
     let have = |cpu: usize| taken.iter().filter(|t| **t == cpu).count();

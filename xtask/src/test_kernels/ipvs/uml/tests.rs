@@ -1,4 +1,4 @@
-//! The lane itself: what becomes of a guest that goes wrong. Each boots one; `cargo xtask test --lane ipvs` runs them.
+//! Tests how the lane handles failing guests. Each boots one; `cargo xtask test --lane ipvs` runs them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,7 @@ use lab::eventually;
 
 use super::*;
 
-/// For what takes seconds, on a machine that is busy too.
+/// Generous, so that a busy machine passes.
 const LIMIT: Duration = Duration::from_secs(300);
 
 fn guest(script: &str, limit: Duration) -> (anyhow::Result<i32>, Vec<String>) {
@@ -32,7 +32,7 @@ fn a_guest_writes_nothing_of_this_machine() {
     fs::create_dir(&here).unwrap();
     let seen = here.join("seen");
     fs::write(&seen, "yes\n").unwrap();
-    // Whoever runs a guest may write here, its guest may not, in neither of its views.
+    // The caller may write here, but the guest must not, through either of its mounts.
     let script = format!(
         "cat {0}/seen; echo >{0}/seen || echo refused; umount {0}; umount /tmp; echo >{0}/seen || echo refused",
         here.display()
@@ -50,7 +50,7 @@ fn a_guest_writes_nothing_of_this_machine() {
 #[test]
 #[ignore = "boots User-Mode Linux: cargo xtask test --lane ipvs"]
 fn a_kernel_that_panics_is_a_failure_with_its_last_words() {
-    // What was said a moment before is on its way through a pipe still.
+    // Sleep, so that earlier output gets through the pipe before the crash.
     let (told, said) = guest("echo before; sleep 1; echo c >/proc/sysrq-trigger; echo after", LIMIT);
     let why = told.unwrap_err().to_string();
     assert_eq!(said, ["before"]);
@@ -79,12 +79,12 @@ fn a_guest_that_hangs_is_a_failure_and_ended() {
     panic!("no guest has ever booted");
 }
 
-/// Run by the next one, as a process of its own.
+/// Not a test by itself: the next test runs it as a child process.
 #[test]
 #[ignore = "a part of the next test"]
 fn a_guest_that_stays() {
     if std::env::var_os("NETD_LANE_STAY").is_some() {
-        // Again and again: what a guest says last may stay in its terminal until it says more.
+        // Keep printing, because a guest's last output may stay buffered in its terminal.
         let script = "sleep 600 & while echo here; do sleep 1; done";
         let _ = run(script, &[], LIMIT, &mut |line| println!("{line}"));
     }
@@ -107,7 +107,7 @@ fn who_is_killed_leaves_no_guest() {
     let lines = BufReader::new(owner.stdout.take().unwrap()).lines();
     assert!(lines.map_while(Result::ok).any(|line| line == "here"));
     let all = below(owner.id());
-    // What waits for it (unshare, sh, setsid) has its words too, but not as its own name.
+    // The wrappers (unshare, sh, setsid) have this name only among their arguments.
     let kernels: Vec<_> = all.iter().filter(|(_, line)| line.starts_with("linux.uml")).collect();
     // The kernel, and a process for each of the guest's.
     assert!(kernels.len() > 2, "{all:?}");
@@ -142,7 +142,7 @@ fn who_is_killed_leaves_no_guest() {
     assert!(gone.is_ok(), "{:?}", left().collect::<Vec<_>>());
 }
 
-/// The processes below one, with their command lines.
+/// A process's descendants, with their command lines.
 fn below(pid: u32) -> BTreeSet<(u32, String)> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(format!("/proc/{pid}/task"))

@@ -1,8 +1,8 @@
-//! Rules as iptables-legacy reads and prints them: one atomic `iptables-legacy-restore --noflush` per table and family.
+//! Renders rules for iptables-legacy: one atomic `iptables-legacy-restore --noflush` per table and family.
 //!
-//! Chains are ours alone, `NETD-*`; the kernel's own have one rule, at their beginning, that leads there. The last rule
-//! of each chain bears a comment with a hash of the chain: so a chain of that name which somebody else made is told from
-//! one that netd made, and an older netd's from a newer one's. Lines are written as `iptables-save` of 1.8 prints them.
+//! netd's rules are in chains `NETD-*`, reached by one jump at the top of a built-in chain. The last rule of each chain
+//! has the chain's hash as a comment. That distinguishes netd's chains from foreign ones, and old versions from new.
+//! Lines match the output of `iptables-save` 1.8.
 
 mod saved;
 mod tree;
@@ -18,7 +18,6 @@ use super::{
     rule::{Action, Device, List, ListEntry, ListValue, Match, Rule, Rules, TableName, Transport, families_of},
 };
 
-/// What begins the names of our chains.
 pub const CHAIN_PREFIX: &str = "NETD-";
 /// Comment of the rules in the kernel's own chains that lead into ours.
 pub const JUMP_COMMENT: &str = "netd";
@@ -66,7 +65,7 @@ fn jump(to: &str) -> String {
     format!("-m comment --comment {JUMP_COMMENT} -j {to}")
 }
 
-/// All of it as text to read: what `iptables-save` prints of it.
+/// Renders the tables as `iptables-save` would.
 pub fn text(tables: &BTreeMap<(TableName, Family), Chains>) -> String {
     let mut out = String::new();
     for family in [Family::V4, Family::V6] {
@@ -101,7 +100,7 @@ fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, mo
         Match::Listed(name) => Some(rules.lists.get(name)),
         _ => None,
     });
-    // An empty list has nothing in it: the rule is true of no packet.
+    // With an empty list, the rule matches no packet.
     let entries: Vec<Option<&ListEntry>> = match listed {
         None => vec![None],
         Some(list) => list
@@ -171,7 +170,7 @@ struct Spec {
     marks: Vec<String>,
 }
 
-/// A network, unless it is everything.
+/// The match for a prefix, or `None` if it covers all addresses.
 fn net(flag: &str, net: IpNet) -> Option<String> {
     (net.prefix_len() > 0).then(|| format!("{flag} {}", net.trunc()))
 }
@@ -195,7 +194,7 @@ fn port(transport: Transport, from: u16, to: u16) -> String {
 impl Spec {
     fn add(&mut self, m: &Match) {
         match m {
-            // A family is a command of its own; a list's entries are added by the caller.
+            // Each family has its own program, and the caller adds a list's entries.
             Match::Of(_) | Match::Listed(_) => {}
             Match::In(d) => self.input = device("-i", d),
             Match::Out(d) => self.output = device("-o", d),

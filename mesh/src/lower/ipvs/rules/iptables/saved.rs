@@ -1,4 +1,4 @@
-//! What `iptables-legacy-save` printed, and the way from there to what is wanted.
+//! Parses the output of `iptables-legacy-save`, and diffs it against the wanted chains.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,6 @@ pub struct Saved {
     tables: BTreeMap<TableName, SavedTable>,
 }
 
-/// A table as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct SavedTable {
     /// Rules by chain, without `-A CHAIN`.
@@ -28,24 +27,19 @@ struct SavedTable {
 /// A chain under one of our names that netd did not make.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OccupiedChain {
-    /// Family.
     pub family: Family,
-    /// Table.
     pub table: TableName,
-    /// Chain.
     pub chain: String,
     /// Its first rule.
     pub rule: String,
 }
 
-/// One run of `iptables-legacy-restore --noflush`, or of its sister for IPv6: all of it happens, or nothing.
+/// One atomic run of `iptables-legacy-restore --noflush`, or of its IPv6 equivalent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreRun {
-    /// Family.
     pub family: Family,
-    /// Table.
     pub table: TableName,
-    /// What it reads.
+    /// The program's standard input.
     pub input: String,
 }
 
@@ -89,14 +83,13 @@ impl Saved {
         })
     }
 
-    /// What the kernel does with packets on their way through that no rule is about.
+    /// The policy of the FORWARD chain.
     pub fn forward_policy(&self) -> Option<&str> {
         let filter = self.tables.get(&TableName::Filter)?;
         filter.policies.get("FORWARD").map(String::as_str)
     }
 
-    /// Whether the chains of a table are those of `wanted`, whatever a line's spelling: as many rules in each, hashes as
-    /// they should be, and the same ways in. For an iptables that prints otherwise than the one that netd knows.
+    /// Compares only rule counts, hashes and jumps. This tolerates iptables versions that print rules differently.
     pub fn looks_like(&self, table: TableName, wanted: &Chains) -> bool {
         let Some(seen) = self.tables.get(&table) else {
             return wanted.ours.is_empty();
@@ -142,7 +135,6 @@ impl SavedTable {
     }
 }
 
-/// The comment of a rule.
 fn comment(rule: &str) -> Option<&str> {
     let (_, rest) = rule.split_once("--comment ")?;
     match rest.strip_prefix('"') {
@@ -151,19 +143,18 @@ fn comment(rule: &str) -> Option<&str> {
     }
 }
 
-/// Where a rule leads.
 fn target(rule: &str) -> Option<&str> {
     let at = rule.rfind(" -j ").or_else(|| rule.rfind(" -g "))?;
     rule.get(at + 4..)?.split_whitespace().next()
 }
 
-/// Where a rule of the kernel's chains leads, when it is one that netd made.
+/// The target of a rule in a built-in chain, if it is one of netd's jumps.
 fn leads_to(rule: &str) -> Option<&str> {
     let to = target(rule)?;
     (comment(rule) == Some(JUMP_COMMENT) && to.starts_with(CHAIN_PREFIX)).then_some(to)
 }
 
-/// The runs that make one family's tables hold what is wanted there, and nothing more of ours; none: they do.
+/// The runs that make netd's chains in one family match the wanted ones. Empty if they already do.
 pub fn change(
     family: Family,
     saved: &Saved,
@@ -171,7 +162,7 @@ pub fn change(
 ) -> Result<Vec<RestoreRun>, OccupiedChain> {
     let nothing = (SavedTable::default(), Chains::default());
     let mut out = Vec::new();
-    // Who may not pass comes before what leads there.
+    // Install filters before the NAT rules that they guard.
     for table in [TableName::Filter, TableName::Raw, TableName::Mangle, TableName::Nat] {
         let seen = saved.tables.get(&table).unwrap_or(&nothing.0);
         let wanted = wanted.get(&(table, family)).unwrap_or(&nothing.1);

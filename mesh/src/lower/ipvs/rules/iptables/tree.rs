@@ -1,4 +1,4 @@
-//! Many entries as a tree of chains: a packet meets at most [`FANOUT`] rules at each of a few levels, instead of all.
+//! Arranges many entries as a tree of chains, so that a packet passes at most [`FANOUT`] rules per level.
 
 use std::{
     collections::BTreeMap,
@@ -9,9 +9,9 @@ use ipnet::IpNet;
 
 use super::{ListEntry, More, Spec, port};
 
-/// Most rules of a chain that has others below it, and most entries of one that has none.
+/// Maximum rules in an inner chain, and entries in a leaf chain.
 const FANOUT: usize = 16;
-/// Bits of an address that are told apart at once: 2^4 = [`FANOUT`].
+/// Address bits per level: 2^4 = [`FANOUT`].
 const STEP: u32 = 4;
 
 /// An entry and its target.
@@ -46,7 +46,7 @@ impl Tree<'_> {
         }
     }
 
-    /// A group as it is, or as one rule that goes to a chain of it. Who came to its end goes on where the tree was called.
+    /// Emits a group inline, or as one goto to its own chain. After that chain, packets continue in the tree's caller.
     fn group(&mut self, leaves: Vec<Leaf>, spec: fn(&[Leaf]) -> Spec) -> Vec<String> {
         if leaves.len() <= 2 {
             return leaves.iter().map(line).collect();
@@ -83,7 +83,7 @@ fn address(e: &ListEntry) -> u128 {
     end(e).map_or(0, bits)
 }
 
-/// How many of the highest bits all have in common.
+/// Length of the addresses' common prefix.
 fn common(leaves: &[Leaf]) -> u32 {
     let mut all = leaves.iter().map(|(e, _)| address(e));
     let first = all.next().unwrap_or(0);

@@ -1,34 +1,30 @@
-//! From what is seen to what is wanted.
+//! Diffs the observed nf_tables table against the wanted one.
 
 use std::collections::BTreeMap;
 
 use super::{Elements, NftTable, ObservedNftTable};
 
-/// What one transaction does.
+/// The content of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing.
     None,
-    /// Elements alone come and go.
+    /// Only set elements change.
     Elements(Vec<SetChange>),
-    /// The table is made anew.
+    /// Replace the whole table.
     Rebuild,
 }
 
-/// What changes in one set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetChange {
-    /// Name.
     pub set: String,
-    /// Everything goes first.
+    /// Flush the set first.
     pub clear: bool,
-    /// Elements that go.
     pub remove: Elements,
-    /// Elements that come. One whose value changes goes and comes.
+    /// An element whose value changes appears in both `remove` and `add`.
     pub add: Elements,
 }
 
-/// Compares. Elements change where all else is as it should be.
+/// Changes only elements if everything else matches; otherwise rebuilds.
 pub fn change(seen: Option<&ObservedNftTable>, wanted: &NftTable) -> Change {
     let Some(seen) = seen.filter(|s| s.shape == wanted.shape()) else {
         return Change::Rebuild;

@@ -1,4 +1,4 @@
-//! Rules to expressions.
+//! Lowers rules to nf_tables expressions.
 
 use std::net::IpAddr;
 
@@ -28,7 +28,7 @@ const REPLY: u8 = 1;
 /// `IPS_DST_NAT` of nf_conntrack_common.h.
 const STATUS_TRANSLATED: u32 = 1 << 5;
 
-/// The table of a namespace. Without rules: without chains.
+/// The table of a namespace. It has no chains if there are no rules.
 pub fn table(rules: &Rules) -> NftTable {
     let mut out = NftTable::default();
     for ((table, hook), said) in &rules.chains {
@@ -60,7 +60,7 @@ impl NftChain {
         };
         let kind = match (table, hook) {
             (TableName::Nat, _) => "nat",
-            // A mark that changes there changes the way.
+            // In a `route` chain, changing the mark reroutes the packet.
             (TableName::Mangle, Hook::Output) => "route",
             _ => "filter",
         };
@@ -149,7 +149,7 @@ fn octets(a: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Key and value; `None`: the entry lacks what the list's key has.
+/// Returns `None` if the entry lacks a field of the list's key.
 fn element(key: ListKey, e: &ListEntry, value: ListValue) -> Option<(Keys, Vec<u8>)> {
     let (mut first, mut last) = (Vec::new(), Vec::new());
     let mut both = |octets: &[u8]| {
@@ -219,7 +219,7 @@ impl Draft {
         self.text.push(text.into());
     }
 
-    /// The rule is about one family: asked once, before the header is read.
+    /// Adds the family check once, before the first header read.
     fn of_family(&mut self, say: bool) {
         let Some(family) = self.family else { return };
         if !self.asked {
@@ -305,7 +305,7 @@ impl Draft {
         self.expressions.push(Compare(0, Comparison::Is, octets));
     }
 
-    /// Some of the bits of a number in the host's order.
+    /// Matches if any of `bits` is set, in host byte order.
     fn any_bit(&mut self, bits: u32) {
         self.expressions.push(And(0, bits.to_ne_bytes().to_vec()));
         self.expressions.push(Compare(0, Comparison::IsNot, vec![0; 4]));
@@ -354,7 +354,7 @@ impl Draft {
             Match::NoWayBack => {
                 self.say("fib saddr . iif oif missing");
                 self.expressions.push(WayBack(0));
-                // The kernel writes 0 or 1, as a whole register or as its first octet.
+                // The kernel writes 0 or 1, to the whole register or to its first byte.
                 self.expressions.push(Compare(0, Comparison::Is, vec![0; 4]));
             }
             Match::Listed(name) => {
@@ -375,7 +375,7 @@ impl Draft {
             .push(Compare(0, Comparison::Is, port.to_be_bytes().to_vec()));
     }
 
-    /// Puts a list's key together; what it reads, as nft prints it.
+    /// Loads a list's key into registers, and returns its nft syntax.
     fn key(&mut self, key: ListKey) -> String {
         self.of_family(!(key.from || key.to));
         let mut at = 0;
@@ -461,7 +461,7 @@ impl Draft {
         self.expressions.push(Expression::Verdict(v));
     }
 
-    /// The value that a map has. `false`: there is no such list.
+    /// Adds a map lookup. Returns false if the list does not exist.
     fn map(&mut self, list: &str, rules: &Rules, how: &str) -> bool {
         let Some(held) = rules.lists.get(list) else {
             return false;

@@ -1,8 +1,8 @@
-//! Rules as one nf_tables table of family inet: what grows is in sets and maps, which change element by element.
+//! Rules as one nf_tables table of family inet. Everything that grows is in sets and maps, which change element by
+//! element.
 //!
-//! A [`Table`] is what `kernel::firewall` tells the kernel, message for message. Each rule bears a comment with a hash of
-//! itself, so that what is there is known for what it is without reading expressions back; rules have a text beside them
-//! as `nft list table inet netd` prints it.
+//! An [`NftTable`] maps directly to netlink messages. Each rule's comment holds its hash, so netd compares rules
+//! without decoding expressions. Each rule also has its text as `nft list table inet netd` prints it.
 
 mod change;
 mod lower;
@@ -17,34 +17,30 @@ pub use self::{
     lower::table,
 };
 
-/// A register of four octets, 0-15; `NFT_REG32_00` of linux/netfilter/nf_tables.h is 0. Longer values take the following
-/// ones.
+/// A 4-byte register, 0-15, where 0 is `NFT_REG32_00` (linux/netfilter/nf_tables.h). Longer values extend into the
+/// following ones.
 pub type Register = u32;
 
-/// What a key or value is made of, each in registers of its own.
+/// One component of a key or value. Each starts in a new register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Field {
-    /// IPv4 address.
     V4,
-    /// IPv6 address.
     V6,
-    /// Transport protocol.
     Transport,
-    /// Port.
     Port,
     /// Mark, in the host's order.
     Mark,
 }
 
 impl Field {
-    /// Octets, as the kernel counts them in a concatenation: whole registers.
+    /// Size in bytes within a concatenation, rounded up to whole registers.
     pub const fn octets(self) -> u32 {
         match self {
             Field::V6 => 16,
             _ => 4,
         }
     }
-    /// Octets of the value itself.
+    /// Size in bytes without padding.
     pub const fn length(self) -> u32 {
         match self {
             Field::V4 | Field::Mark => 4,
@@ -77,17 +73,15 @@ pub(super) const fn address(family: Family) -> Field {
 /// A set, or a map when it has values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NftSet {
-    /// Its keys.
     pub key: Vec<Field>,
-    /// Its values; none: a set.
+    /// Empty for a plain set.
     pub value: Vec<Field>,
     /// Keys are ranges.
     pub ranges: bool,
-    /// What is in it: values by keys.
     pub elements: Elements,
 }
 
-/// First and last key of a range, one and the same where there are no ranges; octets as in registers.
+/// The first and last key of a range, in register layout. They are equal in a set without ranges.
 pub type Keys = (Vec<u8>, Vec<u8>);
 
 /// Values by keys.
@@ -108,10 +102,8 @@ pub struct NftChain {
     pub rules: Vec<NftRule>,
 }
 
-/// A rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NftRule {
-    /// What the kernel does.
     pub expressions: Vec<Expression>,
     /// As nft prints it.
     pub text: String,
@@ -130,54 +122,45 @@ impl NftRule {
     }
 }
 
-/// A step of a rule. Reads put into registers; what is not there ends the rule.
+/// A step of a rule. Reads load a register; the rule does not match if the packet lacks the field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expression {
-    /// Something about the packet.
+    /// Loads packet metadata.
     Meta(MetaKey, Register),
-    /// The packet's mark.
+    /// Sets the packet's mark.
     SetMark(Register),
-    /// Something about its flow.
+    /// Loads a conntrack field.
     Flow(FlowKey, Register),
-    /// Octets of a header.
+    /// Loads bytes of a header.
     Payload {
-        /// Which header.
         header: Header,
-        /// From where.
         offset: u32,
-        /// How many.
         length: u32,
-        /// To where.
         to: Register,
     },
-    /// Bits under a mask, in place.
+    /// Masks a register in place.
     And(Register, Vec<u8>),
-    /// The rule goes on if it is so.
+    /// The rule continues only if the comparison holds.
     Compare(Register, Comparison, Vec<u8>),
-    /// The rule goes on if the key is there; its value is put into `value`.
+    /// The rule continues only if the set has the key. A map's value goes into `value`.
     Lookup {
-        /// Name.
         set: String,
-        /// Where the key is.
         key: Register,
-        /// Where the value goes.
         value: Option<Register>,
     },
     /// A constant.
     Load(Register, Vec<u8>),
     /// The type of the destination (`RTN_*` of linux/rtnetlink.h), in the host's order.
     DestinationType(Register),
-    /// Whether the way back to the source is by the device that it came by.
+    /// Loads the result of the reverse-path check.
     WayBack(Register),
-    /// Another source.
+    /// SNAT.
     Source(Family, Register),
-    /// Another destination and port.
+    /// DNAT to an address and port.
     Destination(Family, Register, Register),
-    /// The source of the device that it goes by.
+    /// SNAT to the output device's address.
     Masquerade,
-    /// Not tracked.
     NoTrack,
-    /// The end.
     Verdict(Verdict),
 }
 
@@ -186,13 +169,13 @@ pub enum Expression {
 pub enum MetaKey {
     /// Mark, in the host's order.
     Mark,
-    /// Device that it came by: 16 octets.
+    /// Input device name: 16 bytes.
     In,
-    /// Device that it goes by.
+    /// Output device name.
     Out,
-    /// `AF_INET` or `AF_INET6`: one octet.
+    /// `AF_INET` or `AF_INET6`: one byte.
     Family,
-    /// Transport protocol: one octet.
+    /// Transport protocol: one byte.
     Transport,
 }
 
@@ -203,13 +186,12 @@ pub enum FlowKey {
     State,
     /// Status bits (`IPS_*`), in the host's order.
     Status,
-    /// Which way the packet goes: 0 as the first one, 1 back. One octet.
+    /// One byte: 0 for original, 1 for reply.
     Direction,
     /// Destination of the first packet.
     FirstDestination(Family),
 }
 
-/// A header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Header {
     /// IP.
@@ -221,24 +203,18 @@ pub enum Header {
 /// A comparison with a constant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
-    /// The same.
     Is,
-    /// Not the same.
     IsNot,
 }
 
-/// A verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Passes.
     Accept,
-    /// Ends.
     Drop,
-    /// Passes the rest of the chain.
+    /// Skips the rest of the chain.
     Return,
 }
 
-/// The table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NftTable {
     /// By name.
@@ -247,10 +223,10 @@ pub struct NftTable {
     pub chains: BTreeMap<String, NftChain>,
 }
 
-/// What of a table is compared with the kernel's, beside elements.
+/// Everything except elements that is compared with the kernel's table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TableShape {
-    /// Octets of keys and values, and flags, of each set.
+    /// Each set's key size and value size in bytes, and its flags.
     pub sets: BTreeMap<String, (u32, u32, u32)>,
     pub chains: BTreeMap<String, ChainShape>,
 }
@@ -286,11 +262,9 @@ impl NftSet {
         };
         map | ranges
     }
-    /// Octets of a key.
     pub fn key_octets(&self) -> u32 {
         octets(&self.key)
     }
-    /// Octets of a value.
     pub fn value_octets(&self) -> u32 {
         octets(&self.value)
     }
@@ -305,7 +279,6 @@ fn octets(fields: &[Field]) -> u32 {
 }
 
 impl NftTable {
-    /// What the kernel should show of it.
     pub fn shape(&self) -> TableShape {
         let set = |(name, s): (&String, &NftSet)| (name.clone(), (s.key_octets(), s.value_octets(), s.flags()));
         let chain = |(name, c): (&String, &NftChain)| {
@@ -325,7 +298,7 @@ impl NftTable {
         }
     }
 
-    /// The table as it is seen when the kernel holds it.
+    /// The table as it would be read back from the kernel.
     pub fn seen(&self) -> ObservedNftTable {
         ObservedNftTable {
             shape: self.shape(),

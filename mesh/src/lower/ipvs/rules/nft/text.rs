@@ -1,4 +1,4 @@
-//! A table as text to read, as nft prints it.
+//! Formats a table as nft prints it.
 
 use std::{
     fmt,

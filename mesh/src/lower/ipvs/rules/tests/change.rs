@@ -1,4 +1,4 @@
-//! What iptables-restore reads leads from whatever is there to what is wanted, and is about what differs alone.
+//! Tests that the input for iptables-restore reaches the wanted state from any other, and touches only differences.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{super::super::MARK_BASE, *};
 /// A table as iptables-restore --noflush reads it: chains with their rules.
 type Held = BTreeMap<String, Vec<String>>;
 
-/// Does what the lines say, as iptables-restore does, which refuses what cannot be done.
+/// Imitates iptables-restore, including its refusal of invalid commands.
 fn restore(held: &mut Held, input: &str) {
     for line in input.lines() {
         if let Some(chain) = line.strip_prefix(':') {
@@ -62,7 +62,7 @@ fn marks(vips: impl IntoIterator<Item = u32>) -> Rules {
     .rules()
 }
 
-/// The lines that lead from one to another in table raw, and what comes of them.
+/// Applies the change to table `raw` and returns its lines.
 fn change(held: &mut Held, to: &Rules) -> String {
     let wanted: BTreeMap<_, _> = iptables::tables(to)
         .into_iter()

@@ -204,7 +204,7 @@ fn sources_of_an_allow_list_are_merged() {
     let allowed = &table.sets["allowed4"];
     assert_eq!(allowed.elements.len(), 1, "two halves are one range: {allowed:?}");
     assert_eq!(table.sets["guarded6"].elements.len(), 1);
-    // Nobody of a family without a source is allowed.
+    // A family without an allowed source is closed.
     let only_v4 = HostRules {
         published: BTreeSet::from([Published {
             allow: Allow::Only(nets(&["198.18.0.0/24"])),
@@ -249,7 +249,7 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
             .filter(|((_, f), _)| *f == Family::V4)
             .collect(),
     );
-    // `iptables -t nat -F`: chains are left, rules are not, the others' neither.
+    // `iptables -t nat -F` keeps chains and removes all rules, including foreign ones.
     let mut table = "";
     let flushed: Vec<&str> = whole
         .lines()
@@ -276,7 +276,7 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
         iptables::change(Family::V4, &Saved::parse(&beside), &tables),
         Ok(vec![])
     );
-    // Our way in twice (somebody restored a file): once is left. Theirs stay.
+    // A restored file duplicates netd's jump. One copy must remain, and foreign rules stay.
     let twice = whole.replace(
         "-A FORWARD -m comment --comment netd -j NETD-FORWARD",
         "-A FORWARD -m comment --comment netd -j NETD-FORWARD\n-A FORWARD -j DROP\n\
@@ -335,7 +335,7 @@ fn a_spelling_that_netd_does_not_know_is_still_known_by_its_hashes() {
     assert!(!shorter.looks_like(TableName::Raw, raw));
 }
 
-/// Walks the chains of a list as the kernel does: what is done at last, and how many rules were looked at.
+/// Walks a list's chains like the kernel. Returns the final action and the number of rules evaluated.
 fn walk(chains: &BTreeMap<String, Vec<String>>, root: &str, at: (IpAddr, Transport, u16)) -> (Option<String>, usize) {
     let (mut chain, mut looked, mut done) = (root.to_owned(), 0, None);
     'chains: loop {
@@ -427,7 +427,6 @@ proptest! {
         }
     }
 
-    /// Whatever iptables-save prints, and whatever somebody puts in its place.
     #[test]
     fn what_is_read_never_panics(text in "(\\*(nat|raw|filter|x)\n|:[A-Z-]{0,9} [A-Z-]* ?\\[|-A [A-Z]* -j NETD-[A-Z]*\n|-m comment --comment \"?netd:?|COMMIT\n|\\PC{0,8}\n){0,30}") {
         let saved = Saved::parse(&text);
