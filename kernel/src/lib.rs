@@ -2,8 +2,8 @@
 //!
 //! Each module wraps one kernel interface and holds no policy. The cores (`overlay`, `mesh`, `dns`) decide what should
 //! exist and pass plain plans.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod bpf;
 pub mod fabric;

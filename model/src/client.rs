@@ -117,7 +117,7 @@ impl Client {
             let bytes = Limited::new(response.into_body(), MAX_ANSWER)
                 .collect()
                 .await
-                .map_err(|e| self.unreachable(format!("the answer to {what} broke off: {e}")))?
+                .map_err(|e| self.unreachable(format!("the answer to {what} was interrupted: {e}")))?
                 .to_bytes();
             Ok::<_, ApiError>((status, bytes))
         };
@@ -262,7 +262,7 @@ fn refusal(what: &str, status: StatusCode, bytes: &[u8]) -> ApiError {
 fn foreign(what: &str, e: &serde_json::Error) -> ApiError {
     ApiError::new(
         Code::Internal,
-        format!("the answer to {what} is not understood, is netd of another version? {e}"),
+        format!("cannot parse the answer to {what} (netd may be a different version): {e}"),
         "netd --version; netctl --version",
     )
 }

@@ -69,7 +69,7 @@ impl Feature {
             Feature::AllowFrom => "keeps the published ports of such a service closed",
             Feature::Protocol(_) => "carries only tcp and udp",
             Feature::SourceIp(_) => "shows tasks the client's own address",
-            Feature::IdleTimeout => "remembers flows for as long as its maps have room",
+            Feature::IdleTimeout => "keeps flows until its maps are full",
             Feature::Ipv6Underlay => "sends to IPv4 alone",
             Feature::LateTranslation => "leaves the translation to the sending node",
         }

@@ -1,5 +1,5 @@
 //! netd: the daemon of a node.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod log_filter;
 mod notify;
@@ -23,7 +23,7 @@ const _: () = assert!(
 #[command(
     version,
     about,
-    after_help = "Every setting of the file can be given as NETD_<SECTION>__<KEY>, e.g. NETD_DATAPATH__PORT=4790.\nSIGTERM stops the daemon and leaves the data path standing."
+    after_help = "Every setting of the file can be given as NETD_<SECTION>__<KEY>, e.g. NETD_DATAPATH__PORT=4790.\nSIGTERM stops the daemon and leaves the data path running."
 )]
 struct Args {
     /// Configuration file (TOML). Without it, netd uses the environment and its defaults.
@@ -104,7 +104,7 @@ fn open_many() {
     let raised =
         getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     if let Err(e) = raised {
-        tracing::warn!("the limit of open files stays as it is: {e}");
+        tracing::warn!("cannot raise the limit of open files: {e}");
     }
 }
 
@@ -142,7 +142,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     // The file is ours alone: a second daemon would have refused to start.
     let _ = std::fs::remove_file(&socket);
     let why = ended?;
-    tracing::info!("{why}: stopped; the data path stands");
+    tracing::info!("{why}: stopped; the data path keeps running");
     Ok(())
 }
 

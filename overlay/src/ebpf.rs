@@ -233,7 +233,7 @@ pub(crate) fn lead_to(
     space.links.insert(name, link);
 }
 
-#[allow(clippy::too_many_arguments, reason = "all of them are facts of one endpoint")]
+#[allow(clippy::too_many_arguments, reason = "all arguments describe one endpoint")]
 fn task_side(
     space: &mut WantedNamespace,
     node: &OverlayNode,

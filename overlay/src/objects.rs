@@ -311,7 +311,7 @@ pub struct FilterPosition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(
     clippy::large_enum_variant,
-    reason = "there is one a network, and nearly all are the large one"
+    reason = "one value per network, and nearly all are the large variant"
 )]
 pub enum ObservedSandbox {
     Absent,

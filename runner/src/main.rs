@@ -4,7 +4,7 @@
 //! A pure state machine decides for each task, and the supervisor executes its actions.
 //!
 //! Tasks outlive both netd-run and netd, which adopt them after a restart.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
 mod files;
 mod health;
@@ -83,7 +83,7 @@ fn main() -> ExitCode {
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
     if let Err(e) = kernel::netns::open_many() {
-        tracing::warn!("the limit of open files stays as it is, and bounds the number of tasks: {e}");
+        tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
     let store = record::RecordStore::open(&cli.state_dir)?;
     let logs = logs::Logs::open(&cli.log_dir)?;
@@ -104,7 +104,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
     } else {
-        tracing::info!("the tasks go on without netd-run");
+        tracing::info!("the tasks keep running without netd-run");
     }
     Ok(())
 }

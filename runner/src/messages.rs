@@ -41,7 +41,7 @@ pub(crate) async fn send(sender: &mpsc::Sender<SupervisorMessage>, message: Supe
 /// Registers a descriptor with tokio for read readiness.
 #[expect(
     deprecated,
-    reason = "its successor is an unsafe function that asks for what an OwnedFd promises: one open descriptor for life"
+    reason = "its replacement is unsafe and requires what OwnedFd already guarantees: the descriptor stays open"
 )]
 fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd, Interest::READABLE)

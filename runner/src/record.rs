@@ -87,7 +87,7 @@ impl RecordStore {
             .with_context(|| format!("cannot open {}; hint: use another --state-dir", path.display()))?;
         let lock = lock(file).with_context(|| {
             format!(
-                "another netd-run works on {}; hint: use --state-dir with another folder",
+                "another netd-run is using {}; hint: use --state-dir with another folder",
                 folder.display()
             )
         })?;
@@ -131,7 +131,7 @@ impl RecordStore {
             }
             match read(&path) {
                 Ok(record) => records.push(record),
-                Err(e) => tracing::warn!("{} is left alone: {e}", path.display()),
+                Err(e) => tracing::warn!("skipping the unreadable record {}: {e}", path.display()),
             }
         }
         Ok(records)
@@ -187,7 +187,7 @@ fn lock(mut file: fs::File) -> nix::Result<Flock<fs::File>> {
 fn read(path: &Path) -> io::Result<TaskRecord> {
     let size = fs::metadata(path)?.len();
     if size > MAX {
-        return Err(io::Error::other(format!("it has {size} octets")));
+        return Err(io::Error::other(format!("it has {size} bytes")));
     }
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }

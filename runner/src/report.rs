@@ -55,7 +55,7 @@ impl Reports {
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }
-                Err(e) => tracing::debug!("{id}: netd does not want the report: {e}"),
+                Err(e) => tracing::debug!("{id}: netd rejected the report: {e}"),
             }
             self.drop_told(&id, &status);
         }

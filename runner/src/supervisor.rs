@@ -251,7 +251,7 @@ impl Supervisor {
             SupervisorMessage::Assignments(a) => self.assigned(*a),
             SupervisorMessage::Away(why) => {
                 self.away = true;
-                tracing::warn!("the tasks go on without netd: {why}");
+                tracing::warn!("the tasks keep running without netd: {why}");
             }
             SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
@@ -404,7 +404,7 @@ impl Supervisor {
                 watch_process(id.clone(), p, self.sender.clone());
             }
             None => {
-                tracing::info!("{id}: ended while netd-run was away");
+                tracing::info!("{id}: ended while netd-run was not running");
                 // Leftover processes would interfere with the restart.
                 if let Some(netns) = slot.netns_id {
                     process::kill_all(&process::members(netns, &id, slot.session));

@@ -38,7 +38,7 @@ impl<'de> Deserialize<'de> for Pool {
         let in_order = pool.low <= pool.first && (pool.first..=pool.end).contains(&pool.next);
         let within = |n: &u32| (pool.low..pool.end).contains(n);
         if !in_order || !pool.used.iter().chain(&pool.rests).all(within) {
-            return Err(D::Error::custom("a pool whose numbers are not within its range"));
+            return Err(D::Error::custom("a pool holds numbers outside its range"));
         }
         Ok(pool)
     }

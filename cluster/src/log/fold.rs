@@ -38,7 +38,7 @@ impl Fold {
         match record {
             Record::Boot { conf } => {
                 if self.conf.is_some() || !self.entries.is_empty() {
-                    return Err("the first record stands in the middle");
+                    return Err("a boot record appears in the middle of the log");
                 }
                 self.conf = Some(conf);
                 self.base = Some((0, 0));
@@ -65,7 +65,7 @@ impl Fold {
                     _ => {}
                 }
                 if entries.windows(2).any(|w| w[1].index != w[0].index + 1) {
-                    return Err("entries do not follow each other");
+                    return Err("entries are not consecutive");
                 }
                 self.entries
                     .truncate(usize::try_from(first.saturating_sub(start)).unwrap_or(usize::MAX));
@@ -79,7 +79,7 @@ impl Fold {
         let conf = match (&snapshot, self.conf) {
             (Some(s), _) => s.conf.clone(),
             (None, Some(conf)) => conf,
-            (None, None) => return Err("its beginning is gone and there is no snapshot"),
+            (None, None) => return Err("its first records are missing and there is no snapshot"),
         };
         let stands = snapshot.as_ref().map(|s| (s.index, s.term));
         let base = match (stands, self.base) {
@@ -102,7 +102,7 @@ impl Fold {
                 (first.index, first.term)
             }
             (Some(s), None) => s,
-            (None, None) => return Err("its beginning is gone and there is no snapshot"),
+            (None, None) => return Err("its first records are missing and there is no snapshot"),
         };
         Ok(Start {
             hard: self.hard,

@@ -77,13 +77,13 @@ pub enum LogError {
     #[error("{name} was sealed with another key; hint: the state folder's own log key")]
     WrongKey { name: String },
     /// An earlier write failed, so the disk's content is unknown.
-    #[error("a write to the log failed before, nothing more is acknowledged; hint: start netd again")]
+    #[error("an earlier write to the log failed, so no further writes are acknowledged; hint: start netd again")]
     Broken,
     /// The disk is full. Nothing was written, and the same call may be made again.
-    #[error("there is no room for {name} of the log: the disk is full; hint: free some space")]
+    #[error("there is no space for {name} of the log: the disk is full; hint: free some space")]
     Full { name: String },
     /// A record or snapshot exceeds the format's limit.
-    #[error("{0} octets are too many for a record of the log; hint: smaller changes")]
+    #[error("{0} bytes exceed the size limit of a log record; hint: smaller changes")]
     TooLong(usize),
 }
 
@@ -161,7 +161,7 @@ impl<D: Disk> Log<D> {
                 Some(index) => Err(LogError::Damaged {
                     name: snapshot::name(*index),
                     at: 0,
-                    why: "it is there, but no segment of the log",
+                    why: "the snapshot exists, but the log has no segments",
                 }),
             };
         }
@@ -380,16 +380,16 @@ impl<D: Disk> Log<D> {
                 name: name.clone(),
                 format,
             },
-            segment::BadHead::Damaged => damaged(0, "its head does not match its checksum"),
+            segment::BadHead::Damaged => damaged(0, "its header does not match its checksum"),
         })?;
         if head.epoch != epoch {
-            return Err(damaged(0, "it is another segment than its name says"));
+            return Err(damaged(0, "its segment number does not match its file name"));
         }
         if first {
             self.seq = head.first_seq;
             self.options.owner = head.owner;
         } else if head.owner != self.options.owner {
-            return Err(damaged(0, "it is another manager's"));
+            return Err(damaged(0, "it belongs to another manager"));
         } else if head.first_seq != self.seq {
             return Err(damaged(0, "records before it are missing"));
         }
@@ -415,7 +415,7 @@ impl<D: Disk> Log<D> {
         }
         let used = segment::used(&bytes).max(at);
         if used > at && !last {
-            return Err(damaged(at, "a record is torn, but later segments are there"));
+            return Err(damaged(at, "a record is torn, but later segments exist"));
         }
         if used > at {
             // Zero the body before the header, so that an interrupted cleanup still looks like a torn write.

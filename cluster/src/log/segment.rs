@@ -154,7 +154,7 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
         return SegmentEntry::End;
     }
     let end = || match later(segment, epoch, seq, at + ALIGN) {
-        true => SegmentEntry::Damaged("a record is missing, later ones are there"),
+        true => SegmentEntry::Damaged("a record is missing, but later ones exist"),
         false => SegmentEntry::End,
     };
     let Some(head) = record_head(segment, at) else {
@@ -162,7 +162,7 @@ pub(super) fn find(segment: &[u8], epoch: u64, seq: u64, at: usize) -> SegmentEn
         // header.
         return match all_zero(head_bytes) || all_zero(rest) {
             true => end(),
-            false => SegmentEntry::Damaged("the head of a record does not match its checksum"),
+            false => SegmentEntry::Damaged("the header of a record does not match its checksum"),
         };
     };
     if head.epoch != epoch || head.seq != seq {

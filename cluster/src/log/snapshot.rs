@@ -62,9 +62,9 @@ pub(super) fn decode(name: &str, bytes: &[u8], sealer: &Sealer) -> Result<Snapsh
         why,
     };
     let u32_at = |at: usize| -> Option<u32> { Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?)) };
-    let head = bytes.get(..HEAD).ok_or(damaged(0, "it is shorter than its head"))?;
+    let head = bytes.get(..HEAD).ok_or(damaged(0, "it is shorter than its header"))?;
     if head[..8] != MAGIC || u32_at(28) != Some(crc32c::crc32c(&head[..28])) {
-        return Err(damaged(0, "its head does not match its checksum"));
+        return Err(damaged(0, "its header does not match its checksum"));
     }
     let (format, chunks) = (u32_at(8).unwrap_or(0), u32_at(12).unwrap_or(0));
     if format != FORMAT {
@@ -89,11 +89,11 @@ pub(super) fn decode(name: &str, bytes: &[u8], sealer: &Sealer) -> Result<Snapsh
         at += 8 + len;
     }
     if at != bytes.len() {
-        return Err(damaged(at, "there is more than its head says"));
+        return Err(damaged(at, "it is longer than its header declares"));
     }
     let snapshot: Snapshot = postcard::from_bytes(&plain).map_err(|_| damaged(HEAD, "its content cannot be read"))?;
     match snapshot.index == index {
         true => Ok(snapshot),
-        false => Err(damaged(0, "its head and its content differ")),
+        false => Err(damaged(0, "its header does not match its content")),
     }
 }

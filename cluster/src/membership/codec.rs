@@ -39,7 +39,7 @@ impl Identity for Member {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CodecError {
-    #[error("no room")]
+    #[error("buffer full")]
     Full,
     #[error("cut short")]
     Short,

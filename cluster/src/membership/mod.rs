@@ -81,10 +81,10 @@ pub struct MemberState {
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// Malformed or out of place.
-    #[error("a gossip message was not taken; hint: run the same version of netd on all nodes")]
+    #[error("a gossip message was rejected; hint: run the same version of netd on all nodes")]
     Message(#[source] foca::Error),
     /// From a node that was removed.
-    #[error("a gossip message of {0}, which was removed from the cluster; hint: on that host: netctl cluster leave")]
+    #[error("a gossip message from {0}, which was removed from the cluster; hint: on that host: netctl cluster leave")]
     Removed(NodeId),
 }
 

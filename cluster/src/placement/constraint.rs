@@ -169,7 +169,7 @@ fn value_of(key: &NodeAttribute, value: &str) -> Result<Value, BadExpr> {
     }
     if *key == NodeAttribute::Role && !matches!(value, "manager" | "worker") {
         return Err(bad(
-            format!("{value:?} is no role: a node is a manager or a worker"),
+            format!("{value:?} is not a role: a node is a manager or a worker"),
             "node.role==worker",
         ));
     }

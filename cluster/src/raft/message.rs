@@ -187,7 +187,7 @@ impl Message {
         match bytes.split_first() {
             Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
                 Ok((message, [])) => Ok(message),
-                Ok((_, rest)) => Err(MessageError::Malformed(format!("{} octets too many", rest.len()))),
+                Ok((_, rest)) => Err(MessageError::Malformed(format!("{} bytes too many", rest.len()))),
                 Err(e) => Err(MessageError::Malformed(e.to_string())),
             },
             Some((&f, _)) if f > FORMAT => Err(MessageError::Newer(f)),

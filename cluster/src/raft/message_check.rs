@@ -9,11 +9,11 @@ impl RaftPeer {
     pub(super) fn admit(&self, m: &Message) -> Result<(), &'static str> {
         let log = &self.node.raft.raft_log;
         if m.from == 0 || m.from == self.id || m.to != self.id {
-            return Err("it is not for this node");
+            return Err("it is addressed to another node");
         }
         // The library treats a message without a term as local, and cannot forward a request that has one.
         if (m.term == 0) != matches!(m.kind, MessageKind::ReadIndex | MessageKind::TransferLeader) {
-            return Err("it has no term, or one where there is none");
+            return Err("its term is missing, or set on a message type that has none");
         }
         const FAR: u64 = 1 << 60;
         let numbers = [
@@ -29,10 +29,10 @@ impl RaftPeer {
             return Err("a number is out of bounds");
         }
         if !m.entries.is_empty() && m.kind != MessageKind::Append {
-            return Err("entries in a message that has none");
+            return Err("it carries entries, which its message type does not allow");
         }
         if m.snapshot.is_some() != (m.kind == MessageKind::Snapshot) {
-            return Err("a snapshot where there is none, or none where there is one");
+            return Err("its snapshot is missing, or its message type allows none");
         }
         if m.term != 0 && m.term < self.node.raft.term {
             // A message from an old term need not agree with later commits. The library ignores it.
@@ -45,13 +45,13 @@ impl RaftPeer {
             }
             // Without a term the library would take a missing entry for a match.
             MessageKind::Append if (m.index == 0) != (m.log_term == 0) || m.log_term > m.term => {
-                return Err("its place in the log contradicts itself");
+                return Err("its log position is inconsistent");
             }
             MessageKind::Append => {
                 let mut last = (m.index, m.log_term);
                 for e in &m.entries {
                     if e.index != last.0 + 1 || e.term < last.1 || e.term == 0 || e.term > m.term {
-                        return Err("its entries do not follow each other");
+                        return Err("its entries are not consecutive");
                     }
                     if e.index <= log.committed
                         && let Ok(known) = log.term(e.index)
@@ -64,12 +64,12 @@ impl RaftPeer {
                 }
             }
             MessageKind::Heartbeat if m.commit > log.last_index() => {
-                return Err("it commits what this node does not have");
+                return Err("it commits entries that this node does not have");
             }
             MessageKind::AppendReply | MessageKind::HeartbeatReply
                 if leads && (m.index.max(m.commit) > log.last_index()) =>
             {
-                return Err("it acknowledges what was never sent");
+                return Err("it acknowledges entries that were never sent");
             }
             MessageKind::Snapshot => {
                 let sound = m
@@ -77,7 +77,7 @@ impl RaftPeer {
                     .as_ref()
                     .is_some_and(|s| s.index > 0 && s.term > 0 && s.term <= m.term && s.conf.is_sound());
                 if !sound {
-                    return Err("its snapshot contradicts itself");
+                    return Err("its snapshot is inconsistent");
                 }
             }
             _ => {}

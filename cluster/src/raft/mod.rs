@@ -505,18 +505,18 @@ fn entries(all: Vec<raft::eraftpb::Entry>) -> Result<Vec<Entry>, RaftError> {
 fn check_start(options: &Options, start: &Start) -> Result<(), RaftError> {
     let bad = |why: &str| Err(RaftError::BadStart(why.into()));
     if options.id == 0 || options.heartbeat_ticks == 0 {
-        return bad("the id and the heartbeat are at least 1");
+        return bad("the id and the heartbeat must be at least 1");
     }
     if options.election_ticks <= options.heartbeat_ticks {
         return bad("an election must take longer than a heartbeat");
     }
     if !start.conf.is_sound() {
-        return bad("its list of voters contradicts itself");
+        return bad("its list of voters is inconsistent");
     }
     let mut last = start.base;
     for e in &start.entries {
         if e.index != last.0 + 1 || e.term < last.1 {
-            return bad("its entries do not follow each other");
+            return bad("its entries are not consecutive");
         }
         last = (e.index, e.term);
     }

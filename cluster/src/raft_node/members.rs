@@ -109,7 +109,7 @@ impl<D: Disk> RaftNode<D> {
         if left != *old && left.voters != old.voters && can < left.quorum() && !force {
             return refused(
                 format!(
-                    "of {} managers that would be left {can} can be reached, {} must agree: nothing could be changed any more",
+                    "of {} remaining managers {can} can be reached, {} must agree: nothing could be changed any more",
                     left.voters.len(),
                     left.quorum()
                 ),

@@ -113,7 +113,7 @@ impl<D: Disk> RaftNode<D> {
         id: u64,
     ) -> Result<RaftNode<D>, RaftNodeError> {
         if id == FOUNDER {
-            return Err(RaftError::BadStart("the founder of a cluster does not join it".into()).into());
+            return Err(RaftError::BadStart("the founder of a cluster cannot join it".into()).into());
         }
         RaftNode::begin(now, disk, key, seed, options, id)
     }

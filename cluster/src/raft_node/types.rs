@@ -156,7 +156,7 @@ pub enum RaftNodeError {
     #[error(transparent)]
     Command(#[from] CodecError),
     /// An earlier call failed.
-    #[error("this manager has failed before; hint: start netd again")]
+    #[error("this manager stopped after an earlier failure; hint: start netd again")]
     Failed,
 }
 

@@ -36,7 +36,7 @@ pub enum Masked {
     #[error("its service takes no endpoints attached by hand")]
     NotAttachable,
     /// A node claims a data-path address that cannot be one.
-    #[error("its data-path address cannot be a node's")]
+    #[error("its data-path address is not a valid node address")]
     BadNodeAddress,
 }
 

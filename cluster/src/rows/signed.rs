@@ -24,7 +24,7 @@ pub enum RowError {
     #[error("a row is cut short; hint: all nodes must run the same version of netd: netctl node ls -o wide")]
     Short,
     /// It is longer than [`MAX_ROW`].
-    #[error("a row of {0} octets is longer than {MAX_ROW}; hint: shorter names")]
+    #[error("a row of {0} bytes is longer than {MAX_ROW}; hint: shorter names")]
     Long(usize),
     #[error("a row is malformed: {0}; hint: all nodes must run the same version of netd: netctl node ls -o wide")]
     Malformed(&'static str),
@@ -80,7 +80,7 @@ impl SignedRow {
         let (row, left) =
             postcard::take_from_bytes::<Row>(bytes).map_err(|_| RowError::Malformed("it does not decode"))?;
         if !left.is_empty() {
-            return Err(RowError::Malformed("it has more octets than it needs"));
+            return Err(RowError::Malformed("it is longer than its canonical encoding"));
         }
         check(&row)?;
         *from = rest;

@@ -53,7 +53,7 @@ impl std::fmt::Debug for GossipKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The length is out of range.
-    #[error("a packet of {0} octets is too short or too long; hint: look for a stranger on the gossip port")]
+    #[error("a packet of {0} bytes is too short or too long; hint: look for a stranger on the gossip port")]
     Length(usize),
     #[error("a packet of format {0}, this netd speaks {FORMAT}; hint: run the same version on all nodes")]
     Format(u8),
@@ -61,7 +61,7 @@ pub enum SealError {
     #[error("a packet sealed with key {0}, which is not known here; hint: wait for the key change to reach this node")]
     UnknownKey(u32),
     /// It was changed, or belongs to another cluster.
-    #[error("a packet does not open; hint: look for a node of another cluster with the same address")]
+    #[error("a packet cannot be decrypted; hint: look for a node of another cluster with the same address")]
     Forged,
     /// A ring needs one to three keys.
     #[error("{0} gossip keys, 1 to {MAX_KEYS} are needed; hint: join the cluster again")]

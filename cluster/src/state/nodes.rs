@@ -40,7 +40,7 @@ impl State {
         }
         let name: Name = "default"
             .parse()
-            .map_err(|_| CommandRefusal::new(Code::Internal, "`default` is no name", "report this"))?;
+            .map_err(|_| CommandRefusal::new(Code::Internal, "`default` is not a valid name", "report this"))?;
         // Only the network can still be refused. Create it first, and reset the pools if that fails.
         self.pools = Some(Pools::default());
         Arc::make_mut(&mut self.intent).settings.clone_from(&init.settings);

@@ -281,7 +281,7 @@ fn together(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusa
     // The backend's node learns the published port, not the address (docs/design/contracts.md, "On the wire").
     if mesh && !a.is_auto() && (a.published, a.proto) == (b.published, b.proto) && a.target != b.target {
         return Err(CommandRefusal::invalid(
-            format!("{a} and {b} of {name} lead to two ports of its tasks: one published port leads to one"),
+            format!("{a} and {b} of {name} lead to two ports of its tasks: a published port can have only one target"),
             "two published ports, or two services",
         ));
     }
@@ -305,7 +305,7 @@ fn check_mode(name: &Name, spec: &ServiceSpec, port: &PortSpec) -> Result<(), Co
         {
             Err(CommandRefusal::invalid(
                 format!(
-                    "{port} of {name} is published on the node of each task, which has room for one: a successor \
+                    "{port} of {name} is published on the node of each task, where only one task can hold it: a replacement \
                      cannot start beside it"
                 ),
                 "--update-order stop-first and --rollback-order stop-first, or a port of the mesh (mode=ingress)",

@@ -232,7 +232,7 @@ impl State {
 
 fn full() -> CommandRefusal {
     CommandRefusal::conflict(
-        format!("there are {MAX_MANAGERS} managers already: more make changes slower and no longer safer"),
+        format!("there are {MAX_MANAGERS} managers already: more would slow down changes without adding safety"),
         "netctl node demote NODE",
     )
 }

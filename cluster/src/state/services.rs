@@ -163,7 +163,7 @@ impl State {
         if spec.replicas > ServiceSpec::MAX_REPLICAS {
             return Err(CommandRefusal::invalid(
                 format!(
-                    "{} replicas are more than {}, the most of one service",
+                    "{} replicas exceed {}, the limit for one service",
                     spec.replicas,
                     ServiceSpec::MAX_REPLICAS
                 ),
@@ -195,7 +195,7 @@ impl State {
         }
         if spec.command.first().is_some_and(String::is_empty) {
             return Err(CommandRefusal::invalid(
-                "the command is an empty word",
+                "the command is an empty string",
                 format!("netctl service create {name} -- COMMAND"),
             ));
         }

@@ -70,14 +70,14 @@ fn health(h: &Health) -> Result<(), CommandRefusal> {
     if times.iter().any(|t| *t > DAY_MS) || h.interval_ms < MIN_INTERVAL_MS || h.timeout_ms == 0 {
         return Err(CommandRefusal::invalid(
             format!(
-                "the times of a health check are not within {MIN_INTERVAL_MS} ms (interval), 1 ms (timeout) and a day"
+                "the times of a health check must be at least {MIN_INTERVAL_MS} ms (interval) and 1 ms (timeout), and at most a day"
             ),
             "--health http:8080/,interval=5s,timeout=2s",
         ));
     }
     if !(1..=MAX_RETRIES).contains(&h.retries) {
         return Err(CommandRefusal::invalid(
-            format!("{} retries of a health check are not 1 to {MAX_RETRIES}", h.retries),
+            format!("{} retries of a health check are outside 1 to {MAX_RETRIES}", h.retries),
             "--health tcp:8080,retries=3",
         ));
     }

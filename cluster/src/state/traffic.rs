@@ -32,7 +32,7 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
     if !traffic.timeouts.fit() {
         return Err(CommandRefusal::invalid(
             format!(
-                "a timeout of flows is not between 1 s and {} days",
+                "an idle timeout must be between 1 s and {} days",
                 Timeouts::MAX / 86_400
             ),
             format!("netctl service update {name} --idle-timeout tcp=2h,udp=5m"),

@@ -30,7 +30,7 @@ fn names_of_services() {
         (&app, "2.web.app.", AAAA, "fd00:77::1:2"),
         (&app, "3.web.", A, "NXDOMAIN"), // draining
         (&app, "4.web.", A, "NXDOMAIN"), // starting
-        (&app, "01.web.", A, ">"),       // no slot's name
+        (&app, "01.web.", A, ">"),       // not a valid slot name
         (&app, "_80._tcp.web.", SRV, "0 1 80 web.app."),
         (&app, "_http._tcp.web.app.", SRV, "0 1 80 web.app."),
         (&app, "_domain._udp.web.", SRV, "0 1 53 web.app."),

@@ -20,14 +20,14 @@ impl TryFrom<Vec<(u32, u32)>> for SlotSet {
         let mut slots = 0;
         for (a, b) in &ranges {
             if *a < first || b < a {
-                return Err("the ranges of a set of slots are not ascending and apart");
+                return Err("the slot ranges overlap or are not ascending");
             }
             if *b > SlotSet::HIGHEST {
-                return Err("a slot is higher than any service has");
+                return Err("a slot number exceeds the limit for a service");
             }
             slots += b - a + 1;
             if slots > SlotSet::MOST {
-                return Err("more slots than any service has");
+                return Err("the number of slots exceeds the limit for a service");
             }
             first = b.saturating_add(2);
         }

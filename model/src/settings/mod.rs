@@ -208,7 +208,7 @@ impl ClusterSettings {
                 }
                 v.clone_into(at);
             }
-            _ => return wrong("the value is of another kind"),
+            _ => return wrong("the value has the wrong type"),
         }
         Ok(())
     }

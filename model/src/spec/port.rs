@@ -244,7 +244,7 @@ fn split_on<'t>(whole: &str, text: &'t str) -> Result<(PublishAddress, &'t str),
         return Ok((PublishAddress::address(ip)?, ports));
     }
     if text.matches(':').count() > 2 {
-        return Err(bad("has more colons than ports; an IPv6 address stands in brackets"));
+        return Err(bad("has too many colons; put an IPv6 address in brackets"));
     }
     let Some((first, rest)) = text.split_once(':') else {
         return Ok((PublishAddress::All, text));
@@ -352,7 +352,7 @@ pub fn parse_ports(s: &str) -> Result<Vec<PortSpec>, BadValue> {
         .checked_sub(*first)
         .ok_or_else(|| bad("has a range that ends before it begins"))?;
     if more >= MAX_RANGE {
-        return Err(bad("stands for more than 1000 ports"));
+        return Err(bad("expands to more than 1000 ports"));
     }
     if ranges.iter().any(|(a, b)| b.checked_sub(*a) != Some(more)) {
         return Err(bad("has ranges of different lengths"));
@@ -369,7 +369,7 @@ pub fn parse_ports(s: &str) -> Result<Vec<PortSpec>, BadValue> {
     let distinct = |of: fn(&PortSpec) -> u16| ports.iter().map(of).collect::<std::collections::BTreeSet<_>>().len();
     let auto = ports.iter().all(PortSpec::is_auto);
     match more > 0 && (distinct(|p| p.target) == 1 || (distinct(|p| p.published) == 1 && !auto)) {
-        true => Err(bad("has a range on one side alone")),
+        true => Err(bad("has a range on only one side")),
         false => Ok(ports),
     }
 }

@@ -71,7 +71,7 @@ impl Agent {
     fn no_names(&self, netns: &Path) -> Option<String> {
         let unnamed = self.names.problems();
         let why = unnamed.borrow().get(netns).cloned();
-        why.map(|why| format!("no names: {why}"))
+        why.map(|why| format!("DNS is unavailable: {why}"))
     }
 
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
@@ -137,7 +137,7 @@ impl Agent {
             }
             self.endpoints()
                 .put(group)
-                .map_err(|e| ApiError::internal("the endpoint cannot be kept on disk", e))?;
+                .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
             self.endpoints_changed();
             self.all_settled(&wanted).await
         };
@@ -202,7 +202,7 @@ impl Agent {
                 None if !service.spec.attachable => {
                     return Err(ApiError::new(
                         Code::Forbidden,
-                        format!("service {name} takes no endpoints by hand"),
+                        format!("service {name} does not accept endpoints attached by hand"),
                         "--service of another, or none",
                     ));
                 }
@@ -225,7 +225,7 @@ impl Agent {
             (Some(_), Some(_)) => {
                 return Err(ApiError::new(
                     Code::Invalid,
-                    "netns and pid are two ways to say one thing",
+                    "netns and pid are mutually exclusive",
                     "--netns PATH or --pid PID",
                 ));
             }
@@ -236,7 +236,7 @@ impl Agent {
         if !path.is_absolute() {
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("{} is no absolute path", path.display()),
+                format!("{} is not an absolute path", path.display()),
                 "--netns /run/netns/NAME",
             ));
         }
@@ -346,7 +346,7 @@ impl Agent {
         let seen = match tokio::time::timeout(ATTACH, wait).await {
             Ok(Ok(s)) => s.endpoints.get(id).cloned(),
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
-            Err(_) => Some(format!("the kernel did not hold it within {} s", ATTACH.as_secs())),
+            Err(_) => Some(format!("it was not set up in the kernel within {} s", ATTACH.as_secs())),
         };
         if let Some(why) = seen {
             return Err(ApiError::new(

@@ -42,7 +42,7 @@ pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[So
         all.is_empty()
     };
     if !tokio::time::timeout(MEET, one).await.unwrap_or(false) {
-        tracing::info!("no other node answers yet: going on from the last view");
+        tracing::info!("no other node answers yet: continuing from the last view");
     }
 }
 
@@ -58,6 +58,6 @@ pub(crate) async fn newest_intent(uplink: &DispatcherClient, mut intent: watch::
         }
     };
     if tokio::time::timeout(MEET, news).await.is_err() {
-        tracing::info!("no manager answers yet: going on from the last intent");
+        tracing::info!("no manager answers yet: continuing from the last intent");
     }
 }

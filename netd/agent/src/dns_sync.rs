@@ -33,7 +33,7 @@ impl Agent {
     /// One problem for each namespace without DNS service.
     pub fn nameless(&self) -> Vec<String> {
         let problems = self.names.problems();
-        let told = |(path, why): (&PathBuf, &String)| format!("{} has no names: {why}", path.display());
+        let told = |(path, why): (&PathBuf, &String)| format!("{} has no DNS: {why}", path.display());
         problems.borrow().iter().map(told).collect()
     }
 

@@ -87,7 +87,7 @@ pub async fn join(
     let tls = Tls::new(&credentials, key)?;
     let (keys, intent) = timeout(ANSWER, first(&tls, addr))
         .await
-        .map_err(|_| JoinError::Answer("the gossip keys did not come in time".into()))?
+        .map_err(|_| JoinError::Answer("the gossip keys did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?;
     credentials.gossip = keys;
     Ok(Joined {
@@ -124,7 +124,7 @@ pub async fn prove_anew(
     };
     let answer = timeout(ANSWER, talk)
         .await
-        .map_err(|_| JoinError::Answer("it did not come in time".into()))?
+        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?
         .map_err(JoinError::Refused)?;
     if answer.cluster != manager.cluster || !pinned(&answer.issued.ca, token) {
@@ -148,7 +148,7 @@ pub async fn managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>
     };
     let answer = timeout(ANSWER, talk)
         .await
-        .map_err(|_| JoinError::Answer("it did not come in time".into()))?
+        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?
         .map_err(JoinError::Refused)?;
     match answer.cluster == manager.cluster {
@@ -211,7 +211,7 @@ async fn first(tls: &Tls, addr: SocketAddr) -> std::io::Result<(Vec<cluster::sea
                 let taken = intent.apply(*delta);
                 return match keys {
                     Some(keys) if taken => Ok((keys, intent)),
-                    _ => Err(std::io::Error::other("the intent did not come whole")),
+                    _ => Err(std::io::Error::other("the intent arrived incomplete")),
                 };
             }
             ToNode::Refused(e) => return Err(std::io::Error::other(e)),

@@ -1,6 +1,6 @@
 //! The work that every node does for itself: endpoints, rows, gossip, names, certificates and reports.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod address;
 pub mod assignments;
@@ -364,7 +364,7 @@ impl Agent {
         loop {
             every.tick().await;
             let (intent, facts) = (self.intent(), self.facts());
-            let known = known_to_managers(&intent, &facts, Release(0, 2), "giving address blocks back");
+            let known = known_to_managers(&intent, &facts, Release(0, 2), "releasing address blocks");
             // Without a manager to take it back, setting a block aside would only waste it.
             if known.is_err() || !*self.uplink.connected().borrow() {
                 continue;
@@ -376,12 +376,12 @@ impl Agent {
                     .release(&mut unused, &intent, self.me, std::time::Instant::now())
             };
             let due = due.unwrap_or_else(|e| {
-                tracing::warn!("address blocks that are not used stay here: {e}");
+                tracing::warn!("cannot release unused address blocks: {e}");
                 BTreeMap::new()
             });
             for (vni, blocks) in due {
                 if let Err(e) = self.uplink.release_blocks(vni, blocks).await {
-                    tracing::debug!(%vni, "giving address blocks back, again in a minute: {}", e.message);
+                    tracing::debug!(%vni, "cannot release address blocks, retrying in a minute: {}", e.message);
                 }
             }
         }

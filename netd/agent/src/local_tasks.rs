@@ -38,7 +38,7 @@ impl LocalTasks {
         if !status.state.is_told_by_nodes() {
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("{id}: that a task is {:?} is for managers to say", status.state),
+                format!("{id}: only managers can set a task to {:?}", status.state),
                 "accepted, preparing, ready, starting, running, complete, shutdown, failed or rejected",
             ));
         }

@@ -53,7 +53,7 @@ impl Agent {
                 NodeQuery::PortsInUse => address::auto_ports_in_use(),
                 NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
                 NodeQuery::ManagerAddress | NodeQuery::Logs { .. } => NodeAnswer::Failed {
-                    why: "answered elsewhere".into(),
+                    why: "another handler answers this query".into(),
                 },
             });
             let _ = tell.send(
@@ -91,7 +91,7 @@ async fn read_logs(
         for (id, from, path) in wanted {
             let part = match path {
                 Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),
-                None => Err("its runner has told of no log".to_owned()),
+                None => Err("its runner has not reported a log file".to_owned()),
             };
             match part {
                 Ok(part) => drop(parts.insert(id, part)),

@@ -93,7 +93,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         serde_json::from_slice(bytes).map(Body).map_err(|e| {
             Fail::new(
                 Code::Invalid,
-                format!("the body is not what this path takes: {e}"),
+                format!("the body is not valid for this path: {e}"),
                 "netctl --help",
             )
         })

@@ -195,7 +195,7 @@ pub(crate) fn member_views(c: &Cluster) -> Vec<MemberView> {
 
 /// The message for a manager whose disk is full.
 pub(crate) const DISK_FULL: &str =
-    "the disk of the managers' log is full: nothing can be changed until there is room; hint: free some: df -h";
+    "the disk of the managers' log is full: nothing can be changed until space is freed; hint: free some: df -h";
 
 pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumView>, Fail> {
     let c = d.cluster()?;

@@ -134,7 +134,7 @@ async fn refusal(origin: Origin, req: Request) -> Fail {
         Origin::Socket => answer::unknown_path(req).await,
         Origin::Manager => Fail::new(
             Code::Forbidden,
-            "managers pass on only what the leader alone can do",
+            "managers forward only requests that need the leader",
             "",
         ),
         Origin::Stream => Fail(stream_query::not_offered(req.uri().path())),
@@ -160,7 +160,7 @@ async fn to_leader(c: &Cluster, m: &Manager, access: Access, origin: Origin, req
             _ if origin != Origin::Socket => return not_leader(),
             Leader::Other { node, addr } => match pass(m, node, &addr, req).await {
                 Ok(answer) if !answer.headers().contains_key(NOT_LEADER) => return answer,
-                Ok(_) => last = format!("{node} does not lead any more"),
+                Ok(_) => last = format!("{node} is no longer the leader"),
                 Err(e) => last = format!("{node} ({addr}): {e}"),
             },
             Leader::Nobody => {}
@@ -200,7 +200,7 @@ async fn settle(m: &Manager) -> Result<(), String> {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(e)) => e.to_string(),
             Err(_) => format!(
-                "what was acknowledged before was not here within {} ms",
+                "this manager did not catch up with acknowledged changes within {} ms",
                 READ.as_millis()
             ),
         };

@@ -233,7 +233,7 @@ pub(crate) fn demoted(c: &Cluster, path: &str, body: &[u8]) -> Option<Response> 
 pub(crate) fn warning(voters: usize) -> Option<String> {
     (voters > 0 && voters.is_multiple_of(2)).then(|| {
         format!(
-            "{voters} managers bear the loss of {}, no more than {} would; try: netctl node promote NODE",
+            "{voters} managers tolerate the loss of {}, no more than {} would; try: netctl node promote NODE",
             (voters - 1) / 2,
             voters - 1
         )

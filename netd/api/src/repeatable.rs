@@ -40,7 +40,7 @@ impl Repeatable {
             id.ok_or_else(|| {
                 Fail::new(
                     Code::Invalid,
-                    format!("{REQUEST_HEADER} is no hexadecimal number of at most 32 digits"),
+                    format!("{REQUEST_HEADER} is not a hexadecimal number of at most 32 digits"),
                     "",
                 )
             })

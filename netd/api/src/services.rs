@@ -245,7 +245,7 @@ pub(crate) async fn rollback(State(d): State<ApiState>, path: Path<String>) -> R
     let (revision, _) = c.manager()?.propose(Command::Rollback { name: name.clone() }).await?;
     Ok(Answer(ChangeAnswer {
         revision,
-        message: format!("service {name} goes back"),
+        message: format!("service {name} is rolling back"),
     }))
 }
 

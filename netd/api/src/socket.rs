@@ -102,7 +102,7 @@ pub async fn serve(listener: UnixListener, router: Router) {
 /// would hold its connection slot until the next change.
 #[expect(
     deprecated,
-    reason = "its successor is an unsafe function that asks for what an OwnedFd promises: one open descriptor for life"
+    reason = "its replacement is unsafe and requires what OwnedFd already guarantees: the descriptor stays open"
 )]
 fn peer_gone(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
     // Nobody sends urgent data on a Unix socket, so this interest reports only EPOLLHUP: both directions closed.

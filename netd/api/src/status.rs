@@ -63,12 +63,12 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     }
     problems.extend(
         c.role_problem()
-            .map(|why| format!("this node's role is not carried out yet: {why}")),
+            .map(|why| format!("this node's role is not applied yet: {why}")),
     );
     if let Some(m) = c.manager_now() {
         problems.extend(crate::cluster::quorum_of(&c, &m).problem);
     } else if converged.is_none() {
-        problems.push("no manager is reached: what stands here is this node's last view".to_owned());
+        problems.push("no manager is reached: the status shown is this node's last view".to_owned());
     }
     Ok(Answer(Status {
         me: Some(c.me),

@@ -91,7 +91,7 @@ pub async fn query(router: Router, query: String) -> (u16, String) {
         if answer.headers().contains_key(NOT_LEADER) {
             return Err(ApiError::new(
                 Code::Unavailable,
-                "the manager that was asked does not lead",
+                "the manager that was asked is not the leader",
                 "again in a moment; netctl cluster members",
             ));
         }

@@ -1,7 +1,7 @@
 //! Node configuration, read from a TOML file and the environment (`NETD_<SECTION>__<KEY>`), with defaults for the rest.
 //! Unknown keys are errors.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_name;
 mod atomic_file;
@@ -262,11 +262,11 @@ impl Config {
         let fault = |key, why: String, hint| ConfigError::Value { key, why, hint };
         let name = self.node.name.as_deref();
         let bad_name = name.filter(|name| !is_host_name(name)).map(|name| {
-            let why = format!("is {name:?}, which is no host name: letters, digits, dots and hyphens");
+            let why = format!("is {name:?}, which is not a valid host name: letters, digits, dots and hyphens");
             fault("node.name", why, "name = \"web-1\"")
         });
         let bad_level = (!is_log_level(&self.log.level)).then(|| {
-            let why = format!("is {:?}, which is no level; info is used", self.log.level);
+            let why = format!("is {:?}, which is not a log level; info is used", self.log.level);
             fault(
                 "log.level",
                 why,
@@ -394,7 +394,7 @@ fn overlay(table: &mut toml::Table, env: impl Iterator<Item = (String, String)>)
             toml::Value::Table(t) => t.insert(key.to_ascii_lowercase(), value),
             _ => {
                 return Err(ConfigError::Shape(format!(
-                    "{name} sets a key of something that is no section"
+                    "{name} sets a key of something that is not a section"
                 )));
             }
         };

@@ -108,7 +108,7 @@ impl FromStr for Url {
         const HINT: &str = "nodes://, file://, dns://, token://, etcd://, consul:// or zk://";
         let s = s.trim();
         if s.len() > MAX_URL || s.chars().any(char::is_control) {
-            return Err(bad(s, "is no URL: it is too long, or has line breaks", HINT));
+            return Err(bad(s, "is not a URL: it is too long, or has line breaks", HINT));
         }
         let bare = if s.starts_with('/') { "file" } else { "nodes" };
         let (name, rest) = s.split_once("://").unwrap_or((bare, s));
@@ -189,7 +189,7 @@ fn with_port(s: &str, default: u16) -> Result<(String, bool), BadUrl> {
                 _ => Some(
                     after
                         .strip_prefix(':')
-                        .ok_or_else(|| wrong("has something behind its bracket"))?,
+                        .ok_or_else(|| wrong("has text after its closing bracket"))?,
                 ),
             };
             (format!("[{ip}]"), port)
@@ -235,7 +235,7 @@ pub fn addresses(entry: &str) -> Result<Vec<String>, BadUrl> {
     for n in from..=to {
         out.extend(addresses(&format!("{before}{n}{after}"))?);
         if out.len() > MAX_ADDRESSES {
-            return Err(bad(entry, "stands for more than 4096 addresses", hint));
+            return Err(bad(entry, "expands to more than 4096 addresses", hint));
         }
     }
     Ok(out)
@@ -266,7 +266,7 @@ pub fn ranges(text: &str) -> Result<Vec<String>, BadUrl> {
     for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
         out.extend(addresses(entry)?);
         if out.len() > MAX_ADDRESSES {
-            return Err(bad(text, "stands for more than 4096 addresses", "fewer of them"));
+            return Err(bad(text, "expands to more than 4096 addresses", "fewer of them"));
         }
     }
     Ok(out)

@@ -53,10 +53,11 @@ impl Csr {
     /// Parses and verifies a request. Accepts only Ed25519, because the same key signs rows. Ignores requested names
     /// and usages.
     pub fn parse(pem: &str) -> Result<Csr, IdentityError> {
-        const WHAT: &str = "the certificate's request";
+        const WHAT: &str = "the certificate request";
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| bad(WHAT, "it is no PEM of a request"))?;
-        let (rest, csr) = X509CertificationRequest::from_der(&der).map_err(|_| bad(WHAT, "it is no request"))?;
+            .map_err(|_| bad(WHAT, "it is not a PEM certificate request"))?;
+        let (rest, csr) =
+            X509CertificationRequest::from_der(&der).map_err(|_| bad(WHAT, "it is not a certificate request"))?;
         let spki = &csr.certification_request_info.subject_pki;
         let ed25519 = |oid: &x509_parser::der_parser::oid::Oid<'_>| oid.to_id_string() == ED25519_OID;
         if !rest.is_empty() || !ed25519(&spki.algorithm.algorithm) || !ed25519(&csr.signature_algorithm.algorithm) {
@@ -160,13 +161,13 @@ impl Root {
         const WHAT: &str = "the CA's certificate";
         let all: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|_| bad(WHAT, "it is no PEM"))?;
+            .map_err(|_| bad(WHAT, "it is not in PEM format"))?;
         let [der] = all.as_slice() else {
             return Err(bad(WHAT, format!("{} certificates, one is needed", all.len())));
         };
         let (_, x) = X509Certificate::from_der(der).map_err(|_| bad(WHAT, "it cannot be read"))?;
         if !x.is_ca() {
-            return Err(bad(WHAT, "it is not a CA's"));
+            return Err(bad(WHAT, "it is not a CA certificate"));
         }
         if !x.validity().is_valid() {
             return Err(bad(WHAT, "it has expired, or is not valid yet"));
@@ -241,7 +242,8 @@ impl Root {
     pub fn vouch(&self, new: &Root) -> Result<String, IdentityError> {
         const WHAT: &str = "the new CA's certificate";
         let err = certificate(WHAT);
-        let der = CertificateDer::from_pem_slice(new.cert.as_bytes()).map_err(|_| bad(WHAT, "it is no PEM"))?;
+        let der =
+            CertificateDer::from_pem_slice(new.cert.as_bytes()).map_err(|_| bad(WHAT, "it is not in PEM format"))?;
         let (_, x) = X509Certificate::from_der(&der).map_err(|_| bad(WHAT, "it cannot be read"))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(x.subject())?;
@@ -256,7 +258,7 @@ impl Root {
             X509Certificate::from_der(cross.der()).is_ok_and(|(_, c)| c.subject().as_raw() == x.subject().as_raw());
         match same {
             true => Ok(cross.pem()),
-            false => Err(bad(WHAT, "its subject cannot be written again")),
+            false => Err(bad(WHAT, "its subject cannot be re-encoded")),
         }
     }
 }
@@ -267,7 +269,12 @@ fn public_key(x: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityE
 
 /// Accepts only names that re-encode identically: one attribute per RDN, UTF-8 or printable.
 fn distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, IdentityError> {
-    let odd = || bad("the new CA's certificate", "its subject has attributes of an odd kind");
+    let odd = || {
+        bad(
+            "the new CA's certificate",
+            "its subject has attributes of an unsupported type",
+        )
+    };
     let mut dn = DistinguishedName::new();
     for step in name.iter() {
         let mut attributes = step.iter();

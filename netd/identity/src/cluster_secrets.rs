@@ -140,7 +140,7 @@ impl ClusterSecrets {
         let secret = |name| {
             octets(name)?
                 .try_into()
-                .map_err(|_| unreadable(name, "it has another length"))
+                .map_err(|_| unreadable(name, "it has the wrong length"))
         };
         let gossip: GossipKeys =
             serde_json::from_slice(octets(GOSSIP_SECRET)?).map_err(|e| unreadable(GOSSIP_SECRET, &e.to_string()))?;
@@ -153,7 +153,7 @@ impl ClusterSecrets {
             gossip,
             unlock: unlock
                 .transpose()
-                .map_err(|_| unreadable(UNLOCK, "it has another length"))?,
+                .map_err(|_| unreadable(UNLOCK, "it has the wrong length"))?,
             worker: secret(TOKEN_WORKER)?,
             manager: secret(TOKEN_MANAGER)?,
         })

@@ -40,7 +40,7 @@ impl NodeKey {
             .and_then(|pem| KeyPair::from_pem(pem).ok())
             .filter(|k| k.is_compatible(&PKCS_ED25519))
             .map(NodeKey)
-            .ok_or_else(|| spoilt(KEY, "it is no Ed25519 key"))
+            .ok_or_else(|| spoilt(KEY, "it is not an Ed25519 key"))
     }
 
     /// Generates a key without saving it.
@@ -73,7 +73,7 @@ impl NodeKey {
 
     /// A request for a certificate, PEM.
     pub fn csr(&self, hostname: &str) -> Result<String, IdentityError> {
-        let err = certificate("the certificate's request");
+        let err = certificate("the certificate request");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, hostname);

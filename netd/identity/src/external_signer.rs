@@ -158,7 +158,7 @@ async fn ask(signer: &ExternalCa, tls: &Tls, ca: &Ca, csr: &Csr, who: &Subject) 
                     Some((issuer, root)) => format!(
                         "its certificate was issued by {issuer:?}, not by the cluster's root {root:?}: name the issuing CA itself, netctl cluster ca rotate --ca-cert ISSUING.pem"
                     ),
-                    None => format!("what it signed is not what was asked for: {e}"),
+                    None => format!("the signed certificate is not what was asked for: {e}"),
                 }),
             }
         }

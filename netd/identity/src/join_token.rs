@@ -54,7 +54,7 @@ impl FromStr for JoinToken {
     /// command.
     fn from_str(s: &str) -> Result<Self, IdentityError> {
         if s.len() > MAX_TEXT {
-            return Err(IdentityError::Token("is too long to be one"));
+            return Err(IdentityError::Token("is too long"));
         }
         let lines = s.lines().filter(|line| !line.trim_start().starts_with('#'));
         let text = lines.collect::<Vec<_>>().join("\n");
@@ -87,7 +87,7 @@ fn read(mut rest: &str) -> Result<JoinToken, IdentityError> {
     if rest.starts_with(|c: char| c.is_ascii_alphanumeric() || DASHES.contains(&c)) {
         return Err(IdentityError::Token("is longer than a token"));
     }
-    let wrong = || IdentityError::Token("is cut short, or has a character that no token has");
+    let wrong = || IdentityError::Token("is cut short, or has a character that is invalid in a token");
     if !dash.starts_with(DASHES) {
         return Err(wrong());
     }

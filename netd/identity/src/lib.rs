@@ -3,8 +3,8 @@
 //! Each node creates one permanent Ed25519 key ([`NodeKey`]) before it joins. The key signs its rows, certificate
 //! requests and TLS handshakes. The CA certifies `netd://<cluster>/n3/worker`. A peer is accepted only if the intent
 //! also lists that key and role, so a valid certificate does not help a removed or demoted node.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod ca;
 mod clock_skew;
@@ -47,7 +47,7 @@ pub enum IdentityError {
     #[error("TLS cannot be set up: {0}; hint: join again with a new token")]
     Tls(#[from] rustls::Error),
     /// The peer shows no certificate of this cluster.
-    #[error("the peer is no node of this cluster: {0}; try: netctl cluster members")]
+    #[error("the peer is not a node of this cluster: {0}; try: netctl cluster members")]
     NotOurs(&'static str),
     /// This host's clock is wrong, or that of the certificate's issuer.
     #[error(
@@ -63,13 +63,13 @@ pub enum IdentityError {
     #[error("{0} is not in the cluster; hint: a removed node joins again as a new one: netctl node ls")]
     NotMember(NodeId),
     /// A different node answered than the one dialled.
-    #[error("{want} was called, {got} answers; hint: an address may be used twice: netctl cluster members")]
+    #[error("expected {want}, but {got} answered; hint: an address may be used twice: netctl cluster members")]
     Other { want: NodeId, got: NodeId },
     /// The managers' secrets cannot be decoded.
     #[error("the managers' secrets cannot be read: {what}: {why}; hint: run the same version of netd on all managers")]
     Secrets { what: String, why: String },
     /// A CA rotation is already running, or the new root is the current one.
-    #[error("the CA is being changed already, or is this one; try: netctl cluster ca show")]
+    #[error("the CA is being changed already, or the new CA equals the current one; try: netctl cluster ca show")]
     UnderWay,
     /// An external signer did not sign.
     #[error(
@@ -77,7 +77,7 @@ pub enum IdentityError {
     )]
     Outside { url: String, why: String },
     /// The certificate expired too long ago to be renewed.
-    #[error("its certificate ended {0} days ago; hint: on that node: netctl cluster renew TOKEN ADDR")]
+    #[error("its certificate expired {0} days ago; hint: on that node: netctl cluster renew TOKEN ADDR")]
     TooOld(u64),
     /// This manager's secrets are sealed.
     #[error(
@@ -97,7 +97,7 @@ pub enum IdentityError {
         /// Name of the given key.
         got: String,
     },
-    #[error("the kernel gives no random octets; hint: look at the host's log")]
+    #[error("the kernel returned no random bytes; hint: look at the host's log")]
     Random,
 }
 

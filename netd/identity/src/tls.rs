@@ -125,7 +125,7 @@ fn pem_list(pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let list: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     list.ok()
         .filter(|l| !l.is_empty())
-        .ok_or(IdentityError::NotOurs("its certificate is no PEM"))
+        .ok_or(IdentityError::NotOurs("its certificate is not in PEM format"))
 }
 
 impl Bundle {
@@ -335,7 +335,7 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
     let chain = pem_list(pem)?;
     let (leaf, rest) = chain
         .split_first()
-        .ok_or(IdentityError::NotOurs("it shows no certificate"))?;
+        .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
     let peer = PeerId::read(leaf)?;
     let mut store = RootCertStore::empty();
     for root in roots {
@@ -345,7 +345,7 @@ pub fn former<'a>(pem: &str, roots: impl Iterator<Item = &'a str>) -> Result<Pee
     }
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(store), provider())
         .build()
-        .map_err(|_| IdentityError::NotOurs("no root is known"))?;
+        .map_err(|_| IdentityError::NotOurs("no root certificate is known"))?;
     // Verify as of its last valid second. The caller judges the expiry.
     let last = peer.until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let last = UnixTime::since_unix_epoch(last.saturating_sub(Duration::from_secs(1)));
@@ -366,7 +366,7 @@ pub(crate) fn check_issued<'a>(
     let chain = pem_list(pem)?;
     let (leaf, rest) = chain
         .split_first()
-        .ok_or(IdentityError::NotOurs("it shows no certificate"))?;
+        .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
     let peer = PeerId::read(leaf).map_err(|_| {
         IdentityError::NotOurs("it has no URI name, which cfssl 1.2 cannot make: a newer signer is needed")
     })?;
@@ -380,7 +380,7 @@ pub(crate) fn check_issued<'a>(
         }
     }
     let store = Arc::new(store);
-    let unusable = |_| IdentityError::NotOurs("no root is known");
+    let unusable = |_| IdentityError::NotOurs("no root certificate is known");
     let now = UnixTime::now();
     WebPkiClientVerifier::builder_with_provider(store.clone(), provider())
         .build()
@@ -404,14 +404,16 @@ impl PeerId {
         let leaf = state
             .peer_certificates()
             .and_then(|c| c.first())
-            .ok_or(IdentityError::NotOurs("it shows no certificate"))?;
+            .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
         PeerId::read(leaf)
     }
 
     /// The node of a certificate whose signature was checked elsewhere.
     pub fn of_pem(pem: &str) -> Result<PeerId, IdentityError> {
         let chain = pem_list(pem)?;
-        let leaf = chain.first().ok_or(IdentityError::NotOurs("it shows no certificate"))?;
+        let leaf = chain
+            .first()
+            .ok_or(IdentityError::NotOurs("it presented no certificate"))?;
         PeerId::read(leaf)
     }
 
@@ -505,7 +507,7 @@ impl ServerCertVerifier for PinnedCa {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken".into()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(

@@ -99,7 +99,7 @@ impl FromStr for UnlockKey {
         let key = UnlockKey(*key);
         match key.check() == *check {
             true => Ok(key),
-            false => Err(IdentityError::UnlockKey("has a slip in it")),
+            false => Err(IdentityError::UnlockKey("has a typo: its checksum does not match")),
         }
     }
 }
@@ -264,12 +264,12 @@ impl Vault {
         match &*self.lock() {
             VaultState::Open { key, .. } => open(key, name, sealed).map(Some).ok_or(IdentityError::Disk {
                 path,
-                why: "it does not open with this node's key".into(),
+                why: "it cannot be decrypted with this node's key".into(),
             }),
             VaultState::Locked(_) => Err(IdentityError::Locked),
             VaultState::Plain => Err(IdentityError::Disk {
                 path,
-                why: "it is sealed, and the lock is gone".into(),
+                why: "it is sealed, but the autolock data is missing".into(),
             }),
         }
     }

@@ -47,7 +47,7 @@ impl Cluster {
             let mut place = self.place().clone();
             match place.look(&self.config).await {
                 Ok(now) if now != self.addresses() => {
-                    tracing::info!(from = %self.addresses().advertise, to = %now.advertise, "this node has moved");
+                    tracing::info!(from = %self.addresses().advertise, to = %now.advertise, "this node's address changed");
                     place.settle(&now);
                     if let Err(e) = place.save(&self.config) {
                         tracing::warn!("{}", e.message);
@@ -56,7 +56,7 @@ impl Cluster {
                     self.moved(now);
                 }
                 Ok(_) => {}
-                Err(e) => tracing::warn!("{}; going on with the last address; hint: {}", e.message, e.hint),
+                Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
             }
         }
     }

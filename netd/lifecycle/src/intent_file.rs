@@ -27,7 +27,7 @@ const FEW: usize = 64 << 10;
 pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
     let bytes = std::fs::read(state.join(WHOLE)).ok()?;
     let mut intent: Intent = serde_json::from_slice(&bytes)
-        .inspect_err(|e| tracing::warn!("{WHOLE}: {e}; managers will send it anew"))
+        .inspect_err(|e| tracing::warn!("{WHOLE}: {e}; managers will send it again"))
         .ok()?;
     let changes = std::fs::read(state.join(CHANGES)).unwrap_or_default();
     for line in changes.split(|b| *b == b'\n') {
@@ -116,7 +116,7 @@ pub(crate) async fn keep_intent(
                 disk.lock().unwrap_or_else(|e| e.into_inner()).write(&now)
             });
             if let Ok(Err(e)) = done.await {
-                tracing::warn!("the last view cannot be kept: {e}");
+                tracing::warn!("cannot save the last view: {e}");
                 written = 0;
             }
         }

@@ -27,7 +27,7 @@ fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
     Err(ApiError::new(
         Code::Conflict,
         format!(
-            "this host's address {address} lies inside the cluster's network {name} ({subnet}), whose addresses are its tasks': members would not reach this host"
+            "this host's address {address} lies inside the cluster's network {name} ({subnet}), whose addresses are reserved for tasks: members would not reach this host"
         ),
         "--advertise-addr with an address outside of the cluster's networks (on a member: netctl network ls)",
     ))
@@ -130,13 +130,13 @@ impl Daemon {
     async fn unjoin(&self, credentials: &Credentials, key: &NodeKey) {
         if let Some(c) = self.cluster_now() {
             if let Err(e) = c.tell_leaving().await {
-                tracing::warn!("undoing: {e}; hint: on a manager: netctl node rm {}", c.me);
+                tracing::warn!("cannot undo the join: {e}; hint: on a manager: netctl node rm {}", c.me);
             }
             return;
         }
         if let Err(e) = join_client::leave(credentials, key).await {
             tracing::warn!(
-                "undoing: {}; hint: on a manager: netctl node rm {}",
+                "cannot undo the join: {}; hint: on a manager: netctl node rm {}",
                 e.message,
                 credentials.node
             );

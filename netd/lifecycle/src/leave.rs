@@ -23,13 +23,18 @@ impl Daemon {
             if !force {
                 return Err(e);
             }
-            tracing::warn!("leaving without the managers' leave: {}", e.message);
+            tracing::warn!("leaving without the managers' confirmation: {}", e.message);
         }
         self.cluster.send_replace(None);
         c.unannounce().await;
         let cleared = c.clear().await;
         self.wipe()?;
-        cleared.map_err(|e| ApiError::internal("left the cluster, but the kernel still holds objects of ours", e))
+        cleared.map_err(|e| {
+            ApiError::internal(
+                "left the cluster, but the kernel still holds objects that netd created",
+                e,
+            )
+        })
     }
 
     /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
@@ -56,7 +61,7 @@ impl Daemon {
         c.tell_leaving().await.map_err(|e| {
             ApiError::new(
                 Code::Unavailable,
-                format!("no manager could be told: {e}"),
+                format!("no manager could be notified: {e}"),
                 "netctl cluster leave --force",
             )
         })
@@ -81,13 +86,13 @@ impl Daemon {
                 .await
                 .unwrap_or_default();
             return Err(serde_json::from_slice(&body)
-                .unwrap_or_else(|_| ApiError::internal("demoting this node", "no reason is told")));
+                .unwrap_or_else(|_| ApiError::internal("demoting this node", "no reason was given")));
         }
         match c.has_role(Role::Worker, DEMOTED).await {
             true => Ok(()),
             false => Err(ApiError::new(
                 Code::NotConverged,
-                "the managers have taken this node out, and it has not heard of it",
+                "the managers removed this node, but it has not been notified",
                 "netctl cluster leave",
             )),
         }

@@ -2,8 +2,8 @@
 //!
 //! The API talks to `Daemon`. While this node is a member, that holds a `Cluster`, which owns all running subsystems.
 //! Leaving drops it.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
 mod autojoin;
@@ -138,7 +138,7 @@ impl Daemon {
         if let Some(about) = daemon.vault.locked() {
             daemon.stay_locked(&about).await?;
         } else if let Some(credentials) = Credentials::load(&daemon.vault)? {
-            tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "going on in the cluster");
+            tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "resuming cluster membership");
             let _turn = daemon.changing.lock().await;
             daemon
                 .enter(credentials, None, None)
@@ -298,7 +298,7 @@ impl Daemon {
         };
         tokio::task::spawn_blocking(move || address::refuse_taken(&ports))
             .await
-            .map_err(|e| ApiError::internal("who holds the ports", e))?
+            .map_err(|e| ApiError::internal("listing the ports in use", e))?
     }
 
     fn refuse_second(&self) -> Result<(), ApiError> {

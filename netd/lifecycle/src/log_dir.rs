@@ -43,7 +43,7 @@ pub(crate) async fn open_log(
         Some(f) => Store::create(&dir, key, f.command, send).map(Some),
         None => Store::open(&dir, key, send).or_else(|e| match e {
             StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if others_manage(&state) => {
-                tracing::error!("{e}; going on without it: the other managers have the same log, and will send it");
+                tracing::error!("{e}; continuing without it: the other managers have the same log, and will send it");
                 lay_aside(&dir).map(|()| None)
             }
             e => Err(e),
@@ -66,7 +66,7 @@ fn keep_place(config: &Config) -> Result<(), ApiError> {
     if std::fs::read(&file).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    netd_config::write_atomic(&file, text, 0o600).map_err(|e| ApiError::internal("the log's place cannot be kept", e))
+    netd_config::write_atomic(&file, text, 0o600).map_err(|e| ApiError::internal("cannot save the log's location", e))
 }
 
 /// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the
@@ -152,7 +152,7 @@ pub(crate) fn log_key(vault: &Vault) -> Result<[u8; 32], ApiError> {
     match vault.read(LOG_KEY)? {
         Some(bytes) => bytes
             .try_into()
-            .map_err(|_| ApiError::internal("the log's key", format!("{LOG_KEY} has not 32 octets"))),
+            .map_err(|_| ApiError::internal("the log's key", format!("{LOG_KEY} is not 32 bytes long"))),
         None => {
             let key: [u8; 32] = netd_identity::random()?;
             vault.write(LOG_KEY, &key)?;

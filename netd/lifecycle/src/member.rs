@@ -203,7 +203,7 @@ impl Cluster {
         }
         // Free the port now, even if other tasks still hold this `Cluster`.
         if let Err(e) = self.gossip.stop().await {
-            tracing::warn!("the last view of gossip is not kept: {e}");
+            tracing::warn!("cannot save the last gossip view: {e}");
         }
     }
 }

@@ -50,7 +50,7 @@ pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError>
 fn decode(text: &str, what: &str) -> Result<Vec<u8>, ApiError> {
     BASE64
         .decode(text)
-        .map_err(|e| ApiError::new(Code::Invalid, format!("{what} is no base64: {e}"), ""))
+        .map_err(|e| ApiError::new(Code::Invalid, format!("{what} is not valid base64: {e}"), ""))
 }
 
 /// Display names of all managers except `me`.
@@ -73,7 +73,7 @@ impl Daemon {
         if let Ok(Ok(_)) = timeout(QUORUM, m.settle()).await {
             return Err(ApiError::new(
                 Code::Conflict,
-                "a majority of the managers answers: the cluster needs no new beginning",
+                "a majority of the managers answers: the cluster does not need recovery",
                 "netctl cluster members\nnetctl node demote NODE",
             ));
         }
@@ -86,7 +86,7 @@ impl Daemon {
             rpc: Some(c.rpc_addr().to_string()),
         };
         drop(m);
-        tracing::warn!(?former, "the cluster is begun anew with this manager alone");
+        tracing::warn!(?former, "the cluster was re-created with this node as its only manager");
         // Local tasks keep running, so watchers must not see empty assignments.
         self.between.store(true, Ordering::Release);
         self.cluster.send_replace(None);
@@ -115,7 +115,7 @@ impl Daemon {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
-                    "this node is in cluster {}, as {}: a backup is restored on a node that is in none",
+                    "this node is in cluster {}, as {}: a backup can be restored only on a node that is in no cluster",
                     c.intent().cluster,
                     c.me
                 ),

@@ -33,7 +33,7 @@ pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAdd
             };
             match lookup_host(&name).await {
                 Ok(found) => out.extend(found),
-                Err(e) => wrong = Some(format!("{text:?} is no address, and no name that resolves: {e}")),
+                Err(e) => wrong = Some(format!("{text:?} is neither an address nor a name that resolves: {e}")),
             }
         }
     }

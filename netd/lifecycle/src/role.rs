@@ -40,7 +40,7 @@ impl Cluster {
                 .collect();
             let mut message = "this node is a worker: changes are made on a manager".to_owned();
             if let Some(why) = self.role_problem() {
-                message = format!("this node is to be a manager and is none yet: {why}");
+                message = format!("this node's promotion to manager is not complete: {why}");
             }
             ApiError::new(
                 Code::NotManager,
@@ -114,7 +114,7 @@ impl Cluster {
             while superseded.changed().await.is_ok() {
                 let met = *superseded.borrow_and_update();
                 if let Some(addr) = met {
-                    tracing::warn!(%addr, "the cluster was begun anew without this manager: asking there");
+                    tracing::warn!(%addr, "the cluster was re-created without this manager: contacting its new manager");
                     uplink.prefer(addr);
                 }
             }
@@ -151,7 +151,7 @@ impl Cluster {
             self.role_problem.send_if_modified(|old| {
                 let changed = *old != problem;
                 if changed && let Some(why) = &problem {
-                    tracing::warn!("this node's role is not carried out yet: {why}");
+                    tracing::warn!("this node's role is not applied yet: {why}");
                 }
                 *old = problem;
                 changed

@@ -109,7 +109,12 @@ impl Daemon {
         self.wipe()?;
         // Watchers of assignments now get an empty list.
         self.cluster.send_replace(None);
-        cleared.map_err(|e| ApiError::internal("left the cluster, but the kernel still holds objects of ours", e))
+        cleared.map_err(|e| {
+            ApiError::internal(
+                "left the cluster, but the kernel still holds objects that netd created",
+                e,
+            )
+        })
     }
 
     /// Gets a new certificate with a token, when the old certificate or its CA is too old for normal renewal. Keeps all
@@ -175,7 +180,7 @@ impl Cluster {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::internal(
                 "the new certificate",
-                "it was not taken; the log says why",
+                "it was not accepted; the log says why",
             )),
         }
     }

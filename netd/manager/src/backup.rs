@@ -36,7 +36,7 @@ pub enum BackupError {
     #[error("the passphrase has fewer than {MIN_SECRET} characters; hint: use a longer one, or --key-file")]
     Short,
     /// Not a backup.
-    #[error("the file is no backup of netd's; hint: give a file that was written by: netctl cluster backup FILE")]
+    #[error("the file is not a netd backup; hint: give a file that was written by: netctl cluster backup FILE")]
     Foreign,
     /// Made by a newer netd.
     #[error("the backup has format {0}, this netd knows {FORMAT}; hint: the netd that wrote it")]
@@ -148,7 +148,7 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
         return Err(BackupError::Damaged("its checksum does not match"));
     }
     let rounds = u32_at(file, 12).filter(|r| (1..=MAX_ROUNDS).contains(r));
-    let rounds = rounds.ok_or(BackupError::Damaged("its head makes no sense"))?;
+    let rounds = rounds.ok_or(BackupError::Damaged("its header is invalid"))?;
     let salt = body.get(16..32).ok_or_else(short)?;
     let (key, check) = derive(secret, salt, rounds).ok_or(BackupError::Seal)?;
     if body.get(32..48) != Some(check.as_slice()) {
@@ -165,11 +165,11 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
         let mut piece = piece.to_vec();
         let opened = key
             .open_in_place(nonce(i), aad(i + 1 == pieces), &mut piece)
-            .map_err(|_| BackupError::Damaged("a piece is not what was sealed"))?;
+            .map_err(|_| BackupError::Damaged("a chunk failed authentication"))?;
         plain.extend_from_slice(opened);
     }
     if octets != Some(plain.len() as u64) {
-        return Err(BackupError::Damaged("its length is not what it says"));
+        return Err(BackupError::Damaged("its length does not match its header"));
     }
     postcard::from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))
 }

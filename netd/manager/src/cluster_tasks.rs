@@ -225,7 +225,7 @@ impl ClusterTasks {
                         status.message = format!("{}; {why}", status.message);
                     }
                     if !desired && status.message.is_empty() {
-                        status.message = "goes on until it is ready elsewhere".to_owned();
+                        status.message = "keeps running until it is ready elsewhere".to_owned();
                     }
                     if status.state == TaskState::Running && status.message.is_empty() {
                         status.message = view::silence(intent, facts, *node, &id).unwrap_or_default();

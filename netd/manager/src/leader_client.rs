@@ -109,7 +109,7 @@ impl LeaderClient {
                 answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "no answer")))
             }
             // No response will come from the old address.
-            Ok(_) = intent.wait_for(elsewhere) => Err(Error::new(ErrorKind::NotConnected, "it has moved")),
+            Ok(_) = intent.wait_for(elsewhere) => Err(Error::new(ErrorKind::NotConnected, "its address changed")),
         }
     }
 
@@ -177,5 +177,5 @@ pub const SETTLED_PATH: &str = "/internal/settled";
 /// Encodes the body of a request to [`PATH`].
 pub(crate) fn encode_command(request: u128, command: &Command) -> std::result::Result<Vec<u8>, ApiError> {
     postcard::to_allocvec(&(request, command))
-        .map_err(|e| ApiError::new(Code::Internal, format!("a command cannot be passed on: {e}"), ""))
+        .map_err(|e| ApiError::new(Code::Internal, format!("cannot forward a command: {e}"), ""))
 }

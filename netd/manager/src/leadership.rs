@@ -78,7 +78,8 @@ impl Manager {
             None => None,
         };
         if raft.is_some_and(|r| r == self.raft()) {
-            return to.ok_or_else(|| ApiError::new(Code::Internal, "the leader cannot succeed itself", ""));
+            return to
+                .ok_or_else(|| ApiError::new(Code::Internal, "the leader cannot transfer leadership to itself", ""));
         }
         if raft.or_else(|| self.successor()).is_none() {
             return Err(ApiError::new(

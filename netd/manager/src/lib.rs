@@ -1,7 +1,7 @@
 //! The manager role: creates the cluster, serves nodes' streams and maintains Raft's membership. The leader also moves
 //! the slots of dead nodes.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod backup;
 mod bootstrap;
@@ -240,7 +240,7 @@ impl Manager {
         command: &Command,
     ) -> Result<(u64, Applied), ProposeError> {
         let unknown = |e: String| ProposeError::Unknown(e);
-        let to = addr.parse().map_err(|_| unknown(format!("{addr} is no address")))?;
+        let to = addr.parse().map_err(|_| unknown(format!("{addr} is not an address")))?;
         let body = leader_client::encode_command(request, command).map_err(|e| unknown(e.message))?;
         let http = hyper::Request::post(leader_client::COMMAND_PATH)
             .header(hyper::header::HOST, "netd")
@@ -261,7 +261,7 @@ impl Manager {
                 message: e.message,
                 hint: e.hint,
             })),
-            _ => Err(unknown(format!("{node} does not lead any more"))),
+            _ => Err(unknown(format!("{node} is no longer the leader"))),
         }
     }
 
@@ -367,11 +367,16 @@ impl Manager {
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
-                        format!("{node} cannot say which subnets it routes: {why}"),
+                        format!("{node} cannot report which subnets it routes: {why}"),
                         "netctl node ls",
                     ));
                 }
-                Ok(_) => return Err(ApiError::internal("routes", format!("{node} gave an odd answer"))),
+                Ok(_) => {
+                    return Err(ApiError::internal(
+                        "routes",
+                        format!("{node} sent an unexpected answer"),
+                    ));
+                }
             }
         }
         Ok(out)

@@ -81,7 +81,8 @@ impl Manager {
                     continue;
                 }
                 Ok(_) => {
-                    out.problems.push(format!("{node} ({hostname}): it gave an odd answer"));
+                    out.problems
+                        .push(format!("{node} ({hostname}): it sent an unexpected answer"));
                     continue;
                 }
             };

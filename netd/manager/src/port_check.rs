@@ -35,7 +35,7 @@ impl Manager {
                         "netctl node ls",
                     ));
                 }
-                Ok(_) => return Err(ApiError::internal("port", format!("{node} gave an odd answer"))),
+                Ok(_) => return Err(ApiError::internal("port", format!("{node} sent an unexpected answer"))),
             }
         }
         let what = match port.on {
@@ -67,7 +67,7 @@ impl Manager {
                         "netctl node ls",
                     ));
                 }
-                Ok(_) => return Err(ApiError::internal("ports", format!("{node} gave an odd answer"))),
+                Ok(_) => return Err(ApiError::internal("ports", format!("{node} sent an unexpected answer"))),
             }
         }
         self.propose(Command::SeePorts(seen.into_iter().collect())).await?;

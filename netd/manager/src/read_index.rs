@@ -25,7 +25,7 @@ impl Manager {
 
     /// Asks the leader for its commit index.
     async fn settled_at(&self, node: NodeId, addr: &str) -> Result<u64, String> {
-        let to = addr.parse().map_err(|_| format!("{addr} is no address"))?;
+        let to = addr.parse().map_err(|_| format!("{addr} is not an address"))?;
         let http = hyper::Request::get(SETTLED_PATH)
             .header(hyper::header::HOST, "netd")
             .body(Full::new(Bytes::new()))
@@ -33,7 +33,7 @@ impl Manager {
         let silent = |e| format!("the leader, {node} ({addr}), cannot be asked: {e}");
         let answer = self.forwarder.send(node, to, http).await.map_err(silent)?;
         if !answer.status().is_success() {
-            return Err(format!("{node} does not lead any more, or no majority answers it"));
+            return Err(format!("{node} is no longer the leader, or no majority answers it"));
         }
         serde_json::from_slice(answer.body()).map_err(|e| format!("{node} ({addr}): {e}"))
     }

@@ -2,8 +2,8 @@
 //!
 //! One thread does all kernel writes. It runs a pass periodically, and whenever intent, facts, endpoints or the kernel
 //! change. Failures stay in the status and are retried. A second pass with unchanged inputs writes nothing.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
 mod conntrack;
@@ -251,7 +251,7 @@ fn watch_policies(bell: ResyncHandle) -> std::io::Result<()> {
                 }
                 Err(e) => {
                     tracing::warn!(
-                        "IPsec policies cannot be followed: {e}; changes are found within {} s",
+                        "cannot watch IPsec policies: {e}; changes are found within {} s",
                         IDLE.as_secs()
                     );
                     return;
@@ -268,7 +268,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
     let mut events = match kernel::firewall::NftEvents::open() {
         Ok(events) => events,
         Err(e) => {
-            tracing::debug!("nf_tables cannot be followed: {e}");
+            tracing::debug!("cannot watch nf_tables: {e}");
             return Ok(());
         }
     };
@@ -278,7 +278,7 @@ fn watch_rules(bell: ResyncHandle, ours: bool, others: Arc<AtomicBool>) -> std::
                 Ok(changed) => changed,
                 Err(e) => {
                     tracing::warn!(
-                        "changes of nf_tables cannot be followed: {e}; they are found within {} s",
+                        "cannot watch nf_tables for changes: {e}; they are found within {} s",
                         IDLE.as_secs()
                     );
                     return;

@@ -269,7 +269,7 @@ impl KernelHandles {
         done.notes.extend(desired::unreached(intent, facts, &here));
         if let Some((name, subnet)) = view::inside(intent, vtep) {
             done.notes.push(format!(
-                "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are its tasks': members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
+                "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
             ));
         }
         let published = self.published.follow(&intent.services);

@@ -22,7 +22,7 @@ const PIECE: usize = 64 << 10;
 pub async fn read_bytes(from: &mut (impl AsyncRead + Unpin), max: usize) -> Result<Vec<u8>> {
     let len = usize::try_from(from.read_u32().await?).unwrap_or(usize::MAX);
     if len > max {
-        let why = format!("a message of {len} octets, {max} are allowed");
+        let why = format!("a message of {len} bytes exceeds the limit of {max}");
         return Err(Error::new(ErrorKind::InvalidData, why));
     }
     // Grow with the data received, so that a hostile length costs no memory.

@@ -5,8 +5,8 @@
 //! The manager's `Dispatcher` holds the reports in memory, never in the log.
 //!
 //! Messages are length-prefixed JSON. Unknown messages from newer releases are skipped.
-#![allow(clippy::disallowed_methods, reason = "a shell may ask the clock")]
-#![allow(clippy::disallowed_types, reason = "no decision is taken here")]
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+#![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;
 pub mod frame;

@@ -47,7 +47,7 @@ impl Logs {
         }));
         if let Err(e) = watch::start(&logs) {
             tracing::warn!(
-                "log lines get times in steps of some seconds, {} cannot be watched: {e}; hint: a larger \
+                "log timestamps may be seconds late because {} cannot be watched: {e}; hint: a larger \
                  fs.inotify.max_user_instances",
                 folder.display()
             );
@@ -70,7 +70,7 @@ impl Logs {
         let mut known = self.known();
         match times::begin(&self.path(id)) {
             Ok(length) => drop(known.insert(id.clone(), length)),
-            Err(e) => tracing::warn!("{id}: its log has no times: {e}"),
+            Err(e) => tracing::warn!("{id}: its log has no timestamps: {e}"),
         }
     }
 
@@ -109,7 +109,7 @@ impl Logs {
         let Some(length) = known.get_mut(id) else { return };
         match times::see(&self.path(id), *length) {
             Ok(now) => *length = now,
-            Err(e) => tracing::debug!("{id}: a time is not kept: {e}"),
+            Err(e) => tracing::debug!("{id}: cannot save a log timestamp: {e}"),
         }
     }
 
@@ -123,7 +123,7 @@ impl Logs {
                     *length = 0;
                 }
             }
-            Err(e) => tracing::warn!("{id}: its log cannot be cut: {e}"),
+            Err(e) => tracing::warn!("{id}: cannot trim its log: {e}"),
         }
     }
 
@@ -135,8 +135,8 @@ impl Logs {
         }
         match self.sweep(living) {
             Ok(0) => {}
-            Ok(logs) => tracing::info!(logs, "logs of tasks that are gone are swept"),
-            Err(e) => tracing::warn!("old logs cannot be swept from {}: {e}", self.0.folder.display()),
+            Ok(logs) => tracing::info!(logs, "deleted the logs of removed tasks"),
+            Err(e) => tracing::warn!("cannot delete old logs from {}: {e}", self.0.folder.display()),
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn start(logs: &Logs) -> std::io::Result<()> {
     let thread = std::thread::Builder::new().name("log-times".into());
     thread.spawn(move || {
         if let Err(e) = run(&inotify, &logs) {
-            tracing::error!("log lines get times in steps of some seconds, their folder is watched no more: {e}");
+            tracing::error!("log timestamps may be seconds late because the log folder is no longer watched: {e}");
         }
     })?;
     Ok(())

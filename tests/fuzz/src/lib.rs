@@ -3,7 +3,10 @@
 //! A [`FuzzTarget`] is a reader with valid examples. The built-in driver mutates them at random; the program `guided`
 //! uses libFuzzer's coverage guidance. Failing inputs are minimised and saved in `found/<target>/`, which the tests
 //! replay first.
-#![allow(clippy::disallowed_methods, reason = "a tool around the cores: it measures time")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tooling outside the deterministic core: it measures time"
+)]
 
 pub mod drive;
 mod mutate;

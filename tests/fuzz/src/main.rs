@@ -1,7 +1,7 @@
 //! Runs the fuzz targets: `cargo xtask fuzz`.
 #![allow(
     clippy::disallowed_methods,
-    reason = "a tool around the cores: it asks the clock for a seed"
+    reason = "tooling outside the deterministic core: it seeds from the clock"
 )]
 
 use std::{

@@ -93,7 +93,7 @@ impl Extra {
 }
 
 fn mib(octets: u64) -> f64 {
-    #[allow(clippy::cast_precision_loss, reason = "memory of a process, for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the memory size is only displayed")]
     let mib = octets as f64 / f64::from(1 << 20);
     mib
 }

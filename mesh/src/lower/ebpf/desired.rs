@@ -114,7 +114,7 @@ impl DesiredMaps {
                 vtep: IpAddr::V6(_), ..
             } => {
                 return self.refuse(unreachable(
-                    "its node's data-path address is IPv6, and that of an eBPF node IPv4",
+                    "its node's data-path address is IPv6, but an eBPF node supports only IPv4",
                 ));
             }
             BackendLocation::Remote {

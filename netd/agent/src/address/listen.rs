@@ -33,7 +33,7 @@ pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeA
         (Ok(now), _) => now,
         (Err(e), Some(last)) => {
             tracing::warn!(
-                "{}; going on with the last address, {}; hint: {}",
+                "{}; continuing with the last address, {}; hint: {}",
                 e.message,
                 last.advertise,
                 e.hint
@@ -52,7 +52,7 @@ pub async fn listen(at: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(at).await.map_err(|e| {
         ApiError::new(
             Code::Conflict,
-            format!("the managers' port {at} cannot be listened on: {e}"),
+            format!("cannot listen on the managers' port {at}: {e}"),
             "set another cluster.listen, or look who has it: ss -ltnp",
         )
     })

@@ -184,7 +184,7 @@ impl NodeAddress {
             (way, carries_ipv6(&looked))
         })
         .await
-        .map_err(|e| ApiError::internal("the way to the manager", e))?;
+        .map_err(|e| ApiError::internal("the route to the manager", e))?;
         choose(self, config, &here, way, able)
     }
 

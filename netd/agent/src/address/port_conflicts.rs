@@ -74,7 +74,8 @@ fn held(
     what: &str,
     flag: impl Fn(u16) -> String,
 ) -> Result<Option<(String, String)>, ApiError> {
-    let holders = sockdiag::listening(proto, at.port()).map_err(|e| ApiError::internal("who holds the ports", e))?;
+    let holders =
+        sockdiag::listening(proto, at.port()).map_err(|e| ApiError::internal("listing the ports in use", e))?;
     let clash = |h: &&Holder| {
         let same = |a: IpAddr, b: IpAddr| a.is_unspecified() || b.is_unspecified() || a == b;
         same(at.ip(), h.at.ip().to_canonical())
@@ -87,7 +88,7 @@ fn held(
 
 /// Names the holder of the VXLAN port, unless it is netd's own device.
 fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError> {
-    let failed = |e| ApiError::internal("who holds the ports", e);
+    let failed = |e| ApiError::internal("listing the ports in use", e);
     let links = Rtnl::open()
         .and_then(|mut r| r.links())
         .map_err(|e| failed(e.to_string()))?;

@@ -189,7 +189,7 @@ impl CredentialKeeper {
     async fn trade_in(&mut self, intent: &Intent) -> RenewalEvent {
         match trade_in::at_any_manager(&self.tls, &self.key, &self.held, intent).await {
             Ok(issued) => {
-                self.install(issued, "traded in for a new one");
+                self.install(issued, "exchanged for a new one");
                 RenewalEvent::TradedIn
             }
             Err(e) => RenewalEvent::TradeInFailed(format!("{e:#}")),

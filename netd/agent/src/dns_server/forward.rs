@@ -208,7 +208,7 @@ impl DnsForwarder {
                     Ok(Some(answer)) => return Some(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
                     Err(e) if e.kind() == io::ErrorKind::TimedOut => {
-                        tracing::debug!(%server, "the resolver is silent");
+                        tracing::debug!(%server, "the resolver does not respond");
                         silent.push(server);
                     }
                     Err(e) => tracing::debug!(%server, error = %e, "the resolver cannot be asked"),

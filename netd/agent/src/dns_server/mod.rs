@@ -161,7 +161,7 @@ impl DnsServer {
         let now: BTreeMap<PathBuf, String> = here.map(|(path, e)| (path.clone(), e.to_string())).collect();
         self.problems.send_if_modified(|old| {
             for (path, why) in now.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
-                tracing::warn!(netns = %path.display(), "names cannot be answered: {why}");
+                tracing::warn!(netns = %path.display(), "cannot serve DNS: {why}");
             }
             let new = *old != now;
             *old = now;
@@ -234,7 +234,7 @@ fn open(netns: &Netns, address: Ipv4Addr, path: &Path) -> Result<Sockets, DnsPro
     let opened = run_in(netns, || {
         // `ip netns add` leaves `lo` down. If this fails, binding reports the problem.
         if let Err(e) = loopback_up() {
-            tracing::warn!(netns = %path.display(), error = %e, "the loopback stays down");
+            tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
         }
         Sockets::open(address)
     });

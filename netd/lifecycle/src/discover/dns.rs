@@ -121,7 +121,7 @@ impl Dns {
                     why.push(format!("{server}: response code {code}"));
                     continue;
                 }
-                None => Err(self.odd(format!("the answer of {server} does not read"))),
+                None => Err(self.odd(format!("cannot parse the answer of {server}"))),
             };
         }
         Err(DiscoverError::Unreachable {
@@ -183,7 +183,7 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> 
     stream.read_exact(&mut answer).await?;
     match answer.get(..2) == query.get(..2) {
         true => Ok(answer),
-        false => Err(std::io::Error::other("the answer is to another question")),
+        false => Err(std::io::Error::other("the answer does not match the query")),
     }
 }
 
@@ -266,7 +266,7 @@ impl Registry for Dns {
         Box::pin(async move {
             Err(DiscoverError::ReadOnly {
                 url: self.url.to_string(),
-                why: "a zone is written by its owner",
+                why: "netd does not write to DNS zones",
             })
         })
     }

@@ -71,7 +71,7 @@ impl Registry for FileRegistry {
         Box::pin(async move {
             Err(DiscoverError::ReadOnly {
                 url: self.url.to_string(),
-                why: "it is written by a person",
+                why: "netd only reads this file",
             })
         })
     }

@@ -24,7 +24,7 @@ impl HttpAnswer {
         }
         serde_json::from_slice(&self.body).map_err(|e| DiscoverError::Odd {
             url: url.to_string(),
-            why: format!("its JSON does not read: {e}"),
+            why: format!("cannot parse its JSON: {e}"),
         })
     }
 

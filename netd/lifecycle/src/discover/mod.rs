@@ -52,7 +52,7 @@ pub enum DiscoverError {
         why: String,
     },
     /// The registry sent an unexpected response.
-    #[error("{url} answers oddly: {why}")]
+    #[error("{url} sent an unexpected answer: {why}")]
     Odd { url: String, why: String },
     /// The registry lists no addresses.
     #[error("{url} knows no managers")]

@@ -25,7 +25,7 @@ impl TokenRegistry {
         let token = url
             .path
             .parse()
-            .map_err(|_| bad("the path of token://", "is no token", hint))?;
+            .map_err(|_| bad("the path of token://", "is not a valid token", hint))?;
         Ok(TokenRegistry { url, token })
     }
 

@@ -36,7 +36,7 @@ impl Dispatcher {
         if !gate().open(Instant::now(), from) {
             return Err(ApiError::new(
                 Code::Unavailable,
-                "too many wrong tokens or certificates came from there",
+                "too many wrong tokens or certificates came from that address",
                 "again in a minute",
             ));
         }
@@ -53,7 +53,7 @@ impl Dispatcher {
         let issued = self.port.certify(csr, node, role).await?;
         let intent = self.port.intent().borrow().clone();
         let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
-        tracing::info!(%node, %from, ?role, "a node has come back with a certificate that did not count any more");
+        tracing::info!(%node, %from, ?role, "a node returned with a certificate that was no longer valid");
         Ok(JoinAnswer {
             cluster: intent.cluster.clone(),
             node,

@@ -119,7 +119,7 @@ impl Dispatcher {
             }
         };
         if let Err(e) = &answer {
-            tracing::warn!(%from, error = %e, "a node was not let in");
+            tracing::warn!(%from, error = %e, "a node was refused");
         }
         frame::write(&mut stream, &answer).await?;
         tokio::io::AsyncWriteExt::shutdown(&mut stream).await
@@ -173,7 +173,7 @@ impl Dispatcher {
         if r.hostname.is_empty() || r.hostname.len() > 253 || !r.hostname.chars().all(good) {
             return Err(ApiError::new(
                 Code::Invalid,
-                "the host name is empty, too long, or has odd characters",
+                "the host name is empty, too long, or has invalid characters",
                 "node.name in netd's configuration",
             ));
         }
@@ -214,7 +214,10 @@ impl Dispatcher {
                 self.managers_only(&peer)?;
                 self.port.http(stream, peer).await
             }
-            _ => Err(Error::new(ErrorKind::InvalidData, "the first message is no greeting")),
+            _ => Err(Error::new(
+                ErrorKind::InvalidData,
+                "the first message is not a greeting",
+            )),
         }
     }
 

@@ -105,7 +105,7 @@ pub(super) fn take(
         Frame::Message(bytes) => {
             let m = Message::decode(&bytes).map_err(Error::other)?;
             if m.from != from || m.to != raft || m.snapshot.is_some() {
-                return odd("a message of somebody else");
+                return odd("a Raft message has the wrong sender or recipient");
             }
             // A full inbox counts as packet loss; Raft resends.
             inbox.message(m);
@@ -114,7 +114,7 @@ pub(super) fn take(
             let message = Message::decode(&message).map_err(Error::other)?;
             let empty = message.snapshot.as_ref().is_some_and(|s| s.data.is_empty());
             if message.from != from || message.to != raft || !empty || octets > MAX_SNAPSHOT {
-                return odd("a snapshot that makes no sense");
+                return odd("an invalid snapshot");
             }
             *coming = Some(SnapshotReceive {
                 message,
@@ -125,17 +125,17 @@ pub(super) fn take(
         }
         Frame::Piece(piece) => {
             let Some(c) = coming else {
-                return odd("a piece of no snapshot");
+                return odd("a snapshot chunk arrived with no transfer in progress");
             };
             if c.data.len() as u64 + piece.len() as u64 > c.octets {
-                return odd("a snapshot longer than it said");
+                return odd("a snapshot exceeds its declared length");
             }
             c.data.extend_from_slice(&piece);
             Frame::Taken.put(out)?;
             arrive(inbox, coming, out)?;
         }
         Frame::Pong { .. } | Frame::Taken | Frame::Arrived | Frame::Refused { .. } => {
-            return odd("a frame out of turn");
+            return odd("an unexpected frame");
         }
     }
     Ok(())
@@ -150,7 +150,7 @@ fn arrive(inbox: &dyn Inbox, coming: &mut Option<SnapshotReceive>, out: &mut Vec
             s.data = c.data;
         }
         if !inbox.message(c.message) {
-            return Err(Error::other("no room for the snapshot"));
+            return Err(Error::other("cannot queue the snapshot"));
         }
         Frame::Arrived.put(out)?;
     }

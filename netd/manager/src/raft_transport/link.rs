@@ -248,7 +248,7 @@ impl Link<'_> {
                 };
                 self.shared.inbox.round_trip(self.peer.raft, smooth);
                 if first {
-                    tracing::info!(manager = %self.peer.node, addr = %self.peer.addr, "a manager is reached");
+                    tracing::info!(manager = %self.peer.node, addr = %self.peer.addr, "connected to a manager");
                     self.shared.changed.send_modify(|n| *n += 1);
                 }
             }
@@ -271,7 +271,7 @@ impl Link<'_> {
             }
             // These frames only travel in the other direction.
             Frame::Message(_) | Frame::Snapshot { .. } | Frame::Piece(_) | Frame::Ping(_) => {
-                return Err(Error::new(ErrorKind::InvalidData, "a frame out of turn"));
+                return Err(Error::new(ErrorKind::InvalidData, "an unexpected frame"));
             }
         }
         Ok(())

@@ -101,7 +101,7 @@ impl<D: Disk> StoreThread<D> {
         if found.cut > 0 {
             tracing::info!(
                 octets = found.cut,
-                "cut off a write that had not ended: nobody was told that it had"
+                "truncated an incomplete log write that was never acknowledged"
             );
         }
         StoreThread::start(found.manager, transport).map(Some)

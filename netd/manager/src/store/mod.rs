@@ -55,13 +55,13 @@ pub enum StoreError {
     #[error("there is a cluster in {0} already; try: netctl status")]
     Exists(String),
     /// The first command was refused; nothing was left behind.
-    #[error("the cluster cannot begin: {0}")]
+    #[error("cannot create the cluster: {0}")]
     Refused(CommandRefusal),
     /// The manager: its log, Raft, or the state machine.
     #[error(transparent)]
     Manager(#[from] RaftNodeError),
     /// The kernel gave no entropy.
-    #[error("the kernel gives no random octets; hint: a kernel with getrandom(2)")]
+    #[error("the kernel returned no random bytes; hint: a kernel with getrandom(2)")]
     Random,
     #[error("cannot start the log's thread: {0}; hint: a higher limit of processes")]
     Thread(io::Error),
@@ -80,7 +80,7 @@ pub enum ProposeError {
         leader: Option<u64>,
     },
     /// Leadership changed in flight, so the command may or may not commit. Retrying under the same id is safe.
-    #[error("the change may have been made or not: {0}; try: netctl cluster members")]
+    #[error("the change may or may not have been made: {0}; try: netctl cluster members")]
     Unknown(String),
     /// The command may or may not commit: no majority in time, overload, or a failed log.
     #[error("the change was not agreed on: {0}; try: netctl cluster members")]
@@ -212,7 +212,7 @@ impl Store {
             return Ok(Some(driver));
         }
         drop(driver);
-        tracing::info!("sweeping a cluster that had not begun");
+        tracing::info!("removing the log of a cluster that was never initialised");
         Store::files(dir)?.wipe().map_err(|e| folder(dir, e))?;
         Ok(None)
     }
@@ -249,7 +249,7 @@ impl Store {
     pub async fn propose_as(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
         if self.shared.queued.fetch_add(1, Ordering::Relaxed) >= MAX_QUEUED {
             self.shared.queued.fetch_sub(1, Ordering::Relaxed);
-            return Err(ProposeError::Unavailable("too many changes wait".into()));
+            return Err(ProposeError::Unavailable("too many changes are pending".into()));
         }
         let (answer, answered) = oneshot::channel();
         let ask = StoreRequest::Propose {

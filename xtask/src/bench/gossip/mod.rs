@@ -171,7 +171,7 @@ fn percentile(all: &mut [f64], share: f64) -> f64 {
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
-        reason = "an index from a share"
+        reason = "an index computed from a fraction"
     )]
     let at = ((all.len() as f64 * share).ceil() as usize).saturating_sub(1);
     all.get(at).copied().unwrap_or(0.0)

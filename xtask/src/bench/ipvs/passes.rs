@@ -89,6 +89,6 @@ fn restarted(programs: &Path, host: &Host, services: &str) -> anyhow::Result<f64
         told.programs,
         told.writes
     );
-    #[allow(clippy::cast_precision_loss, reason = "a count for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the count is only displayed")]
     Ok(told.written() as f64)
 }

@@ -194,7 +194,7 @@ fn restart(host: &Host, runtime: &tokio::runtime::Runtime, revision: u64) -> any
     if !told.writes.is_empty() {
         eprintln!("    {:?}\n{log}", told.writes);
     }
-    #[allow(clippy::cast_precision_loss, reason = "a count for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the count is only displayed")]
     Ok(told.written() as f64)
 }
 

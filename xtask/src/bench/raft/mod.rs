@@ -140,7 +140,7 @@ fn load(runtime: &Runtime, cluster: &impl Cluster, clients: usize, time: Duratio
         for t in tasks {
             all += t.await.context("a client")??;
         }
-        #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+        #[allow(clippy::cast_precision_loss, reason = "the figure is only displayed")]
         Ok(all as f64 / start.elapsed().as_secs_f64())
     })
 }

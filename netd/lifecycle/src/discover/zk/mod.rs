@@ -273,7 +273,7 @@ pub(super) fn look_at(message: &[u8]) {
 }
 
 fn odd() -> Error {
-    Error::new(ErrorKind::InvalidData, "an answer that ZooKeeper does not give")
+    Error::new(ErrorKind::InvalidData, "not a valid ZooKeeper response")
 }
 
 fn refused(what: &str, path: &str, code: i32) -> Error {

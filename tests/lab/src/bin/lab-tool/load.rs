@@ -58,7 +58,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if count == 0 {
         bail!("nothing was answered by {to} ({failed} failures)");
     }
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the figure is only displayed")]
     let mut per_second = count as f64 / took.as_secs_f64();
     if matches!(args.kind, Kind::Bulk | Kind::Upload) {
         per_second *= 8e-9;
