@@ -163,7 +163,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
     let known = IntentWatch::new(intent);
     let mut intent = known.watch();
     // Managers send no requests in this benchmark.
-    let (uplink, _asked) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _asked) = DispatcherClient::start(DispatcherClientConfig {
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tls: Arc::new(Tls::new(&credentials, &key)?),
@@ -171,7 +171,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
         local: watch::channel(None).1,
         intent: known,
     });
-    let mut connected = uplink.connected();
+    let mut connected = to_manager.connected();
     connected.wait_for(|c| *c).await.context("the stream has ended")?;
     let joined = shared.start.elapsed();
     let all = usize::try_from(shared.args.nodes + shared.args.others)?;
@@ -189,7 +189,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
             slots = held;
         }
         // As a daemon whose kernel has nothing to do.
-        uplink.report(NodeReport {
+        to_manager.report(NodeReport {
             applied: now.revision,
             ..NodeReport::default()
         });

@@ -142,7 +142,7 @@ pub enum OverlayStep {
     },
     DeleteClassifier {
         ns: Ns,
-        place: FilterPosition,
+        position: FilterPosition,
     },
     AddRoute {
         ns: Ns,
@@ -214,7 +214,7 @@ impl OverlayStep {
             | OverlayStep::DeleteFdb { link, .. }
             | OverlayStep::AddClsact { link, .. }
             | OverlayStep::AddClassifier { link, .. } => Some(link),
-            OverlayStep::DeleteClassifier { place, .. } => Some(&place.link),
+            OverlayStep::DeleteClassifier { position, .. } => Some(&position.link),
             OverlayStep::AddRoute { route, .. } | OverlayStep::DeleteRoute { route, .. } => Some(&route.link),
             OverlayStep::SetSysctl { key, .. } => device_of(key),
             OverlayStep::CreateSandbox { .. }
@@ -352,10 +352,10 @@ impl fmt::Display for OverlayStep {
             OverlayStep::DeleteFdb { link, mac, to, .. } => write!(f, "delete fdb {mac} dev {link} dst {to}"),
             OverlayStep::AddClsact { link, .. } => write!(f, "add clsact dev {link}"),
             OverlayStep::AddClassifier { link, classifier, .. } => write!(f, "add filter dev {link} {classifier}"),
-            OverlayStep::DeleteClassifier { place, .. } => write!(
+            OverlayStep::DeleteClassifier { position, .. } => write!(
                 f,
                 "delete filter dev {} pref {} handle {:#x}",
-                place.link, place.priority, place.handle
+                position.link, position.priority, position.handle
             ),
             OverlayStep::SetFilter(filter) => write!(
                 f,

@@ -99,10 +99,10 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     update(n1, "--idle-timeout tcp=15m,tcp-fin=40s,udp=30s")?;
     let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
-    let place = told.here.context("network inspect does not tell where its rules are")?;
-    let kept = place.kept.context("nor how long flows are remembered")?;
+    let location = told.here.context("network inspect does not tell where its rules are")?;
+    let kept = location.kept.context("nor how long flows are remembered")?;
     ensure!((kept.tcp_s, kept.tcp_fin_s, kept.udp_s) == (900, 40, 30), "{kept:?}");
-    let namespace = place.namespace.context("nor in which namespace")?;
+    let namespace = location.namespace.context("nor in which namespace")?;
     // Another service on the network without a setting keeps the default timeout.
     n1.netctl("service create quiet --network app")?.ok()?;
     let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
@@ -126,7 +126,7 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     ensure!(fresh >= 8, "{fresh} of 10 flows end in 30 s: {flows}");
 
     // Run the suggested commands, if their programs are installed.
-    let rules = place
+    let rules = location
         .look
         .iter()
         .find(|line| !line.contains("ipvsadm"))
@@ -205,10 +205,10 @@ fn whom_tasks_see_who_may_come_and_how_long() {
             }
         }
         let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
-        let place = told.here.context("network inspect does not tell where its rules are")?;
+        let location = told.here.context("network inspect does not tell where its rules are")?;
         ensure!(
-            place.namespace.is_none() && place.devices.contains_key("nx0"),
-            "{place:?}"
+            location.namespace.is_none() && location.devices.contains_key("nx0"),
+            "{location:?}"
         );
         address_kept(lab.client()?, None, &format!("--to {} -n 20", n1.at(80)))?;
         Ok(())

@@ -119,11 +119,11 @@ impl Rollouts {
         leaving || service.rollout.as_ref().is_some_and(|r| r.is_moving())
     }
 
-    /// Decides a service's next step. `now` is any monotonic time. `places` lists every slot on every node, including
+    /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node, including
     /// surge slots.
-    pub fn step(&mut self, now: Duration, name: &Name, service: &Service, places: &[SlotNode]) -> RolloutStep {
+    pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
         let mut step = RolloutStep {
-            commands: released(name, service, places),
+            commands: released(name, service, slot_nodes),
             next: None,
         };
         let Some(rollout) = service.rollout.as_ref().filter(|r| r.is_moving()) else {
@@ -138,7 +138,7 @@ impl Rollouts {
                 ..RolloutMemory::default()
             };
         }
-        let slots = memory.look(now, name, service, rollout, places);
+        let slots = memory.look(now, name, service, rollout, slot_nodes);
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
     }
@@ -172,11 +172,11 @@ impl RolloutMemory {
         name: &Name,
         service: &Service,
         rollout: &model::intent::Rollout,
-        places: &[SlotNode],
+        slot_nodes: &[SlotNode],
     ) -> Vec<SlotStatus> {
         let mut earlier: BTreeMap<u32, bool> = BTreeMap::new();
-        let placed: BTreeSet<u32> = places.iter().filter(|p| !p.leaving).map(|p| p.slot).collect();
-        for p in places.iter().filter(|p| p.leaving && placed.contains(&p.slot)) {
+        let placed: BTreeSet<u32> = slot_nodes.iter().filter(|p| !p.leaving).map(|p| p.slot).collect();
+        for p in slot_nodes.iter().filter(|p| p.leaving && placed.contains(&p.slot)) {
             let ready = p.alive && p.seen.as_ref().is_some_and(|s| s.ready);
             *earlier.entry(p.slot).or_default() |= ready;
         }
@@ -189,7 +189,7 @@ impl RolloutMemory {
         let mut there = BTreeSet::new();
         let mut out = Vec::new();
         // A leaving slot without a new node counts on its old one.
-        for p in places.iter().filter(|p| !p.leaving || !placed.contains(&p.slot)) {
+        for p in slot_nodes.iter().filter(|p| !p.leaving || !placed.contains(&p.slot)) {
             if !there.insert(p.slot) {
                 continue;
             }
@@ -244,17 +244,17 @@ impl RolloutMemory {
 }
 
 /// Releases slots from their old nodes once they are ready on the new ones.
-fn released(name: &Name, service: &Service, places: &[SlotNode]) -> Vec<Command> {
+fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> Vec<Command> {
     let ready = |p: &&SlotNode| {
         let current = |s: &ObservedTask| s.generation == service.template(p.slot).1;
         let seen = p.seen.as_ref().filter(|_| p.alive && !p.leaving);
         seen.is_some_and(|s| s.ready && s.state == TaskState::Running && current(s))
     };
-    let moves: BTreeSet<u32> = places.iter().filter(|p| p.leaving).map(|p| p.slot).collect();
-    let candidates = places.iter().filter(|p| moves.contains(&p.slot));
+    let moves: BTreeSet<u32> = slot_nodes.iter().filter(|p| p.leaving).map(|p| p.slot).collect();
+    let candidates = slot_nodes.iter().filter(|p| moves.contains(&p.slot));
     let ready: BTreeSet<u32> = candidates.filter(ready).map(|p| p.slot).collect();
     let mut out: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
-    for p in places.iter().filter(|p| p.leaving && ready.contains(&p.slot)) {
+    for p in slot_nodes.iter().filter(|p| p.leaving && ready.contains(&p.slot)) {
         out.entry(p.node).or_default().push(p.slot);
     }
     let release = |(node, slots): (NodeId, Vec<u32>)| Command::Release {

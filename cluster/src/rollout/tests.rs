@@ -56,7 +56,7 @@ fn slots_are_replaced_some_at_a_time() {
         assert_eq!(rollout(&w).state, RolloutState::Completed, "{parallelism} {order:?}");
         assert!(rollout(&w).surge.is_empty());
         assert_eq!(w.running("b"), 6, "{parallelism} {order:?}");
-        assert_eq!(w.places(), 6, "nothing else is left");
+        assert_eq!(w.slot_nodes(), 6, "nothing else is left");
         if order == Order::StopFirst {
             assert_eq!(w.fewest, w.least, "as fast as it may: {parallelism}");
         }
@@ -97,7 +97,7 @@ fn a_change_that_fails_stops_at_the_first() {
         w.replace(with("b", 6, rules(2, order, FailureAction::Pause)));
         w.finish(60_000);
         assert_eq!(rollout(&w).state, RolloutState::Completed);
-        assert_eq!((w.running("b"), w.places()), (6, 6));
+        assert_eq!((w.running("b"), w.slot_nodes()), (6, 6));
     }
 }
 
@@ -131,7 +131,7 @@ fn a_change_that_fails_goes_back_by_itself() {
         assert!(r.message.contains("exit status 1"), "why is still told: {}", r.message);
         let s = w.service();
         assert_eq!((s.spec.command[0].as_str(), s.generation), ("a", before));
-        assert_eq!((s.previous.clone(), w.running("a"), w.places()), (None, 6, 6));
+        assert_eq!((s.previous.clone(), w.running("a"), w.slot_nodes()), (None, 6, 6));
         // Tasks that the change had not reached were not touched.
         let kept = w.tasks_of("a").intersection(&tasks).count();
         assert_eq!(kept, if order == Order::StartFirst { 6 } else { 4 });
@@ -270,7 +270,7 @@ fn a_person_goes_back_half_way() {
     assert_eq!(rollout(&w).state, RolloutState::RollbackStarted);
     w.finish(60_000);
     assert_eq!(rollout(&w).state, RolloutState::RollbackCompleted);
-    assert_eq!((w.running("a"), w.places()), (6, 6));
+    assert_eq!((w.running("a"), w.slot_nodes()), (6, 6));
     assert!(untouched.is_subset(&w.tasks_of("a")), "they run what is asked for");
     // A second rollback undoes the first.
     w.command(Command::Rollback { name: w.name() });
@@ -294,7 +294,7 @@ fn another_change_in_the_middle_drags_nobody_to_a_third() {
         // The rollback target is the proven spec, not the abandoned one.
         assert_eq!(w.service().previous.as_ref().map(|p| p.command[0].as_str()), Some("a"));
         w.finish(90_000);
-        assert_eq!((w.running("c"), w.places()), (6, 6), "{order:?}");
+        assert_eq!((w.running("c"), w.slot_nodes()), (6, 6), "{order:?}");
     }
 }
 
@@ -325,7 +325,7 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
         update: model::intent::Availability::Drain.into(),
     });
     w.run(10_000);
-    assert_eq!((w.running("a"), w.places()), (6, 6));
+    assert_eq!((w.running("a"), w.slot_nodes()), (6, 6));
     assert!(w.intent().tasks_on(NodeId(2)).next().is_none());
     // With the last nodes drained, the tasks keep running where they are, and the problem is reported.
     for n in [1, 3] {
@@ -343,7 +343,10 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
         update: model::intent::Availability::Active.into(),
     });
     w.finish(20_000);
-    assert_eq!((w.running("a"), w.places(), w.service().problem.clone()), (6, 6, None));
+    assert_eq!(
+        (w.running("a"), w.slot_nodes(), w.service().problem.clone()),
+        (6, 6, None)
+    );
     assert_eq!(w.intent().tasks_on(NodeId(2)).count(), 6);
 }
 
@@ -422,7 +425,7 @@ proptest! {
             }
         }
         w.finish(200_000);
-        prop_assert_eq!(w.places(), replicas);
+        prop_assert_eq!(w.slot_nodes(), replicas);
         let command = w.service().spec.command[0].clone();
         prop_assert_eq!(w.running(&command), replicas);
     }
@@ -460,7 +463,7 @@ proptest! {
         }
         w.finish(400_000);
         let replicas = w.service().spec.replicas;
-        prop_assert_eq!(w.places(), replicas);
+        prop_assert_eq!(w.slot_nodes(), replicas);
         let command = w.service().spec.command[0].clone();
         prop_assert_eq!(w.running(&command), replicas);
     }

@@ -86,7 +86,7 @@ fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&
 }
 
 /// The services whose intent or rows differ. Compares only the rows of nodes present in both facts.
-pub fn services_told(before: (&Intent, &Facts), now: (&Intent, &Facts)) -> BTreeSet<Name> {
+pub fn changed_services(before: (&Intent, &Facts), now: (&Intent, &Facts)) -> BTreeSet<Name> {
     let services = before.0.services.diff(&now.0.services);
     let mut out: BTreeSet<Name> = services.map(|(name, _, _)| name.clone()).collect();
     each_row(before.1, now.1, |_, _, a, b| {

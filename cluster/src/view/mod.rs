@@ -18,7 +18,7 @@ use model::{
 
 use crate::rows::Facts;
 
-pub use changes::{EndpointIndex, ServiceSelection, each_difference, service_of, services_told};
+pub use changes::{EndpointIndex, ServiceSelection, changed_services, each_difference, service_of};
 pub use release::{Release, known_to_all, known_to_managers};
 
 /// An endpoint as known from gossip.

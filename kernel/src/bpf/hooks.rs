@@ -228,11 +228,11 @@ fn add_filter(
     ifindex: u32,
     device: &str,
     program: &mut SchedClassifier,
-    place: FilterPosition,
+    position: FilterPosition,
 ) -> Result<(), BpfError> {
     let options = NlOptions {
-        priority: place.priority,
-        handle: TcHandle::from(u32::from(place.handle)),
+        priority: position.priority,
+        handle: TcHandle::from(u32::from(position.handle)),
         classid: None,
     };
     let link = program
@@ -252,14 +252,14 @@ pub(super) fn advance(hook: Hook, ifindex: u32, program: &mut SchedClassifier) -
     if add_filter(hook, ifindex, &device, program, before.first()).is_err() {
         return Ok(false);
     }
-    for place in before.ours {
-        detach_filter(&device, place).map_err(fail)?;
+    for position in before.ours {
+        detach_filter(&device, position).map_err(fail)?;
     }
     Ok(tc_filter::order(ifindex).map_err(fail)?.ahead.is_none())
 }
 
-fn detach_filter(device: &str, place: FilterPosition) -> io::Result<()> {
-    let link = attached(device, place)?;
+fn detach_filter(device: &str, position: FilterPosition) -> io::Result<()> {
+    let link = attached(device, position)?;
     aya::programs::links::Link::detach(link).map_err(|e| io::Error::other(e.to_string()))
 }
 
@@ -287,8 +287,8 @@ pub(super) fn replace(
             let device = name(ifindex).map_err(|e| attach_error("replace", hook, ifindex, e))?;
             let fail = |e| attach_error("replace", hook, ifindex, e);
             let order = tc_filter::order(ifindex).map_err(fail)?;
-            let place = order.ours.first().copied().unwrap_or(FilterOrder::home());
-            let old = attached(&device, place).map_err(fail)?;
+            let position = order.ours.first().copied().unwrap_or(FilterOrder::home());
+            let old = attached(&device, position).map_err(fail)?;
             let link = program
                 .attach_to_link(old)
                 .and_then(|id| program.take_link(id))
@@ -299,12 +299,12 @@ pub(super) fn replace(
     }
 }
 
-fn attached(device: &str, place: FilterPosition) -> io::Result<SchedClassifierLink> {
+fn attached(device: &str, position: FilterPosition) -> io::Result<SchedClassifierLink> {
     SchedClassifierLink::attached(
         device,
         TcAttachType::Ingress,
-        place.priority,
-        TcHandle::from(u32::from(place.handle)),
+        position.priority,
+        TcHandle::from(u32::from(position.handle)),
         None,
     )
 }
@@ -321,8 +321,8 @@ pub(super) fn remove(dir: &Path, hook: Hook, ifindex: u32, kind: AttachKind) -> 
         },
         AttachKind::Filter => {
             if let Ok(device) = name(ifindex) {
-                for place in tc_filter::order(ifindex).unwrap_or_default().ours {
-                    detach_filter(&device, place).map_err(fail)?;
+                for position in tc_filter::order(ifindex).unwrap_or_default().ours {
+                    detach_filter(&device, position).map_err(fail)?;
                 }
             }
         }

@@ -503,11 +503,11 @@ impl Words {
             .unwrap_or(4096);
         let begin = off * CELL / page * page;
         let octets = (off + len) * CELL - begin;
-        let place = libc::off_t::try_from(begin).map_err(io::Error::other)?;
+        let position = libc::off_t::try_from(begin).map_err(io::Error::other)?;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let fd = fd.as_fd().as_raw_fd();
         // SAFETY: a new mapping, at an address of the kernel's choice.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), octets, protection, libc::MAP_SHARED, fd, place) };
+        let at = unsafe { libc::mmap(std::ptr::null_mut(), octets, protection, libc::MAP_SHARED, fd, position) };
         if at == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }

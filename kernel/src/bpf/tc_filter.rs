@@ -80,11 +80,11 @@ impl FilterOrder {
     /// `all` must be in execution order.
     fn of(all: impl IntoIterator<Item = FilterPosition>) -> Self {
         let mut order = FilterOrder::default();
-        for place in all {
-            if place == HOME || MOVED.contains(&place.handle) {
-                order.ours.push(place);
+        for position in all {
+            if position == HOME || MOVED.contains(&position.handle) {
+                order.ours.push(position);
             } else if order.ours.is_empty() {
-                order.ahead = order.ahead.or(Some(place.priority));
+                order.ahead = order.ahead.or(Some(position.priority));
             }
         }
         order
@@ -133,14 +133,14 @@ mod tests {
 
     #[test]
     fn ours_is_asked_first() {
-        let place = |(priority, handle)| FilterPosition { priority, handle };
-        let order = |all: &[(u16, u16)]| FilterOrder::of(all.iter().copied().map(place));
+        let position = |(priority, handle)| FilterPosition { priority, handle };
+        let order = |all: &[(u16, u16)]| FilterOrder::of(all.iter().copied().map(position));
         let first = |all: &[(u16, u16)]| order(all).first();
         assert_eq!(first(&[]), HOME);
         assert_eq!(first(&[(49152, 1)]), HOME, "who asks for no priority is behind");
-        assert_eq!(first(&[(10, 1), (20, 1)]), place((9, 0x6e64)));
-        assert_eq!(first(&[(10, 1), (0x6e64, 1)]), place((9, 0x6e64)));
-        assert_eq!(first(&[(1, 1), (1, 0x6e64)]), place((1, 0x6e65)));
+        assert_eq!(first(&[(10, 1), (20, 1)]), position((9, 0x6e64)));
+        assert_eq!(first(&[(10, 1), (0x6e64, 1)]), position((9, 0x6e64)));
+        assert_eq!(first(&[(1, 1), (1, 0x6e64)]), position((1, 0x6e65)));
         assert_eq!(order(&[(9, 0x6e64), (10, 1)]).ahead, None);
         assert_eq!(order(&[(10, 1), (0x6e64, 1), (49152, 1)]).ahead, Some(10));
     }

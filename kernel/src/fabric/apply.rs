@@ -184,8 +184,8 @@ impl NamespaceWorker {
         if result.is_err() {
             broken.note(step);
         }
-        if let Some(place) = self.results.get_mut(i) {
-            *place = Some(result);
+        if let Some(position) = self.results.get_mut(i) {
+            *position = Some(result);
         }
     }
 
@@ -392,9 +392,9 @@ impl NamespaceWorker {
                 let by = classifier.verdict.device().map_or(Ok(0), |d| self.index(&d))?;
                 vec![tc::add(self.index(link)?, classifier, by)]
             }
-            OverlayStep::DeleteClassifier { place, .. } => {
-                let index = self.index(&place.link)?;
-                vec![tc::delete(index, place.hook, place.priority, place.handle)]
+            OverlayStep::DeleteClassifier { position, .. } => {
+                let index = self.index(&position.link)?;
+                vec![tc::delete(index, position.hook, position.priority, position.handle)]
             }
             OverlayStep::DeleteStray(Stray { nsid, name }) => vec![request::delete_link_of(*nsid, name)],
             OverlayStep::CreateVeth { .. }

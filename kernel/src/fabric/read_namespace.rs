@@ -77,13 +77,13 @@ pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result
         out.clsact.insert(link.clone());
         out.classifiers
             .extend(rtnl.classifiers(index, &device)?.into_iter().map(|c| {
-                let place = FilterPosition {
+                let position = FilterPosition {
                     link: link.clone(),
                     hook: c.hook,
                     priority: c.priority,
                     handle: c.handle,
                 };
-                (place, c.classifier)
+                (position, c.classifier)
             }));
     }
     Ok(())

@@ -151,8 +151,8 @@ pub fn create_vxlan(
 pub fn create_vxlan_at(index: u32, name: &str, vni: u32, port: u16, local: IpAddr, mac: Mac) -> Request {
     let mut request = create_vxlan(name, vni, port, local, None, Some(mac));
     // `ifi_index` of `struct ifinfomsg`.
-    if let Some(place) = request.body.get_mut(4..8) {
-        place.copy_from_slice(&index.to_ne_bytes());
+    if let Some(position) = request.body.get_mut(4..8) {
+        position.copy_from_slice(&index.to_ne_bytes());
     }
     request
 }

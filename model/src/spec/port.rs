@@ -182,8 +182,8 @@ impl PortSpec {
     /// Whether both are published at the same place in the same way, whatever their targets. `false` for ports that the
     /// log chooses, since their place is unknown.
     pub fn same_place(&self, other: &PortSpec) -> bool {
-        let place = |p: &PortSpec| (p.published, p.proto, p.on, p.mode);
-        !self.is_auto() && place(self) == place(other)
+        let binding = |p: &PortSpec| (p.published, p.proto, p.on, p.mode);
+        !self.is_auto() && binding(self) == binding(other)
     }
 
     /// Whether both use the same port of the same address on a node that has both.

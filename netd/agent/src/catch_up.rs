@@ -48,9 +48,9 @@ pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[So
 
 /// Waits briefly for the current intent, because the saved one may assign slots that have since moved. Without
 /// managers, the saved one is used.
-pub(crate) async fn newest_intent(uplink: &DispatcherClient, mut intent: watch::Receiver<Arc<Intent>>) {
+pub(crate) async fn newest_intent(to_manager: &DispatcherClient, mut intent: watch::Receiver<Arc<Intent>>) {
     intent.mark_unchanged();
-    let mut connected = uplink.connected();
+    let mut connected = to_manager.connected();
     let news = async {
         if connected.wait_for(|c| *c).await.is_ok() {
             // An increment comes right behind the greeting, or not at all.

@@ -50,7 +50,7 @@ pub struct Reconciled {
     pub mtu: u16,
     /// Addresses of this host.
     pub addresses: BTreeSet<IpAddr>,
-    pub places: RuleLocations,
+    pub locations: RuleLocations,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

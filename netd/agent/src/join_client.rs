@@ -159,7 +159,7 @@ pub async fn managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>
 
 /// Undoes a join, when a later check shows that this node cannot stay.
 pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiError> {
-    let (uplink, _asked) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _asked) = DispatcherClient::start(DispatcherClientConfig {
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tls: Arc::new(Tls::new(credentials, key)?),
@@ -167,7 +167,7 @@ pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiEr
         local: watch::channel(None).1,
         intent: IntentWatch::new(Arc::default()),
     });
-    uplink.leave().await
+    to_manager.leave().await
 }
 
 fn not_connected(addr: SocketAddr, e: std::io::Error) -> JoinError {

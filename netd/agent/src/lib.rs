@@ -106,7 +106,7 @@ pub struct Agent {
     pub(crate) attaching: tokio::sync::Mutex<()>,
     /// Serialises updates of the DNS server's namespaces.
     pub(crate) naming: tokio::sync::Mutex<()>,
-    pub uplink: DispatcherClient,
+    pub to_manager: DispatcherClient,
     pub(crate) intent: watch::Receiver<Arc<Intent>>,
     pub facts: watch::Receiver<Arc<Facts>>,
     pub reconciled: watch::Receiver<Arc<Reconciled>>,
@@ -152,7 +152,7 @@ impl Agent {
         let mut running = JoinSet::new();
         let intent = known.watch();
         let local = watch::Sender::new(None);
-        let (uplink, asked) = DispatcherClient::start(DispatcherClientConfig {
+        let (to_manager, asked) = DispatcherClient::start(DispatcherClientConfig {
             me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             tls: tls.clone(),
@@ -201,7 +201,7 @@ impl Agent {
         // Before reconciling, refresh the listening ports and fetch the newest intent.
         look_who_listens(&endpoints).await;
         if !has_log {
-            newest_intent(&uplink, intent.clone()).await;
+            newest_intent(&to_manager, intent.clone()).await;
         }
         let inputs = DatapathInputs {
             me,
@@ -236,7 +236,7 @@ impl Agent {
             reconciler,
             attaching: tokio::sync::Mutex::new(()),
             naming: tokio::sync::Mutex::new(()),
-            uplink,
+            to_manager,
             intent,
             facts,
             endpoints,
@@ -265,7 +265,7 @@ impl Agent {
         let custody = cert_renewal::CredentialKeeper {
             held: credentials,
             me: self.me,
-            uplink: self.uplink.clone(),
+            to_manager: self.to_manager.clone(),
             vault: self.vault.clone(),
             key: self.key.clone(),
             tls: self.tls.clone(),
@@ -350,11 +350,11 @@ impl Agent {
 
     /// Counts of full and incremental intent transfers.
     pub fn taken(&self) -> model::api::IntentTransfers {
-        self.uplink.taken()
+        self.to_manager.taken()
     }
 
     pub(crate) async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
-        self.uplink.need_block(vni).await
+        self.to_manager.need_block(vni).await
     }
 
     /// Returns unused address blocks to the log, until the node leaves the cluster.
@@ -366,7 +366,7 @@ impl Agent {
             let (intent, facts) = (self.intent(), self.facts());
             let known = known_to_managers(&intent, &facts, Release(0, 2), "releasing address blocks");
             // Without a manager to take it back, setting a block aside would only waste it.
-            if known.is_err() || !*self.uplink.connected().borrow() {
+            if known.is_err() || !*self.to_manager.connected().borrow() {
                 continue;
             }
             let due = {
@@ -380,7 +380,7 @@ impl Agent {
                 BTreeMap::new()
             });
             for (vni, blocks) in due {
-                if let Err(e) = self.uplink.release_blocks(vni, blocks).await {
+                if let Err(e) = self.to_manager.release_blocks(vni, blocks).await {
                     tracing::debug!(%vni, "cannot release address blocks, retrying in a minute: {}", e.message);
                 }
             }
@@ -389,7 +389,7 @@ impl Agent {
 
     /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
     pub(crate) async fn held_everywhere(&self, version: u64, limit: Duration) -> bool {
-        let mut held = self.uplink.held();
+        let mut held = self.to_manager.held();
         matches!(
             tokio::time::timeout(limit, held.wait_for(|v| *v >= version)).await,
             Ok(Ok(_))
@@ -407,7 +407,7 @@ impl Agent {
         taken?;
         let changed = self
             .endpoints()
-            .told(&self.intent(), &id, &status)
+            .record_status(&self.intent(), &id, &status)
             .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
         if changed {
             self.endpoints_changed();
@@ -443,7 +443,7 @@ impl Agent {
 
     /// Tells managers that this node leaves.
     pub async fn tell_leaving(&self) -> Result<(), String> {
-        self.uplink.leave().await.map_err(|e| e.message)?;
+        self.to_manager.leave().await.map_err(|e| e.message)?;
         self.gossip.leave().await;
         Ok(())
     }

@@ -40,7 +40,7 @@ impl NodeNames {
             *self = NodeNames::new(intent, facts);
             return;
         }
-        let services = view::services_told((was, &self.facts), (is, &facts));
+        let services = view::changed_services((was, &self.facts), (is, &facts));
         if !services.is_empty() {
             let some = self.index.follow(&self.facts, &facts, services);
             let alive = endpoints_at(&intent, &facts, &some.rows).filter(|e| forwards(&facts, e.node));

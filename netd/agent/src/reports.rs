@@ -46,7 +46,7 @@ impl Agent {
             problems.extend(now.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
             unnamed.mark_unchanged();
             problems.extend(self.nameless());
-            self.uplink.report(NodeReport {
+            self.to_manager.report(NodeReport {
                 applied: now.applied,
                 problems,
                 tasks: mine,

@@ -9,7 +9,7 @@ use model::{
     },
     intent::Role,
 };
-use netd_lifecycle::{Cluster, discover};
+use netd_lifecycle::{ClusterMember, discover};
 use netd_manager::Manager;
 use serde::Deserialize;
 
@@ -136,7 +136,7 @@ pub(crate) async fn members(State(d): State<ApiState>) -> Result<Answer<Vec<Memb
 }
 
 /// Lists every node. Includes Raft status only if this node is a manager.
-pub(crate) fn member_views(c: &Cluster) -> Vec<MemberView> {
+pub(crate) fn member_views(c: &ClusterMember) -> Vec<MemberView> {
     let (intent, facts) = (c.intent(), c.facts());
     let manager = c.manager_now();
     let raft = manager.as_ref().map(|m| (m.store.status(), m.peers.views()));
@@ -203,7 +203,7 @@ pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumVie
 }
 
 /// This manager's view of the quorum.
-pub(crate) fn quorum_of(c: &Cluster, m: &Manager) -> QuorumView {
+pub(crate) fn quorum_of(c: &ClusterMember, m: &Manager) -> QuorumView {
     let (status, peers) = (m.store.status(), m.peers.views());
     let heard = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
     let voters = status.conf.voters.len();

@@ -41,5 +41,5 @@ pub(crate) async fn stuck(State(d): State<ApiState>) -> Result<Answer<impl Seria
 
 pub(crate) async fn task_trouble(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
     let c = d.cluster()?;
-    Ok(Answer(c.manager()?.told(&c.intent())))
+    Ok(Answer(c.manager()?.task_trouble(&c.intent())))
 }

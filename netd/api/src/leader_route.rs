@@ -18,7 +18,7 @@ use model::{
     api::{REQUEST_HEADER, STALE_HEADER},
 };
 use netd_identity::admit_manager;
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 use netd_manager::{
     Leader, Manager, REQUEST, RequestId,
     leader_client::{Forwarded, NOT_LEADER},
@@ -142,7 +142,14 @@ async fn refusal(origin: Origin, req: Request) -> Fail {
 }
 
 /// Runs the handler if this manager leads, else passes the request on. Repeats it after a change of leader.
-async fn to_leader(c: &Cluster, m: &Manager, access: Access, origin: Origin, req: &Repeatable, next: Next) -> Response {
+async fn to_leader(
+    c: &ClusterMember,
+    m: &Manager,
+    access: Access,
+    origin: Origin,
+    req: &Repeatable,
+    next: Next,
+) -> Response {
     let until = Instant::now() + LEADER;
     let mut leader = m.leader();
     let mut last = String::new();
@@ -182,7 +189,7 @@ async fn to_leader(c: &Cluster, m: &Manager, access: Access, origin: Origin, req
 
 /// Runs the handler, so that a wrong name is refused even without managers. If the handler only lacks a manager, and
 /// workers may ask, the request goes over this node's stream.
-async fn as_worker(c: &Cluster, access: Access, req: &Repeatable, next: Next) -> Response {
+async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
     let answer = next.run(req.rebuild()).await;
     if answer.extensions().get() == Some(&Code::NotManager) && access.admits(Origin::Stream) {
         return stream_query::pass(c, access.path, req).await.into_response();

@@ -14,7 +14,7 @@ use model::{
     api::{ChangeAnswer, NetworkView, NodeHealth},
     intent::Network,
 };
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 const LEAVING: Duration = Duration::from_secs(25);
 
 /// A network as clients see it.
-pub(crate) fn view(c: &Cluster, name: &Name, network: &Network) -> NetworkView {
+pub(crate) fn view(c: &ClusterMember, name: &Name, network: &Network) -> NetworkView {
     let (intent, facts) = (c.intent(), c.facts());
     let mut blocks: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for (k, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
@@ -52,11 +52,11 @@ pub(crate) fn view(c: &Cluster, name: &Name, network: &Network) -> NetworkView {
             .collect(),
         endpoints: endpoints as u32,
         blocks,
-        here: c.reconciled().places.networks.get(&network.vni).cloned(),
+        here: c.reconciled().locations.networks.get(&network.vni).cloned(),
     }
 }
 
-pub(crate) fn views(c: &Cluster) -> Vec<NetworkView> {
+pub(crate) fn views(c: &ClusterMember) -> Vec<NetworkView> {
     c.intent().networks.iter().map(|(name, n)| view(c, name, n)).collect()
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Res
 }
 
 /// Maps each member address known from the log or gossip to its node's name.
-fn addresses(c: &Cluster) -> BTreeMap<IpAddr, String> {
+fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
     let facts = c.facts();
     let mut out = BTreeMap::new();
     for (id, node) in &c.intent().nodes {
@@ -176,7 +176,7 @@ fn addresses(c: &Cluster) -> BTreeMap<IpAddr, String> {
 }
 
 /// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it.
-async fn unused(c: &Cluster, name: &Name, vni: Vni) -> Result<(), Fail> {
+async fn unused(c: &ClusterMember, name: &Name, vni: Vni) -> Result<(), Fail> {
     let mut facts = c.facts_changes();
     let until = Instant::now() + LEAVING;
     loop {

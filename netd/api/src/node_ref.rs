@@ -1,12 +1,12 @@
 //! Finds the node that an id or a host name refers to.
 
 use model::{Code, Intent, NodeId};
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 
 use crate::answer::Fail;
 
 /// By id or host name.
-pub(crate) fn find(c: &Cluster, text: &str) -> Result<NodeId, Fail> {
+pub(crate) fn find(c: &ClusterMember, text: &str) -> Result<NodeId, Fail> {
     named(&c.intent(), text)
 }
 

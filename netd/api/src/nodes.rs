@@ -18,7 +18,7 @@ use model::{
     row::RowBody,
     spec::Resources,
 };
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 use serde::Deserialize;
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
-pub(crate) async fn views(c: &Cluster) -> Vec<NodeView> {
+pub(crate) async fn views(c: &ClusterMember) -> Vec<NodeView> {
     let (intent, facts) = (c.intent(), c.facts());
     let progress = progress(c, 0).await;
     let leader = c.leader();
@@ -61,7 +61,7 @@ pub(crate) async fn views(c: &Cluster) -> Vec<NodeView> {
                     true => Some(c.datapath_why()),
                     false => told.map(|p| p.datapath.clone()).filter(|why| !why.is_empty()),
                 },
-                here: (*id == c.me).then(|| c.reconciled().places.host.clone()).flatten(),
+                here: (*id == c.me).then(|| c.reconciled().locations.host.clone()).flatten(),
                 version: row.map(|r| r.version.clone()),
                 applied: told.map(|p| p.applied),
                 tasks: u32::try_from(load.tasks)
@@ -208,7 +208,7 @@ fn managers(intent: &Intent) -> usize {
     intent.nodes.values().filter(|n| n.role == Role::Manager).count()
 }
 
-fn role_answer(c: &Cluster, node: NodeId, hostname: &str, becomes: &str, revision: u64) -> Response {
+fn role_answer(c: &ClusterMember, node: NodeId, hostname: &str, becomes: &str, revision: u64) -> Response {
     let answer = RoleAnswer {
         node,
         revision,
@@ -220,7 +220,7 @@ fn role_answer(c: &Cluster, node: NodeId, hostname: &str, becomes: &str, revisio
 
 /// Answers a request to demote this node, which has already succeeded. The leader's response was lost when the demotion
 /// closed this manager's connections.
-pub(crate) fn demoted(c: &Cluster, path: &str, body: &[u8]) -> Option<Response> {
+pub(crate) fn demoted(c: &ClusterMember, path: &str, body: &[u8]) -> Option<Response> {
     let text = path.strip_prefix("/v1/nodes/")?.strip_suffix("/role")?;
     let asked: RoleChange = serde_json::from_slice(body).ok()?;
     let intent = c.intent();
@@ -241,7 +241,7 @@ pub(crate) fn warning(voters: usize) -> Option<String> {
 }
 
 /// How far every node has come with a revision; `None` without a leader.
-pub(crate) async fn progress(c: &Cluster, revision: u64) -> Option<model::api::Convergence> {
+pub(crate) async fn progress(c: &ClusterMember, revision: u64) -> Option<model::api::Convergence> {
     let query = format!("/v1/convergence?revision={revision}");
     from_leader(c, &query, |m| m.progress(revision, &c.intent(), &c.facts(), c.me))
         .await

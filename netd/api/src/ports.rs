@@ -12,7 +12,7 @@ use model::{
     Code, Intent, Name, PortSpec,
     api::{Publish, PublishAnswer, TaskState, TaskView},
 };
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use tokio::time::Instant;
 
@@ -42,7 +42,7 @@ fn starting(intent: &Intent, facts: &Facts) -> impl Fn(&TaskView) -> bool {
 }
 
 /// Chooses the service for `publish PORT` without a name. Waits for services that are about to listen.
-async fn choose(c: &Cluster, m: &Manager, port: PortSpec) -> Result<Name, Fail> {
+async fn choose(c: &ClusterMember, m: &Manager, port: PortSpec) -> Result<Name, Fail> {
     let until = Instant::now() + START_UP;
     loop {
         let (intent, facts) = (c.intent(), c.facts());
@@ -129,7 +129,7 @@ fn given(applied: Applied, asked: PortSpec) -> PortSpec {
 }
 
 /// The service that publishes a port.
-fn holder(c: &Cluster, port: &PortSpec) -> Result<Name, Fail> {
+fn holder(c: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
     let intent = c.intent();
     let services = intent.services.iter();
     let names: Vec<&Name> = services

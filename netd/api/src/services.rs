@@ -18,7 +18,7 @@ use model::{
     row::Datapath,
     spec::Mode,
 };
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 
 use crate::{
     ApiState,
@@ -27,7 +27,11 @@ use crate::{
 };
 
 /// Why rollouts or moves of these services are stalled. Only the leader knows.
-async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n Name>) -> BTreeMap<Name, String> {
+async fn stuck<'n>(
+    c: &ClusterMember,
+    intent: &Intent,
+    names: impl Iterator<Item = &'n Name>,
+) -> BTreeMap<Name, String> {
     let moves = |(name, s): (&Name, &Service)| Rollouts::concerns(s, intent.leaving.contains_key(name));
     let mut known = names.filter_map(|n| intent.services.get_key_value(n));
     // Most often there is nothing to ask for.
@@ -38,11 +42,13 @@ async fn stuck<'n>(c: &Cluster, intent: &Intent, names: impl Iterator<Item = &'n
 }
 
 /// For services with missing tasks, adds the task reports that only the leader holds.
-async fn explain(c: &Cluster, intent: &Intent, views: &mut [ServiceView]) {
+async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
     if views.iter().all(|v| v.ready >= v.wanted) {
         return;
     }
-    let mut told = from_leader(c, TROUBLE.0, |m| m.told(intent)).await.unwrap_or_default();
+    let mut told = from_leader(c, TROUBLE.0, |m| m.task_trouble(intent))
+        .await
+        .unwrap_or_default();
     for v in views {
         if let Some(told) = told.remove(&v.name) {
             (v.complete, v.failing) = (told.complete, told.reason());
@@ -88,7 +94,7 @@ fn seen(
     })
 }
 
-pub(crate) async fn views(c: &Cluster) -> Vec<ServiceView> {
+pub(crate) async fn views(c: &ClusterMember) -> Vec<ServiceView> {
     let (intent, facts) = (c.intent(), c.facts());
     let stuck = stuck(c, &intent, intent.services.keys()).await;
     let mut backends = view::backends(&intent, &facts, None);
@@ -99,7 +105,7 @@ pub(crate) async fn views(c: &Cluster) -> Vec<ServiceView> {
     all
 }
 
-fn unknown(c: &Cluster, name: &Name) -> Fail {
+fn unknown(c: &ClusterMember, name: &Name) -> Fail {
     let have: Vec<String> = c.intent().services.keys().map(|n| n.to_string()).take(8).collect();
     let have = if have.is_empty() {
         "there is none".to_owned()
@@ -131,7 +137,7 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 
 /// Refuses newly requested features that some node's data path lacks. The state machine cannot, since it does not know
 /// the data paths.
-fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
+fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
     if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
     }
@@ -147,7 +153,7 @@ fn can_serve(c: &Cluster, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Resu
 }
 
 /// Refuses `what` if the data path of a living node lacks `feature`.
-fn require(c: &Cluster, feature: Feature, what: &str) -> Result<(), Fail> {
+fn require(c: &ClusterMember, feature: Feature, what: &str) -> Result<(), Fail> {
     if Datapath::ALL.iter().all(|datapath| datapath.supports(feature)) {
         return Ok(());
     }
@@ -176,7 +182,7 @@ fn require(c: &Cluster, feature: Feature, what: &str) -> Result<(), Fail> {
 }
 
 /// Like [`can_serve`], for one additional published port.
-pub(crate) fn can_publish(c: &Cluster, port: PortSpec) -> Result<(), Fail> {
+pub(crate) fn can_publish(c: &ClusterMember, port: PortSpec) -> Result<(), Fail> {
     let spec = ServiceSpec {
         publish: vec![port],
         ..ServiceSpec::default()

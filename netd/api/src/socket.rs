@@ -59,9 +59,9 @@ pub async fn listen(path: &Path) -> std::io::Result<UnixListener> {
 
 /// Serves until the task is dropped.
 pub async fn serve(listener: UnixListener, router: Router) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let conn_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else {
+        let Ok(conn_permit) = conn_permits.clone().acquire_owned().await else {
             return;
         };
         let stream = match listener.accept().await {
@@ -80,7 +80,7 @@ pub async fn serve(listener: UnixListener, router: Router) {
         }
         let service = TowerToHyperService::new(router.clone());
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = conn_permit;
             let gone = peer_gone(&stream);
             let served = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())

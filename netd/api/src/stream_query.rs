@@ -11,7 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use model::{ApiError, Code, NodeId};
-use netd_lifecycle::Cluster;
+use netd_lifecycle::ClusterMember;
 use netd_manager::{Manager, leader_client::NOT_LEADER};
 use serde::de::DeserializeOwned;
 use tower::ServiceExt;
@@ -29,7 +29,7 @@ pub(crate) struct FromStream;
 
 /// The leader's part of an answer that this node must give even without managers. Waits for no election.
 pub(crate) async fn from_leader<T: DeserializeOwned>(
-    c: &Cluster,
+    c: &ClusterMember,
     query: &str,
     read: impl FnOnce(&Manager) -> T,
 ) -> Result<T, ApiError> {
@@ -40,23 +40,23 @@ pub(crate) async fn from_leader<T: DeserializeOwned>(
 }
 
 /// Asks the manager at the other end of this node's stream.
-pub(crate) async fn from_manager<T: DeserializeOwned>(c: &Cluster, query: &str) -> Result<T, ApiError> {
+pub(crate) async fn from_manager<T: DeserializeOwned>(c: &ClusterMember, query: &str) -> Result<T, ApiError> {
     serde_json::from_str(&send(c, query).await?).map_err(|e| ApiError::internal("a manager's answer", e))
 }
 
-async fn send(c: &Cluster, query: &str) -> Result<String, ApiError> {
+async fn send(c: &ClusterMember, query: &str) -> Result<String, ApiError> {
     let away = || ApiError::new(Code::Unavailable, "no manager is reached", "netctl cluster members");
-    if !*c.uplink.connected().borrow() {
+    if !*c.to_manager.connected().borrow() {
         return Err(away());
     }
-    match c.uplink.query(query).await? {
+    match c.to_manager.query(query).await? {
         (200, body) => Ok(body),
         (_, body) => Err(serde_json::from_str(&body).unwrap_or_else(|_| away())),
     }
 }
 
 /// Passes on a request whose names and body its handler has checked.
-pub(crate) async fn pass(c: &Cluster, route: &str, req: &Repeatable) -> Result<Response, Fail> {
+pub(crate) async fn pass(c: &ClusterMember, route: &str, req: &Repeatable) -> Result<Response, Fail> {
     let mut request = req.rebuild();
     let params = request
         .extract_parts::<RawPathParams>()

@@ -18,7 +18,7 @@ use model::{
     spec::template::{self, Fill},
 };
 use netd_agent::assignments::AssignmentWatch;
-use netd_lifecycle::{Cluster, Daemon};
+use netd_lifecycle::{ClusterMember, Daemon};
 use serde::Deserialize;
 
 use crate::{
@@ -94,7 +94,7 @@ enum WatchPosition {
 
 impl WatchPosition {
     /// Returns the next line if anything has changed.
-    fn line(&mut self, c: Option<&Cluster>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+    fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
             WatchPosition::Assignments(last) => {
                 let intent = c.map(|c| c.intent());

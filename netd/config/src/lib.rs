@@ -347,7 +347,7 @@ impl Config {
         let dir = &self.node.bpffs_dir;
         let mount = dir.parent().unwrap_or(dir);
         let log_dir = self.log_dir();
-        let places = [
+        let own_paths = [
             ("node.state_dir", Some(&self.node.state_dir)),
             ("node.run_dir", Some(&self.node.run_dir)),
             ("cluster.log_dir", Some(&log_dir)),
@@ -355,7 +355,7 @@ impl Config {
             ("dns.resolv_conf", Some(&self.dns.resolv_conf)),
         ];
         let hides = |at: &Path| at.starts_with(mount) || real(at).starts_with(real(mount));
-        let (key, at) = places
+        let (key, at) = own_paths
             .into_iter()
             .find_map(|(key, at)| Some((key, at.filter(|at| hides(at))?)))?;
         Some(format!(

@@ -233,7 +233,7 @@ impl Outside {
     }
 }
 
-struct Manager {
+struct TestManager {
     secrets: ClusterSecrets,
     tls: Arc<Tls>,
     own: String,
@@ -247,7 +247,7 @@ fn subject(node: u64, role: Role) -> Subject {
     }
 }
 
-fn manager() -> Manager {
+fn manager() -> TestManager {
     let secrets = ClusterSecrets::create(CLUSTER).unwrap();
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("m").unwrap()).unwrap();
@@ -263,14 +263,14 @@ fn manager() -> Manager {
         gossip: Vec::new(),
         managers: Vec::new(),
     };
-    Manager {
+    TestManager {
         tls: Arc::new(Tls::new(&credentials, &key).unwrap()),
         secrets,
         own: issued.certificate,
     }
 }
 
-impl Manager {
+impl TestManager {
     /// Rotates the cluster to the external CA.
     fn moved_to(&mut self, outside: &Outside) {
         self.secrets

@@ -14,7 +14,7 @@ use netd_rpc::NodeAddresses;
 
 use crate::{
     discover::{self, DiscoverContext},
-    member::Cluster,
+    member::ClusterMember,
     resolve,
 };
 
@@ -28,10 +28,10 @@ async fn find(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<
     resolve::resolve(&named, port).await
 }
 
-impl Cluster {
-    fn place(&self) -> MutexGuard<'_, NodeAddress> {
+impl ClusterMember {
+    fn addressing(&self) -> MutexGuard<'_, NodeAddress> {
         // A panic under the lock would leave the value consistent.
-        self.place.lock().unwrap_or_else(|e| e.into_inner())
+        self.addressing.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Recomputes and publishes this node's addresses whenever the host's addresses change.
@@ -44,15 +44,15 @@ impl Cluster {
                 return;
             };
             seen = Some(now);
-            let mut place = self.place().clone();
-            match place.look(&self.config).await {
+            let mut addressing = self.addressing().clone();
+            match addressing.look(&self.config).await {
                 Ok(now) if now != self.addresses() => {
                     tracing::info!(from = %self.addresses().advertise, to = %now.advertise, "this node's address changed");
-                    place.settle(&now);
-                    if let Err(e) = place.save(&self.config) {
+                    addressing.settle(&now);
+                    if let Err(e) = addressing.save(&self.config) {
                         tracing::warn!("{}", e.message);
                     }
-                    *self.place() = place;
+                    *self.addressing() = addressing;
                     self.moved(now);
                 }
                 Ok(_) => {}
@@ -70,10 +70,10 @@ impl Cluster {
         self.publish_node();
         self.announce();
         self.reconciler.look();
-        self.uplink.anew();
+        self.to_manager.anew();
         if let Some(m) = self.manager_now() {
             m.peers.anew();
-            m.forwarder.anew();
+            m.leader_client.anew();
         }
     }
 
@@ -132,7 +132,7 @@ impl Cluster {
                 *old = reach;
                 new
             });
-            self.uplink.managers_at(at);
+            self.to_manager.managers_at(at);
             let r = tokio::select! {
                 r = facts.changed() => r,
                 r = intent.changed() => r,
@@ -144,7 +144,7 @@ impl Cluster {
     }
 
     /// Keeps this manager's address in the log.
-    pub(crate) async fn keep_told(self: Arc<Self>) {
+    pub(crate) async fn keep_address_in_log(self: Arc<Self>) {
         let (mut manager, mut addresses) = (self.manager.subscribe(), self.addresses.subscribe());
         let mut intent = self.intent_changes();
         loop {
@@ -174,8 +174,8 @@ impl Cluster {
     /// Repeats the discovery used at join when no manager is reachable. All managers may have moved without this node
     /// noticing.
     pub(crate) async fn look_for_managers(self: Arc<Self>) {
-        let place = self.place().discover.clone();
-        let sources: Vec<String> = place
+        let addressing = self.addressing().discover.clone();
+        let sources: Vec<String> = addressing
             .into_iter()
             .chain(self.config.cluster.join.iter().cloned())
             .collect();
@@ -185,7 +185,7 @@ impl Cluster {
         let context = DiscoverContext {
             resolv_conf: self.config.dns.resolv_conf.clone(),
         };
-        let mut connected = self.uplink.connected();
+        let mut connected = self.to_manager.connected();
         loop {
             let up = tokio::time::timeout(LOST, connected.wait_for(|c| *c)).await;
             match up.map(|r| r.map(|_| ())) {
@@ -205,7 +205,7 @@ impl Cluster {
                             .iter()
                             .map(|a| SocketAddr::new(a.ip(), self.config.cluster.gossip_port));
                         let gossip: Vec<SocketAddr> = gossip.collect();
-                        self.uplink.also(found);
+                        self.to_manager.also(found);
                         self.gossip.join(&gossip).await;
                     }
                     Err(e) => tracing::info!("no manager is reached, and none is found: {}", e.message),

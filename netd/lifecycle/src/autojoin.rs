@@ -58,10 +58,10 @@ pub(crate) async fn run(daemon: Weak<Daemon>) {
 async fn round(d: &Arc<Daemon>) -> Result<(), ApiError> {
     let token = token(d)?;
     let mut last = None;
-    for place in &d.config.cluster.join {
-        let (addr, discover) = match place.contains("://") {
-            true => (String::new(), Some(place.clone())),
-            false => (place.clone(), None),
+    for addressing in &d.config.cluster.join {
+        let (addr, discover) = match addressing.contains("://") {
+            true => (String::new(), Some(addressing.clone())),
+            false => (addressing.clone(), None),
         };
         let request = ClusterJoin {
             token: token.to_string(),
@@ -76,7 +76,7 @@ async fn round(d: &Arc<Daemon>) -> Result<(), ApiError> {
         };
         match d.join(request).await {
             Ok(joined) => {
-                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %place, "joined");
+                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %addressing, "joined");
                 return Ok(());
             }
             Err(e) => last = Some(e),

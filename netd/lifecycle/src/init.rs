@@ -27,9 +27,9 @@ impl Daemon {
             discover: None,
             toward: None,
         };
-        let (place, now) = self.place(flags).await?;
+        let (addressing, now) = self.addressing(flags).await?;
         let settings = self.first_settings(&req)?;
-        let config = place.effective(&self.config);
+        let config = addressing.effective(&self.config);
         self.refuse_taken(Some(config.cluster.listen), &config, settings.data_path_port)
             .await?;
         let key = NodeKey::load_or_create(&self.vault)?;
@@ -39,7 +39,7 @@ impl Daemon {
         let unlock = first.unlock.clone();
         self.wipe_log()?;
         let entered = async {
-            place.save(&self.config)?;
+            addressing.save(&self.config)?;
             let c = self.enter(credentials.clone(), Some(first), None).await?;
             self.begin_with(&credentials)?;
             Ok::<_, ApiError>(c)

@@ -85,8 +85,8 @@ impl Daemon {
             discover: req.discover.as_deref(),
             toward: Some(to.ip()),
         };
-        let (mut place, now) = self.place(flags).await?;
-        let config = place.effective(&self.config);
+        let (mut addressing, now) = self.addressing(flags).await?;
+        let config = addressing.effective(&self.config);
         self.refuse_taken(None, &config, None).await?;
         let key = NodeKey::load_or_create(&self.vault)?;
         let offer = JoinOffer {
@@ -100,12 +100,12 @@ impl Daemon {
             gossip,
             ..
         } = join_client::join(token, to, &key, &offer).await?;
-        place.seeds = gossip;
+        addressing.seeds = gossip;
         let port = intent.settings.data_path_port;
         let entered = async {
             self.refuse_taken(None, &config, Some(port)).await?;
             refuse_inside(&intent, &now)?;
-            place.save(&self.config)?;
+            addressing.save(&self.config)?;
             let c = self.enter(credentials.clone(), None, Some(intent)).await?;
             self.begin_with(&credentials)?;
             Ok::<_, ApiError>(c)

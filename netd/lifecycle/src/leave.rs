@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use model::{ApiError, Code, api::RoleChange, intent::Role};
 use tower::ServiceExt;
 
-use crate::{Daemon, member::Cluster};
+use crate::{Daemon, member::ClusterMember};
 
 /// Longest wait for this node to see its own demotion.
 const DEMOTED: Duration = Duration::from_secs(15);
@@ -38,7 +38,7 @@ impl Daemon {
     }
 
     /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
-    async fn say_goodbye(self: &Arc<Self>, c: &Arc<Cluster>, force: bool) -> Result<(), ApiError> {
+    async fn say_goodbye(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let intent = c.intent();
         let others = intent.nodes.keys().filter(|n| **n != c.me).count();
         let managers = intent
@@ -67,7 +67,7 @@ impl Daemon {
         })
     }
 
-    async fn demote_me(self: &Arc<Self>, c: &Arc<Cluster>, force: bool) -> Result<(), ApiError> {
+    async fn demote_me(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let change = RoleChange {
             role: Role::Worker,
             force,

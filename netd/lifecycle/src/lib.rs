@@ -1,6 +1,6 @@
 //! The daemon's lifecycle: start, init, join and leave.
 //!
-//! The API talks to `Daemon`. While this node is a member, that holds a `Cluster`, which owns all running subsystems.
+//! The API talks to `Daemon`. While this node is a member, that holds a `ClusterMember`, which owns all running subsystems.
 //! Leaving drops it.
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
@@ -44,7 +44,7 @@ use netd_rpc::NodeAddresses;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::{mpsc, watch};
 
-pub use member::Cluster;
+pub use member::ClusterMember;
 pub use recover::backup;
 
 /// The parts above this one, which the program plugs in.
@@ -61,7 +61,7 @@ pub struct Daemon {
     /// Display name.
     pub hostname: String,
     plugins: Plugins,
-    cluster: watch::Sender<Option<Arc<Cluster>>>,
+    cluster: watch::Sender<Option<Arc<ClusterMember>>>,
     /// Set before shutdown drops the cluster, so that its absence is not mistaken for leaving.
     stopping: AtomicBool,
     /// Set while the cluster's subsystems are being restarted.
@@ -152,7 +152,7 @@ impl Daemon {
     }
 
     /// The cluster, or why there is none.
-    pub fn cluster(&self) -> Result<Arc<Cluster>, ApiError> {
+    pub fn cluster(&self) -> Result<Arc<ClusterMember>, ApiError> {
         self.cluster_now().ok_or_else(|| self.why_none())
     }
 
@@ -186,12 +186,12 @@ impl Daemon {
         }
     }
 
-    pub fn cluster_now(&self) -> Option<Arc<Cluster>> {
+    pub fn cluster_now(&self) -> Option<Arc<ClusterMember>> {
         self.cluster.borrow().clone()
     }
 
     /// Changes when this node enters or leaves a cluster.
-    pub fn cluster_changes(&self) -> watch::Receiver<Option<Arc<Cluster>>> {
+    pub fn cluster_changes(&self) -> watch::Receiver<Option<Arc<ClusterMember>>> {
         self.cluster.subscribe()
     }
 
@@ -253,8 +253,8 @@ impl Daemon {
         credentials: Credentials,
         first: Option<FirstCommand>,
         known: Option<Arc<Intent>>,
-    ) -> Result<Arc<Cluster>, ApiError> {
-        let c = Cluster::start(
+    ) -> Result<Arc<ClusterMember>, ApiError> {
+        let c = ClusterMember::start(
             &self.config,
             &self.hostname,
             credentials,
@@ -276,11 +276,11 @@ impl Daemon {
     }
 
     /// Chooses this node's addresses from the flags and the configuration.
-    async fn place(&self, flags: AddressFlags<'_>) -> Result<(NodeAddress, NodeAddresses), ApiError> {
-        let mut place = NodeAddress::asked(flags, &self.config).await?;
-        let now = place.look(&place.effective(&self.config)).await?;
-        place.settle(&now);
-        Ok((place, now))
+    async fn addressing(&self, flags: AddressFlags<'_>) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+        let mut addressing = NodeAddress::asked(flags, &self.config).await?;
+        let now = addressing.look(&addressing.effective(&self.config)).await?;
+        addressing.settle(&now);
+        Ok((addressing, now))
     }
 
     /// Fails if a port that this node needs is in use, and names the holder.

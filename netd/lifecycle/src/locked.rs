@@ -42,9 +42,9 @@ pub(crate) struct Locked {
 impl Locked {
     pub(crate) async fn start(config: &Config, about: &LockedNode, open: OpenDatapath) -> Result<Locked, ApiError> {
         let state = config.node.state_dir.clone();
-        let place = NodeAddress::load(config)?;
-        let config = &place.effective(config);
-        let (_, now) = address::where_now(place, config).await?;
+        let addressing = NodeAddress::load(config)?;
+        let config = &addressing.effective(config);
+        let (_, now) = address::where_now(addressing, config).await?;
         let addresses = watch::Sender::new(now);
         let start_datapath = open_kernel(open, config, true).await?;
         let last = intent_file::read(&state).unwrap_or_default();

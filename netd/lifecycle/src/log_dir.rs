@@ -19,7 +19,7 @@ use netd_manager::{
 use crate::intent_file;
 
 /// Records the log's directory, to distinguish a changed `log_dir` from a lost log.
-const LOG_PLACE: &str = "log-dir";
+const LOG_DIR_FILE: &str = "log-dir";
 
 /// An open log, and where its messages to other managers will go.
 pub(crate) struct OpenLog {
@@ -51,7 +51,7 @@ pub(crate) async fn open_log(
     });
     match opened.await.map_err(|e| ApiError::internal("the log", e))? {
         Ok(Some(store)) => {
-            keep_place(config)?;
+            record_dir(config)?;
             Ok(Some(OpenLog { store, transport }))
         }
         Ok(None) => Ok(None),
@@ -60,8 +60,8 @@ pub(crate) async fn open_log(
 }
 
 /// Records the log's directory.
-fn keep_place(config: &Config) -> Result<(), ApiError> {
-    let (file, dir) = (config.node.state_dir.join(LOG_PLACE), config.log_dir());
+fn record_dir(config: &Config) -> Result<(), ApiError> {
+    let (file, dir) = (config.node.state_dir.join(LOG_DIR_FILE), config.log_dir());
     let text = dir.as_os_str().as_encoded_bytes();
     if std::fs::read(&file).is_ok_and(|old| old == text) {
         return Ok(());
@@ -72,7 +72,7 @@ fn keep_place(config: &Config) -> Result<(), ApiError> {
 /// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the
 /// only manager, have none.
 fn not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
-    let last = std::fs::read(state.join(LOG_PLACE)).map(|text| PathBuf::from(OsString::from_vec(text)));
+    let last = std::fs::read(state.join(LOG_DIR_FILE)).map(|text| PathBuf::from(OsString::from_vec(text)));
     let last = last.unwrap_or_else(|_| state.join("raft"));
     if last == dir || !holds_log(&last) || holds_log(dir) {
         return Ok(());
@@ -101,14 +101,14 @@ pub(crate) async fn join_log(config: &Config, vault: &Vault, id: u64) -> Result<
     let made = tokio::task::spawn_blocking(move || Store::join(&dir, key, id, send));
     let store = made.await.map_err(|e| ApiError::internal("the log", e))?;
     let store = store.map_err(|e| ApiError::internal("the log", e))?;
-    keep_place(config)?;
+    record_dir(config)?;
     Ok(OpenLog { store, transport })
 }
 
 /// Deletes the log and its key, after a demotion or before a fresh start.
 pub(crate) fn forget_log(config: &Config, vault: &Vault) -> Result<(), ApiError> {
     Store::wipe(&config.log_dir()).map_err(|e| ApiError::internal("the old log cannot be wiped", e))?;
-    let _ = std::fs::remove_file(config.node.state_dir.join(LOG_PLACE));
+    let _ = std::fs::remove_file(config.node.state_dir.join(LOG_DIR_FILE));
     Ok(vault.remove(LOG_KEY)?)
 }
 
@@ -180,7 +180,7 @@ mod tests {
         // Move it as the error advises, then move it again.
         std::fs::rename(&old, &new).unwrap();
         not_moved(&state, &new).unwrap();
-        std::fs::write(state.join(LOG_PLACE), new.as_os_str().as_encoded_bytes()).unwrap();
+        std::fs::write(state.join(LOG_DIR_FILE), new.as_os_str().as_encoded_bytes()).unwrap();
         not_moved(&state, &state.join("other")).unwrap_err();
         // A lost log is not a moved one; the other managers have a copy.
         std::fs::remove_dir_all(&new).unwrap();

@@ -12,7 +12,7 @@ use netd_agent::{
 };
 use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
-use netd_manager::{FirstCommand, Manager, NodeView, QueryHandler};
+use netd_manager::{FirstCommand, Manager, OwnNode, QueryHandler};
 use netd_rpc::IntentWatch;
 use tokio::sync::{mpsc, watch};
 
@@ -37,21 +37,21 @@ pub(crate) struct ClusterEntry {
 }
 
 /// This node in a cluster: its agent, and its manager part while it has that role.
-pub struct Cluster {
+pub struct ClusterMember {
     agent: Arc<Agent>,
     /// This node, as its own manager part sees it.
-    pub(crate) node: Arc<NodeView>,
+    pub(crate) node: Arc<OwnNode>,
     pub(crate) manager: watch::Sender<Option<Arc<Manager>>>,
     /// Why this node cannot assume its role.
     pub(crate) role_problem: watch::Sender<Option<String>>,
     pub(crate) fatal: mpsc::Sender<String>,
-    pub(crate) place: Mutex<NodeAddress>,
+    pub(crate) addressing: Mutex<NodeAddress>,
     /// The intent, with manager addresses updated from gossip.
     pub(crate) reach: watch::Sender<Arc<Intent>>,
     announcer: Mutex<Option<Announcer>>,
 }
 
-impl std::ops::Deref for Cluster {
+impl std::ops::Deref for ClusterMember {
     type Target = Agent;
 
     fn deref(&self) -> &Agent {
@@ -59,7 +59,7 @@ impl std::ops::Deref for Cluster {
     }
 }
 
-impl Cluster {
+impl ClusterMember {
     /// Starts all subsystems. `first` is set if this node creates the cluster.
     pub(crate) async fn start(
         config: &Config,
@@ -67,13 +67,13 @@ impl Cluster {
         mut credentials: Credentials,
         first: Option<FirstCommand>,
         enter: ClusterEntry,
-    ) -> Result<Arc<Cluster>, ApiError> {
+    ) -> Result<Arc<ClusterMember>, ApiError> {
         let state = config.node.state_dir.clone();
         let me = credentials.node;
-        let place = NodeAddress::load(config)?;
-        let config = &place.effective(config);
-        let (place, now) = where_now(place, config).await?;
-        let seeds = place.seeds.clone();
+        let addressing = NodeAddress::load(config)?;
+        let config = &addressing.effective(config);
+        let (addressing, now) = where_now(addressing, config).await?;
+        let seeds = addressing.seeds.clone();
         let vault = enter.vault;
         let key = Arc::new(NodeKey::load_or_create(&vault)?);
         let tls = Arc::new(Tls::new(&credentials, &key)?);
@@ -115,7 +115,7 @@ impl Cluster {
             start_datapath,
         };
         let (agent, asked) = Agent::start(config, &credentials, parts).await?;
-        let node = Arc::new(NodeView {
+        let node = Arc::new(OwnNode {
             me,
             intent: agent.intent_changes(),
             facts: agent.facts_changes(),
@@ -124,12 +124,12 @@ impl Cluster {
             router: enter.router,
             query: enter.query,
         });
-        let c = Arc::new(Cluster {
+        let c = Arc::new(ClusterMember {
             node,
             manager: watch::Sender::new(None),
             role_problem: watch::Sender::new(None),
             fatal: enter.fatal,
-            place: Mutex::new(place),
+            addressing: Mutex::new(addressing),
             reach: watch::Sender::new(agent.intent()),
             announcer: Mutex::new(announcer),
             agent,
@@ -142,7 +142,7 @@ impl Cluster {
         c.spawn(c.clone().follow_managers());
         c.spawn(c.clone().look_for_managers());
         c.spawn(c.clone().keep_announced());
-        c.spawn(c.clone().keep_told());
+        c.spawn(c.clone().keep_address_in_log());
         c.spawn(c.agent.clone().answer(asked, {
             let c = c.clone();
             move || c.clone().may_listen()
@@ -184,24 +184,24 @@ impl Cluster {
         if let Some(m) = self.manager_now() {
             m.step_down().await;
         }
-        self.end_rooms().await;
+        self.stop_subsystems().await;
         let c = self.clone();
         let _ = tokio::task::spawn_blocking(move || c.reconciler.stop()).await;
     }
 
     /// Stops all subsystems and removes netd's kernel objects.
     pub(crate) async fn clear(self: &Arc<Self>) -> Result<(), String> {
-        self.end_rooms().await;
+        self.stop_subsystems().await;
         self.unload().await
     }
 
-    async fn end_rooms(&self) {
+    async fn stop_subsystems(&self) {
         self.end_tasks().await;
         if let Some(m) = self.manager.send_replace(None) {
             self.local.send_replace(None);
             m.stop().await;
         }
-        // Free the port now, even if other tasks still hold this `Cluster`.
+        // Free the port now, even if other tasks still hold this `ClusterMember`.
         if let Err(e) = self.gossip.stop().await {
             tracing::warn!("cannot save the last gossip view: {e}");
         }

@@ -130,7 +130,7 @@ impl Daemon {
             advertise: req.advertise_addr.as_deref(),
             ..AddressFlags::default()
         };
-        let (place, now) = self.place(flags).await?;
+        let (addressing, now) = self.addressing(flags).await?;
         let rpc = now.rpc;
         let key = NodeKey::load_or_create(&self.vault)?;
         let before = state.intent();
@@ -167,7 +167,7 @@ impl Daemon {
         self.wipe_log()?;
         let (dir, log_key) = (self.config.log_dir(), log_dir::log_key(&self.vault)?);
         let entered = async {
-            place.save(&self.config)?;
+            addressing.save(&self.config)?;
             let made = tokio::task::spawn_blocking(move || Store::restore(&dir, log_key, raft, &state));
             made.await
                 .map_err(|e| ApiError::internal("the log", e))?

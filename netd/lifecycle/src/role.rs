@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     log_dir::{self, OpenLog},
-    member::Cluster,
+    member::ClusterMember,
 };
 
 /// Retry interval for a failed role change.
@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Longest wait for a certificate with a new role.
 const CERTIFIED: Duration = Duration::from_secs(10);
 
-impl Cluster {
+impl ClusterMember {
     /// The local manager, if one is running.
     pub fn manager_now(&self) -> Option<Arc<Manager>> {
         self.manager.borrow().clone()
@@ -79,7 +79,7 @@ impl Cluster {
                 Leader::Other { node, .. } => Some(node),
                 Leader::Nobody => None,
             },
-            None => self.uplink.leader(),
+            None => self.to_manager.leader(),
         }
     }
 
@@ -96,12 +96,12 @@ impl Cluster {
         };
         let m = Manager::start(parts, self.node.clone());
         tracing::info!(raft = m.raft(), "this node is a manager");
-        let (local, hub, mut leader) = (self.local.clone(), Arc::new(m.hub.clone()), m.leader());
+        let (local, dispatcher, mut leader) = (self.local.clone(), Arc::new(m.dispatcher.clone()), m.leader());
         self.spawn(async move {
             loop {
                 let leads = *leader.borrow_and_update() == Leader::Me;
                 local.send_replace(Some(LocalManager {
-                    dispatcher: hub.clone(),
+                    dispatcher: dispatcher.clone(),
                     leads,
                 }));
                 if leader.changed().await.is_err() {
@@ -109,13 +109,13 @@ impl Cluster {
                 }
             }
         });
-        let (uplink, mut superseded) = (self.uplink.clone(), m.peers.superseded());
+        let (to_manager, mut superseded) = (self.to_manager.clone(), m.peers.superseded());
         self.spawn(async move {
             while superseded.changed().await.is_ok() {
                 let met = *superseded.borrow_and_update();
                 if let Some(addr) = met {
                     tracing::warn!(%addr, "the cluster was re-created without this manager: contacting its new manager");
-                    uplink.prefer(addr);
+                    to_manager.prefer(addr);
                 }
             }
         });
@@ -216,7 +216,7 @@ impl Cluster {
 
     async fn begin(self: &Arc<Self>, raft: u64) -> Result<(), ApiError> {
         self.certify(Role::Manager).await?;
-        let id = self.uplink.raft_id(raft).await?;
+        let id = self.to_manager.raft_id(raft).await?;
         let listener = listen(self.rpc_listen()).await?;
         let log = log_dir::join_log(&self.config, &self.vault, id).await?;
         self.install(log, listener);

@@ -15,7 +15,7 @@ use netd_agent::join_client::{self, JoinOffer};
 use netd_identity::{Credentials, IdentityError, Issued, LockedNode, PeerId, UnlockKey};
 use tokio::time::timeout;
 
-use crate::{Daemon, locked::Locked, member::Cluster, resolve};
+use crate::{Daemon, locked::Locked, member::ClusterMember, resolve};
 
 /// The rate limiter counts all unlock attempts under this address: the socket has only one user.
 const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -27,17 +27,17 @@ impl Daemon {
     /// Keeps forwarding while waiting for the unlock key.
     pub(crate) async fn stay_locked(self: &Arc<Self>, about: &LockedNode) -> anyhow::Result<()> {
         tracing::warn!(node = %about.node, cluster = %about.cluster, "this manager is locked; try: netctl cluster unlock");
-        let rooms = Locked::start(&self.config, about, self.plugins.open_datapath)
+        let subsystems = Locked::start(&self.config, about, self.plugins.open_datapath)
             .await
             .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
-        let mut reconciled = rooms.reconciled();
+        let mut reconciled = subsystems.reconciled();
         let daemon = self.clone();
         tokio::spawn(async move {
             if reconciled.wait_for(|s| s.writes.runs > 0).await.is_ok() {
                 daemon.stands.send_replace(true);
             }
         });
-        *self.locked.lock().await = Some(rooms);
+        *self.locked.lock().await = Some(subsystems);
         Ok(())
     }
 
@@ -75,8 +75,8 @@ impl Daemon {
             return Err(e.into());
         }
         tracing::info!("unlocked");
-        if let Some(rooms) = self.locked.lock().await.take() {
-            rooms.stop().await;
+        if let Some(subsystems) = self.locked.lock().await.take() {
+            subsystems.stop().await;
         }
         let credentials = Credentials::load(&self.vault)?.ok_or_else(|| {
             ApiError::internal(
@@ -96,14 +96,14 @@ impl Daemon {
     }
 
     /// Seals or unseals this manager's disk immediately.
-    pub async fn seal(&self, c: &Cluster, key: Option<UnlockKey>) -> Result<(), ApiError> {
+    pub async fn seal(&self, c: &ClusterMember, key: Option<UnlockKey>) -> Result<(), ApiError> {
         c.seal(key).await
     }
 
     /// Leaves the cluster without notifying it, for a locked manager whose key is lost.
     pub(crate) async fn leave_locked(&self) -> Result<(), ApiError> {
         let cleared = match self.locked.lock().await.take() {
-            Some(rooms) => rooms.clear().await,
+            Some(subsystems) => subsystems.clear().await,
             None => Ok(()),
         };
         self.wipe()?;
@@ -135,7 +135,7 @@ impl Daemon {
     }
 }
 
-impl Cluster {
+impl ClusterMember {
     /// Seals this node's disk with `key`, or unseals it for `None`.
     pub async fn seal(&self, key: Option<UnlockKey>) -> Result<(), ApiError> {
         self.node.seal(key).await

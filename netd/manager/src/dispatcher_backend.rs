@@ -20,19 +20,19 @@ use crate::{
     Manager,
     dispatcher::{DispatcherBackend, Leader, Newcomer, PeerStream},
     leader_client,
-    node_view::NodeView,
+    own_node::OwnNode,
     raft_transport::{Inbox, Standing},
     store::Store,
 };
 
 pub(crate) struct ManagerBackend {
     manager: Weak<Manager>,
-    node: Arc<NodeView>,
+    node: Arc<OwnNode>,
     known: IntentWatch,
 }
 
 impl ManagerBackend {
-    pub(crate) fn new(manager: Weak<Manager>, node: Arc<NodeView>, known: IntentWatch) -> ManagerBackend {
+    pub(crate) fn new(manager: Weak<Manager>, node: Arc<OwnNode>, known: IntentWatch) -> ManagerBackend {
         ManagerBackend { manager, node, known }
     }
 

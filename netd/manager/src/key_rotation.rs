@@ -232,7 +232,7 @@ impl Manager {
     }
 
     fn key_holders(&self, intent: &Intent) -> BTreeMap<NodeId, KeyHolder> {
-        let (facts, reports) = (self.node.facts(), self.hub.snapshot());
+        let (facts, reports) = (self.node.facts(), self.dispatcher.snapshot());
         key_holders(intent, self.node.me, &facts.health, |id| {
             // A report from a closed stream may be stale.
             let report = reports.get(&id).filter(|r| r.connected);
@@ -301,7 +301,7 @@ impl Manager {
 /// Takes rotation steps as they fall due, and seals this manager's disk as the log requires. Ends when the manager
 /// stops.
 pub(crate) async fn keep(m: Weak<Manager>) {
-    let Some((mut intents, mut reports)) = m.upgrade().map(|m| (m.store.intent(), m.hub.changed())) else {
+    let Some((mut intents, mut reports)) = m.upgrade().map(|m| (m.store.intent(), m.dispatcher.changed())) else {
         return;
     };
     let mut tick = tokio::time::interval(LOOK);

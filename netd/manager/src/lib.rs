@@ -13,7 +13,7 @@ pub mod leader_client;
 mod leadership;
 mod log_gathering;
 mod node_monitor;
-mod node_view;
+mod own_node;
 mod port_check;
 mod raft_members;
 pub mod raft_transport;
@@ -57,7 +57,7 @@ use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
 pub use dispatcher::Leader;
-pub use node_view::{NodeView, QueryHandler};
+pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::{REQUEST, RequestId};
 
@@ -69,19 +69,19 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(50);
 /// Minimum interval between notifications of a new intent; the first of a burst goes out at once. Each wakes a dozen
 /// tasks on every manager, which would compete with the next write for CPU.
-const TOLD_APART: Duration = Duration::from_millis(5);
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {
     /// The node that this manager runs on.
-    pub node: Arc<NodeView>,
+    pub node: Arc<OwnNode>,
     pub store: Store,
     /// Nodes' streams.
-    pub hub: Dispatcher,
+    pub dispatcher: Dispatcher,
     /// The other managers.
     pub peers: RaftTransport,
     /// Requests to the leader.
-    pub forwarder: LeaderClient,
+    pub leader_client: LeaderClient,
     known: IntentWatch,
     pub(crate) clock: LogClock,
     tls: Arc<Tls>,
@@ -119,7 +119,7 @@ impl From<ProposeError> for ApiError {
 }
 
 impl Manager {
-    pub fn start(parts: ManagerParts, node: Arc<NodeView>) -> Arc<Manager> {
+    pub fn start(parts: ManagerParts, node: Arc<OwnNode>) -> Arc<Manager> {
         let ManagerParts {
             store,
             transport,
@@ -137,12 +137,12 @@ impl Manager {
         });
         let _ = transport.set(peers.clone());
         let m = Arc::new_cyclic(|me: &Weak<Manager>| Manager {
-            hub: Dispatcher::new(Arc::new(dispatcher_backend::ManagerBackend::new(
+            dispatcher: Dispatcher::new(Arc::new(dispatcher_backend::ManagerBackend::new(
                 me.clone(),
                 node.clone(),
                 known.clone(),
             ))),
-            forwarder: LeaderClient::new(tls.clone(), reach.clone()),
+            leader_client: LeaderClient::new(tls.clone(), reach.clone()),
             peers,
             known: known.clone(),
             clock: LogClock::new(&store),
@@ -159,9 +159,9 @@ impl Manager {
         });
         m.look_who_leads(&reach.borrow().clone());
         let weak = Arc::downgrade(&m);
-        let hub = m.hub.clone();
+        let dispatcher = m.dispatcher.clone();
         let mut running = m.running();
-        running.spawn(async move { hub.serve(listener, tls).await });
+        running.spawn(async move { dispatcher.serve(listener, tls).await });
         running.spawn(leadership::follow(weak.clone(), reach));
         running.spawn(node_monitor::run(weak.clone()));
         running.spawn(rollouts::run(weak.clone()));
@@ -172,7 +172,7 @@ impl Manager {
             async move {
                 loop {
                     known.offer(&intent.borrow_and_update().clone());
-                    tokio::time::sleep(TOLD_APART).await;
+                    tokio::time::sleep(NOTIFY_INTERVAL).await;
                     if intent.changed().await.is_err() {
                         return;
                     }
@@ -247,7 +247,7 @@ impl Manager {
             .body(Full::new(body.into()))
             .map_err(|e| unknown(e.to_string()))?;
         let answer = self
-            .forwarder
+            .leader_client
             .send(node, to, http)
             .await
             .map_err(|e| unknown(e.to_string()))?;
@@ -271,7 +271,7 @@ impl Manager {
         self.catch_up();
     }
 
-    /// Makes the log's newest intent visible on this node. Subscribers are notified within [`TOLD_APART`].
+    /// Makes the log's newest intent visible on this node. Subscribers are notified within [`NOTIFY_INTERVAL`].
     fn catch_up(&self) {
         let newest = self.store.intent().borrow().clone();
         self.known.show(&newest);
@@ -284,7 +284,7 @@ impl Manager {
 
     /// Each node's progress towards `revision`.
     pub fn progress(&self, revision: u64, intent: &Intent, facts: &Facts, me: NodeId) -> Convergence {
-        let reports = self.hub.snapshot();
+        let reports = self.dispatcher.snapshot();
         let nodes: Vec<NodeProgress> = intent
             .nodes
             .iter()
@@ -314,19 +314,19 @@ impl Manager {
     /// A service's current and past tasks.
     pub fn tasks(&self, service: &Name, facts: &Facts) -> Vec<TaskView> {
         let told = self
-            .hub
+            .dispatcher
             .tasks(|id, _| id.slot().is_some_and(|(name, _)| name == *service));
         self.with_board(|b| b.view(service, &told, facts, Instant::now()))
     }
 
     /// Summarises the nodes' task reports by service.
-    pub fn told(&self, intent: &Intent) -> BTreeMap<Name, TaskTrouble> {
-        task_trouble::told(intent, &self.hub.tasks(|_, status| says_something(status)))
+    pub fn task_trouble(&self, intent: &Intent) -> BTreeMap<Name, TaskTrouble> {
+        task_trouble::task_trouble(intent, &self.dispatcher.tasks(|_, status| says_something(status)))
     }
 
     /// Up to [`MAX_TASKS`] tasks of any service that match `wanted`.
     pub fn all_tasks(&self, intent: &Intent, facts: &Facts, wanted: impl Fn(&TaskView) -> bool) -> Vec<TaskView> {
-        let told = self.hub.tasks(|_, _| true);
+        let told = self.dispatcher.tasks(|_, _| true);
         let now = Instant::now();
         let mut out = Vec::new();
         for name in intent.services.keys() {
@@ -353,7 +353,12 @@ impl Manager {
         let nodes = self.living(&self.node.intent(), &self.node.facts(), self.node.me);
         let asks = nodes.into_iter().map(|node| {
             let ask = ask.clone();
-            async move { (node, self.hub.ask(node, ask, ASK).await.map_err(|e| e.to_string())) }
+            async move {
+                (
+                    node,
+                    self.dispatcher.ask(node, ask, ASK).await.map_err(|e| e.to_string()),
+                )
+            }
         });
         join_all(asks).await
     }

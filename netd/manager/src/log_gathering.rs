@@ -53,7 +53,7 @@ impl Manager {
         let asked = wanted.into_iter().map(|(node, (hostname, ids))| async move {
             let known = ask.after.get(&node);
             let from = |id: &EndpointId| match (known.and_then(|k| k.get(id)), ask.tail) {
-                (Some(place), _) => LogFrom::At(*place),
+                (Some(position), _) => LogFrom::At(*position),
                 (None, Some(n)) => LogFrom::Tail(n),
                 (None, None) => LogFrom::Start,
             };
@@ -63,8 +63,12 @@ impl Manager {
                 max: each,
                 follow: ask.follow,
             };
-            let answer = match self.hub.is_connected(node) {
-                true => self.hub.ask(node, question, PATIENCE).await.map_err(|e| e.to_string()),
+            let answer = match self.dispatcher.is_connected(node) {
+                true => self
+                    .dispatcher
+                    .ask(node, question, PATIENCE)
+                    .await
+                    .map_err(|e| e.to_string()),
                 false => Err("it is not connected".to_owned()),
             };
             (node, hostname, answer)
@@ -92,7 +96,7 @@ impl Manager {
             out.problems.extend(why);
             for (task, part) in parts {
                 out.more |= part.more;
-                out.after.entry(node).or_default().insert(task.clone(), part.place);
+                out.after.entry(node).or_default().insert(task.clone(), part.position);
                 out.lines.extend(part.lines.into_iter().map(|line| LogLine {
                     task: task.clone(),
                     node,

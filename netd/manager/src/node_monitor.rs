@@ -23,8 +23,9 @@ const OVERSEE: Duration = Duration::from_millis(500);
 const ROUNDS_APART: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(m: Weak<Manager>) {
-    let Some((mut intents, mut reports, mut leader)) =
-        m.upgrade().map(|m| (m.store.intent(), m.hub.changed(), m.leader()))
+    let Some((mut intents, mut reports, mut leader)) = m
+        .upgrade()
+        .map(|m| (m.store.intent(), m.dispatcher.changed(), m.leader()))
     else {
         return;
     };
@@ -48,7 +49,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         }
         let (intent, facts, now) = (m.node.intent(), m.node.facts(), Instant::now());
         let (mut idle, mut reported) = (BTreeSet::new(), BTreeSet::new());
-        m.hub.each(|node, report| {
+        m.dispatcher.each(|node, report| {
             if report.idle {
                 idle.insert(node);
             }
@@ -60,7 +61,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         m.with_board(|board| {
             board.idle(idle.clone());
             board.place(&intent, now);
-            m.hub.each(|node, report| board.ended(node, &report.past));
+            m.dispatcher.each(|node, report| board.ended(node, &report.past));
         });
         let view = HealthView {
             leader: m.node.me,
@@ -86,7 +87,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
 
 /// Moves slots that have used up their restarts to other nodes, where possible.
 async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor, now: Duration) {
-    let reported = m.hub.tasks(|_, t| t.exhausted);
+    let reported = m.dispatcher.tasks(|_, t| t.exhausted);
     let used_up = m.with_board(|b| b.used_up(&reported));
     for due in monitor.handle_exhausted(now, intent, used_up) {
         let ExhaustedSlots { service, node, .. } = &due;
@@ -115,7 +116,7 @@ impl Manager {
 
 /// Writes changed machine details from the nodes' reports to the log.
 async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
-    for (id, r) in m.hub.snapshot() {
+    for (id, r) in m.dispatcher.snapshot() {
         let (reported, node) = (&r.report.machine, intent.nodes.get(&id));
         if *reported != Machine::default() && node.is_some_and(|n| n.machine != *reported) {
             m.propose(Command::SetMachine {

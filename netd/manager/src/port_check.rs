@@ -6,7 +6,7 @@ use cluster::state::Command;
 use model::{ApiError, Code, NodeId, PortSpec, PublishAddress};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
-use crate::{Manager, node_view::NodeView};
+use crate::{Manager, own_node::OwnNode};
 
 impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
@@ -75,7 +75,7 @@ impl Manager {
     }
 }
 
-fn taken(c: &NodeView, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
+fn taken(c: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
     let hostname = c.intent().nodes.get(&node).map(|n| n.hostname.clone());
     let other = PortSpec {
         published: port.published.checked_add(8000).unwrap_or(8080),

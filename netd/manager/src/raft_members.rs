@@ -88,7 +88,7 @@ impl Manager {
                 "netctl node ls",
             ));
         }
-        let rpc = match self.hub.ask(node, NodeQuery::ManagerAddress, ASK).await {
+        let rpc = match self.dispatcher.ask(node, NodeQuery::ManagerAddress, ASK).await {
             Ok(NodeAnswer::Address { addr }) => addr.to_string(),
             Ok(NodeAnswer::Failed { why }) => {
                 return Err(ApiError::new(

@@ -31,7 +31,7 @@ impl Manager {
             .body(Full::new(Bytes::new()))
             .map_err(|e| e.to_string())?;
         let silent = |e| format!("the leader, {node} ({addr}), cannot be asked: {e}");
-        let answer = self.forwarder.send(node, to, http).await.map_err(silent)?;
+        let answer = self.leader_client.send(node, to, http).await.map_err(silent)?;
         if !answer.status().is_success() {
             return Err(format!("{node} is no longer the leader, or no majority answers it"));
         }

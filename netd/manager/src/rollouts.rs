@@ -27,8 +27,9 @@ const ROUNDS_APART: Duration = Duration::from_millis(20);
 const AGAIN: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(m: Weak<Manager>) {
-    let Some((mut intents, mut reports, mut leader)) =
-        m.upgrade().map(|m| (m.store.intent(), m.hub.changed(), m.leader()))
+    let Some((mut intents, mut reports, mut leader)) = m
+        .upgrade()
+        .map(|m| (m.store.intent(), m.dispatcher.changed(), m.leader()))
     else {
         return;
     };
@@ -65,7 +66,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             m.stuck.lock().remove(&name);
         }
         for (name, service) in open.names.iter().filter_map(|n| intent.services.get_key_value(n)) {
-            let places = places(
+            let slot_nodes = slot_nodes(
                 &m,
                 m.node.me,
                 &intent,
@@ -73,7 +74,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
                 name,
                 served.entry(name.clone()).or_default(),
             );
-            let step = rollouts.step(now, name, service, &places);
+            let step = rollouts.step(now, name, service, &slot_nodes);
             due = [due, step.next].into_iter().flatten().min();
             for command in step.commands {
                 tracing::info!(service = %name, ?command, "rolling");
@@ -153,7 +154,7 @@ impl Manager {
 
 /// Observes each of a service's slots on each node. `served` holds the published ports that its tasks have served since
 /// the rollout or move began. A new task must serve those to be ready; other ports do not block it.
-fn places(
+fn slot_nodes(
     m: &Manager,
     me: NodeId,
     intent: &Intent,
@@ -173,7 +174,7 @@ fn places(
         all.values()
             .flat_map(|slots| slots.values().flatten().flatten().cloned()),
     );
-    let reports = m.hub.snapshot();
+    let reports = m.dispatcher.snapshot();
     for (leaving, map) in maps {
         for (node, slots) in map.get(name).into_iter().flatten() {
             let health = facts.health.get(node);

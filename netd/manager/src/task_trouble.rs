@@ -43,7 +43,7 @@ fn fails(s: &TaskStatus) -> bool {
 }
 
 /// Summarises reports by service. Counts only tasks that are placed on the reporting node.
-pub(crate) fn told(intent: &Intent, reported: &ReportedTasks) -> BTreeMap<Name, TaskTrouble> {
+pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMap<Name, TaskTrouble> {
     let mut out: BTreeMap<Name, TaskTrouble> = BTreeMap::new();
     for (node, tasks) in reported {
         let hostname = intent.nodes.get(node).map_or("", |n| n.hostname.as_str());
@@ -88,7 +88,7 @@ mod tests {
         };
         let sum = |all: &[TaskStatus]| {
             let tasks = (1..).zip(all).map(|(n, s)| (EndpointId::task(&name, n), s.clone()));
-            let told = told(&intent, &ReportedTasks::from([(NodeId(1), tasks.collect())]));
+            let told = task_trouble(&intent, &ReportedTasks::from([(NodeId(1), tasks.collect())]));
             told.get(&name).map(|t| (t.complete, t.reason().unwrap_or_default()))
         };
         use TaskState::{Complete, Failed, Running, Shutdown};

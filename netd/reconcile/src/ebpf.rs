@@ -94,14 +94,14 @@ impl Ebpf {
             .collect())
     }
 
-    pub(crate) fn places(&self, intent: &Intent) -> RuleLocations {
+    pub(crate) fn locations(&self, intent: &Intent) -> RuleLocations {
         let Some(_) = &self.path else {
             return RuleLocations::default();
         };
-        let place = rule_locations::ebpf(&self.bpffs);
+        let location = rule_locations::ebpf(&self.bpffs);
         RuleLocations {
-            networks: intent.networks.values().map(|n| (n.vni, place.clone())).collect(),
-            host: Some(place),
+            networks: intent.networks.values().map(|n| (n.vni, location.clone())).collect(),
+            host: Some(location),
         }
     }
 
@@ -438,8 +438,8 @@ fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
         .map_or(0, |last| *last as usize + 1);
     let mut backends = vec![Backend::default(); cells];
     for (cell, b) in dp.backends.get_all() {
-        if let Some(place) = backends.get_mut(*cell as usize) {
-            *place = *b;
+        if let Some(location) = backends.get_mut(*cell as usize) {
+            *location = *b;
         }
     }
     let reach = services

@@ -132,7 +132,7 @@ impl Ipvs {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
-    pub(crate) fn places(&self) -> RuleLocations {
+    pub(crate) fn locations(&self) -> RuleLocations {
         let of = |(vni, n): (&Vni, &SandboxHandles)| {
             let kind = n.filter.firewall.kind();
             (

@@ -555,7 +555,7 @@ impl Loop {
             attached: done.attached,
             mtu: done.mtu,
             addresses: done.addresses.unwrap_or(before.addresses.clone()),
-            places: done.places,
+            locations: done.locations,
         };
         self.out.send_replace(Arc::new(status));
         self.passed = Some(intent);

@@ -127,7 +127,7 @@ pub struct PassOutcome {
     pub mtu: u16,
     /// Addresses of this host, when they could be read.
     pub addresses: Option<BTreeSet<IpAddr>>,
-    pub places: RuleLocations,
+    pub locations: RuleLocations,
     /// Set if the data-path address has just disappeared and nothing was written. The next pass runs on an event, or
     /// after this long.
     pub again: Option<Duration>,

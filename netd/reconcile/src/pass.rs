@@ -216,9 +216,9 @@ impl KernelHandles {
         if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, tell, &mut done) {
             done.problems.push(chain(&e));
         }
-        done.places = match &self.way {
-            DatapathHandles::Ebpf(e) => e.places(intent),
-            DatapathHandles::Ipvs(i) => i.places(),
+        done.locations = match &self.way {
+            DatapathHandles::Ebpf(e) => e.locations(intent),
+            DatapathHandles::Ipvs(i) => i.locations(),
         };
         done
     }

@@ -96,10 +96,10 @@ mod tests {
     fn a_network_is_found_by_what_is_told() {
         let vni = Vni::try_from(4097).unwrap();
         let table = IpvsTable::default();
-        let place = ipvs_network(Path::new("/run/netd/netns"), vni, FirewallKind::Iptables, Some(&table));
-        assert_eq!(place.namespace.as_deref(), Some("/run/netd/netns/net-4097"));
+        let location = ipvs_network(Path::new("/run/netd/netns"), vni, FirewallKind::Iptables, Some(&table));
+        assert_eq!(location.namespace.as_deref(), Some("/run/netd/netns/net-4097"));
         assert_eq!(
-            place.look,
+            location.look,
             [
                 "nsenter --net=/run/netd/netns/net-4097 ipvsadm -Ln",
                 "nsenter --net=/run/netd/netns/net-4097 iptables-legacy-save",
@@ -107,11 +107,11 @@ mod tests {
                 "nsenter --net=/run/netd/netns/net-4097 tc -s filter show dev nx4097 ingress"
             ]
         );
-        let devices: Vec<&str> = place.devices.keys().map(String::as_str).collect();
+        let devices: Vec<&str> = location.devices.keys().map(String::as_str).collect();
         assert_eq!(devices, ["nv*", "nvup", "nx4097"]);
-        assert!(place.devices["nvup"].contains("nvh4097"));
+        assert!(location.devices["nvup"].contains("nvh4097"));
         assert_eq!(
-            place.kept.map(|k| (k.tcp_s, k.tcp_fin_s, k.udp_s)),
+            location.kept.map(|k| (k.tcp_s, k.tcp_fin_s, k.udp_s)),
             Some((900, 120, 300))
         );
         let host = ipvs_host(FirewallKind::Iptables);

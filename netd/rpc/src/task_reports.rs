@@ -35,7 +35,8 @@ pub struct ReadLine {
 pub struct LogPart {
     pub lines: Vec<ReadLine>,
     /// Where the next piece begins.
-    pub place: LogPosition,
+    #[serde(rename = "place")]
+    pub position: LogPosition,
     /// More data is already available.
     pub more: bool,
 }

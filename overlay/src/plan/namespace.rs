@@ -130,17 +130,17 @@ impl Planner<'_> {
         // A redirect filter holds its target's ifindex, which changes when that device is recreated.
         let leads = |c: &Classifier, holds: &dyn Fn(&String) -> bool| c.verdict.device().is_none_or(|d| holds(&d));
         let mut held: BTreeSet<(&String, &Classifier)> = BTreeSet::new();
-        for (place, classifier) in seen.classifiers.iter().filter(|(p, _)| stays(&p.link)) {
+        for (position, classifier) in seen.classifiers.iter().filter(|(p, _)| stays(&p.link)) {
             let good = classifier.as_ref().is_some_and(|c| {
-                usable(&place.link)
+                usable(&position.link)
                     && leads(c, &stays)
-                    && wanted.classifiers.contains(&(place.link.clone(), *c))
-                    && held.insert((&place.link, c))
+                    && wanted.classifiers.contains(&(position.link.clone(), *c))
+                    && held.insert((&position.link, c))
             });
             if !good {
                 let step = OverlayStep::DeleteClassifier {
                     ns: at(),
-                    place: place.clone(),
+                    position: position.clone(),
                 };
                 steps.push((set, step));
             }

@@ -362,17 +362,17 @@ impl Kernel {
                     Some(_) => return Err(format!("{classifier} exists, and does something else")),
                     None => {}
                 }
-                let place = FilterPosition {
+                let position = FilterPosition {
                     link,
                     hook: classifier.hook,
                     priority: classifier.priority,
                     handle: 1 + space.classifiers.keys().map(|p| p.handle).max().unwrap_or(0),
                 };
-                space.classifiers.insert(place, Some(classifier));
+                space.classifiers.insert(position, Some(classifier));
                 Ok(())
             }
-            OverlayStep::DeleteClassifier { ns, place } => {
-                self.on(&ns, &place.link)?.classifiers.remove(&place);
+            OverlayStep::DeleteClassifier { ns, position } => {
+                self.on(&ns, &position.link)?.classifiers.remove(&position);
                 Ok(())
             }
             OverlayStep::AddRoute {

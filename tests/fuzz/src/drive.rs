@@ -93,7 +93,7 @@ pub fn drive(target: &FuzzTarget, seed: u64, limit: Duration) -> (u64, Option<Fa
 }
 
 /// A panic's source location. Panics at one location count as one fault.
-fn place(what: &str) -> &str {
+fn location(what: &str) -> &str {
     what.lines().next().unwrap_or(what)
 }
 
@@ -111,7 +111,7 @@ fn shortest(target: &FuzzTarget, mut input: Vec<u8>, mut what: String) -> Fault 
             let mut shorter = input.clone();
             shorter.drain(at..(at + step).min(input.len()));
             match once(target, &shorter) {
-                Some(now) if place(&now) == place(&what) => (input, what) = (shorter, now),
+                Some(now) if location(&now) == location(&what) => (input, what) = (shorter, now),
                 _ => at += step,
             }
         }

@@ -83,7 +83,7 @@ pub(crate) fn mutated(seeds: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
 }
 
 /// A position in `0..=len`, biased towards the start, where headers are.
-fn place(len: usize, rng: &mut StdRng) -> usize {
+fn position(len: usize, rng: &mut StdRng) -> usize {
     match rng.random_range(0..4) {
         0 => rng.random_range(0..=len.min(16)),
         _ => rng.random_range(0..=len),
@@ -92,13 +92,13 @@ fn place(len: usize, rng: &mut StdRng) -> usize {
 
 /// A short piece of `0..len`.
 fn piece(len: usize, rng: &mut StdRng) -> std::ops::Range<usize> {
-    let from = place(len, rng);
+    let from = position(len, rng);
     let most = (len - from).min(if rng.random_range(0..8) == 0 { len } else { 16 });
     from..from + rng.random_range(0..=most)
 }
 
 fn change(out: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
-    let at = place(out.len(), rng);
+    let at = position(out.len(), rng);
     match rng.random_range(0..12) {
         0 => {
             if let Some(b) = out.get_mut(at) {
@@ -145,7 +145,7 @@ fn change(out: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut StdRng) {
         _ => {
             // Splice the tail of another example onto this one.
             let other = seeds.choose(rng).cloned().unwrap_or_default();
-            let from = place(other.len(), rng);
+            let from = position(other.len(), rng);
             out.truncate(at);
             out.extend_from_slice(&other[from..]);
         }

@@ -29,10 +29,10 @@ pub(crate) struct Port {
 }
 
 /// Underlay addresses by place: nodes from .11, clients from .101.
-pub(crate) fn address(place: u8) -> (Ipv4Addr, Ipv6Addr) {
+pub(crate) fn address(position: u8) -> (Ipv4Addr, Ipv6Addr) {
     (
-        Ipv4Addr::new(198, 18, 0, place),
-        Ipv6Addr::new(0xfd18, 0, 0, 0, 0, 0, 0, u16::from(place)),
+        Ipv4Addr::new(198, 18, 0, position),
+        Ipv6Addr::new(0xfd18, 0, 0, 0, 0, 0, 0, u16::from(position)),
     )
 }
 
@@ -74,10 +74,10 @@ pub(crate) fn build(switch: u32, ports: &[Port], (ipv4, ipv6): (bool, bool)) -> 
 
 /// Addresses on the wire between the switch and a host's second card: the switch's, and the host's.
 pub(crate) fn second_wire(host: Ipv4Addr) -> ((Ipv4Addr, Ipv6Addr), (Ipv4Addr, Ipv6Addr)) {
-    let place = host.octets()[3];
+    let position = host.octets()[3];
     let at = |end| {
-        let v6 = Ipv6Addr::new(0xfd18, 1, u16::from(place), 0, 0, 0, 0, u16::from(end));
-        (Ipv4Addr::new(198, 18, 100 + place, end), v6)
+        let v6 = Ipv6Addr::new(0xfd18, 1, u16::from(position), 0, 0, 0, 0, u16::from(end));
+        (Ipv4Addr::new(198, 18, 100 + position, end), v6)
     };
     (at(1), at(2))
 }

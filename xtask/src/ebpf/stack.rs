@@ -35,7 +35,7 @@ struct Function {
 struct Symbol {
     name: String,
     kind: u8,
-    place: StackSlot,
+    stack_slot: StackSlot,
     len: usize,
 }
 
@@ -61,12 +61,12 @@ pub(super) fn check(elf: &[u8]) -> anyhow::Result<()> {
 
 fn walk(
     functions: &BTreeMap<StackSlot, Function>,
-    place: StackSlot,
+    stack_slot: StackSlot,
     above: usize,
     names: &mut Vec<String>,
     see: &mut dyn FnMut(usize, &[String]),
 ) -> anyhow::Result<()> {
-    let f = functions.get(&place).context("a call leads to no function")?;
+    let f = functions.get(&stack_slot).context("a call leads to no function")?;
     ensure!(names.len() < FRAMES, "{} calls too deep", names.join(" -> "));
     let depth = above + f.depth.max(1).next_multiple_of(ROUND);
     names.push(format!("{} ({})", f.name, f.depth));
@@ -93,14 +93,14 @@ fn functions(elf: &[u8]) -> anyhow::Result<BTreeMap<StackSlot, Function>> {
     let mut functions = BTreeMap::new();
     for symbol in symbols.iter().filter(|s| s.kind == FUNCTION) {
         let start = sections
-            .get(symbol.place.0)
+            .get(symbol.stack_slot.0)
             .context("a function without a section")?
             .start;
         let (mut depth, mut calls) = (0, BTreeSet::new());
-        let mut at = symbol.place.1;
+        let mut at = symbol.stack_slot.1;
         // The registers that were just made a copy of the frame pointer.
         let mut copies = BTreeSet::new();
-        while at < symbol.place.1 + symbol.len {
+        while at < symbol.stack_slot.1 + symbol.len {
             let (code, registers) = (byte(elf, start + at)?, byte(elf, start + at + 1)?);
             let (to, from) = (registers & 15, registers >> 4);
             let imm = u32(elf, start + at + 4)?.cast_signed();
@@ -114,14 +114,14 @@ fn functions(elf: &[u8]) -> anyhow::Result<BTreeMap<StackSlot, Function>> {
                 0xbf if from == FRAME => drop(copies.insert(to)),
                 0x07 if copies.remove(&to) => depth = depth.max(below(imm.into())),
                 // A call of a function of the object: imm is relative to the next instruction, or a relocation tells.
-                0x85 if from == 1 => drop(calls.insert(target(&targets, (symbol.place.0, at), imm)?)),
+                0x85 if from == 1 => drop(calls.insert(target(&targets, (symbol.stack_slot.0, at), imm)?)),
                 _ => {}
             }
             // A 64-bit constant takes two instruction slots.
             at += if code == 0x18 { 16 } else { 8 };
         }
         let name = symbol.name.clone();
-        functions.insert(symbol.place, Function { name, depth, calls });
+        functions.insert(symbol.stack_slot, Function { name, depth, calls });
     }
     Ok(functions)
 }
@@ -133,8 +133,8 @@ fn target(targets: &BTreeMap<StackSlot, &Symbol>, call: StackSlot, imm: i32) -> 
     };
     match targets.get(&call) {
         None => Ok((call.0, offset(call.1)?)),
-        Some(s) if s.kind == SECTION_SYMBOL => Ok((s.place.0, offset(s.place.1)?)),
-        Some(s) => Ok(s.place),
+        Some(s) if s.kind == SECTION_SYMBOL => Ok((s.stack_slot.0, offset(s.stack_slot.1)?)),
+        Some(s) => Ok(s.stack_slot),
     }
 }
 
@@ -148,7 +148,7 @@ fn symbols(elf: &[u8], sections: &[Section]) -> anyhow::Result<Vec<Symbol>> {
             Ok(Symbol {
                 name: String::from_utf8_lossy(name).into_owned(),
                 kind: byte(elf, at + 4)? & 15,
-                place: (usize::from(super::elf::u16(elf, at + 6)?), u64(elf, at + 8)?),
+                stack_slot: (usize::from(super::elf::u16(elf, at + 6)?), u64(elf, at + 8)?),
                 len: u64(elf, at + 16)?,
             })
         })

@@ -212,7 +212,7 @@ impl World {
     }
 
     /// The number of existing tasks.
-    pub(super) fn places(&self) -> u32 {
+    pub(super) fn slot_nodes(&self) -> u32 {
         self.tasks.len() as u32
     }
 
@@ -343,7 +343,7 @@ impl World {
         let name = self.name();
         for _ in 0..10 {
             let intent = self.intent();
-            let mut places = Vec::new();
+            let mut slot_nodes = Vec::new();
             for (leaving, map) in [(false, &intent.placements), (true, &intent.leaving)] {
                 for (node, slots) in map.get(&name).into_iter().flatten() {
                     for slot in slots.iter() {
@@ -367,7 +367,7 @@ impl World {
                                 _ => String::new(),
                             },
                         });
-                        places.push(SlotNode {
+                        slot_nodes.push(SlotNode {
                             slot,
                             node: *node,
                             leaving,
@@ -378,7 +378,7 @@ impl World {
                 }
             }
             let now = Duration::from_millis(self.now);
-            let step = self.leader.step(now, &name, &self.service(), &places);
+            let step = self.leader.step(now, &name, &self.service(), &slot_nodes);
             assert!(
                 step.next.is_none_or(|at| at > now),
                 "a timer in the past is a busy loop"

@@ -37,11 +37,11 @@ fn fits(here: &[LocalAddress], six: bool) -> impl Iterator<Item = &LocalAddress>
 /// Whether to choose an IPv6 address automatically. The data path must support it (`able`). A new node chooses IPv6 if
 /// its manager uses it, or if it has nothing else. An existing node keeps its family even while its address is gone: a
 /// new one usually follows, and the other family would reach no one.
-fn takes_six(place: &NodeAddress, here: &[LocalAddress], able: bool) -> bool {
+fn takes_six(addressing: &NodeAddress, here: &[LocalAddress], able: bool) -> bool {
     if !able || fits(here, true).next().is_none() {
         return false;
     }
-    match (place.advertise, place.toward) {
+    match (addressing.advertise, addressing.toward) {
         (Some(had), _) => had.is_ipv6(),
         _ if fits(here, false).next().is_none() => true,
         (None, toward) => toward.is_some_and(|a| a.is_ipv6()),
@@ -66,7 +66,7 @@ pub(super) fn of_interface(here: &[LocalAddress], name: &str, only_v4: bool) -> 
 
 /// Chooses an address when none is configured.
 fn by_itself(
-    place: &NodeAddress,
+    addressing: &NodeAddress,
     here: &[LocalAddress],
     way: Option<IpAddr>,
     flag: &str,
@@ -75,7 +75,7 @@ fn by_itself(
     let fit: Vec<&LocalAddress> = fits(here, six).collect();
     let has = |a: IpAddr| fit.iter().any(|l| l.address == a);
     // Keep the previous address. If it is gone, prefer its interface.
-    if let Some(a) = place.advertise.filter(|a| has(*a)) {
+    if let Some(a) = addressing.advertise.filter(|a| has(*a)) {
         return Ok(a);
     }
     match fit.as_slice() {
@@ -97,12 +97,12 @@ fn by_itself(
         [one] => return Ok(one.address),
         _ => {}
     }
-    if place.toward.is_some()
+    if addressing.toward.is_some()
         && let Some(a) = way.filter(|a| has(*a))
     {
         return Ok(a);
     }
-    if let Some(l) = fit.iter().find(|l| place.interface.as_ref() == Some(&l.interface)) {
+    if let Some(l) = fit.iter().find(|l| addressing.interface.as_ref() == Some(&l.interface)) {
         return Ok(l.address);
     }
     let all: Vec<LocalAddress> = fit.into_iter().cloned().collect();
@@ -119,22 +119,22 @@ fn by_itself(
 /// Chooses this node's current addresses. `way` is the kernel's source address towards the managers; `able` says
 /// whether the data path supports an IPv6 underlay.
 pub(super) fn choose(
-    place: &NodeAddress,
+    addressing: &NodeAddress,
     config: &Config,
     here: &[LocalAddress],
     way: Option<IpAddr>,
     able: bool,
 ) -> Result<NodeAddresses, ApiError> {
-    let six = takes_six(place, here, able);
+    let six = takes_six(addressing, here, able);
     let advertise = match &config.cluster.advertise {
         Some(AddressName::Address(a)) => *a,
         Some(AddressName::Interface(name)) => of_interface(here, name, false)?,
         // A configured data-path address doubles as the advertised one, except on join, where the route to the manager
         // decides.
-        None => match config.datapath.address.as_ref().filter(|_| place.toward.is_none()) {
+        None => match config.datapath.address.as_ref().filter(|_| addressing.toward.is_none()) {
             Some(AddressName::Address(a)) => *a,
             Some(AddressName::Interface(name)) => of_interface(here, name, !able)?,
-            None => by_itself(place, here, way, "--advertise-addr", six)?,
+            None => by_itself(addressing, here, way, "--advertise-addr", six)?,
         },
     };
     let is_here = |a: IpAddr| here.iter().any(|l| l.address == a);
@@ -154,9 +154,9 @@ pub(super) fn choose(
     }
     let source = match is_here(data_path) {
         true => data_path,
-        false => behind_nat(place, here, way, data_path.is_ipv6())?,
+        false => behind_nat(addressing, here, way, data_path.is_ipv6())?,
     };
-    let port = place.port.unwrap_or(config.cluster.listen.port());
+    let port = addressing.port.unwrap_or(config.cluster.listen.port());
     Ok(NodeAddresses {
         advertise,
         interface: here
@@ -171,10 +171,15 @@ pub(super) fn choose(
 }
 
 /// Chooses the local source address when the advertised address is not on this host.
-fn behind_nat(place: &NodeAddress, here: &[LocalAddress], way: Option<IpAddr>, six: bool) -> Result<IpAddr, ApiError> {
+fn behind_nat(
+    addressing: &NodeAddress,
+    here: &[LocalAddress],
+    way: Option<IpAddr>,
+    six: bool,
+) -> Result<IpAddr, ApiError> {
     let mine = |a: &IpAddr| a.is_ipv6() == six && here.iter().any(|l| l.address == *a);
     match way.filter(mine) {
         Some(a) => Ok(a),
-        None => by_itself(place, here, None, "--data-path-addr", six),
+        None => by_itself(addressing, here, None, "--data-path-addr", six),
     }
 }

@@ -28,8 +28,8 @@ pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
 
 /// Determines this node's addresses at startup. Falls back to the last ones if that fails (link down, DHCP late), so
 /// forwarding continues. The host's next address change triggers a retry.
-pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeAddress, NodeAddresses), ApiError> {
-    let now = match (place.look(config).await, place.last(config)) {
+pub async fn where_now(mut addressing: NodeAddress, config: &Config) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+    let now = match (addressing.look(config).await, addressing.last(config)) {
         (Ok(now), _) => now,
         (Err(e), Some(last)) => {
             tracing::warn!(
@@ -42,9 +42,9 @@ pub async fn where_now(mut place: NodeAddress, config: &Config) -> Result<(NodeA
         }
         (Err(e), None) => return Err(e),
     };
-    place.settle(&now);
-    place.save(config)?;
-    Ok((place, now))
+    addressing.settle(&now);
+    addressing.save(config)?;
+    Ok((addressing, now))
 }
 
 /// Binds the managers' port.

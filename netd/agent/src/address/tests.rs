@@ -19,7 +19,7 @@ fn here(all: &[&str]) -> Vec<LocalAddress> {
     all.iter().map(local).collect()
 }
 
-fn place() -> NodeAddress {
+fn addressing() -> NodeAddress {
     NodeAddress {
         advertise: None,
         interface: None,
@@ -52,47 +52,47 @@ fn told(p: &NodeAddress, config: &Config, all: &[&str], way: Option<&str>, able:
 fn an_address_is_found_or_all_are_listed() {
     let asked = |at: &str| NodeAddress {
         asked: Some(at.parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let joining = NodeAddress {
         toward: Some("198.51.100.9".parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let was = |a: &str, i: &str| NodeAddress {
         advertise: Some(a.parse().unwrap()),
         interface: Some(i.into()),
-        ..place()
+        ..addressing()
     };
     let two = ["eth0=198.51.100.1", "eth1=10.0.0.1"];
     let six = ["eth0=2001:db8::1", "eth0=198.51.100.1"];
     for (p, all, way, want) in [
         (
-            place(),
+            addressing(),
             &["eth0=198.51.100.1"][..],
             None,
             "198.51.100.1 198.51.100.1 198.51.100.1",
         ),
-        (place(), &six, None, "198.51.100.1 198.51.100.1 198.51.100.1"),
+        (addressing(), &six, None, "198.51.100.1 198.51.100.1 198.51.100.1"),
         (
-            place(),
+            addressing(),
             &["eth0=198.51.100.1", "docker0=172.17.0.1", "br-12ab=172.18.0.1"],
             None,
             "198.51.100.1 198.51.100.1 198.51.100.1",
         ),
         (
-            place(),
+            addressing(),
             &two,
             None,
             "Ambiguous: this host has several addresses: 198.51.100.1 (eth0), 10.0.0.1 (eth1) | --advertise-addr 198.51.100.1\n--advertise-addr 10.0.0.1",
         ),
         (
-            place(),
+            addressing(),
             &[],
             None,
             "Conflict: this host has no IPv4 address that others could use; it has: none",
         ),
         (
-            place(),
+            addressing(),
             &["eth0=2001:db8::1"],
             None,
             "Conflict: this host has no IPv4 address",
@@ -171,16 +171,22 @@ fn the_data_path_may_have_its_own() {
     let mut config = Config::default();
     config.datapath.address = Some("eth1".parse().unwrap());
     // With no other hint, the data-path address is also advertised.
-    assert_eq!(chosen(&place(), &config, &two, None), "10.0.0.1 10.0.0.1 10.0.0.1");
+    assert_eq!(chosen(&addressing(), &config, &two, None), "10.0.0.1 10.0.0.1 10.0.0.1");
     config.cluster.advertise = Some("198.51.100.1".parse().unwrap());
-    assert_eq!(chosen(&place(), &config, &two, None), "198.51.100.1 10.0.0.1 10.0.0.1");
+    assert_eq!(
+        chosen(&addressing(), &config, &two, None),
+        "198.51.100.1 10.0.0.1 10.0.0.1"
+    );
     let six = ["eth0=2001:db8::1", "eth1=10.0.0.1"];
     config.cluster.advertise = Some("eth0".parse().unwrap());
-    assert_eq!(chosen(&place(), &config, &six, None), "2001:db8::1 10.0.0.1 10.0.0.1");
+    assert_eq!(
+        chosen(&addressing(), &config, &six, None),
+        "2001:db8::1 10.0.0.1 10.0.0.1"
+    );
     // Flags override the configuration.
     let flags = NodeAddress {
         data_path: Some("198.51.100.1".parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     config.cluster.advertise = None;
     assert_eq!(
@@ -195,31 +201,31 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
     let both = ["eth0=2001:db8::1", "eth0=198.51.100.1"];
     let toward = |manager: &str| NodeAddress {
         toward: Some(manager.parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let asked = |at: &str| NodeAddress {
         asked: Some(at.parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let was = |a: &str| NodeAddress {
         advertise: Some(a.parse().unwrap()),
         interface: Some("eth0".into()),
-        ..place()
+        ..addressing()
     };
     let all_six = "2001:db8::1 2001:db8::1 2001:db8::1";
     let all_four = "198.51.100.1 198.51.100.1 198.51.100.1";
     let config = Config::default();
     for (p, all, way, want) in [
-        (place(), &only[..], None, all_six),
-        (place(), &both, None, all_four),
+        (addressing(), &only[..], None, all_six),
+        (addressing(), &both, None, all_four),
         (
-            place(),
+            addressing(),
             &["eth0=2001:db8::1", "eth0=2001:db8::2"],
             None,
             "Ambiguous: this host has several addresses: 2001:db8::1 (eth0), 2001:db8::2 (eth0) | --advertise-addr 2001:db8::1\n",
         ),
         (
-            place(),
+            addressing(),
             &["docker0=fd00::1"],
             None,
             "Conflict: this host has no IPv4 address",
@@ -267,7 +273,7 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
         assert!(got.starts_with(want), "{p:?} on {all:?}:\n{got}\nwanted\n{want}");
     }
     // Without IPv6 support in the data path, the error suggests a fix.
-    for p in [place(), asked("2001:db8::1")] {
+    for p in [addressing(), asked("2001:db8::1")] {
         let got = chosen(&p, &config, &only, None);
         assert!(got.contains("[datapath] mode = \"ipvs\""), "{got}");
     }
@@ -276,17 +282,17 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
     by_device.cluster.advertise = Some("198.51.100.1".parse().unwrap());
     let two = ["eth1=198.51.100.1", "eth0=2001:db8::1"];
     assert_eq!(
-        told(&place(), &by_device, &two, None, true),
+        told(&addressing(), &by_device, &two, None, true),
         "198.51.100.1 2001:db8::1 2001:db8::1"
     );
-    assert!(chosen(&place(), &by_device, &two, None).contains("with an IPv4 address"));
+    assert!(chosen(&addressing(), &by_device, &two, None).contains("with an IPv4 address"));
 }
 
 #[test]
 fn the_last_address_counts_where_the_data_path_carries_it() {
     let was = NodeAddress {
         advertise: Some("2001:db8::1".parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let mut config = Config::default();
     config.node.state_dir = "/nonexistent".into();
@@ -310,7 +316,7 @@ fn ports_of_others_and_ours() {
         port: Some(12377),
         gossip_port: Some(17946),
         listen: Some("198.51.100.1:2378".parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let config = p.effective(&Config::default());
     let now = choose(&p, &config, &here(&["eth0=198.51.100.1"]), None, false).unwrap();
@@ -354,7 +360,7 @@ fn a_place_survives_on_disk() {
     let p = NodeAddress {
         advertise: Some("198.51.100.1".parse().unwrap()),
         asked: Some("eth0".parse().unwrap()),
-        ..place()
+        ..addressing()
     };
     let json = serde_json::to_vec(&p).unwrap();
     assert_eq!(serde_json::from_slice::<NodeAddress>(&json).unwrap(), p);

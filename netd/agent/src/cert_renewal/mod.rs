@@ -30,7 +30,7 @@ pub struct CredentialKeeper {
     /// The credentials in use.
     pub held: Credentials,
     pub me: NodeId,
-    pub uplink: DispatcherClient,
+    pub to_manager: DispatcherClient,
     pub vault: Arc<Vault>,
     pub key: Arc<NodeKey>,
     pub tls: Arc<Tls>,
@@ -66,7 +66,7 @@ fn pems(all: &str) -> impl Iterator<Item = String> + '_ {
 
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
 pub async fn keep_credentials(mut c: CredentialKeeper, use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send) {
-    let (mut keys, mut connected) = (c.uplink.keys(), c.uplink.connected());
+    let (mut keys, mut connected) = (c.to_manager.keys(), c.to_manager.connected());
     let mut machine = RenewalMachine::new(&c.now(), rand::random());
     loop {
         if let Some(issued) = c.issued_for_token() {
@@ -222,7 +222,7 @@ impl CredentialKeeper {
         {
             return certify(local).await;
         }
-        match (self.uplink.renew(csr.clone()).await, self.local_dispatcher()) {
+        match (self.to_manager.renew(csr.clone()).await, self.local_dispatcher()) {
             (Err(e), Some(local)) => certify(local).await.map_err(|_| e.into()),
             (result, _) => Ok(result?),
         }

@@ -106,7 +106,10 @@ impl DnsServer {
     ///
     /// If several paths lead to one namespace, it sees the networks of all of them, in path order.
     pub async fn sync<P: Into<EndpointNs>>(&self, wanted: BTreeMap<P, View>) -> Vec<(PathBuf, DnsProblem)> {
-        let wanted: BTreeMap<EndpointNs, View> = wanted.into_iter().map(|(place, view)| (place.into(), view)).collect();
+        let wanted: BTreeMap<EndpointNs, View> = wanted
+            .into_iter()
+            .map(|(endpoint_ns, view)| (endpoint_ns.into(), view))
+            .collect();
         let mut problems = Vec::new();
         let mut serving = self.serving.lock().await;
 
@@ -114,10 +117,10 @@ impl DnsServer {
             return vec![(PathBuf::new(), DnsProblem::Stopping)];
         };
         let mut targets: BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace> = BTreeMap::new();
-        for (place, view, netns) in found {
+        for (endpoint_ns, view, netns) in found {
             match netns {
-                Ok(netns) => merge(&mut targets, place, view, netns),
-                Err(e) => problems.push((place.path, e.into())),
+                Ok(netns) => merge(&mut targets, endpoint_ns, view, netns),
+                Err(e) => problems.push((endpoint_ns.path, e.into())),
             }
         }
 
@@ -201,20 +204,25 @@ struct ServedNamespace {
 type OpenedNamespace = (EndpointNs, View, Result<Netns, NetnsError>);
 
 fn identify(wanted: BTreeMap<EndpointNs, View>) -> Vec<OpenedNamespace> {
-    let open = |(place, view): (EndpointNs, View)| {
-        let netns = Netns::open(&place.path);
-        (place, view, netns)
+    let open = |(endpoint_ns, view): (EndpointNs, View)| {
+        let netns = Netns::open(&endpoint_ns.path);
+        (endpoint_ns, view, netns)
     };
     wanted.into_iter().map(open).collect()
 }
 
-fn merge(targets: &mut BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace>, place: EndpointNs, view: View, netns: Netns) {
-    let key = (netns.id(), place.address);
+fn merge(
+    targets: &mut BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace>,
+    endpoint_ns: EndpointNs,
+    view: View,
+    netns: Netns,
+) {
+    let key = (netns.id(), endpoint_ns.address);
     match targets.get_mut(&key) {
         None => drop(targets.insert(
             key,
             ServedNamespace {
-                path: place.path,
+                path: endpoint_ns.path,
                 netns,
                 view,
             },

@@ -265,7 +265,7 @@ impl Endpoints {
     }
 
     /// Applies a runner's report to each endpoint of the task. Returns whether anything changed.
-    pub fn told(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
+    pub fn record_status(&mut self, intent: &Intent, id: &EndpointId, status: &TaskStatus) -> std::io::Result<bool> {
         let (running, healthy) = (status.state == TaskState::Running, status.health);
         let task = id.slot();
         let of_task = |(key, e): &(&EndpointId, &mut Endpoint)| {

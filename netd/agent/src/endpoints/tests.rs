@@ -235,9 +235,11 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
         assert_eq!(look(&mut again, &intent, &[(Tcp, 9000)]), after);
     }
     // A restarted process must become ready again.
-    t.told(&intent, &id, &TaskStatus::of(TaskState::Failed)).unwrap();
+    t.record_status(&intent, &id, &TaskStatus::of(TaskState::Failed))
+        .unwrap();
     t.remember(&intent);
-    t.told(&intent, &id, &TaskStatus::of(TaskState::Running)).unwrap();
+    t.record_status(&intent, &id, &TaskStatus::of(TaskState::Running))
+        .unwrap();
     assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Starting);
     std::fs::remove_dir_all(&dir).unwrap();
 }
@@ -272,7 +274,7 @@ fn a_task_that_is_checked_is_ready_when_it_was_found_healthy_also_after_a_restar
             health,
             ..TaskStatus::of(state)
         };
-        t.told(i, &id, &status).unwrap()
+        t.record_status(i, &id, &status).unwrap()
     };
     let states = |t: &Endpoints, i: &Intent| t.all().values().map(|e| e.state(i)).collect::<Vec<_>>();
     use EndpointState::{Ready, Starting};
@@ -281,21 +283,21 @@ fn a_task_that_is_checked_is_ready_when_it_was_found_healthy_also_after_a_restar
         [Ready, Ready, Ready],
         "nothing is told, nothing is asked for"
     );
-    assert!(told(&mut t, &intent, false, None));
+    assert!(record_status(&mut t, &intent, false, None));
     assert_eq!(states(&t, &intent), [Starting, Starting, Ready]);
-    assert!(told(&mut t, &intent, true, None) && !told(&mut t, &intent, true, None));
+    assert!(record_status(&mut t, &intent, true, None) && !record_status(&mut t, &intent, true, None));
     assert_eq!(states(&t, &intent), [Ready, Ready, Ready]);
     service.spec.health = Some(Health::of(Probe::Tcp { port: 80 }));
     intent.services.insert(web, service);
     assert_eq!(states(&t, &intent), [Starting, Starting, Ready]);
-    told(&mut t, &intent, true, Some(true));
+    record_status(&mut t, &intent, true, Some(true));
     assert_eq!(states(&t, &intent), [Ready, Ready, Ready]);
     let mut again = Endpoints::open(&dir).unwrap();
     for id in ["web.1", "web.1.db", "web.2"] {
         again.note(&id.parse().unwrap(), |e| e.attached = true);
     }
     assert_eq!(states(&again, &intent), [Ready, Ready, Ready], "after a restart");
-    told(&mut t, &intent, true, Some(false));
+    record_status(&mut t, &intent, true, Some(false));
     assert_eq!(states(&t, &intent), [Starting, Starting, Ready]);
     std::fs::remove_dir_all(&dir).unwrap();
 }
@@ -330,7 +332,7 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
         ..TaskStatus::of(TaskState::Running)
     };
     t.follow(&intent);
-    t.told(&intent, &id, &says(1, None)).unwrap();
+    t.record_status(&intent, &id, &says(1, None)).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Ready));
 
     // The rollout reaches the slot: in a batch, or with all slots at once under a leader of the first release.
@@ -353,15 +355,15 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
         assert_eq!(state(&t, &intent), Some(EndpointState::Ready), "{generation}");
     }
     // The runner has started checking, and netd restarts meanwhile.
-    t.told(&intent, &id, &says(1, Some(true))).unwrap();
+    t.record_status(&intent, &id, &says(1, Some(true))).unwrap();
     let mut again = Endpoints::open(&dir).unwrap();
     again.note(&id, |e| e.attached = true);
     again.follow(&intent);
     assert_eq!(state(&again, &intent), Some(EndpointState::Ready));
     // It has passed, so the check counts from now on.
-    t.told(&intent, &id, &says(2, Some(true))).unwrap();
+    t.record_status(&intent, &id, &says(2, Some(true))).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Ready));
-    t.told(&intent, &id, &says(2, Some(false))).unwrap();
+    t.record_status(&intent, &id, &says(2, Some(false))).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Starting));
     std::fs::remove_dir_all(&dir).unwrap();
 }

@@ -165,11 +165,11 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
     let mut s = timeout(STEP, acceptor.accept(tcp)).await?.map_err(stranger)?;
     let peer = PeerId::of(s.get_ref().1).map_err(Error::other)?;
     admit(shared, &peer).map_err(stranger)?;
-    let mut place: Option<OwnedSemaphorePermit> = None;
+    let mut conn_permit: Option<OwnedSemaphorePermit> = None;
     loop {
         let next = {
             let mut read = pin!(frame::read_bytes(&mut s, MAX));
-            let mut over = pin!(sleep(if place.is_some() { PATIENCE } else { STEP }));
+            let mut over = pin!(sleep(if conn_permit.is_some() { PATIENCE } else { STEP }));
             loop {
                 tokio::select! {
                     got = &mut read => break Some(got),
@@ -187,7 +187,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
         let bytes = match next {
             Some(Ok(bytes)) => bytes,
             // The peer closed its idle connection.
-            Some(Err(e)) if place.is_some() && e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+            Some(Err(e)) if conn_permit.is_some() && e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
             Some(Err(e)) => return Err(e),
             None => return s.shutdown().await,
         };
@@ -207,9 +207,9 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
             }
             _ => return Err(odd()),
         }
-        if place.is_none() {
+        if conn_permit.is_none() {
             match waiting.clone().try_acquire_owned() {
-                Ok(p) => place = Some(p),
+                Ok(p) => conn_permit = Some(p),
                 Err(_) => return s.shutdown().await,
             }
         }

@@ -83,38 +83,38 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     let aside = aside(path);
     let cut = cut_of(path)?;
     let max = limits.max.max(2 * LINE);
-    let mut place = match (from, limits.since_ms) {
+    let mut position = match (from, limits.since_ms) {
         (LogFrom::Tail(n), _) => return tail(path, n, ReadLimits { max, ..limits }),
         // This matches no rotation, so reading starts with the whole rotated file.
         (LogFrom::Start, None) => LogPosition { cut: u64::MAX, at: 0 },
         (LogFrom::Start, Some(since_ms)) => first_since(path, cut, since_ms)?,
-        (LogFrom::At(place), _) => place,
+        (LogFrom::At(position), _) => position,
     };
     let mut part = LogPart::default();
     let mut room = max;
-    if place.cut != cut {
-        let (bytes, all) = piece(&aside, place.at, max)?;
-        let lines = Lines::of(&bytes, place.at, all);
+    if position.cut != cut {
+        let (bytes, all) = piece(&aside, position.at, max)?;
+        let lines = Lines::of(&bytes, position.at, all);
         let next = lines.at;
-        part.lines = LineClock::of(&aside, cut).tell(place.at, lines.all);
+        part.lines = LineClock::of(&aside, cut).tell(position.at, lines.all);
         if !all {
-            place.at = next;
+            position.at = next;
             return Ok(LogPart {
-                place,
+                position,
                 more: true,
                 ..part
             });
         }
-        place = LogPosition { cut, at: 0 };
+        position = LogPosition { cut, at: 0 };
         room = max.saturating_sub(bytes.len()).max(2 * LINE);
     }
-    let (bytes, all) = piece(path, place.at, room)?;
-    let lines = Lines::of(&bytes, place.at, all && !limits.follow);
+    let (bytes, all) = piece(path, position.at, room)?;
+    let lines = Lines::of(&bytes, position.at, all && !limits.follow);
     let next = lines.at;
-    part.lines.extend(LineClock::of(path, cut).tell(place.at, lines.all));
-    place.at = next;
+    part.lines.extend(LineClock::of(path, cut).tell(position.at, lines.all));
+    position.at = next;
     Ok(LogPart {
-        place,
+        position,
         more: !all,
         ..part
     })
@@ -175,7 +175,7 @@ fn tail(path: &Path, n: u64, limits: ReadLimits) -> io::Result<LogPart> {
     here.drain(..here.len().saturating_sub(wanted));
     Ok(LogPart {
         lines: here,
-        place: LogPosition { cut, at },
+        position: LogPosition { cut, at },
         more: false,
     })
 }

@@ -101,19 +101,19 @@ fn a_log_is_followed_over_its_cuts() {
     let part = f.read(LogFrom::Start);
     assert_eq!(texts(&part), ["one", "two"]);
     f.add("ee\nfour\n");
-    let part = f.read(LogFrom::At(part.place));
+    let part = f.read(LogFrom::At(part.position));
     assert_eq!((texts(&part).join(" ").as_str(), part.more), ("three four", false));
     f.add("five\n");
     f.cut();
     f.add("six\n");
-    let part = f.read(LogFrom::At(part.place));
+    let part = f.read(LogFrom::At(part.position));
     assert_eq!(texts(&part), ["five", "six"]);
-    assert_eq!(texts(&f.read(LogFrom::At(part.place))), [""; 0]);
+    assert_eq!(texts(&f.read(LogFrom::At(part.position))), [""; 0]);
     // The log is rotated and grows past the position: no line is repeated or skipped.
     f.add("seven\n");
     f.cut();
     f.add("a rather long line, longer than all that was there\n");
-    let part = f.read(LogFrom::At(part.place));
+    let part = f.read(LogFrom::At(part.position));
     assert_eq!(
         texts(&part),
         ["seven", "a rather long line, longer than all that was there"]
@@ -135,7 +135,7 @@ fn the_end_of_a_log() {
     ] {
         let part = f.read(LogFrom::Tail(n));
         assert_eq!(texts(&part), want, "{n}");
-        f.read(LogFrom::At(part.place));
+        f.read(LogFrom::At(part.position));
     }
     let limits = ReadLimits {
         since_ms: None,
@@ -146,7 +146,7 @@ fn the_end_of_a_log() {
     assert_eq!(texts(&whole), ["four", "fi"], "also what has no end yet");
     let part = f.read(LogFrom::Tail(1));
     f.add("ve\n");
-    assert_eq!(texts(&f.read(LogFrom::At(part.place))), ["five"]);
+    assert_eq!(texts(&f.read(LogFrom::At(part.position))), ["five"]);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_long_log_comes_in_pieces_and_endless_lines_are_broken_up() {
         let part = read(&f.log(), from, limits).unwrap();
         assert!(part.lines.iter().map(|l| l.text.len()).sum::<usize>() <= 80_000);
         all.extend(part.lines.into_iter().map(|l| l.text));
-        from = LogFrom::At(part.place);
+        from = LogFrom::At(part.position);
         pieces += 1;
         if !part.more {
             break;
@@ -198,12 +198,12 @@ fn lines_have_the_times_at_which_they_were_ended() {
     f.add("ur\nfive\n");
     f.written(4000);
     assert_eq!(
-        timed(&f.read(LogFrom::At(part.place))),
+        timed(&f.read(LogFrom::At(part.position))),
         "four@4000 five@4000",
         "nobody has written it down yet"
     );
     f.times(&f.log(), &[(4, 0), (14, 2000), (18, 3500), (24, 4000)]);
-    assert_eq!(timed(&f.read(LogFrom::At(part.place))), "four@4000 five@4000");
+    assert_eq!(timed(&f.read(LogFrom::At(part.position))), "four@4000 five@4000");
     assert_eq!(timed(&f.read(LogFrom::Tail(2))), "four@4000 five@4000");
     // The timestamps rotate too. In between, lines have no time rather than a wrong one.
     f.cut();
@@ -212,7 +212,10 @@ fn lines_have_the_times_at_which_they_were_ended() {
     assert_eq!(timed(&f.read(LogFrom::Tail(2))), "five@? six@?");
     f.times(&aside(&f.log()), &[(14, 2000), (24, 4000)]);
     f.times(&f.log(), &[]);
-    assert_eq!(timed(&f.read(LogFrom::At(part.place))), "four@4000 five@4000 six@5000");
+    assert_eq!(
+        timed(&f.read(LogFrom::At(part.position))),
+        "four@4000 five@4000 six@5000"
+    );
     assert_eq!(timed(&f.read(LogFrom::Tail(2))), "five@4000 six@5000");
 }
 
@@ -255,5 +258,5 @@ fn what_was_written_since_a_time() {
     let part = f.since(LogFrom::Start, Some(4001));
     f.add("five\n");
     f.written(1);
-    assert_eq!(texts(&f.since(LogFrom::At(part.place), Some(4001))), ["five"]);
+    assert_eq!(texts(&f.since(LogFrom::At(part.position), Some(4001))), ["five"]);
 }

@@ -334,9 +334,9 @@ impl LocalDispatcher for Dispatcher {
     /// Opens an in-process stream for the manager's own `DispatcherClient`.
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(256 << 10);
-        let hub = self.clone();
+        let dispatcher = self.clone();
         tokio::spawn(async move {
-            if let Err(e) = session::serve(&hub, ours, node, None, None, revision, version).await {
+            if let Err(e) = session::serve(&dispatcher, ours, node, None, None, revision, version).await {
                 tracing::debug!(%node, error = %e, "local stream ended");
             }
         });

@@ -62,19 +62,19 @@ impl Dispatcher {
                     continue;
                 }
             };
-            let Ok(place) = streams.clone().try_acquire_owned() else {
+            let Ok(conn_permit) = streams.clone().try_acquire_owned() else {
                 tracing::warn!(%from, "RPC: {MAX_STREAMS} streams are open, one more is refused");
                 continue;
             };
-            let (hub, tls, gate) = (self.clone(), tls.clone(), gate.clone());
+            let (dispatcher, tls, gate) = (self.clone(), tls.clone(), gate.clone());
             tokio::spawn(async move {
-                let _place = place;
-                let begun = timeout(HANDSHAKE, hub.greet(tcp, &tls)).await;
+                let _permit = conn_permit;
+                let begun = timeout(HANDSHAKE, dispatcher.greet(tcp, &tls)).await;
                 drop(shaking);
                 let ended = match begun {
-                    Ok(Ok(AcceptedConnection::Node(stream, peer))) => hub.stream(*stream, peer, from).await,
+                    Ok(Ok(AcceptedConnection::Node(stream, peer))) => dispatcher.stream(*stream, peer, from).await,
                     Ok(Ok(AcceptedConnection::Stranger(stream, opening, bound))) => {
-                        let answered = hub.answer(*stream, opening, &bound, from, &gate);
+                        let answered = dispatcher.answer(*stream, opening, &bound, from, &gate);
                         timeout(ANSWER, answered).await.unwrap_or_else(|e| Err(e.into()))
                     }
                     Ok(Err(e)) => Err(e),

@@ -53,14 +53,14 @@ struct End {
 }
 
 /// A cluster's secrets, and managers with ids 11, 12 (nodes 1, 2) in Raft.
-struct Place {
+struct TestHost {
     secrets: ClusterSecrets,
     intent: Arc<Intent>,
     keys: Vec<NodeKey>,
     listeners: Vec<TcpListener>,
 }
 
-async fn place(n: u64) -> Place {
+async fn test_host(n: u64) -> TestHost {
     let mut intent = Intent {
         revision: 1,
         cluster: "c1".into(),
@@ -86,7 +86,7 @@ async fn place(n: u64) -> Place {
         keys.push(key);
         listeners.push(listener);
     }
-    Place {
+    TestHost {
         secrets: ClusterSecrets::create("c1").unwrap(),
         intent: Arc::new(intent),
         keys,
@@ -94,15 +94,15 @@ async fn place(n: u64) -> Place {
     }
 }
 
-fn tls(place: &Place, node: u64, role: Role) -> Arc<Tls> {
-    let key = &place.keys[usize::try_from(node).unwrap() - 1];
+fn tls(test_host: &TestHost, node: u64, role: Role) -> Arc<Tls> {
+    let key = &test_host.keys[usize::try_from(node).unwrap() - 1];
     let csr = Csr::parse(&key.csr("m").unwrap()).unwrap();
     let who = Subject {
         cluster: "c1".into(),
         node: NodeId(node),
         role,
     };
-    let issued = place.secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
+    let issued = test_host.secrets.ca.sign(&csr, &who, CERTIFICATE_LIFE).unwrap();
     let credentials = Credentials {
         cluster: "c1".into(),
         node: NodeId(node),
@@ -116,16 +116,16 @@ fn tls(place: &Place, node: u64, role: Role) -> Arc<Tls> {
     Arc::new(Tls::new(&credentials, key).unwrap())
 }
 
-fn end(place: &Place, node: u64) -> End {
+fn end(test_host: &TestHost, node: u64) -> End {
     let (tx, told) = mpsc::channel();
     let inbox = Arc::new(Box_ {
         told: Mutex::new(tx),
         rtt: watch::Sender::new(None),
     });
-    let intent = watch::Sender::new(place.intent.clone());
+    let intent = watch::Sender::new(test_host.intent.clone());
     let peers = RaftTransport::start(RaftTransportConfig {
         raft: 10 + node,
-        tls: tls(place, node, Role::Manager),
+        tls: tls(test_host, node, Role::Manager),
         intent: intent.subscribe(),
         inbox: inbox.clone(),
     });
@@ -191,10 +191,10 @@ fn next(e: &End) -> Told {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_come_in_order_and_a_round_trip_is_measured() {
-    let mut place = place(2).await;
-    let (a, mut b) = (end(&place, 1), end(&place, 2));
-    let listener = place.listeners.pop().unwrap();
-    serve(listener, tls(&place, 2, Role::Manager), b.peers.clone());
+    let mut test_host = test_host(2).await;
+    let (a, mut b) = (end(&test_host, 1), end(&test_host, 2));
+    let listener = test_host.listeners.pop().unwrap();
+    serve(listener, tls(&test_host, 2, Role::Manager), b.peers.clone());
     reached(&a, 12, true).await;
     for n in 1..=100 {
         let mut m = heartbeat(11, 12);
@@ -209,7 +209,7 @@ async fn messages_come_in_order_and_a_round_trip_is_measured() {
     assert_eq!(view.standing, Some(b.peers.0.shared.inbox.standing()));
     assert!(view.round_trip.unwrap() < Duration::from_secs(5));
     // a is not listening, so b drops its messages and reports that.
-    drop(place.listeners);
+    drop(test_host.listeners);
     b.peers.send(heartbeat(12, 11));
     b.peers.send(heartbeat(12, 99));
     assert_eq!(next(&b), Told::Unreachable(99));
@@ -218,10 +218,10 @@ async fn messages_come_in_order_and_a_round_trip_is_measured() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_does_not_hold_heartbeats_up() {
-    let mut place = place(2).await;
-    let (a, b) = (end(&place, 1), end(&place, 2));
-    let listener = place.listeners.pop().unwrap();
-    serve(listener, tls(&place, 2, Role::Manager), b.peers.clone());
+    let mut test_host = test_host(2).await;
+    let (a, b) = (end(&test_host, 1), end(&test_host, 2));
+    let listener = test_host.listeners.pop().unwrap();
+    serve(listener, tls(&test_host, 2, Role::Manager), b.peers.clone());
     reached(&a, 12, true).await;
     let mut m = heartbeat(11, 12);
     m.kind = MessageKind::Snapshot;
@@ -246,8 +246,8 @@ async fn a_snapshot_does_not_hold_heartbeats_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_waits_for_a_manager_that_moves_is_told_to_be_lost() {
-    let place = place(2).await;
-    let a = end(&place, 1);
+    let test_host = test_host(2).await;
+    let a = end(&test_host, 1);
     // Nothing accepts, so the stream stays in its connecting state.
     let mut m = heartbeat(11, 12);
     m.kind = MessageKind::Snapshot;
@@ -267,10 +267,10 @@ async fn a_snapshot_that_waits_for_a_manager_that_moves_is_told_to_be_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_no_manager_any_more_is_cut_off() {
-    let mut place = place(2).await;
-    let (a, b) = (end(&place, 1), end(&place, 2));
-    let listener = place.listeners.pop().unwrap();
-    serve(listener, tls(&place, 2, Role::Manager), b.peers.clone());
+    let mut test_host = test_host(2).await;
+    let (a, b) = (end(&test_host, 1), end(&test_host, 2));
+    let listener = test_host.listeners.pop().unwrap();
+    serve(listener, tls(&test_host, 2, Role::Manager), b.peers.clone());
     reached(&a, 12, true).await;
     // The log that b knows demotes a, in a later epoch.
     b.intent.send_modify(|i| {
@@ -290,14 +290,14 @@ async fn who_is_no_manager_any_more_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_workers_certificate_opens_nothing() {
-    let mut place = place(2).await;
-    let b = end(&place, 2);
-    let listener = place.listeners.pop().unwrap();
+    let mut test_host = test_host(2).await;
+    let b = end(&test_host, 2);
+    let listener = test_host.listeners.pop().unwrap();
     let addr = listener.local_addr().unwrap();
-    serve(listener, tls(&place, 2, Role::Manager), b.peers.clone());
+    serve(listener, tls(&test_host, 2, Role::Manager), b.peers.clone());
     // Refused: a worker's certificate although the log says manager, and wrong Raft ids.
     for (role, from, to) in [(Role::Worker, 11, 12), (Role::Manager, 13, 12), (Role::Manager, 11, 13)] {
-        let tls = tls(&place, 1, role);
+        let tls = tls(&test_host, 1, role);
         let tcp = tokio::net::TcpStream::connect(addr).await.unwrap();
         let (mut s, _) = tls.connect(tcp).await.unwrap();
         frame::write(&mut s, &ToManager::Raft { from, to }).await.unwrap();

@@ -163,9 +163,9 @@ fn backup(octets: &[u8]) {
     let sum = file
         .get(..end)
         .map(|body| ring::digest::digest(&ring::digest::SHA256, body));
-    if let (Some(sum), Some(place)) = (sum, file.get_mut(end..)) {
-        let n = place.len();
-        place.copy_from_slice(sum.as_ref().get(..n).unwrap_or_default());
+    if let (Some(sum), Some(checksum_field)) = (sum, file.get_mut(end..)) {
+        let n = checksum_field.len();
+        checksum_field.copy_from_slice(sum.as_ref().get(..n).unwrap_or_default());
     }
     let _ = backup::open(&file, b"long enough");
 }

@@ -99,8 +99,8 @@ fn file(files: &Files, name: &str) -> Vec<u8> {
 /// Puts the checksum of `from..at` at `at`.
 fn right(bytes: &mut [u8], from: usize, at: usize) {
     let crc = bytes.get(from..at).map(crc32c::crc32c);
-    if let (Some(crc), Some(place)) = (crc, bytes.get_mut(at..at + 4)) {
-        place.copy_from_slice(&crc.to_le_bytes());
+    if let (Some(crc), Some(checksum_field)) = (crc, bytes.get_mut(at..at + 4)) {
+        checksum_field.copy_from_slice(&crc.to_le_bytes());
     }
 }
 

@@ -32,19 +32,19 @@ impl World {
                 rollouts.forget(name);
                 continue;
             }
-            let mut places = Vec::new();
+            let mut slot_nodes = Vec::new();
             for (leaving, map) in [(false, &intent.placements), (true, &intent.leaving)] {
                 for (node, slots) in map.get(name).into_iter().flatten() {
-                    places.extend(
+                    slot_nodes.extend(
                         slots
                             .iter()
                             .map(|slot| self.slot_node(host, name, *node, slot, leaving)),
                     );
                 }
             }
-            let step = rollouts.step(now, name, service, &places);
+            let step = rollouts.step(now, name, service, &slot_nodes);
             for command in step.commands {
-                allowed(name, service, &places, &command)?;
+                allowed(name, service, &slot_nodes, &command)?;
                 orders.push(command);
             }
         }
@@ -79,16 +79,16 @@ impl World {
 }
 
 /// Checks the leader's decision independently of the core's logic.
-fn allowed(name: &Name, service: &model::intent::Service, places: &[SlotNode], command: &Command) -> Check {
+fn allowed(name: &Name, service: &model::intent::Service, slot_nodes: &[SlotNode], command: &Command) -> Check {
     let runs = |slot: u32| {
-        let place = places.iter().find(|p| p.slot == slot && !p.leaving);
+        let place = slot_nodes.iter().find(|p| p.slot == slot && !p.leaving);
         let seen = place.filter(|p| p.alive).and_then(|p| p.seen.as_ref());
         seen.is_some_and(|s| s.ready && s.generation == service.template(slot).1)
     };
     match command {
         Command::Advance { slots, .. } if !slots.is_empty() => {
             let rollout = service.rollout.as_ref();
-            let new = places.iter().filter(|p| !p.leaving);
+            let new = slot_nodes.iter().filter(|p| !p.leaving);
             let mut new = new.filter(|p| rollout.is_some_and(|r| !r.is_pending(p.slot)));
             match new.find(|p| !runs(p.slot)) {
                 Some(p) => broken(

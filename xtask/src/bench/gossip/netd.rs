@@ -33,7 +33,7 @@ fn lab(name: &str, programs: &Path, nodes: u8) -> anyhow::Result<Lab> {
 }
 
 /// A node's index. The log assigns ids in the order of joining.
-fn place(id: NodeId) -> usize {
+fn position(id: NodeId) -> usize {
     usize::try_from(id.0).unwrap_or(usize::MAX).saturating_sub(1)
 }
 
@@ -156,7 +156,7 @@ fn watch_nodes(by: usize, node: &Host, tell: Sender<GossipEvent>) -> anyhow::Res
         for (id, health) in &seen.nodes {
             let dead = |h: Option<&NodeHealth>| matches!(h, Some(NodeHealth::Down | NodeHealth::DaemonDown));
             if dead(Some(health)) && !dead(known.get(id)) {
-                let what = Word::Dead(place(*id));
+                let what = Word::Dead(position(*id));
                 let _ = tell.send(GossipEvent { by, at, what });
             }
         }

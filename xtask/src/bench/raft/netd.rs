@@ -85,8 +85,8 @@ impl Managers {
     pub(in crate::bench) fn leader(&self) -> anyhow::Result<usize> {
         let members = self.members()?;
         let leader = members.iter().find(|m| m.leader).context("nobody leads")?;
-        let place = self.lab.nodes().iter().position(|n| n.name() == leader.hostname);
-        place.context("the leader is none of the lab's hosts")
+        let position = self.lab.nodes().iter().position(|n| n.name() == leader.hostname);
+        position.context("the leader is none of the lab's hosts")
     }
 
     pub(super) fn kill(&self, server: usize) -> anyhow::Result<()> {

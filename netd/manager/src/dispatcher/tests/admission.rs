@@ -30,11 +30,11 @@ async fn a_good_token_lets_in() {
 async fn a_leader_that_was_not_reached_is_tried_again() {
     let m = manager().await;
     let w = worker(&m).await;
-    w.uplink.report(NodeReport {
+    w.to_manager.report(NodeReport {
         applied: 7,
         ..NodeReport::default()
     });
-    hub_has(&m, |all| all.contains_key(&w.id)).await;
+    dispatcher_has(&m, |all| all.contains_key(&w.id)).await;
     // The leader's host accepts the connection, but its daemon does not respond.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -57,7 +57,7 @@ async fn a_leader_that_was_not_reached_is_tried_again() {
     m.port.change(|i| drop(i.nodes.insert(id, key)));
     l.port.intent.send_replace(m.port.intent.borrow().clone());
     // The redirect to the leader is not repeated.
-    hub_has(&l, |all| all.contains_key(&w.id)).await;
+    dispatcher_has(&l, |all| all.contains_key(&w.id)).await;
 }
 
 #[tokio::test]

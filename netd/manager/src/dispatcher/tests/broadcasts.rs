@@ -6,11 +6,11 @@ use super::*;
 use crate::dispatcher::session;
 
 /// A stream with a tiny buffer, so that the manager blocks until the test reads.
-fn narrow(m: &Manager, id: NodeId) -> DuplexStream {
+fn narrow(m: &TestManager, id: NodeId) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(64);
-    let hub = m.hub.clone();
+    let dispatcher = m.dispatcher.clone();
     tokio::spawn(async move {
-        let _ = session::serve(&hub, ours, id, None, None, 0, "0.1.0".into()).await;
+        let _ = session::serve(&dispatcher, ours, id, None, None, 0, "0.1.0".into()).await;
     });
     theirs
 }
@@ -64,8 +64,8 @@ async fn a_slow_stream_gets_one_increment_over_all_that_it_missed() {
 #[tokio::test]
 async fn many_streams_are_told_of_many_changes_in_few_rounds() {
     let m = manager().await;
-    let streams: Vec<_> = (0..1000).map(|_| m.hub.rounds()).collect();
-    let mut rounds = m.hub.rounds();
+    let streams: Vec<_> = (0..1000).map(|_| m.dispatcher.rounds()).collect();
+    let mut rounds = m.dispatcher.rounds();
     rounds.mark_unchanged();
     let begun = Instant::now();
     let count = tokio::spawn(async move {
@@ -95,7 +95,7 @@ async fn many_streams_are_told_of_many_changes_in_few_rounds() {
 async fn a_single_change_is_told_at_once_however_many_streams_there_are() {
     let m = manager().await;
     let mut w = worker(&m).await;
-    let streams: Vec<_> = (0..4000).map(|_| m.hub.rounds()).collect();
+    let streams: Vec<_> = (0..4000).map(|_| m.dispatcher.rounds()).collect();
     let mut took = Vec::new();
     for n in 0..5 {
         let begun = Instant::now();

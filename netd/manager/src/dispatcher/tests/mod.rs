@@ -39,7 +39,7 @@ const OFFER: JoinOffer<'static> = JoinOffer {
     availability: model::intent::Availability::Active,
 };
 
-struct Port {
+struct FakeBackend {
     intent: watch::Sender<Arc<Intent>>,
     secrets: Mutex<ClusterSecrets>,
     life: Mutex<Duration>,
@@ -48,7 +48,7 @@ struct Port {
     leader: watch::Sender<Leader>,
 }
 
-impl Port {
+impl FakeBackend {
     fn now(&self) -> ClusterSecrets {
         self.secrets.lock().unwrap().clone()
     }
@@ -62,7 +62,7 @@ impl Port {
     }
 }
 
-impl DispatcherBackend for Port {
+impl DispatcherBackend for FakeBackend {
     fn intent(&self) -> watch::Receiver<Arc<Intent>> {
         self.intent.subscribe()
     }
@@ -150,21 +150,21 @@ fn node(role: Role, key: &[u8], hostname: &str) -> Node {
     }
 }
 
-struct Manager {
-    port: Arc<Port>,
-    hub: Dispatcher,
+struct TestManager {
+    port: Arc<FakeBackend>,
+    dispatcher: Dispatcher,
     tls: Arc<Tls>,
     addr: SocketAddr,
     server: tokio::task::JoinHandle<()>,
 }
 
-async fn manager() -> Manager {
+async fn manager() -> TestManager {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     manager_at(listener, NodeId(1), ClusterSecrets::create("c1").unwrap())
 }
 
-/// Manager `id` of the cluster that has these secrets.
-fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Manager {
+/// TestManager `id` of the cluster that has these secrets.
+fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> TestManager {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("m").unwrap()).unwrap();
     let who = Subject {
@@ -193,7 +193,7 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Man
     let mut me = node(Role::Manager, key.public(), "m");
     me.rpc = Some(addr.to_string());
     intent.nodes.insert(id, me);
-    let port = Arc::new(Port {
+    let port = Arc::new(FakeBackend {
         intent: watch::Sender::new(Arc::new(intent)),
         secrets: Mutex::new(secrets),
         life: Mutex::new(CERTIFICATE_LIFE),
@@ -201,21 +201,21 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Man
         next: AtomicU64::new(2),
         leader: watch::Sender::new(Leader::Me),
     });
-    let hub = Dispatcher::new(port.clone());
+    let dispatcher = Dispatcher::new(port.clone());
     let server = tokio::spawn({
-        let (hub, tls) = (hub.clone(), tls.clone());
-        async move { hub.serve(listener, tls).await }
+        let (dispatcher, tls) = (dispatcher.clone(), tls.clone());
+        async move { dispatcher.serve(listener, tls).await }
     });
-    Manager {
+    TestManager {
         port,
-        hub,
+        dispatcher,
         tls,
         addr,
         server,
     }
 }
 
-impl Manager {
+impl TestManager {
     fn token(&self) -> JoinToken {
         self.port.now().token(Role::Worker).unwrap()
     }
@@ -223,17 +223,17 @@ impl Manager {
 
 struct Worker {
     id: NodeId,
-    uplink: DispatcherClient,
+    to_manager: DispatcherClient,
     asks: tokio::sync::mpsc::Receiver<(NodeQuery, tokio::sync::oneshot::Sender<NodeAnswer>)>,
     intent: watch::Receiver<Arc<Intent>>,
 }
 
-async fn worker(m: &Manager) -> Worker {
+async fn worker(m: &TestManager) -> Worker {
     let key = NodeKey::generate().unwrap();
     let joined = join(&m.token(), m.addr, &key, &OFFER).await.unwrap();
     let intent = IntentWatch::new(Arc::default());
     let rx = intent.watch();
-    let (uplink, asks) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, asks) = DispatcherClient::start(DispatcherClientConfig {
         me: joined.credentials.node,
         version: "0.1.0".into(),
         tls: Arc::new(Tls::new(&joined.credentials, &key).unwrap()),
@@ -243,7 +243,7 @@ async fn worker(m: &Manager) -> Worker {
     });
     Worker {
         id: joined.credentials.node,
-        uplink,
+        to_manager,
         asks,
         intent: rx,
     }
@@ -256,10 +256,10 @@ async fn soon<T>(f: impl Future<Output = T>) -> T {
         .expect("it did not come within 10 s")
 }
 
-async fn hub_has(m: &Manager, mut what: impl FnMut(&BTreeMap<NodeId, Arc<ReceivedReport>>) -> bool) {
-    let mut changed = m.hub.changed();
+async fn dispatcher_has(m: &TestManager, mut what: impl FnMut(&BTreeMap<NodeId, Arc<ReceivedReport>>) -> bool) {
+    let mut changed = m.dispatcher.changed();
     soon(async {
-        while !what(&m.hub.snapshot()) {
+        while !what(&m.dispatcher.snapshot()) {
             changed.changed().await.unwrap();
         }
     })
@@ -277,7 +277,7 @@ async fn intent_comes_as_increments() {
         let want = m.port.intent.borrow().clone();
         soon(w.intent.wait_for(|i| **i == *want)).await.unwrap();
     }
-    assert_eq!(w.uplink.keys().borrow().clone(), m.port.now().gossip.keys());
+    assert_eq!(w.to_manager.keys().borrow().clone(), m.port.now().gossip.keys());
 }
 
 #[tokio::test]
@@ -285,14 +285,14 @@ async fn requests_are_answered() {
     let m = manager().await;
     let mut w = worker(&m).await;
     let vni = Vni::try_from(4100).unwrap();
-    assert_eq!(w.uplink.need_block(vni).await, Ok(20));
+    assert_eq!(w.to_manager.need_block(vni).await, Ok(20));
     let id = w.id;
     soon(w.intent.wait_for(|i| i.blocks.get(&vni).is_some_and(|b| b[&20] == id)))
         .await
         .unwrap();
-    assert_eq!(w.uplink.release_blocks(vni, [20, 21].into()).await, Ok(()));
+    assert_eq!(w.to_manager.release_blocks(vni, [20, 21].into()).await, Ok(()));
     soon(w.intent.wait_for(|i| i.blocks[&vni].is_empty())).await.unwrap();
-    let (status, body) = w.uplink.query("/v1/services/web/tasks").await.unwrap();
+    let (status, body) = w.to_manager.query("/v1/services/web/tasks").await.unwrap();
     assert_eq!((status, body.as_str()), (200, "@2 reads /v1/services/web/tasks"));
 }
 
@@ -301,7 +301,7 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
     let m = manager().await;
     let key = NodeKey::generate().unwrap();
     let mut c = join(&m.token(), m.addr, &key, &OFFER).await.unwrap().credentials;
-    let (uplink, _asks) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: c.node,
         version: String::new(),
         tls: Arc::new(Tls::new(&c, &key).unwrap()),
@@ -309,14 +309,14 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
         local: watch::channel(None).1,
         intent: IntentWatch::new(Arc::default()),
     });
-    let issued = uplink.renew(key.csr("w").unwrap()).await.unwrap();
+    let issued = to_manager.renew(key.csr("w").unwrap()).await.unwrap();
     assert_ne!(issued.certificate, c.certificate);
     c.take(issued);
     let tls = Tls::new(&c, &key).unwrap();
     let tcp = TcpStream::connect(m.addr).await.unwrap();
     assert_eq!(tls.connect(tcp).await.unwrap().1.node, NodeId(1));
     let other = NodeKey::generate().unwrap().csr("w").unwrap();
-    assert_eq!(uplink.renew(other).await.unwrap_err().code, Code::Forbidden);
+    assert_eq!(to_manager.renew(other).await.unwrap_err().code, Code::Forbidden);
 }
 
 #[tokio::test]
@@ -339,13 +339,13 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         datapath: "because".into(),
         idle: false,
     };
-    w.uplink.report(report.clone());
-    hub_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;
-    w.uplink.report(NodeReport {
+    w.to_manager.report(report.clone());
+    dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;
+    w.to_manager.report(NodeReport {
         applied: 10,
         ..report.clone()
     });
-    hub_has(&m, |s| s[&w.id].report.applied == 10).await;
+    dispatcher_has(&m, |s| s[&w.id].report.applied == 10).await;
     // A running task cannot go back to assigned. An ended one may have restarted unseen.
     let say = |state, restarts, applied| {
         let mut next = report.clone();
@@ -355,7 +355,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
             ..TaskStatus::of(state)
         };
         next.tasks = BTreeMap::from([("web.1".parse().unwrap(), task)]);
-        w.uplink.report(next);
+        w.to_manager.report(next);
     };
     for (n, (state, restarts, believed)) in [
         (TaskState::Assigned, 0, TaskState::Running),
@@ -372,23 +372,26 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
     {
         let applied = 11 + n as u64;
         say(state, restarts, applied);
-        hub_has(&m, |s| s[&w.id].report.applied == applied).await;
-        let seen = m.hub.tasks(|_, _| true)[&w.id].values().next().unwrap().state;
+        dispatcher_has(&m, |s| s[&w.id].report.applied == applied).await;
+        let seen = m.dispatcher.tasks(|_, _| true)[&w.id].values().next().unwrap().state;
         assert_eq!(seen, believed, "{state:?}");
     }
 
     let ask = NodeQuery::PortFree("80".parse().unwrap());
     let wait = Duration::from_secs(5);
-    let (answer, ()) = tokio::join!(m.hub.ask(w.id, ask.clone(), wait), async {
+    let (answer, ()) = tokio::join!(m.dispatcher.ask(w.id, ask.clone(), wait), async {
         let (got, tx) = soon(w.asks.recv()).await.unwrap();
         assert_eq!(got, ask);
         tx.send(NodeAnswer::Taken { owner: "nginx".into() }).unwrap();
     });
     assert_eq!(answer, Ok(NodeAnswer::Taken { owner: "nginx".into() }));
     let short = Duration::from_millis(50);
-    assert_eq!(m.hub.ask(w.id, ask.clone(), short).await, Err(AskError::Timeout(w.id)));
     assert_eq!(
-        m.hub.ask(NodeId(9), ask, short).await,
+        m.dispatcher.ask(w.id, ask.clone(), short).await,
+        Err(AskError::Timeout(w.id))
+    );
+    assert_eq!(
+        m.dispatcher.ask(NodeId(9), ask, short).await,
         Err(AskError::NotConnected(NodeId(9)))
     );
 }
@@ -402,18 +405,18 @@ async fn a_draining_owner_hears_when_all_living_nodes_hold_its_rows() {
         held: BTreeMap::from([(a.id, v)]),
         ..NodeReport::default()
     };
-    a.uplink.report(held(7));
-    b.uplink.report(held(6));
-    soon(a.uplink.held().wait_for(|v| *v == 6)).await.unwrap();
-    b.uplink.report(held(8));
-    soon(a.uplink.held().wait_for(|v| *v == 7)).await.unwrap();
+    a.to_manager.report(held(7));
+    b.to_manager.report(held(6));
+    soon(a.to_manager.held().wait_for(|v| *v == 6)).await.unwrap();
+    b.to_manager.report(held(8));
+    soon(a.to_manager.held().wait_for(|v| *v == 7)).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_removed_node_is_cut_off_and_refused() {
     let m = manager().await;
     let w = worker(&m).await;
-    let mut connected = w.uplink.connected();
+    let mut connected = w.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     m.port.change(|i| {
         i.nodes.remove(&w.id);
@@ -421,14 +424,14 @@ async fn a_removed_node_is_cut_off_and_refused() {
     soon(connected.wait_for(|c| !*c)).await.unwrap();
     let refused = timeout(Duration::from_millis(500), connected.wait_for(|c| *c)).await;
     assert!(refused.is_err());
-    hub_has(&m, |s| !s.contains_key(&w.id)).await;
+    dispatcher_has(&m, |s| !s.contains_key(&w.id)).await;
 }
 
 #[tokio::test]
 async fn leaving_takes_the_node_out() {
     let m = manager().await;
     let w = worker(&m).await;
-    assert_eq!(w.uplink.leave().await, Ok(()));
+    assert_eq!(w.to_manager.leave().await, Ok(()));
     assert!(!m.port.intent.borrow().nodes.contains_key(&w.id));
 }
 
@@ -436,17 +439,17 @@ async fn leaving_takes_the_node_out() {
 async fn a_node_comes_back_when_the_manager_does() {
     let mut m = manager().await;
     let w = worker(&m).await;
-    let mut connected = w.uplink.connected();
+    let mut connected = w.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
-    w.uplink.report(NodeReport {
+    w.to_manager.report(NodeReport {
         applied: 3,
         ..NodeReport::default()
     });
-    hub_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report.applied == 3)).await;
+    dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report.applied == 3)).await;
 
     m.server.abort();
     // Streams live in tasks of their own; a new stream of the node replaces the old one.
-    m.hub = Dispatcher::new(m.port.clone());
+    m.dispatcher = Dispatcher::new(m.port.clone());
     m.port.change(|_| ());
     let listener = loop {
         match TcpListener::bind(m.addr).await {
@@ -454,8 +457,8 @@ async fn a_node_comes_back_when_the_manager_does() {
             Err(_) => tokio::task::yield_now().await,
         }
     };
-    let (hub, tls) = (m.hub.clone(), m.tls.clone());
-    m.server = tokio::spawn(async move { hub.serve(listener, tls).await });
+    let (dispatcher, tls) = (m.dispatcher.clone(), m.tls.clone());
+    m.server = tokio::spawn(async move { dispatcher.serve(listener, tls).await });
     // The old stream ends when its node is taken out for a moment.
     let entry = m.port.intent.borrow().nodes[&w.id].clone();
     m.port.change(|i| {
@@ -466,7 +469,7 @@ async fn a_node_comes_back_when_the_manager_does() {
         i.nodes.insert(w.id, entry);
     });
     // The client resends its last report automatically.
-    hub_has(&m, |s| {
+    dispatcher_has(&m, |s| {
         s.get(&w.id).is_some_and(|n| n.connected && n.report.applied == 3)
     })
     .await;
@@ -478,7 +481,7 @@ async fn the_managers_own_node_needs_no_socket() {
     let intent = IntentWatch::new(Arc::default());
     let mut rx = intent.watch();
     let local = watch::Sender::new(None);
-    let (uplink, _asks) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: NodeId(1),
         version: "0.1.0".into(),
         tls: m.tls.clone(),
@@ -488,14 +491,14 @@ async fn the_managers_own_node_needs_no_socket() {
     });
     // It begins as soon as this manager leads.
     local.send_replace(Some(LocalManager {
-        dispatcher: Arc::new(m.hub.clone()),
+        dispatcher: Arc::new(m.dispatcher.clone()),
         leads: true,
     }));
     soon(rx.wait_for(|i| i.revision == 1)).await.unwrap();
-    let (_, body) = uplink.query("/v1/x").await.unwrap();
+    let (_, body) = to_manager.query("/v1/x").await.unwrap();
     assert_eq!(body, "@1 reads /v1/x");
-    drop(uplink);
-    hub_has(&m, |s| !s[&NodeId(1)].connected).await;
+    drop(to_manager);
+    dispatcher_has(&m, |s| !s[&NodeId(1)].connected).await;
 }
 
 #[tokio::test]

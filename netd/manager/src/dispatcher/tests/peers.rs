@@ -14,7 +14,7 @@ enum Peer {
     /// No certificate, no history.
     Stranger,
     Worker,
-    Manager,
+    TestManager,
     /// Was a manager, is a worker by now; its certificate says manager.
     Demoted,
     /// Was a worker, is a manager by now; its certificate says worker.
@@ -90,7 +90,7 @@ const TABLE: [(Says, [bool; 10]); 12] = {
 };
 
 /// Creates credentials for this kind of peer, and adjusts the manager's intent to match.
-async fn knock(m: &Manager, peer: Peer) -> (NodeKey, Credentials) {
+async fn knock(m: &TestManager, peer: Peer) -> (NodeKey, Credentials) {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("p").unwrap()).unwrap();
     let id = NodeId(m.port.next.fetch_add(1, Ordering::SeqCst));
@@ -138,7 +138,7 @@ async fn knock(m: &Manager, peer: Peer) -> (NodeKey, Credentials) {
 }
 
 /// Whether the manager accepts the message.
-async fn said(m: &Manager, key: &NodeKey, c: &Credentials, peer: Peer, says: Says) -> bool {
+async fn said(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, says: Says) -> bool {
     match says {
         Says::Join | Says::BadToken => {
             let (mut s, _) = connect_pinned(m.addr, m.token().pin).await.unwrap();
@@ -181,7 +181,7 @@ async fn admitted(s: &mut (impl tokio::io::AsyncRead + Unpin)) -> bool {
         .is_ok_and(|a| a.is_ok())
 }
 
-async fn stream(m: &Manager, key: &NodeKey, c: &Credentials, peer: Peer, says: Says) -> bool {
+async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, says: Says) -> bool {
     let tls = Tls::new(c, key).unwrap();
     let tcp = TcpStream::connect(m.addr).await.unwrap();
     let connected = match peer {
@@ -237,7 +237,7 @@ async fn stream(m: &Manager, key: &NodeKey, c: &Credentials, peer: Peer, says: S
             match frame::read::<ToNode>(&mut s, MAX_DOWN).await? {
                 ToNode::Welcome { .. } if says == Says::Hello => return Ok(true),
                 ToNode::Delta(_) if says == Says::Report => {
-                    hub_has(m, |n| n.get(&c.node).is_some_and(|n| n.report.applied == 77)).await;
+                    dispatcher_has(m, |n| n.get(&c.node).is_some_and(|n| n.report.applied == 77)).await;
                     return Ok(true);
                 }
                 ToNode::Reply { reply, .. } => return Ok(reply.is_ok()),
@@ -334,7 +334,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
             version: "0".into(),
         };
         frame::write(&mut s, &hello).await.unwrap();
-        hub_has(&m, |n| n.get(&c.node).is_some_and(|n| n.connected)).await;
+        dispatcher_has(&m, |n| n.get(&c.node).is_some_and(|n| n.connected)).await;
         let begun = std::time::Instant::now();
         m.port.change(|i| {
             if change == "removed" {

@@ -8,7 +8,7 @@ use netd_identity::{RotationStep, Vault};
 use super::*;
 
 struct Node {
-    uplink: DispatcherClient,
+    to_manager: DispatcherClient,
     vault: Arc<Vault>,
     holding: watch::Receiver<Holding>,
     trouble: watch::Receiver<Option<String>>,
@@ -26,7 +26,7 @@ impl Drop for Node {
 }
 
 /// A worker that joins `m` and keeps its credentials.
-async fn keeper(m: &Manager, name: &str) -> Node {
+async fn keeper(m: &TestManager, name: &str) -> Node {
     let dir = std::env::temp_dir().join(format!("netd-fresh-{}-{name}", std::process::id()));
     let _ = std::fs::remove_dir_all(&dir);
     let vault = Arc::new(Vault::open(&dir).unwrap());
@@ -36,7 +36,7 @@ async fn keeper(m: &Manager, name: &str) -> Node {
     joined.credentials.save(&vault).unwrap();
     let sink = IntentWatch::new(joined.intent.clone());
     let intent = sink.watch();
-    let (uplink, _asks) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _asks) = DispatcherClient::start(DispatcherClientConfig {
         me: joined.credentials.node,
         version: String::new(),
         tls: tls.clone(),
@@ -49,7 +49,7 @@ async fn keeper(m: &Manager, name: &str) -> Node {
     let custody = CredentialKeeper {
         me: joined.credentials.node,
         held: joined.credentials,
-        uplink: uplink.clone(),
+        to_manager: to_manager.clone(),
         vault: vault.clone(),
         key,
         tls: tls.clone(),
@@ -61,7 +61,7 @@ async fn keeper(m: &Manager, name: &str) -> Node {
         proved: proved.subscribe(),
     };
     Node {
-        uplink,
+        to_manager,
         vault,
         holding: holding.subscribe(),
         trouble: trouble.subscribe(),
@@ -72,7 +72,7 @@ async fn keeper(m: &Manager, name: &str) -> Node {
     }
 }
 
-impl Manager {
+impl TestManager {
     /// Applies a rotation step and publishes it.
     fn step(&self, step: RotationStep) {
         self.port.secrets.lock().unwrap().step(step, 0, 0).unwrap();
@@ -90,7 +90,7 @@ async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
     let m = manager().await;
     *m.port.life.lock().unwrap() = Duration::from_secs(4);
     let n = keeper(&m, "renew").await;
-    let mut connected = n.uplink.connected();
+    let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
     let mut last = n.tls.life();
@@ -108,7 +108,7 @@ async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
     assert!(points.iter().all(|p| (0.4..0.95).contains(p)), "{points:?}");
     assert!(!connected.has_changed().unwrap(), "the stream was broken off");
     // The first certificate has expired by now; the renewed ones keep the stream valid.
-    assert_eq!(n.uplink.query("/v1/x").await.unwrap().0, 200);
+    assert_eq!(n.to_manager.query("/v1/x").await.unwrap().0, 200);
     let kept = Credentials::load(&n.vault).unwrap().unwrap();
     assert_eq!(n.holding.borrow().issuer, kept.issuer);
 }
@@ -118,7 +118,7 @@ async fn a_change_of_the_ca_is_followed_at_once() {
     let m = manager().await;
     let mut n = keeper(&m, "ca").await;
     m.tell();
-    let mut connected = n.uplink.connected();
+    let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
     let old = m.port.now().ca.root().fingerprint();
@@ -141,7 +141,7 @@ async fn a_change_of_the_ca_is_followed_at_once() {
 async fn a_change_of_the_role_is_followed_at_once() {
     let m = manager().await;
     let mut n = keeper(&m, "role").await;
-    let mut connected = n.uplink.connected();
+    let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     let role_on_disk = |n: &Node| Credentials::load(&n.vault).unwrap().unwrap().role;
@@ -158,14 +158,14 @@ async fn a_change_of_the_role_is_followed_at_once() {
     // The stream of a worker went on.
     soon(connected.wait_for(|c| *c)).await.unwrap();
     soon(n.trouble.wait_for(|t| t.is_none())).await.unwrap();
-    assert_eq!(n.uplink.query("/v1/x").await.unwrap().0, 200);
+    assert_eq!(n.to_manager.query("/v1/x").await.unwrap().0, 200);
 }
 
 #[tokio::test]
 async fn a_removed_node_says_so() {
     let m = manager().await;
     let mut n = keeper(&m, "removed").await;
-    let mut connected = n.uplink.connected();
+    let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     m.port.change(|i| {

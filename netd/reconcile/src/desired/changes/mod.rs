@@ -10,7 +10,7 @@ use std::{
 
 use cluster::{
     rows::Facts,
-    view::{ServiceSelection, each_difference, service_of, services_told},
+    view::{ServiceSelection, changed_services, each_difference, service_of},
 };
 use model::{EndpointId, Intent, Name, Row, RowKey};
 use netd_agent::endpoints::Endpoint;
@@ -42,7 +42,7 @@ impl ViewInputs {
         self.has_host_of(before)
             && self.endpoints == before.endpoints
             && self.intent.blocks == before.intent.blocks
-            && nodes_told(&before.facts, &self.facts)
+            && same_node_rows(&before.facts, &self.facts)
     }
 
     /// Whether host, nodes and networks are unchanged.
@@ -59,12 +59,12 @@ impl ViewInputs {
     pub(crate) fn services_changed(&self, before: &ViewInputs) -> Option<BTreeSet<Name>> {
         if !self.has_host_of(before)
             || self.facts.health != before.facts.health
-            || !nodes_told(&before.facts, &self.facts)
+            || !same_node_rows(&before.facts, &self.facts)
         {
             return None;
         }
-        // `nodes_told` has checked that the set of nodes is the same.
-        let mut out = services_told((&before.intent, &before.facts), (&self.intent, &self.facts));
+        // `same_node_rows` has checked that the set of nodes is the same.
+        let mut out = changed_services((&before.intent, &before.facts), (&self.intent, &self.facts));
         if self.endpoints != before.endpoints {
             each_difference(&before.endpoints, &self.endpoints, |_, a, b| {
                 out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
@@ -84,7 +84,7 @@ impl ViewInputs {
 }
 
 /// Whether both have the same nodes with the same node rows.
-fn nodes_told(a: &Arc<Facts>, b: &Arc<Facts>) -> bool {
+fn same_node_rows(a: &Arc<Facts>, b: &Arc<Facts>) -> bool {
     if Arc::ptr_eq(a, b) {
         return true;
     }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 pub type QueryHandler = fn(axum::Router, String) -> BoxFuture<'static, (u16, String)>;
 
 /// The node that a manager runs on.
-pub struct NodeView {
+pub struct OwnNode {
     pub me: NodeId,
     pub intent: watch::Receiver<Arc<Intent>>,
     pub facts: watch::Receiver<Arc<Facts>>,
@@ -24,7 +24,7 @@ pub struct NodeView {
     pub query: QueryHandler,
 }
 
-impl NodeView {
+impl OwnNode {
     pub fn intent(&self) -> Arc<Intent> {
         self.intent.borrow().clone()
     }
