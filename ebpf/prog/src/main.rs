@@ -1,4 +1,4 @@
-//! The kernel programs of the eBPF data path: one per hook, each a walk through small rooms.
+//! The kernel programs of the eBPF data path, one per hook.
 //!
 //! | hook | attached to | module |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! Background tasks that carry updates between the subsystems of a cluster member.
+//! Reports this node's state and that of its tasks to the managers.
 
 use std::{
     sync::Arc,

@@ -1,4 +1,4 @@
-//! Propagates changes of this node's address, the managers' addresses and the cluster settings to all subsystems.
+//! Propagates changes of this node's address and of the managers' addresses.
 
 use std::{
     collections::BTreeMap,

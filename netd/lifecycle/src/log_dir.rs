@@ -1,4 +1,4 @@
-//! Opens and wipes the Raft log and its key, and schedules writes of the last intent to disk.
+//! Opens and wipes the Raft log and its key.
 
 use std::{
     ffi::OsString,

@@ -1,4 +1,4 @@
-//! The subsystems that run while this node is in a cluster, and the queries that the API makes across them.
+//! Starts and stops the parts of a cluster member: its agent and its manager.
 
 use std::sync::{Arc, Mutex};
 

@@ -444,7 +444,7 @@ fn port_backends<'s, 'b>(
         .collect()
 }
 
-/// Networks on which some task has a backend other than the one in `doors`.
+/// Networks on which some task has a backend other than the one in `port_backends`.
 fn further(
     backends: &[(&BackendId, &Backend)],
     port_backends: &[&(&BackendId, &Backend)],
