@@ -393,7 +393,7 @@ impl Want {
 }
 
 /// Kinds of [`Act::fault`].
-const FAULTS: u64 = 21;
+const FAULTS: u64 = 22;
 
 impl Act {
     fn fault(kind: u64, rng: &mut Rng, hosts: u8, usual: Weather, at: u64, out: &mut Vec<(u64, Act)>) {
@@ -492,6 +492,18 @@ impl Act {
                 keep,
                 back_ms: 3_000 + for_ms,
             },
+            // A split vote: on a slow chain, several candidates of one term each win a neighbour.
+            20 => {
+                let slow = Weather {
+                    near_us: 100_000,
+                    far_us: 150_000,
+                    ..usual
+                };
+                let end = at + 1_000 + for_ms;
+                out.extend([(at, Act::Weather(slow)), (end, Act::Weather(usual))]);
+                out.extend([(at, Act::Chain { first: host }), (end, Act::Heal)]);
+                Act::KillLeader { keep, back_ms }
+            }
             _ => match rng.chance(500) {
                 true => Act::Forge { host, owner: other },
                 false => Act::Replay {
