@@ -229,7 +229,7 @@ async fn pass(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::i
         .header(REQUEST_HEADER, format!("{:x}", req.id))
         .body(Full::new(req.body.clone()))
         .map_err(std::io::Error::other)?;
-    let (head, body) = m.forwarder.send(node, to, request).await?.into_parts();
+    let (head, body) = m.leader_client.send(node, to, request).await?.into_parts();
     let mut answer = Response::new(Body::from(body));
     *answer.status_mut() = head.status;
     for name in [header::CONTENT_TYPE, NOT_LEADER] {

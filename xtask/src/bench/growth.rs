@@ -47,7 +47,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
         let cpu: Vec<f64> = cost.cpu.iter().copied().map(per).collect();
         eprintln!("    CPU of leader, managers and worker, ms each: {cpu:.2?}");
         figures.push(Figure::own("services", format!("create_at_{row}_ms"), "ms", &cost.ms));
-        let mib = lab::proc::resident(lab.host("n1")?.netd_pid()?)? as f64 / f64::from(1 << 20);
+        let mib = lab::resident(lab.host("n1")?.netd_pid()?)? as f64 / f64::from(1 << 20);
         figures.push(Figure::own("services", format!("leader_rss_at_{row}"), "MiB", &[mib]));
         for (role, ms) in ["leader", "manager", "worker"].into_iter().zip([0, 1, 3]) {
             let metric = format!("create_at_{row}_cpu_{role}_ms");

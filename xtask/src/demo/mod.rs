@@ -52,7 +52,7 @@ const IN_GUEST: Duration = Duration::from_secs(20 * 60);
 
 type Step = fn(&Lab, &mut Show) -> anyhow::Result<()>;
 
-/// In the order in which they build on one another; the numbers in the headings are those of the README.
+/// In the order in which they build on one another.
 const STEPS: [(&str, Step); 9] = [
     ("Cluster: one command makes it, one joins it", nodes::form),
     ("Overlay: tasks on different nodes talk", overlay::talk),

@@ -268,7 +268,7 @@ fn a_task_that_is_checked_is_ready_when_it_was_found_healthy_also_after_a_restar
     // The task's second endpoint, and an unrelated one.
     t.put([("web.1.db".parse().unwrap(), task)].into()).unwrap();
     t.put([("web.2".parse().unwrap(), endpoint(vni, 33))].into()).unwrap();
-    let told = |t: &mut Endpoints, i: &Intent, runs, health| {
+    let record_status = |t: &mut Endpoints, i: &Intent, runs, health| {
         let state = if runs { TaskState::Running } else { TaskState::Failed };
         let status = TaskStatus {
             health,

@@ -14,7 +14,7 @@ enum Peer {
     /// No certificate, no history.
     Stranger,
     Worker,
-    TestManager,
+    Manager,
     /// Was a manager, is a worker by now; its certificate says manager.
     Demoted,
     /// Was a worker, is a manager by now; its certificate says worker.
