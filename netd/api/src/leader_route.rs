@@ -81,8 +81,9 @@ impl Access {
         use AnsweredBy::{AnyManager, Leader, Read, Reports};
         match origin {
             Origin::Socket => self.on_socket,
-            // Release 0.1 passes on the read of a service or network that is named `tasks`.
-            Origin::Manager => matches!(self.by, Leader | Reports | Read),
+            // Release 0.1 passes on the read of a service, network or node that is named `tasks`.
+            Origin::Manager if self.by == Read => self.path.ends_with('}'),
+            Origin::Manager => matches!(self.by, Leader | Reports),
             Origin::Stream => matches!(self.by, AnyManager | Reports),
         }
     }
@@ -248,7 +249,7 @@ mod tests {
     fn other_nodes_reach_only_the_routes_that_are_for_them() {
         for (by, manager, stream) in [
             (AnsweredBy::Here, false, false),
-            (AnsweredBy::Read, true, false),
+            (AnsweredBy::Read, false, false),
             (AnsweredBy::AnyManager, false, true),
             (AnsweredBy::Reports, true, true),
             (AnsweredBy::Leader, true, false),

@@ -5,12 +5,12 @@ use model::{
     Code,
     api::{Convergence, Status},
 };
-use serde::Deserialize;
 
 use crate::{
     ApiState,
     answer::{Answer, Fail},
     networks, nodes, services,
+    stream_query::ConvergenceQuery,
 };
 
 pub(crate) async fn healthz() -> Answer<serde_json::Value> {
@@ -85,13 +85,6 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         counters: c.counters().await,
         problems,
     }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ConvergenceQuery {
-    #[serde(default)]
-    revision: u64,
 }
 
 pub(crate) async fn convergence(

@@ -6,7 +6,7 @@
 use axum::{
     RequestExt, Router,
     body::Body,
-    extract::{RawPathParams, Request},
+    extract::{Query, RawPathParams, Request},
     http::header,
     response::{IntoResponse, Response},
 };
@@ -70,8 +70,10 @@ pub(crate) async fn pass(c: &ClusterMember, route: &str, req: &Repeatable) -> Re
         }
         // Release 0.1 resolves no host name here, and has no default for the revision.
         "/v1/nodes/{id}/tasks" => route.replace("{id}", &node_ref::find(c, name)?.in_path()),
-        "/v1/convergence" if req.path.contains('=') => req.path.clone(),
-        "/v1/convergence" => format!("{route}?revision=0"),
+        "/v1/convergence" => {
+            let asked = Query::<ConvergenceQuery>::try_from_uri(request.uri());
+            format!("{route}?revision={}", asked.map_or(0, |q| q.revision))
+        }
         _ => route.replace(&format!("{{{key}}}"), name),
     };
     let body = send(c, &query).await?;
@@ -135,6 +137,13 @@ pub(crate) fn not_offered(query: &str) -> ApiError {
         format!("{query} is not answered for other nodes"),
         "the same command on a manager",
     )
+}
+
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ConvergenceQuery {
+    #[serde(default)]
+    pub(crate) revision: u64,
 }
 
 #[cfg(test)]
