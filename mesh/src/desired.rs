@@ -199,7 +199,7 @@ pub enum MeshProblem {
     Taken(u32, String, u32),
     /// This node's data path lacks a feature that a service's [`Traffic`] needs.
     #[error(
-        "service #{0} uses {1}, which this node's data path, {path}, does not support: the node {fallback}; hint: change datapath.mode on this node, or update the service with {flag}",
+        "service #{0} uses {1}, which this node's data path, {path}, does not support: the node {fallback}; hint: change datapath.mode on this node, or do without it: netctl service update NAME {flag}",
         path = .2.title(), fallback = .1.fallback(), flag = .1.alternative()
     )]
     Unsupported(u32, Feature, Datapath),

@@ -21,6 +21,7 @@ const VALUES: &[&str] = &[
     "web.1",
     "worker",
     "--subnet",
+    "--lb=maglev",
     "add",
 ];
 
