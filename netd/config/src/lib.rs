@@ -422,7 +422,7 @@ fn is_log_level(filter: &str) -> bool {
     let is_level = |word: &str| word.parse::<tracing_subscriber::filter::LevelFilter>().is_ok();
     let says = |part: &str| match part.trim().rsplit_once('=') {
         Some((_, level)) => is_level(level),
-        None => is_level(part.trim()) || part.contains("::") || part.trim() == "netd",
+        None => is_level(part.trim()) || part.contains("::") || part.trim().split('_').next() == Some("netd"),
     };
     tracing_subscriber::EnvFilter::try_new(filter).is_ok() && filter.split(',').all(says)
 }

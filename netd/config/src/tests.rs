@@ -80,7 +80,7 @@ fn what_netd_starts_with_may_be_wrong_all_the_same() {
     for good in [
         "",
         "[log]\nlevel = \"info,netd::gossip=debug\"",
-        "[log]\nlevel = \"netd=trace,warn\"",
+        "[log]\nlevel = \"netd=trace,netd_manager,warn\"",
         "[log]\nlevel = \"WARN\"",
     ] {
         assert_eq!(faults(good), [""; 0], "{good}");
