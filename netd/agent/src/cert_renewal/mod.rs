@@ -70,7 +70,9 @@ pub async fn keep_credentials(mut c: CredentialKeeper, use_keys: impl Fn(&[Gossi
     let mut machine = RenewalMachine::new(&c.now(), rand::random());
     loop {
         if let Some(issued) = c.issued_for_token() {
-            c.install(issued, "the node presented a join token");
+            if let Err(e) = c.install(issued, "the node presented a join token") {
+                c.report_problem(e.to_string());
+            }
             machine.handle(&c.now(), RenewalEvent::Rejoined);
         }
         let intent = c.intent.borrow_and_update().clone();
@@ -172,24 +174,24 @@ impl CredentialKeeper {
         Ok(())
     }
 
-    fn install(&mut self, issued: Issued, reason: &str) {
+    fn install(&mut self, issued: Issued, reason: &str) -> anyhow::Result<()> {
         let mut new = self.held.clone();
         new.take(issued);
-        match new.save(&self.vault).and_then(|()| self.tls.replace(&new, &self.key)) {
-            Ok(()) => {
-                tracing::info!(role = ?new.role, "the certificate was renewed: {reason}");
-                self.certified.send_replace(new.role);
-                self.held = new;
-                self.trouble.send_replace(None);
-            }
-            Err(e) => self.report_problem(format!("the new certificate cannot be used: {e}")),
-        }
+        let in_use = new.save(&self.vault).and_then(|()| self.tls.replace(&new, &self.key));
+        in_use.map_err(|e| anyhow::anyhow!("the new certificate cannot be used: {e}"))?;
+        tracing::info!(role = ?new.role, "the certificate was renewed: {reason}");
+        self.certified.send_replace(new.role);
+        self.held = new;
+        self.trouble.send_replace(None);
+        Ok(())
     }
 
     async fn trade_in(&mut self, intent: &Intent) -> RenewalEvent {
         match trade_in::at_any_manager(&self.tls, &self.key, &self.held, intent).await {
             Ok(issued) => {
-                self.install(issued, "exchanged for a new one");
+                if let Err(e) = self.install(issued, "exchanged for a new one") {
+                    self.report_problem(e.to_string());
+                }
                 RenewalEvent::TradedIn
             }
             Err(e) => RenewalEvent::TradeInFailed(format!("{e:#}")),
@@ -201,11 +203,8 @@ impl CredentialKeeper {
             result = self.request_certificate(intent) => result,
             () = self.tls.refused() => return RenewalEvent::RenewalRefused,
         };
-        match result {
-            Ok(issued) => {
-                self.install(issued, reason);
-                RenewalEvent::Renewed
-            }
+        match result.and_then(|issued| self.install(issued, reason)) {
+            Ok(()) => RenewalEvent::Renewed,
             Err(e) => RenewalEvent::RenewalFailed(format!("{e:#}")),
         }
     }
