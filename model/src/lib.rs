@@ -4,8 +4,6 @@
 //!  backend, VIP, VNI, published port.
 
 pub mod api;
-#[cfg(feature = "client")]
-pub mod client;
 pub mod datapath_features;
 pub mod error;
 pub mod hint;

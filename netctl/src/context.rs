@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use model::{
-    client::{Client, DEFAULT_SOCKET, SOCKET_ENV, Target},
-    units,
-};
+use model::units;
+use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV, Target};
 
 use crate::output::{self, Filter, Format, Output};
 

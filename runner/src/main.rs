@@ -21,7 +21,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::Parser;
-use model::client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
+use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 

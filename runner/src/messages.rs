@@ -9,8 +9,8 @@ use kernel::netns::{Process, ProcessError};
 use model::{
     EndpointId, NodeId,
     api::{Assignments, EndpointView},
-    client::{Client, WatchEvent},
 };
+use netd_client::{Client, WatchEvent};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     sync::mpsc,

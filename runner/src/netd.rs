@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use model::{
     ApiError, EndpointId,
     api::{EndpointCreate, EndpointDrain, EndpointView},
-    client::Client,
 };
+use netd_client::Client;
 use tokio::{
     sync::{Mutex, Semaphore},
     time::{Instant, sleep},

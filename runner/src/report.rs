@@ -6,7 +6,8 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointId, api::TaskStatus, client::Client};
+use model::{EndpointId, api::TaskStatus};
+use netd_client::Client;
 use tokio::sync::Notify;
 
 /// Reports of one task that wait while netd is away; older ones are dropped.

@@ -12,9 +12,9 @@ use kernel::netns::{Netns, NetnsId, Process};
 use model::{
     EndpointId, NodeId,
     api::{Assignments, EndpointView, TaskState, TaskStatus},
-    client::Client,
     spec::Health,
 };
+use netd_client::Client;
 use nix::sys::signal::Signal;
 use tokio::{
     sync::mpsc,

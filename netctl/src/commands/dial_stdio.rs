@@ -1,6 +1,7 @@
 //! `netctl dial-stdio`: the remote end of `--socket ssh://host`.
 
-use model::{ApiError, Code, client::Target};
+use model::{ApiError, Code};
+use netd_client::Target;
 use tokio::{
     io::{AsyncWriteExt, copy, stdin, stdout},
     net::UnixStream,

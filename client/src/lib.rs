@@ -23,7 +23,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::{task::JoinHandle, time::timeout};
 
 use self::target::Helper;
-use crate::{ApiError, Code, api::STALE_HEADER};
+use model::{ApiError, Code, api::STALE_HEADER};
 
 pub use target::{Ssh, Target};
 pub use watch::{MAX_LINE, Watch, WatchEvent};

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::DEFAULT_SOCKET;
-use crate::BadValue;
+use model::BadValue;
 
 /// Bytes of `ssh`'s error output that are kept for the error message. The end is kept.
 const MAX_COMPLAINT: usize = 2048;

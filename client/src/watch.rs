@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Client, Connection, MAX_ANSWER, foreign, refusal};
-use crate::{ApiError, Code};
+use model::{ApiError, Code};
 
 /// Longest line, bytes. A longer one breaks the stream. 10,000 assignments fit.
 pub const MAX_LINE: usize = 16 << 20;

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{Client, MAX_LINE, WatchEvent, watch::Lines};
-use crate::{ApiError, Code};
+use model::{ApiError, Code};
 
 /// A folder that is removed when the test ends.
 struct Folder(PathBuf);
