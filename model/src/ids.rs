@@ -32,6 +32,7 @@ impl BadValue {
 /// Id of a node. The log gives out each number once. People read `@1`, which cannot be a host name; programs,
 /// certificates and tasks read [`NodeId::plain`]. The node's id in Raft is a different number (`intent::Node::raft`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeId(pub u64);
 
 impl fmt::Display for NodeId {
@@ -73,6 +74,7 @@ impl FromStr for NodeId {
 
 /// A VXLAN network identifier, 1 to 2^24 - 1 (RFC 7348, section 5). The log gives them out from 4096 on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Vni(u32);
 
@@ -115,6 +117,7 @@ impl fmt::Display for Vni {
 /// Name of a network or service: a DNS label, 1-63 letters, digits and hyphens without a hyphen at either end (RFC
 /// 1123, section 2.1). Stored in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
@@ -172,6 +175,7 @@ impl fmt::Display for Name {
 /// Id of an endpoint on its node: `web.1` for a task of a service, else a name that the client chose. 1-160 letters,
 /// digits, `.`, `_` and `-`, since it becomes a file name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct EndpointId(String);
 
@@ -238,6 +242,7 @@ impl fmt::Display for EndpointId {
 
 /// A MAC address, written `02:6e:00:00:00:01`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Mac(pub [u8; 6]);
 
@@ -281,6 +286,7 @@ impl From<Mac> for String {
 /// Name of a network device, as `dev_valid_name()` in net/core/dev.c allows it. It must also contain a letter, since
 /// digits and dots alone are a mistyped address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Device([u8; Device::MAX]);
 
@@ -347,6 +353,7 @@ impl From<Device> for String {
 
 /// Transport protocol of a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Proto {
     Tcp,

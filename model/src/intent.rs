@@ -72,6 +72,7 @@ pub struct Trust {
 
 /// Role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Takes part in Raft and may run tasks.
@@ -82,6 +83,7 @@ pub enum Role {
 
 /// Whether the scheduler may place tasks on a node. The names are those of Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
     /// Gets new tasks.
@@ -122,6 +124,7 @@ pub struct Node {
 
 /// A node's machine as the node reports it, for placement. It changes with the hardware, not with the load.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Machine {
     /// Operating system, for example `linux`.
     pub os: String,
@@ -136,12 +139,15 @@ pub struct Machine {
 
 /// A network with the values that the log gave it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Network {
     /// VXLAN network identifier.
     pub vni: Vni,
     /// IPv4 subnet.
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub subnet: Ipv4Net,
     /// IPv6 subnet, if the network has IPv6.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet6: Option<Ipv6Net>,
     /// Whether traffic to and from the outside is blocked.
     pub internal: bool,

@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod datapath_features;
+mod defaults;
 pub mod error;
 pub mod hint;
 pub mod ids;

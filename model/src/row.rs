@@ -39,6 +39,7 @@ pub enum RowBody {
 
 /// Data path of a node: how it balances and forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Datapath {
     /// eBPF programs. They can translate addresses late, on the backend's node.
@@ -68,6 +69,7 @@ pub struct NodeRow {
 
 /// State of an endpoint, for the load balancer and DNS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
     /// Attached, but not ready. Gets no new flows.

@@ -12,6 +12,7 @@ use crate::settings::ClusterSettings;
 
 /// `POST /v1/cluster/init`: creates a cluster with this node as its only manager.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterInit {
     /// Address that other nodes use to reach this node, or the device that has it: `ADDR[:PORT]`. The host itself need
@@ -34,6 +35,7 @@ pub struct ClusterInit {
 
 /// Answer to `POST /v1/cluster/init`.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterInitAnswer {
     /// Id of the cluster, 32 hexadecimal digits.
     pub cluster: String,
@@ -61,6 +63,7 @@ impl std::fmt::Debug for ClusterInitAnswer {
 
 /// `POST /v1/cluster/join`: makes this node a member of a cluster.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
     /// Join token. It pins the cluster's CA and proves the right to join.
@@ -107,6 +110,7 @@ impl std::fmt::Debug for ClusterJoin {
 
 /// Answer to `POST /v1/cluster/join`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterJoinAnswer {
     /// Id of the cluster, 32 hexadecimal digits.
     pub cluster: String,
@@ -118,6 +122,7 @@ pub struct ClusterJoinAnswer {
 
 /// `POST /v1/cluster/leave`: removes this node from its cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterLeave {
     /// Leave even if this node is the last manager or no manager can be notified.
@@ -126,6 +131,7 @@ pub struct ClusterLeave {
 
 /// A manager's part in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Vote {
     /// Votes on the log.
@@ -138,6 +144,7 @@ pub enum Vote {
 
 /// A member of the cluster. `GET /v1/cluster/members` returns a list of these.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberView {
     /// Id of the node.
     pub id: NodeId,
@@ -174,6 +181,7 @@ pub struct MemberView {
 
 /// `GET /v1/cluster/quorum`: whether the cluster accepts changes, and how many more managers may fail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct QuorumView {
     /// Number of managers that vote.
     pub voters: u32,
@@ -197,6 +205,7 @@ pub struct QuorumView {
 
 /// `POST /v1/cluster/transfer`: hands leadership to another manager.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Transfer {
     /// Id or host name of the next leader. Default: the manager whose log is the most complete.
@@ -205,6 +214,7 @@ pub struct Transfer {
 
 /// Answer to `POST /v1/cluster/transfer`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TransferAnswer {
     /// Id of the new leader.
     pub leader: NodeId,
@@ -212,6 +222,7 @@ pub struct TransferAnswer {
 
 /// `POST /v1/cluster/backup`: returns an encrypted copy of the managers' whole state, secrets included.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
     /// Passphrase, or the bytes of a key file in base64.
@@ -220,6 +231,7 @@ pub struct Backup {
 
 /// Answer to `POST /v1/cluster/backup`.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BackupAnswer {
     /// Id of the cluster, 32 hexadecimal digits.
     pub cluster: String,
@@ -231,6 +243,7 @@ pub struct BackupAnswer {
 
 /// `POST /v1/cluster/restore`: creates a cluster from a backup, with this node as its only manager.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
     /// Passphrase, or the bytes of a key file in base64, that the backup was made with.
@@ -248,6 +261,7 @@ pub struct Restore {
 
 /// Answer to `POST /v1/cluster/restore` and `POST /v1/cluster/recover`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AloneAnswer {
     /// Id of the cluster, 32 hexadecimal digits.
     pub cluster: String,
@@ -261,6 +275,7 @@ pub struct AloneAnswer {
 
 /// `GET /v1/cluster`: the cluster as a whole.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterView {
     /// Id of the cluster, 32 hexadecimal digits.
     pub id: String,
@@ -278,6 +293,7 @@ pub struct ClusterView {
 
 /// A setting of the cluster, as text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingView {
     /// Name of the setting.
     pub key: String,
@@ -293,6 +309,7 @@ pub struct SettingView {
 
 /// `POST /v1/cluster/update`: changes settings, all of them or none.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterUpdate {
     /// New values by setting, in the form that `netctl cluster update` accepts.
@@ -301,6 +318,7 @@ pub struct ClusterUpdate {
 
 /// `POST /v1/discover`: looks up managers in a registry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Discover {
     /// URL of the registry: `nodes://`, `file://`, `dns://`, `token://`, `etcd://`, `consul://` or `zk://`.
@@ -309,6 +327,7 @@ pub struct Discover {
 
 /// Answer to `POST /v1/discover`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Discovered {
     /// Addresses of managers, `host:port`.
     pub addresses: Vec<String>,

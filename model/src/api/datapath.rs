@@ -8,6 +8,7 @@ use crate::spec::FlowTimeouts;
 
 /// netd's data path in one network namespace of the node that answers. Use it to point other tools at the right place.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DatapathLocation {
     /// Path of the network namespace; null: the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]

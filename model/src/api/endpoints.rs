@@ -14,6 +14,7 @@ use crate::row::EndpointState;
 
 /// `PUT /v1/endpoints/ID`: attaches a network namespace to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EndpointCreate {
     /// Name of the network.
@@ -38,6 +39,7 @@ pub struct EndpointCreate {
 
 /// An endpoint of this node. Answer to `PUT /v1/endpoints/ID`; `GET /v1/endpoints` returns a list of these.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointView {
     /// Id of the endpoint, unique on its node.
     pub id: EndpointId,
@@ -74,6 +76,7 @@ pub struct EndpointView {
 
 /// A line of `GET /v1/watch?resource=endpoints`: the changes since the previous line, in the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointsUpdate {
     /// Set on the first line of a stream: `changed` lists all endpoints, and the client discards what it knew before.
     pub snapshot: bool,
@@ -85,6 +88,7 @@ pub struct EndpointsUpdate {
 
 /// Identifies an endpoint in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointKey {
     /// Id of the node.
     pub node: NodeId,
@@ -94,6 +98,7 @@ pub struct EndpointKey {
 
 /// An endpoint as its node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointInfo {
     /// Node and id of the endpoint.
     #[serde(flatten)]
@@ -115,6 +120,7 @@ pub struct EndpointInfo {
 /// `POST /v1/endpoints/ID/drain`: stops new flows to an endpoint on all nodes. netd answers when its established flows
 /// have ended or the timeout is over.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct EndpointDrain {
     /// How long established flows may continue after the nodes have acknowledged the drain, in milliseconds. Default:
@@ -124,10 +130,19 @@ pub struct EndpointDrain {
 
 /// Result of a drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndpointDrained {
     /// Whether all living nodes have confirmed that they send it no new flows.
     pub acknowledged: bool,
     /// Number of TCP connections still established at the timeout. UDP flows are not counted, since they have no
     /// visible end.
     pub cut: usize,
+}
+
+/// Answer to `DELETE /v1/endpoints/ID`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EndpointRemoved {
+    /// Whether the endpoint existed.
+    pub removed: bool,
 }

@@ -9,6 +9,7 @@ use crate::intent::Role;
 
 /// `GET /v1/cluster/token?role=ROLE`: the join token of a role, `worker` or `manager`.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TokenAnswer {
     /// The join token. It is secret.
     pub token: String,
@@ -28,6 +29,7 @@ impl std::fmt::Debug for TokenAnswer {
 /// `POST /v1/cluster/token`: replaces the join token of a role. The old one stops working. The answer is a
 /// `TokenAnswer`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TokenRotate {
     /// Role whose token is replaced.
@@ -37,6 +39,7 @@ pub struct TokenRotate {
 /// `POST /v1/cluster/renew`: authenticates this node with a join token, for when its certificate has expired too long
 /// ago to be renewed. The node keeps its id, tasks and state.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRenew {
     /// Join token of the node's role.
@@ -56,6 +59,7 @@ impl std::fmt::Debug for ClusterRenew {
 
 /// `GET /v1/cluster/custody`: state of the CA, the gossip keys and the nodes' certificates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CustodyView {
     /// The certificate authority.
     pub ca: CaView,
@@ -69,6 +73,7 @@ pub struct CustodyView {
 
 /// State of the certificate authority.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CaView {
     /// Root that signs new certificates.
     pub signs: RootView,
@@ -85,6 +90,7 @@ pub struct CaView {
 
 /// A root certificate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RootView {
     /// SHA-256 of the certificate, hexadecimal.
     pub fingerprint: String,
@@ -94,6 +100,7 @@ pub struct RootView {
 
 /// State of the gossip keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GossipKeysView {
     /// Key numbers. The first one encrypts; all of them decrypt.
     pub keys: Vec<u32>,
@@ -108,6 +115,7 @@ pub struct GossipKeysView {
 
 /// `POST /v1/cluster/ca/rotate`: replaces the root certificate.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct CaRotate {
     /// New root certificate (PEM) whose key an external signer holds. Default: the managers create a new root.
@@ -119,6 +127,7 @@ pub const MAX_SECRET_TEXT: usize = 4096;
 
 /// `POST /v1/cluster/unlock`: unlocks a manager that restarted with `autolock`.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterUnlock {
     /// The unlock key.
@@ -134,6 +143,7 @@ impl std::fmt::Debug for ClusterUnlock {
 
 /// Answer to `GET /v1/cluster/unlock-key`, and to `POST` of the same path, which replaces the key.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UnlockKeyAnswer {
     /// Key that unlocks managers after a restart.
     pub key: String,

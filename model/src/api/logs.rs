@@ -9,6 +9,7 @@ use crate::ids::{EndpointId, NodeId};
 /// `POST /v1/services/NAME/logs` and `POST /v1/tasks/ID/logs`: the output of tasks on all nodes, one piece at a time.
 /// The answer is a `Logs`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct LogsRequest {
     /// Number of last lines to return of each task. Default: all that the node still has. Ignored for a task that
@@ -28,6 +29,7 @@ pub type LogCursor = BTreeMap<NodeId, BTreeMap<EndpointId, LogPosition>>;
 
 /// Position in a task's log. Only the task's node can interpret it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LogPosition {
     /// Identifies the file, since logs are rotated.
     pub cut: u64,
@@ -37,6 +39,7 @@ pub struct LogPosition {
 
 /// A piece of the output of some tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Logs {
     /// Lines. Those of one task are in order; lines of different tasks are not sorted.
     pub lines: Vec<LogLine>,
@@ -50,6 +53,7 @@ pub struct Logs {
 
 /// A line of a task's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LogLine {
     /// Id of the task.
     pub task: EndpointId,

@@ -1,5 +1,6 @@
 //! Requests and answers on `/run/netd/netd.sock`: HTTP/1.1 with JSON below `/v1`. Each type names its path.
 
+mod access;
 mod cluster;
 mod datapath;
 mod endpoints;
@@ -8,7 +9,9 @@ mod logs;
 mod nodes;
 mod services;
 mod tasks;
+mod version;
 
+pub use access::*;
 pub use cluster::*;
 pub use datapath::*;
 pub use endpoints::*;
@@ -17,6 +20,12 @@ pub use logs::*;
 pub use nodes::*;
 pub use services::*;
 pub use tasks::*;
+pub use version::*;
+
+/// The answer to a request that has nothing to return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Done {}
 
 /// Request header: a hexadecimal number that the client chooses. A repeated request with the same number is applied
 /// once.

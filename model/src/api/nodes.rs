@@ -15,6 +15,7 @@ use crate::spec::Resources;
 
 /// Health of a node as another node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeHealth {
     /// The node's daemon responds.
@@ -29,6 +30,7 @@ pub enum NodeHealth {
 
 /// A node of the cluster. `GET /v1/nodes` returns a list of these.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeView {
     /// Id of the node.
     pub id: NodeId,
@@ -81,6 +83,7 @@ pub struct NodeView {
 
 /// `POST /v1/nodes/NODE`: changes a node. Fields that are left out keep their values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeChange {
     /// New availability.
@@ -93,6 +96,7 @@ pub struct NodeChange {
 
 /// `POST /v1/nodes/NODE/role`: promotes or demotes a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RoleChange {
     /// New role.
@@ -104,6 +108,7 @@ pub struct RoleChange {
 
 /// Answer to `POST /v1/nodes/NODE/role`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RoleAnswer {
     /// Id of the node.
     pub node: NodeId,
@@ -117,6 +122,7 @@ pub struct RoleAnswer {
 
 /// Answer to every change of the cluster's configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ChangeAnswer {
     /// Revision that contains the change. `GET /v1/convergence` tells when all nodes have applied it.
     pub revision: u64,
@@ -126,6 +132,7 @@ pub struct ChangeAnswer {
 
 /// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Convergence {
     /// Revision from the request.
     pub revision: u64,
@@ -137,6 +144,7 @@ pub struct Convergence {
 
 /// How far a node has applied the cluster's configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeProgress {
     /// Id of the node.
     pub id: NodeId,
@@ -155,6 +163,7 @@ pub struct NodeProgress {
 
 /// `GET /v1/status`: overview of the cluster and of this node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Status {
     /// Id of this node; null: it is not in a cluster.
     pub me: Option<NodeId>,
@@ -188,6 +197,7 @@ pub struct Status {
 /// How often a node received the cluster's configuration whole, and how often as increments. A node that reconnects
 /// after a few megabytes of changes, or to a manager with the same state, gets increments only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IntentTransfers {
     /// Number of full copies.
     pub whole: u64,
@@ -197,6 +207,7 @@ pub struct IntentTransfers {
 
 /// Writes to a node's kernel by its reconciler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct KernelWrites {
     /// Writes in the last pass.
     pub last: u64,
@@ -208,6 +219,7 @@ pub struct KernelWrites {
 
 /// A line of `GET /v1/watch?resource=nodes`: all nodes, sent again at each change.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodesUpdate {
     /// Health of each node, as the node that answers sees it.
     pub nodes: BTreeMap<NodeId, NodeHealth>,

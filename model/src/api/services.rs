@@ -20,6 +20,7 @@ use crate::spec::ServiceSpec;
 
 /// A network. `GET /v1/networks` returns a list of these, `GET /v1/networks/NAME` one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkView {
     /// Name of the network.
     pub name: Name,
@@ -39,6 +40,7 @@ pub struct NetworkView {
 
 /// A service with its current state. `GET /v1/services` returns a list of these, `GET /v1/services/NAME` one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ServiceView {
     /// Name of the service.
     pub name: Name,
@@ -121,6 +123,7 @@ impl ServiceView {
 
 /// A backend of a service, as the node that answers sees it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BackendView {
     /// Id of the endpoint.
     pub endpoint: EndpointId,
@@ -162,6 +165,7 @@ impl BackendView {
 /// A task that has lost its place and has not ended yet. `GET /v1/services/NAME/ending` returns a list of these, also
 /// for a removed service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EndingTask {
     /// Id of the task.
     pub id: EndpointId,
@@ -175,6 +179,7 @@ pub struct EndingTask {
 
 /// `POST /v1/services/NAME/scale`: changes the number of tasks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Scale {
     /// New number of tasks.
@@ -183,6 +188,7 @@ pub struct Scale {
 
 /// `POST /v1/services/NAME/update`: replaces the specification of a service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Replace {
     /// The whole new specification.
@@ -194,6 +200,7 @@ pub struct Replace {
 
 /// `POST /v1/services/NAME/rebalance`: moves tasks to nodes that have fewer. The answer is a `Rebalanced`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Rebalance {
     /// Maximum number of tasks to move.
@@ -202,6 +209,7 @@ pub struct Rebalance {
 
 /// Answer to `POST /v1/services/NAME/rebalance`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rebalanced {
     /// Revision that contains the change.
     pub revision: u64,
@@ -212,6 +220,7 @@ pub struct Rebalanced {
 /// `POST /v1/services/NAME/preview`: shows where a change would place the tasks, without making the change. The answer
 /// is a `PlacementView`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Preview {
     /// Create the service, or replace its specification.
@@ -224,6 +233,7 @@ pub enum Preview {
 
 /// Result of a preview: the places of a service's slots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlacementView {
     /// Nodes that have slots now or would have some.
     pub nodes: Vec<NodePlacement>,
@@ -235,6 +245,7 @@ pub struct PlacementView {
 
 /// Slots of a service on one node, now and after the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodePlacement {
     /// Id of the node.
     pub node: NodeId,
@@ -248,6 +259,7 @@ pub struct NodePlacement {
 
 /// `POST /v1/publish` and `POST /v1/unpublish`: publishes a port of a service, or withdraws it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Publish {
     /// Name of the service. Default: the only service, or the one whose tasks listen on the target port.
@@ -259,6 +271,7 @@ pub struct Publish {
 
 /// Answer to `POST /v1/publish` and `POST /v1/unpublish`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PublishAnswer {
     /// Revision that contains the change.
     pub revision: u64,

@@ -14,6 +14,7 @@ pub const MAX_TASKS: usize = 10_000;
 
 /// Stage of a task's life, in order. A task has ended from `complete` on. The names are those of Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
     /// The task is wanted, but has no node yet.
@@ -91,6 +92,7 @@ impl TaskState {
 /// a list of these, `GET /v1/tasks/ID` one slot's. Within a slot the wanted task comes first, then former ones, the
 /// newest first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TaskView {
     /// Id of the task, `SERVICE.SLOT`, for example `web.1`.
     pub id: EndpointId,
@@ -130,6 +132,7 @@ pub struct TaskView {
 
 /// `PUT /v1/tasks/ID/status`: the orchestrator's report about a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TaskStatus {
     /// Current stage.
@@ -194,6 +197,7 @@ impl TaskStatus {
 
 /// A line of `GET /v1/watch?resource=assignments`: all tasks that this node should run, sent again at each change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Assignments {
     /// Revision of the cluster's configuration.
     pub revision: u64,
@@ -205,6 +209,7 @@ pub struct Assignments {
 
 /// A task that this node should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Assignment {
     /// Id of the task, `SERVICE.SLOT`, for example `web.1`. Also the id of its endpoint.
     pub id: EndpointId,

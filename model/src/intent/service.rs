@@ -15,6 +15,7 @@ use crate::{
 
 /// A service with the values that the log gave it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Service {
     /// Number of the service, from 1, unique among the present services.
     pub index: u32,
@@ -99,6 +100,7 @@ impl Service {
 
 /// A rolling update: replaces the tasks of a service in batches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rollout {
     /// Progress of the update.
     pub state: RolloutState,
@@ -113,6 +115,7 @@ pub struct Rollout {
 
 /// Slots that an update has not reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pending {
     /// Specification that they run.
     pub spec: Box<ServiceSpec>,
@@ -149,6 +152,7 @@ impl Rollout {
 
 /// State of a rolling update. The names are those of Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
     /// Tasks are being replaced.
@@ -167,6 +171,7 @@ pub enum RolloutState {
 
 /// A published port with the values that the log gave it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PublishedPort {
     /// Specification. `published` holds the port that the log chose for `auto`.
     pub spec: PortSpec,
@@ -189,6 +194,7 @@ impl PublishedPort {
 
 /// Virtual addresses of a service on one network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Vip {
     /// IPv4 address.
     pub v4: Ipv4Addr,

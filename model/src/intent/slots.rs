@@ -7,6 +7,7 @@ use crate::spec::ServiceSpec;
 /// A set of slots: sorted, disjoint, non-adjacent inclusive ranges, so 1,000 tasks take one pair of numbers. Slots
 /// start at 1.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "Vec<(u32, u32)>")]
 pub struct SlotSet(pub Vec<(u32, u32)>);
 

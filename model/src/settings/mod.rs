@@ -27,6 +27,7 @@ const HOUR: u64 = 60 * MINUTE;
 
 /// Settings of the whole cluster. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ClusterSettings {
     /// Validity of a node's certificate, which is renewed after 50-80 % of it. 10 s to 87,600 h, default 2,160 h (90
@@ -58,12 +59,14 @@ pub struct ClusterSettings {
     /// The default, 10.64.0.0/11, avoids the ranges that others use by default: Google Cloud's subnets (10.128.0.0/9),
     /// Kubernetes' services and pods (10.96.0.0/12, 10.244.0.0/16, 10.42.0.0/15), AWS and Azure (from 10.0.0.0/16 on,
     ///  172.31.0.0/16), Docker (172.17.0.0/12, 192.168.0.0/16).
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub default_addr_pool: Ipv4Net,
     /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 24, default 17. The default
     /// gives 64 networks, each with room for 2,000 nodes and 2,047 services.
     pub default_addr_pool_mask_length: u8,
     /// Pool for IPv6 subnets, a /48 that is cut into /64s. Always set in a cluster; default: a random ULA prefix (RFC
     /// 4193).
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub default_addr_pool6: Option<Ipv6Net>,
     /// UDP port of VXLAN on all nodes. A change interrupts the data path for a moment. 1024 to 65535, default 4789 (RFC
     /// 7348).
@@ -72,6 +75,7 @@ pub struct ClusterSettings {
 
 /// An external signer: receives a certificate request by HTTPS and answers with the certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ExternalCa {
     /// URL, `https://...`, at most 512 bytes.

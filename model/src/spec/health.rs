@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Health check: decides when a task gets new flows, and when it is replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Health {
     /// Check to execute.
@@ -49,6 +50,7 @@ impl Health {
 
 /// The check itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Probe {
     /// HTTP `GET` on a port of the task. Succeeds with a status from 200 to 399.

@@ -11,7 +11,7 @@ use super::{
     EndpointMode, Health, Lb, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp, Timeouts,
     Traffic,
 };
-use crate::ids::Name;
+use crate::{defaults::is_default, ids::Name};
 
 /// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key.
 macro_rules! json {
@@ -95,11 +95,6 @@ impl Default for Json {
     fn default() -> Json {
         ServiceSpec::default().into()
     }
-}
-
-/// Defaults are left out of the JSON, so that an older netd, which rejects unknown fields, can read the rest.
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use crate::ids::BadValue;
 
 /// How new flows are spread over a service's ready tasks. Nodes with the eBPF data path support only `maglev`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Lb {
     /// Consistent hashing over the client's address and port (Maglev, NSDI 2016). Every node chooses the same task, and

@@ -29,13 +29,16 @@ pub use traffic::{FlowTimeouts, SourceIp, Timeouts, Traffic};
 /// Specification of a network. Missing subnets come from the cluster's default pools.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkSpec {
     /// IPv4 subnet, /8 to /24. It must not overlap another network or a route of a host. Default: a free part of
     /// `default-addr-pool`.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet: Option<Ipv4Net>,
     /// Whether tasks get IPv6 addresses as well.
     pub ipv6: bool,
     /// IPv6 subnet, /48 to /104. Implies `ipv6`. Default with `ipv6`: a /64 of the cluster's ULA prefix.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet6: Option<Ipv6Net>,
     /// Whether the network is isolated: no masquerading, and no names are forwarded.
     pub internal: bool,

@@ -6,6 +6,7 @@ use crate::ids::Name;
 
 /// Constraints and preferences for nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct PlacementSpec {
     /// Conditions that a node must meet, all of them: `node.labels.zone==a`, `node.hostname!=db*`, `node.role==worker`,
@@ -29,6 +30,7 @@ pub struct PlacementSpec {
 
 /// Preference among suitable nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Strategy {
     /// The node with the fewest tasks of the service, then with the fewest tasks.
@@ -41,6 +43,7 @@ pub enum Strategy {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Resources {
     /// CPU time in thousandths of a CPU.

@@ -17,7 +17,9 @@ pub type PortKey = String;
 /// Specification of a published port: `80`, `80:8080`, `53/udp`, `auto:80`, `192.0.2.1:80:8080`, `[2001:db8::1]:80`,
 /// `eth0:80`, `80:8080,mode=host`, `published=80,target=8080,protocol=tcp,mode=host`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", schemars(extend("examples" = [{"published": 80, "target": 8080, "proto": "tcp"}])))]
 pub struct PortSpec {
     /// Port on the nodes, 1-65535. 0: the log chooses one from 30000 to 32767.
     #[serde(default)]
@@ -36,6 +38,7 @@ pub struct PortSpec {
 
 /// Nodes that answer on a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
     /// All nodes. Each forwards to the service's tasks on all nodes.
@@ -67,6 +70,7 @@ impl fmt::Display for PublishMode {
 
 /// Addresses of a node that answer on a published port. On its other addresses the port remains the host's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub enum PublishAddress {
     /// All addresses, 127.0.0.1 included. Written as an empty text.

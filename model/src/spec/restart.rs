@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Restart policy: whether, when and how often a task that ended is started again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Restart {
     /// Ends after which the task is restarted. Default: any.
@@ -31,6 +32,7 @@ impl Default for Restart {
 
 /// Ends of a task's command after which it is restarted. The names are those of Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Condition {
     /// Any end.

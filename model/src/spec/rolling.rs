@@ -11,6 +11,7 @@ const FORMER_MS: u64 = 1_000;
 
 /// Policy for replacing a service's tasks after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct RollingUpdate {
     /// Number of tasks replaced at a time; 0: all at once. Default: 1.
@@ -79,6 +80,7 @@ impl RollingUpdate {
 
 /// Whether a task's successor starts before the task stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Order {
     /// The old task is drained and stopped, then the new one starts.
@@ -89,6 +91,7 @@ pub enum Order {
 
 /// Action when too many new tasks fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum FailureAction {
     /// Pause the update and report the reason.

@@ -1,4 +1,4 @@
-//! Specification of a service.
+//! Specification of a service. `json` has its form in the API, `packed` its form in the log.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use crate::ids::Name;
 
 /// Rule for the number of a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// `replicas` tasks.
@@ -20,6 +21,7 @@ pub enum Mode {
 
 /// Result of a DNS query for the service's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointMode {
     /// The service's virtual address, which is load-balanced.
@@ -29,8 +31,10 @@ pub enum EndpointMode {
     Dnsrr,
 }
 
-/// Specification of a service. `json` has its form in the API, `packed` its form in the log.
+/// Specification of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(default, deny_unknown_fields))]
 pub struct ServiceSpec {
     /// Networks of the tasks. Default: the network `default`.
     pub networks: Vec<Name>,
@@ -53,6 +57,7 @@ pub struct ServiceSpec {
     /// Result of a DNS query for the service's name.
     pub endpoint_mode: EndpointMode,
     /// In JSON, its fields stand directly in the specification.
+    #[cfg_attr(feature = "schema", schemars(flatten))]
     pub traffic: Traffic,
     /// Health check. Without it, a task is ready when it listens on the published ports.
     pub health: Option<Health>,
@@ -73,6 +78,7 @@ pub struct ServiceSpec {
     /// Whether `tasks.NAME` and the names of single tasks also resolve to tasks that are not ready. Needed by database
     /// members that become ready only after they have found each other. The virtual address and published ports always
     /// use ready tasks only.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub names_before_ready: bool,
 }
 

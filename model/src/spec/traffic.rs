@@ -10,15 +10,21 @@ use crate::ids::BadValue;
 
 /// How the data path treats a service's flows. The value travels whole from the specification to the lowering.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(default))]
 pub struct Traffic {
     /// How new flows are spread over the tasks. Default: `maglev`.
     pub lb: Lb,
     /// Source address that backends see on flows to a published port. Default: `preserve`, the client's.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub source_ip: SourceIp,
     /// Source prefixes that may use the published ports, at most 256. Empty: everybody. A node can always use its own
     /// ports, and tasks on the service's networks always can. Checked when a flow begins.
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeSet<String>"))]
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub allow_from: BTreeSet<IpNet>,
     /// How long idle flows are remembered.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub timeouts: Timeouts,
 }
 
@@ -29,7 +35,9 @@ impl Traffic {
 
 /// Source address that backends see on flows to a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "schema", schemars(extend("enum" = ["preserve", "masquerade"])))]
 pub enum SourceIp {
     /// The client's address.
     #[default]
@@ -88,6 +96,7 @@ impl TryFrom<String> for SourceIp {
 /// Timeouts of a service's idle flows, in seconds, 1 to 2,073,600 (24 days). A network has one set of timeouts, so the
 /// longest of its services' values applies there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Timeouts {
     /// Established TCP connections. Default: 7,440 (2 h 4 min).
@@ -127,6 +136,7 @@ impl Timeouts {
 
 /// Timeouts of idle flows on a network, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FlowTimeouts {
     /// Established TCP connections.
     pub tcp_s: u32,

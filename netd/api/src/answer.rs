@@ -1,13 +1,14 @@
-//! JSON responses, errors and request bodies of the API.
+//! JSON responses and errors of the API.
+
+use std::marker::PhantomData;
 
 use axum::{
-    body::Bytes,
-    extract::{FromRequest, Path, Request, rejection::BytesRejection},
+    extract::{Path, Request},
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
 use model::{ApiError, Code};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 
 /// In bytes. Ample for a service with a large environment.
 pub(crate) const MAX_BODY: usize = 1 << 20;
@@ -29,6 +30,30 @@ impl<T: Serialize> IntoResponse for Answer<T> {
             ))
             .into_response(),
         }
+    }
+}
+
+/// A response that the handler has built. If it is a success, its body is a `T`.
+pub(crate) struct Prepared<T>(Response, PhantomData<fn() -> T>);
+
+impl<T> From<Response> for Prepared<T> {
+    fn from(response: Response) -> Self {
+        Prepared(response, PhantomData)
+    }
+}
+
+impl<T> IntoResponse for Prepared<T> {
+    fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+/// A stream with one `T` a line.
+pub(crate) struct Lines<T>(pub(crate) Prepared<T>);
+
+impl<T> IntoResponse for Lines<T> {
+    fn into_response(self) -> Response {
+        ([(header::CONTENT_TYPE, "application/x-ndjson")], self.0).into_response()
     }
 }
 
@@ -76,30 +101,6 @@ impl IntoResponse for Fail {
     }
 }
 
-/// A JSON body, whatever its Content-Type; an empty one is the type's default object.
-pub(crate) struct Body<T>(pub(crate) T);
-
-impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
-    type Rejection = Fail;
-    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
-        let bytes = Bytes::from_request(req, state).await.map_err(|e: BytesRejection| {
-            Fail::new(
-                Code::Invalid,
-                format!("the body cannot be read: {e}"),
-                format!("at most {MAX_BODY} octets of JSON"),
-            )
-        })?;
-        let bytes: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
-        serde_json::from_slice(bytes).map(Body).map_err(|e| {
-            Fail::new(
-                Code::Invalid,
-                format!("the body is not valid for this path: {e}"),
-                "netctl --help",
-            )
-        })
-    }
-}
-
 /// A path segment read as `T`.
 pub(crate) fn segment<T: std::str::FromStr<Err = model::BadValue>>(Path(text): Path<String>) -> Result<T, Fail> {
     Ok(text.parse::<T>()?)
@@ -109,14 +110,25 @@ pub(crate) async fn unknown_path(req: Request) -> Fail {
     Fail::new(
         Code::NotFound,
         format!("no such path: {}", req.uri().path()),
-        "use netctl and netd of one version; paths begin with /v1",
+        "GET /v1/openapi.json lists the paths of this release",
     )
 }
 
-pub(crate) async fn wrong_method(req: Request) -> Fail {
-    Fail::new(
-        Code::Invalid,
-        format!("{} is not offered on {}", req.method(), req.uri().path()),
-        "",
-    )
+/// axum adds the header `Allow`.
+pub(crate) async fn wrong_method(req: Request) -> (StatusCode, Fail) {
+    let message = format!("{} is not offered on {}", req.method(), req.uri().path());
+    let hint = "one of the methods in this answer's header Allow";
+    (StatusCode::METHOD_NOT_ALLOWED, Fail::new(Code::Invalid, message, hint))
+}
+
+/// Gives axum's own refusals, such as of a path that is not UTF-8, the API's form.
+pub(crate) async fn text_to_json(answer: Response) -> Response {
+    let content_type = answer.headers().get(header::CONTENT_TYPE);
+    if answer.status() != StatusCode::BAD_REQUEST || content_type.is_some_and(|t| t == "application/json") {
+        return answer;
+    }
+    let text = axum::body::to_bytes(answer.into_body(), MAX_BODY)
+        .await
+        .unwrap_or_default();
+    Fail::new(Code::Invalid, String::from_utf8_lossy(&text), "").into_response()
 }

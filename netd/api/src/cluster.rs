@@ -1,10 +1,10 @@
 //! `/v1/cluster/...`
 
-use axum::extract::{Query, State};
+use axum::extract::State;
 use model::{
     api::{
         AloneAnswer, Backup, BackupAnswer, CaRotate, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer,
-        ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered, MemberView, NodeHealth,
+        ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered, Done, MemberView, NodeHealth,
         QuorumView, Restore, TokenAnswer, TokenRotate, Transfer, TransferAnswer, UnlockKeyAnswer, Vote,
     },
     intent::Role,
@@ -15,9 +15,11 @@ use serde::Deserialize;
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail},
+    answer::{Answer, Fail},
+    body::Body,
     node_ref,
     nodes::warning,
+    parameters::Query,
     stream_query::from_manager,
 };
 
@@ -42,15 +44,12 @@ pub(crate) async fn discover(State(d): State<ApiState>, Body(req): Body<Discover
     Ok(Answer(Discovered { addresses }))
 }
 
-pub(crate) async fn leave(
-    State(d): State<ApiState>,
-    Body(req): Body<ClusterLeave>,
-) -> Result<Answer<serde_json::Value>, Fail> {
+pub(crate) async fn leave(State(d): State<ApiState>, Body(req): Body<ClusterLeave>) -> Result<Answer<Done>, Fail> {
     d.leave(req.force).await?;
-    Ok(Answer(serde_json::json!({})))
+    Ok(Answer(Done {}))
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TokenQuery {
     role: Role,
@@ -77,12 +76,9 @@ pub(crate) async fn rotate_token(
     }))
 }
 
-pub(crate) async fn renew(
-    State(d): State<ApiState>,
-    Body(req): Body<ClusterRenew>,
-) -> Result<Answer<serde_json::Value>, Fail> {
+pub(crate) async fn renew(State(d): State<ApiState>, Body(req): Body<ClusterRenew>) -> Result<Answer<Done>, Fail> {
     d.renew(req).await?;
-    Ok(Answer(serde_json::json!({})))
+    Ok(Answer(Done {}))
 }
 
 pub(crate) async fn custody(State(d): State<ApiState>) -> Result<Answer<CustodyView>, Fail> {
@@ -100,12 +96,9 @@ pub(crate) async fn rotate_ca(
     Ok(Answer(m.custody()?))
 }
 
-pub(crate) async fn unlock(
-    State(d): State<ApiState>,
-    Body(req): Body<ClusterUnlock>,
-) -> Result<Answer<serde_json::Value>, Fail> {
+pub(crate) async fn unlock(State(d): State<ApiState>, Body(req): Body<ClusterUnlock>) -> Result<Answer<Done>, Fail> {
     d.unlock(req).await?;
-    Ok(Answer(serde_json::json!({})))
+    Ok(Answer(Done {}))
 }
 
 pub(crate) async fn unlock_key(State(d): State<ApiState>) -> Result<Answer<UnlockKeyAnswer>, Fail> {

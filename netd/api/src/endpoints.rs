@@ -3,12 +3,13 @@
 use axum::extract::{Path, State};
 use model::{
     Code, EndpointId,
-    api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointView},
+    api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointRemoved, EndpointView},
 };
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, segment},
+    body::Body,
 };
 
 pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<EndpointView>>, Fail> {
@@ -37,10 +38,10 @@ pub(crate) async fn attach(
 }
 
 /// Succeeds even if the endpoint does not exist, so that orchestrators can retry.
-pub(crate) async fn detach(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<serde_json::Value>, Fail> {
+pub(crate) async fn detach(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointRemoved>, Fail> {
     let id: EndpointId = segment(path)?;
     let existed = d.cluster()?.detach(&id).await?;
-    Ok(Answer(serde_json::json!({ "removed": existed })))
+    Ok(Answer(EndpointRemoved { removed: existed }))
 }
 
 pub(crate) async fn drain(

@@ -15,7 +15,7 @@ use axum::{
 use http_body_util::Full;
 use model::{
     Code, NodeId,
-    api::{REQUEST_HEADER, STALE_HEADER},
+    api::{CallerRole, REQUEST_HEADER, STALE_HEADER},
 };
 use netd_identity::admit_manager;
 use netd_lifecycle::ClusterMember;
@@ -48,7 +48,7 @@ pub(crate) enum AnsweredBy {
     /// This node: the request is about the node itself.
     Here,
     /// This node, from its view. A manager first waits until it has every acknowledged write.
-    Read,
+    View,
     /// Any manager, from its own memory. Workers may ask.
     AnyManager,
     /// The leader, from the reports in its memory. Workers may ask.
@@ -63,6 +63,8 @@ pub(crate) struct Access {
     /// The route's pattern, such as `/v1/tasks/{id}`.
     pub(crate) path: &'static str,
     pub(crate) by: AnsweredBy,
+    /// The least role that a caller needs.
+    pub(crate) role: CallerRole,
     /// `false`: only other nodes may ask.
     pub(crate) on_socket: bool,
 }
@@ -78,11 +80,11 @@ enum Origin {
 
 impl Access {
     fn admits(self, origin: Origin) -> bool {
-        use AnsweredBy::{AnyManager, Leader, Read, Reports};
+        use AnsweredBy::{AnyManager, Leader, Reports, View};
         match origin {
             Origin::Socket => self.on_socket,
             // Release 0.1 passes on the read of a service, network or node that is named `tasks`.
-            Origin::Manager if self.by == Read => self.path.ends_with('}'),
+            Origin::Manager if self.by == View => self.path.ends_with('}'),
             Origin::Manager => matches!(self.by, Leader | Reports),
             Origin::Stream => matches!(self.by, AnyManager | Reports),
         }
@@ -109,7 +111,7 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
     let manager = cluster.as_ref().and_then(|c| c.manager_now());
     match (access.by, cluster, manager) {
         (_, _, None) if origin != Origin::Socket => not_leader(),
-        (AnsweredBy::Read, _, Some(m)) => {
+        (AnsweredBy::View, _, Some(m)) => {
             let settled = settle(&m).await;
             let mut answer = next.run(req).await;
             if let Err(why) = settled
@@ -119,7 +121,7 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
             }
             answer
         }
-        (AnsweredBy::Here | AnsweredBy::Read, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => {
+        (AnsweredBy::Here | AnsweredBy::View, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => {
             next.run(req).await
         }
         (_, Some(c), manager) => match (Repeatable::read(req).await, manager) {
@@ -249,7 +251,7 @@ mod tests {
     fn other_nodes_reach_only_the_routes_that_are_for_them() {
         for (by, manager, stream) in [
             (AnsweredBy::Here, false, false),
-            (AnsweredBy::Read, false, false),
+            (AnsweredBy::View, false, false),
             (AnsweredBy::AnyManager, false, true),
             (AnsweredBy::Reports, true, true),
             (AnsweredBy::Leader, true, false),
@@ -259,6 +261,7 @@ mod tests {
                     Access {
                         path: "/",
                         by,
+                        role: CallerRole::Read,
                         on_socket,
                     }
                     .admits(o)

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod answer;
+mod body;
 mod cluster;
 mod endpoints;
 mod internal;
@@ -14,16 +15,21 @@ mod networks;
 mod node_ref;
 mod nodes;
 mod not_leader;
+mod openapi;
+mod parameters;
 mod placement;
 mod ports;
 mod repeatable;
+mod route;
 mod routes;
 mod services;
 mod settings;
+mod signature;
 mod socket;
 mod status;
 mod stream_query;
 mod tasks;
+mod version;
 mod watch;
 
 use std::sync::Arc;

@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, segment},
+    body::Body,
 };
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::{
-    extract::{Path, Query, State},
+    extract::{Path, State},
     response::{IntoResponse, Response},
 };
 use cluster::{
@@ -23,9 +23,11 @@ use serde::Deserialize;
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail},
+    answer::{Answer, Fail, Prepared},
+    body::Body,
     node_ref::find,
     not_leader::not_leader,
+    parameters::Query,
     stream_query::from_leader,
 };
 
@@ -118,9 +120,10 @@ pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> 
         .ok_or_else(|| Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls"))
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RemoveQuery {
+    /// Removes the node even if it is alive.
     #[serde(default)]
     force: bool,
 }
@@ -176,7 +179,7 @@ pub(crate) async fn role(
     State(d): State<ApiState>,
     Path(text): Path<String>,
     Body(req): Body<RoleChange>,
-) -> Result<Response, Fail> {
+) -> Result<Prepared<RoleAnswer>, Fail> {
     let c = d.cluster()?;
     let id = find(&c, &text)?;
     let m = c.manager()?;
@@ -191,17 +194,17 @@ pub(crate) async fn role(
         Role::Worker if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
             // The leader cannot remove itself; its successor does that.
             m.transfer(&c.intent(), None).await?;
-            return Ok(not_leader());
+            return Ok(not_leader().into());
         }
         Role::Worker => (m.demote(&c.intent(), id, req.force).await, "a worker"),
     };
     let revision = match done {
         Ok(revision) => revision,
         // Leadership was lost. The new leader continues from the current state.
-        Err(_) if !m.leads() => return Ok(not_leader()),
+        Err(_) if !m.leads() => return Ok(not_leader().into()),
         Err(e) => return Err(e.into()),
     };
-    Ok(role_answer(&c, id, &hostname, becomes, revision))
+    Ok(role_answer(&c, id, &hostname, becomes, revision).into())
 }
 
 fn managers(intent: &Intent) -> usize {

@@ -11,7 +11,8 @@ use model::{
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, segment},
+    body::Body,
 };
 
 pub(crate) async fn rebalance(

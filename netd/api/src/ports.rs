@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail},
+    answer::{Answer, Fail},
+    body::Body,
     services,
 };
 

@@ -1,96 +1,101 @@
-//! The table of routes, each with the node that answers it.
+//! The table of routes, each with the node that answers it and the role that it needs.
 
 use axum::{
     Router,
     extract::DefaultBodyLimit,
-    middleware::from_fn_with_state,
-    routing::{MethodRouter, delete, get, post, put},
+    middleware::{from_fn_with_state, map_request, map_response},
+    routing::{MethodRouter, get, post},
 };
+use model::api::CallerRole::{Administer, Operate, Read};
 use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 
 use crate::{
     ApiState,
-    answer::{self, MAX_BODY, MAX_RESTORE},
+    answer::{self, Answer, MAX_BODY, MAX_RESTORE},
     cluster, endpoints, internal,
     leader_route::{
         self, Access,
-        AnsweredBy::{self, AnyManager, Here, Leader, Read, Reports},
+        AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
     },
-    networks, nodes, placement, ports, services, settings, status,
+    networks, nodes, openapi, parameters, placement, ports,
+    route::{Route, route},
+    services, settings, status,
     stream_query::{STUCK, TROUBLE},
-    tasks, watch,
+    tasks, version, watch,
 };
 
-type Route = (&'static str, AnsweredBy, MethodRouter<ApiState>);
-
+#[rustfmt::skip]
 fn on_socket() -> Vec<Route> {
     vec![
-        ("/v1/healthz", Here, get(status::healthz)),
-        ("/v1/readyz", Here, get(status::readyz)),
-        ("/v1/status", Here, get(status::status)),
-        ("/v1/convergence", Reports, get(status::convergence)),
-        ("/v1/cluster/init", Here, post(cluster::init)),
-        ("/v1/cluster/join", Here, post(cluster::join)),
-        ("/v1/cluster/leave", Here, post(cluster::leave)),
-        ("/v1/cluster/members", AnyManager, get(cluster::members)),
-        ("/v1/cluster/token", Read, get(cluster::token)),
-        ("/v1/cluster/token", Leader, post(cluster::rotate_token)),
-        ("/v1/cluster/renew", Here, post(cluster::renew)),
-        ("/v1/cluster/custody", Leader, get(cluster::custody)),
-        ("/v1/cluster/ca/rotate", Leader, post(cluster::rotate_ca)),
-        ("/v1/cluster/unlock", Here, post(cluster::unlock)),
-        ("/v1/cluster/unlock-key", Read, get(cluster::unlock_key)),
-        ("/v1/cluster/unlock-key", Leader, post(cluster::rotate_unlock_key)),
-        ("/v1/cluster/quorum", AnyManager, get(cluster::quorum)),
-        ("/v1/cluster/transfer", Leader, post(cluster::transfer)),
-        ("/v1/cluster/recover", Here, post(cluster::recover)),
-        ("/v1/cluster/backup", Leader, post(cluster::backup)),
-        (
-            "/v1/cluster/restore",
-            Here,
-            post(cluster::restore).layer(DefaultBodyLimit::max(MAX_RESTORE)),
-        ),
-        ("/v1/discover", Here, post(cluster::discover)),
-        ("/v1/cluster", Read, get(settings::inspect)),
-        ("/v1/cluster/update", Leader, post(settings::update)),
-        ("/v1/nodes", Read, get(nodes::list)),
-        ("/v1/nodes/{id}", Read, get(nodes::one)),
-        ("/v1/nodes/{id}", Leader, post(nodes::update)),
-        ("/v1/nodes/{id}", Leader, delete(nodes::remove)),
-        ("/v1/nodes/{id}/role", Leader, post(nodes::role)),
-        ("/v1/nodes/{id}/tasks", Reports, get(tasks::on)),
-        ("/v1/networks", Read, get(networks::list)),
-        ("/v1/networks/{name}", Leader, put(networks::create)),
-        ("/v1/networks/{name}", Read, get(networks::one)),
-        ("/v1/networks/{name}", Leader, delete(networks::remove)),
-        ("/v1/services", Read, get(services::list)),
-        ("/v1/services/{name}", Leader, put(services::create)),
-        ("/v1/services/{name}", Read, get(services::one)),
-        ("/v1/services/{name}", Leader, delete(services::remove)),
-        ("/v1/services/{name}/scale", Leader, post(services::scale)),
-        ("/v1/services/{name}/update", Leader, post(services::update)),
-        ("/v1/services/{name}/rollback", Leader, post(services::rollback)),
-        ("/v1/services/{name}/rebalance", Leader, post(placement::rebalance)),
-        ("/v1/services/{name}/preview", Leader, post(placement::preview)),
-        ("/v1/services/{name}/tasks", Reports, get(services::tasks)),
-        ("/v1/services/{name}/ending", Read, get(services::ending)),
-        ("/v1/services/{name}/logs", Reports, post(services::logs)),
-        ("/v1/publish", Leader, post(ports::publish)),
-        ("/v1/unpublish", Leader, post(ports::unpublish)),
-        ("/v1/watch", Here, get(watch::watch)),
-        ("/v1/tasks", Reports, get(tasks::list)),
-        ("/v1/tasks/{id}", Reports, get(tasks::one)),
-        ("/v1/tasks/{id}/logs", Reports, post(tasks::logs)),
-        ("/v1/tasks/{id}/status", Here, put(watch::task_status)),
-        ("/v1/endpoints", Here, get(endpoints::list)),
-        ("/v1/endpoints/{id}", Here, put(endpoints::attach)),
-        ("/v1/endpoints/{id}", Here, get(endpoints::one)),
-        ("/v1/endpoints/{id}", Here, delete(endpoints::detach)),
-        ("/v1/endpoints/{id}/drain", Here, post(endpoints::drain)),
+        route("GET /v1/version", Here, Read, version::version, "Versions and features"),
+        route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
+        route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
+        route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
+        route("GET /v1/status", Here, Read, status::status, "Everything that this node knows"),
+        route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
+        route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
+        route("POST /v1/cluster/join", Here, Administer, cluster::join, "Join a cluster"),
+        route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
+        route("GET /v1/cluster/members", AnyManager, Read, cluster::members, "Members and their votes"),
+        route("GET /v1/cluster/token", View, Administer, cluster::token, "The token to join with"),
+        route("POST /v1/cluster/token", Leader, Administer, cluster::rotate_token, "Replace a token"),
+        route("POST /v1/cluster/renew", Here, Administer, cluster::renew, "Renew the certificate with a token"),
+        route("GET /v1/cluster/custody", Leader, Read, cluster::custody, "State of the CA and the keys"),
+        route("POST /v1/cluster/ca/rotate", Leader, Administer, cluster::rotate_ca, "Replace the CA"),
+        route("POST /v1/cluster/unlock", Here, Administer, cluster::unlock, "Unlock this manager"),
+        route("GET /v1/cluster/unlock-key", View, Administer, cluster::unlock_key, "The unlock key"),
+        route("POST /v1/cluster/unlock-key", Leader, Administer, cluster::rotate_unlock_key, "Replace the unlock key"),
+        route("GET /v1/cluster/quorum", AnyManager, Read, cluster::quorum, "Whether the managers can agree"),
+        route("POST /v1/cluster/transfer", Leader, Administer, cluster::transfer, "Hand over the lead"),
+        route("POST /v1/cluster/recover", Here, Administer, cluster::recover, "Continue as the only manager"),
+        route("POST /v1/cluster/backup", Leader, Administer, cluster::backup, "Make a backup"),
+        route("POST /v1/cluster/restore", Here, Administer, cluster::restore, "Restore a backup")
+            .body_limit(MAX_RESTORE),
+        route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
+        route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
+        route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
+        route("GET /v1/nodes/{id}", View, Read, nodes::one, "One node"),
+        route("POST /v1/nodes/{id}", Leader, Administer, nodes::update, "Change availability, labels or task limit"),
+        route("DELETE /v1/nodes/{id}", Leader, Administer, nodes::remove, "Remove a node"),
+        route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
+        route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
+        route("GET /v1/networks", View, Read, networks::list, "List networks"),
+        route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
+        route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
+        route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
+        route("GET /v1/services", View, Read, services::list, "List services"),
+        route("PUT /v1/services/{name}", Leader, Operate, services::create, "Create a service"),
+        route("GET /v1/services/{name}", View, Read, services::one, "One service"),
+        route("DELETE /v1/services/{name}", Leader, Operate, services::remove, "Remove a service"),
+        route("POST /v1/services/{name}/scale", Leader, Operate, services::scale, "Set the number of tasks"),
+        route("POST /v1/services/{name}/update", Leader, Operate, services::update, "Replace the specification"),
+        route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
+        route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
+        route("POST /v1/services/{name}/preview", Leader, Read, placement::preview, "Placement without a change"),
+        route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
+        route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
+        route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
+        route("POST /v1/publish", Leader, Operate, ports::publish, "Publish a port"),
+        route("POST /v1/unpublish", Leader, Operate, ports::unpublish, "Withdraw a port"),
+        route("GET /v1/watch", Here, Read, watch::watch, "Follow changes"),
+        route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
+        route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
+        route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
+        route("PUT /v1/tasks/{id}/status", Here, Operate, watch::task_status, "Report the state of a task"),
+        route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
+        route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
+        route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),
+        route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach it"),
+        route("POST /v1/endpoints/{id}/drain", Here, Operate, endpoints::drain, "Stop new flows, await the rest"),
     ]
 }
 
-fn between_nodes() -> Vec<Route> {
+async fn description() -> Answer<serde_json::Value> {
+    Answer(openapi::describe(&on_socket()))
+}
+
+fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
     vec![
         (
             COMMAND_PATH,
@@ -103,19 +108,43 @@ fn between_nodes() -> Vec<Route> {
     ]
 }
 
+fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>)> {
+    let public = on_socket().into_iter().map(|route| match route.signature.query {
+        Some(_) => (route.access, route.handler),
+        None => (
+            route.access,
+            route.handler.route_layer(map_request(parameters::refuse_any)),
+        ),
+    });
+    let internal = between_nodes().into_iter().map(|(path, by, handler)| {
+        let role = if by == Leader { Administer } else { Read };
+        (
+            Access {
+                path,
+                by,
+                role,
+                on_socket: false,
+            },
+            handler,
+        )
+    });
+    public.chain(internal)
+}
+
 /// The one router, for the socket and for other nodes.
 pub fn router(daemon: ApiState) -> Router {
     let mut router = Router::new();
-    for (routes, on_socket) in [(on_socket(), true), (between_nodes(), false)] {
-        for (path, by, handler) in routes {
-            let road = from_fn_with_state((daemon.clone(), Access { path, by, on_socket }), leader_route::route);
-            router = router.route(path, handler.route_layer(road));
-        }
+    for (access, handler) in all() {
+        let road = from_fn_with_state((daemon.clone(), access), leader_route::route);
+        router = router.route(access.path, handler.route_layer(road));
     }
     router
         .fallback(answer::unknown_path)
         .method_not_allowed_fallback(answer::wrong_method)
         .layer(DefaultBodyLimit::max(MAX_BODY))
+        .layer(map_response(|answer| async {
+            version::add_headers(answer::text_to_json(answer).await).await
+        }))
         .with_state(daemon)
 }
 
@@ -126,10 +155,9 @@ mod tests {
     /// A worker's stream reaches these routes. None may change anything or show a secret.
     #[test]
     fn workers_may_ask_for_these_routes_only() {
-        let all = on_socket().into_iter().chain(between_nodes());
-        let open: Vec<&str> = all
-            .filter(|(_, by, _)| matches!(by, AnyManager | Reports))
-            .map(|(path, ..)| path)
+        let open: Vec<&str> = all()
+            .filter(|(access, _)| matches!(access.by, AnyManager | Reports))
+            .map(|(access, _)| access.path)
             .collect();
         assert_eq!(
             open,

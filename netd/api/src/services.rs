@@ -22,7 +22,8 @@ use netd_lifecycle::ClusterMember;
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, segment},
+    body::Body,
     stream_query::{STUCK, TROUBLE, from_leader},
 };
 

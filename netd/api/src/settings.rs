@@ -11,7 +11,8 @@ use model::{
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail},
+    answer::{Answer, Fail},
+    body::Body,
 };
 
 pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<ClusterView>, Fail> {

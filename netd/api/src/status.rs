@@ -1,25 +1,31 @@
 //! `/v1/status`, `/v1/convergence`, health.
 
-use axum::extract::{Query, State};
+use axum::extract::State;
 use model::{
     Code,
-    api::{Convergence, Status},
+    api::{Convergence, Liveness, Status},
 };
 
 use crate::{
     ApiState,
     answer::{Answer, Fail},
-    networks, nodes, services,
+    networks, nodes,
+    parameters::Query,
+    services,
     stream_query::ConvergenceQuery,
 };
 
-pub(crate) async fn healthz() -> Answer<serde_json::Value> {
-    Answer(serde_json::json!({ "status": "alive" }))
+pub(crate) async fn healthz() -> Answer<Liveness> {
+    Answer(Liveness {
+        status: "alive".to_owned(),
+    })
 }
 
-pub(crate) async fn readyz(State(d): State<ApiState>) -> Result<Answer<serde_json::Value>, Fail> {
+pub(crate) async fn readyz(State(d): State<ApiState>) -> Result<Answer<Liveness>, Fail> {
     if d.is_ready() {
-        Ok(Answer(serde_json::json!({ "status": "ready" })))
+        Ok(Answer(Liveness {
+            status: "ready".to_owned(),
+        }))
     } else {
         Err(Fail::new(
             Code::Unavailable,

@@ -139,7 +139,7 @@ pub(crate) fn not_offered(query: &str) -> ApiError {
     )
 }
 
-#[derive(serde::Deserialize)]
+#[derive(serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ConvergenceQuery {
     #[serde(default)]

@@ -8,7 +8,8 @@ use model::{
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, segment},
+    body::Body,
     node_ref::find,
 };
 

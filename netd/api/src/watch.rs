@@ -4,16 +4,15 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use axum::{
     body::Body as HttpBody,
-    extract::{Path, Query, State},
-    http::header,
-    response::{IntoResponse, Response},
+    extract::{Path, State},
+    response::IntoResponse,
 };
 use bytes::Bytes;
 use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
     Code, EndpointId, Intent, NodeId, ServiceSpec,
-    api::{Assignment, Assignments, EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate, TaskStatus},
+    api::{Assignment, Assignments, Done, EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate, TaskStatus},
     row::{Row, RowBody, RowKey},
     spec::template::{self, Fill},
 };
@@ -23,7 +22,9 @@ use serde::Deserialize;
 
 use crate::{
     ApiState,
-    answer::{Answer, Body, Fail, segment},
+    answer::{Answer, Fail, Lines, segment},
+    body::Body,
+    parameters::Query,
 };
 
 #[derive(Deserialize, Clone, Copy)]
@@ -37,7 +38,7 @@ enum Resource {
     Endpoints,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct WatchQuery {
     resource: String,
 }
@@ -196,7 +197,10 @@ fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
 }
 
 /// Streams one NDJSON line for each change. The stream ends when netd stops, and the client reconnects.
-pub(crate) async fn watch(State(d): State<ApiState>, Query(q): Query<WatchQuery>) -> Result<Response, Fail> {
+pub(crate) async fn watch(
+    State(d): State<ApiState>,
+    Query(q): Query<WatchQuery>,
+) -> Result<Lines<serde_json::Value>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
     let known = match resource {
         Ok(Resource::Assignments) => WatchPosition::Assignments(None),
@@ -262,21 +266,17 @@ pub(crate) async fn watch(State(d): State<ApiState>, Query(q): Query<WatchQuery>
             }
         }
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-ndjson")],
-        HttpBody::from_stream(lines),
-    )
-        .into_response())
+    Ok(Lines(HttpBody::from_stream(lines).into_response().into()))
 }
 
 pub(crate) async fn task_status(
     State(d): State<ApiState>,
     path: Path<String>,
     Body(status): Body<TaskStatus>,
-) -> Result<Answer<serde_json::Value>, Fail> {
+) -> Result<Answer<Done>, Fail> {
     let id: EndpointId = segment(path)?;
     report(&d, id, status)?;
-    Ok(Answer(serde_json::json!({})))
+    Ok(Answer(Done {}))
 }
 
 fn report(d: &Daemon, id: EndpointId, status: TaskStatus) -> Result<(), Fail> {

@@ -1,0 +1,106 @@
+//! Reads the schemas of a route from the types of its handler, so that the description cannot differ from the server.
+
+use axum::{
+    Extension,
+    body::Bytes,
+    extract::{Path, Request, State},
+    http::HeaderMap,
+};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+
+use crate::{
+    answer::{Answer, Fail, Lines, Prepared},
+    body::Body,
+    parameters::Query,
+};
+
+pub(crate) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+
+/// The input and output of a handler.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Signature {
+    /// An object with a property for each parameter.
+    pub(crate) query: Option<SchemaOf>,
+    pub(crate) body: Option<SchemaOf>,
+    pub(crate) answer: Option<SchemaOf>,
+    /// Whether the answer is a stream with one such object a line.
+    pub(crate) lines: bool,
+}
+
+/// An argument or the result of a handler.
+pub(crate) trait SignaturePart {
+    fn describe(_: &mut Signature) {}
+}
+
+impl<S> SignaturePart for State<S> {}
+impl<T> SignaturePart for Extension<T> {}
+impl SignaturePart for Path<String> {}
+impl SignaturePart for HeaderMap {}
+impl SignaturePart for Bytes {}
+impl SignaturePart for Request {}
+
+impl<T: JsonSchema> SignaturePart for Query<T> {
+    fn describe(signature: &mut Signature) {
+        signature.query = Some(T::json_schema);
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Body<T> {
+    fn describe(signature: &mut Signature) {
+        signature.body = Some(SchemaGenerator::subschema_for::<T>);
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Answer<T> {
+    fn describe(signature: &mut Signature) {
+        signature.answer = Some(SchemaGenerator::subschema_for::<T>);
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Prepared<T> {
+    fn describe(signature: &mut Signature) {
+        Answer::<T>::describe(signature);
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for Lines<T> {
+    fn describe(signature: &mut Signature) {
+        Answer::<T>::describe(signature);
+        signature.lines = true;
+    }
+}
+
+impl<T: SignaturePart> SignaturePart for Result<T, Fail> {
+    fn describe(signature: &mut Signature) {
+        T::describe(signature);
+    }
+}
+
+/// An async function whose arguments and result describe themselves.
+pub(crate) trait Described<Arguments> {
+    fn signature() -> Signature;
+}
+
+macro_rules! described {
+    ($($argument:ident)*) => {
+        impl<F, R, $($argument: SignaturePart),*> Described<($($argument,)*)> for F
+        where
+            F: FnOnce($($argument),*) -> R,
+            R: Future<Output: SignaturePart>,
+        {
+            fn signature() -> Signature {
+                let mut signature = Signature::default();
+                $($argument::describe(&mut signature);)*
+                R::Output::describe(&mut signature);
+                signature
+            }
+        }
+    };
+}
+
+described!();
+described!(A);
+described!(A B);
+described!(A B C);
+described!(A B C D);
+described!(A B C D E);

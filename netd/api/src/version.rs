@@ -1,0 +1,35 @@
+//! `/v1/version`, and the version headers of every answer.
+
+use std::collections::BTreeSet;
+
+use axum::{extract::State, http::HeaderValue, response::Response};
+use model::api::{API_VERSION, API_VERSION_HEADER, VERSION_HEADER, Version};
+
+use crate::{ApiState, answer::Answer};
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// docs/api.md explains each. Never remove one.
+const FEATURES: &[&str] = &["openapi"];
+
+pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
+    let mut cluster_versions = BTreeSet::new();
+    if let Some(c) = d.cluster_now() {
+        let (intent, facts) = (c.intent(), c.facts());
+        let rows = intent.nodes.keys().filter_map(|id| c.node_row(&facts, *id));
+        cluster_versions.extend(rows.map(|row| row.version.clone()));
+    }
+    Answer(Version {
+        version: RELEASE.to_owned(),
+        api: API_VERSION.to_owned(),
+        features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
+        cluster_versions: cluster_versions.into_iter().collect(),
+    })
+}
+
+pub(crate) async fn add_headers(mut answer: Response) -> Response {
+    let headers = answer.headers_mut();
+    headers.insert(VERSION_HEADER, HeaderValue::from_static(RELEASE));
+    headers.insert(API_VERSION_HEADER, HeaderValue::from_static(API_VERSION));
+    answer
+}
