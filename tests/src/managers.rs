@@ -142,6 +142,12 @@ pub struct Writers {
 }
 
 impl Writers {
+    /// Creates the network of their services. On a slow machine they would use up the 2,047 VIPs of `default`.
+    pub fn prepare(manager: &Host) -> anyhow::Result<()> {
+        manager.netctl("network create wide --subnet 10.200.0.0/14")?.ok()?;
+        Ok(())
+    }
+
     /// Starts `count` clients of these hosts, each with `pause` between two writes.
     pub fn start(hosts: &[&Host], count: usize, pause: Duration) -> Writers {
         let sockets: Vec<PathBuf> = hosts.iter().map(|h| h.socket()).collect();
@@ -154,6 +160,7 @@ impl Writers {
                 for n in 0u64.. {
                     let name = format!("w{client}-{n}");
                     let id = (u64::try_from(client).unwrap_or(0) + 1) << 32 | n;
+                    let spec = r#"{"networks":["wide"]}"#;
                     loop {
                         if stop.load(Ordering::Relaxed) {
                             return;
@@ -162,7 +169,7 @@ impl Writers {
                         let Some(socket) = sockets.get(at % sockets.len()) else {
                             return;
                         };
-                        match http(socket, "PUT", &format!("/v1/services/{name}"), Some(id), "{}") {
+                        match http(socket, "PUT", &format!("/v1/services/{name}"), Some(id), spec) {
                             Ok((200, _)) => break,
                             // No leader yet, a worker by now, or a daemon that is down: the next one may know better.
                             Ok((503 | 421, _)) | Err(_) => at += 1,

@@ -20,6 +20,7 @@ fn kills() -> usize {
 fn leaders_die_under_writes() {
     in_lab("leaders", 5, |lab| {
         form(lab, 3)?;
+        Writers::prepare(lab.host("n1")?)?;
         let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
         let (n1, n5, client) = (lab.host("n1")?, lab.host("n5")?, lab.client()?);
 
@@ -80,6 +81,7 @@ fn leaders_die_under_writes() {
 fn all_are_killed_at_once_and_one_loses_its_disk() {
     in_lab("managers", 4, |lab| {
         form(lab, 3)?;
+        Writers::prepare(lab.host("n1")?)?;
         let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
         let (n1, n4) = (lab.host("n1")?, lab.host("n4")?);
 
@@ -166,6 +168,7 @@ fn flip(dir: &std::path::Path) -> anyhow::Result<()> {
 fn roles_change_under_writes() {
     in_lab("roles", 4, |lab| {
         form(lab, 3)?;
+        Writers::prepare(lab.host("n1")?)?;
         let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
         let (n1, n2, n3, n4) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?, lab.host("n4")?);
         let writers = Writers::start(&hosts, 2, Duration::from_millis(20));

@@ -98,7 +98,9 @@ fn health_restarts_logs_and_long_connections() {
         })?;
 
         // A port without a listener is reported; the others keep working.
-        let told = n1.netctl(&format!("service publish {SERVICE} 8443:443 --timeout 1s"))?;
+        // User-Mode Linux needs two seconds for the iptables programs of a new port.
+        let timeout = if tests::by_ipvs() { "6s" } else { "1s" };
+        let told = n1.netctl(&format!("service publish {SERVICE} 8443:443 --timeout {timeout}"))?;
         ensure!(
             told.code == 5 && told.stderr.contains("nothing listens on 443/tcp"),
             "{told:?}"
