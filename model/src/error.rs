@@ -82,6 +82,23 @@ pub struct ApiError {
     /// Whether the same request may succeed later.
     #[serde(default)]
     pub retryable: bool,
+    /// Stable word that tells errors of one `code` apart, such as `exists`, `changed` or `port_held`. Later releases may
+    /// add words.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// The object that `reason` refers to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub about: Option<Box<About>>,
+}
+
+/// The object that an error refers to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct About {
+    /// Kind of the object, such as `service`, `network`, `node` or `port`.
+    pub kind: String,
+    /// Its name or id. `self` stands for the node that answers, or for its cluster.
+    pub name: String,
 }
 
 impl ApiError {
@@ -92,7 +109,26 @@ impl ApiError {
             hint: hint.into(),
             request_id: String::new(),
             retryable: matches!(code, Code::Unavailable | Code::NotConverged | Code::Unreachable),
+            reason: String::new(),
+            about: None,
         }
+    }
+
+    /// Sets the reason. Programs match on it, so a released word never changes.
+    #[must_use]
+    pub fn because(mut self, reason: &str) -> Self {
+        self.reason = reason.to_owned();
+        self
+    }
+
+    /// Names the object that the reason refers to.
+    #[must_use]
+    pub fn about(mut self, kind: &str, name: impl std::fmt::Display) -> Self {
+        self.about = Some(Box::new(About {
+            kind: kind.to_owned(),
+            name: name.to_string(),
+        }));
+        self
     }
 
     /// A failure inside netd that no request can cure: `what` could not be done because of `why`.
