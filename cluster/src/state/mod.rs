@@ -99,6 +99,9 @@ pub struct State {
     /// The nodes that each service avoids, with the expiry in ms of log time.
     avoided: BTreeMap<Name, BTreeMap<NodeId, u64>>,
     requests: requests::Requests,
+    /// Whether the log has held a command at which release 0.1 stops. An extension of the snapshot.
+    #[serde(skip)]
+    newer_commands: bool,
     /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
@@ -153,6 +156,7 @@ impl Default for State {
             nets: BTreeMap::new(),
             avoided: BTreeMap::new(),
             requests: requests::Requests::default(),
+            newer_commands: false,
             loads: BTreeMap::new(),
             ports: BTreeMap::new(),
         }

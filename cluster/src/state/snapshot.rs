@@ -1,28 +1,90 @@
+//! The encoded state: a format byte, the fields that release 0.1 knows, and a list of extensions if there are any.
+
+use serde::{Deserialize, Serialize};
+
 use super::State;
 
-/// First byte of an encoded [`State`]. No release wrote format 1.
-const FORMAT: u8 = 2;
+/// First byte of a snapshot that release 0.1 reads. It ignores the extensions. No release wrote format 1.
+const PLAIN: u8 = 2;
+/// First byte of a snapshot with a required extension.
+const FORMAT: u8 = 3;
+
+/// A part of the state that release 0.1 lacks.
+#[derive(Serialize, Deserialize)]
+struct Extension {
+    tag: String,
+    /// Whether a release that does not know the tag must refuse the snapshot.
+    required: bool,
+    body: Vec<u8>,
+}
+
+/// `None` for a value at its default.
+fn extension<T>(tag: &str, required: bool, value: &T) -> postcard::Result<Option<Extension>>
+where
+    T: Serialize + Default + PartialEq,
+{
+    if *value == T::default() {
+        return Ok(None);
+    }
+    Ok(Some(Extension {
+        tag: tag.to_owned(),
+        required,
+        body: postcard::to_extend(value, Vec::new())?,
+    }))
+}
 
 /// Why a snapshot cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     #[error("the snapshot has format {0}, this netd knows {FORMAT}; hint: the netd that wrote it")]
     Newer(u8),
+    #[error("the snapshot holds {0:?}, which this netd does not know; hint: the netd that wrote it")]
+    UnknownExtension(String),
     #[error("the snapshot cannot be read: {0}; try: netctl cluster restore FILE")]
     Malformed(String),
 }
 
+impl From<postcard::Error> for SnapshotError {
+    fn from(e: postcard::Error) -> SnapshotError {
+        SnapshotError::Malformed(e.to_string())
+    }
+}
+
 impl State {
+    fn extensions(&self) -> postcard::Result<Vec<Extension>> {
+        let all = [extension("newer-commands", false, &self.newer_commands)?];
+        Ok(all.into_iter().flatten().collect())
+    }
+
+    fn extend(&mut self, Extension { tag, required, body }: Extension) -> Result<(), SnapshotError> {
+        match tag.as_str() {
+            "newer-commands" => self.newer_commands = postcard::from_bytes(&body)?,
+            _ if required => return Err(SnapshotError::UnknownExtension(tag)),
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Encodes the whole state for a snapshot.
     pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
-        postcard::to_extend(self, vec![FORMAT]).map_err(|e| SnapshotError::Malformed(e.to_string()))
+        let extensions = self.extensions()?;
+        let required = extensions.iter().any(|e| e.required);
+        let bytes = postcard::to_extend(self, vec![if required { FORMAT } else { PLAIN }])?;
+        match extensions.is_empty() {
+            true => Ok(bytes),
+            false => Ok(postcard::to_extend(&extensions, bytes)?),
+        }
     }
 
     pub fn decode(bytes: &[u8]) -> Result<State, SnapshotError> {
         match bytes.split_first() {
-            Some((&FORMAT, body)) => {
-                let mut state: State =
-                    postcard::from_bytes(body).map_err(|e| SnapshotError::Malformed(e.to_string()))?;
+            Some((format @ (&PLAIN | &FORMAT), body)) => {
+                let (mut state, rest): (State, _) = postcard::take_from_bytes(body)?;
+                if *format == FORMAT || !rest.is_empty() {
+                    for extension in postcard::from_bytes::<Vec<Extension>>(rest)? {
+                        state.extend(extension)?;
+                    }
+                }
                 state.derive();
                 Ok(state)
             }
