@@ -12,6 +12,7 @@ pub mod heap;
 pub mod ipvs;
 mod netlink;
 pub mod netns;
+pub mod peer_groups;
 pub mod rtnl;
 pub mod sockdiag;
 pub mod sysctl;

@@ -40,7 +40,15 @@ const HELP: &[(&str, &str)] = &[
     ("dns.resolv_conf", "a file with resolvers, such as \"/etc/resolv.conf\""),
     ("log.level", "\"error\", \"warn\", \"info\", \"debug\" or \"trace\""),
     ("log.format", "\"text\" or \"json\""),
+    ("socket.read", GROUPS),
+    ("socket.operate", GROUPS),
+    ("socket.administer", GROUPS),
+    ("audit.dir", "a folder, such as \"/var/log/netd\""),
+    ("audit.max_size", "a size, such as \"8M\""),
+    ("audit.keep", "a number of files from 1 to 255"),
 ];
+
+const GROUPS: &str = "a list of group names or gids, such as [\"netd\", 990]";
 
 /// Formats a parse error on one line, with the values that its key accepts.
 pub(crate) fn explain(e: &toml::de::Error) -> String {
@@ -71,7 +79,7 @@ mod tests {
             assert!(told.starts_with(&format!("{key}: ")) && told.ends_with(takes), "{told}");
         }
         // The parser lists a section's keys when it meets an unknown one.
-        for section in ["node", "cluster", "datapath", "dns", "log"] {
+        for section in ["node", "cluster", "datapath", "dns", "log", "socket", "audit"] {
             let table: toml::Table = format!("[{section}]\nnothing = 1").parse().unwrap();
             let e = toml::Value::Table(table).try_into::<Config>().unwrap_err();
             let listed = e.message().split('`').skip(3).step_by(2).count();

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
+mod access;
 mod address_name;
 mod atomic_file;
 mod help;
@@ -19,6 +20,7 @@ use std::{
 use model::units;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
+pub use access::{AuditSection, SocketSection};
 pub use address_name::AddressName;
 pub use atomic_file::write_atomic;
 
@@ -54,6 +56,8 @@ pub struct Config {
     pub datapath: DatapathSection,
     pub dns: DnsSection,
     pub log: LogSection,
+    pub socket: SocketSection,
+    pub audit: AuditSection,
 }
 
 /// `[node]`.
@@ -229,6 +233,12 @@ impl Config {
         self.cluster.log_dir.clone().unwrap_or_else(default)
     }
 
+    /// Folder of the audit log.
+    pub fn audit_dir(&self) -> PathBuf {
+        let default = || self.node.state_dir.join("audit");
+        self.audit.dir.clone().unwrap_or_else(default)
+    }
+
     /// Folder of the namespaces that netd makes.
     pub fn netns_dir(&self) -> PathBuf {
         self.node.run_dir.join("netns")
@@ -273,7 +283,11 @@ impl Config {
                 "error, warn, info, debug, trace, or info,netd::gossip=debug",
             )
         });
-        [bad_name, bad_level].into_iter().flatten().collect()
+        [bad_name, bad_level]
+            .into_iter()
+            .flatten()
+            .chain(self.socket.faults())
+            .collect()
     }
 
     /// Checks the join token file. Not fatal for a running netd, since the file may appear later.
@@ -327,6 +341,7 @@ impl Config {
             ("node.run_dir", &self.node.run_dir),
             ("node.bpffs_dir", &self.node.bpffs_dir),
             ("dns.resolv_conf", &self.dns.resolv_conf),
+            ("audit.dir", &self.audit_dir()),
         ] {
             if !dir.is_absolute() {
                 return value(key, "is not an absolute path", "/var/lib/netd");
@@ -353,6 +368,7 @@ impl Config {
             ("cluster.log_dir", Some(&log_dir)),
             ("cluster.token_file", self.cluster.token_file.as_ref()),
             ("dns.resolv_conf", Some(&self.dns.resolv_conf)),
+            ("audit.dir", self.audit.dir.as_ref()),
         ];
         let hides = |at: &Path| at.starts_with(mount) || real(at).starts_with(real(mount));
         let (key, at) = own_paths
