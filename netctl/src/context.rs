@@ -50,9 +50,10 @@ pub(crate) struct ListArgs {
     pub(crate) filter: Vec<Filter>,
 }
 
-/// Warns that no leader has confirmed the response.
+/// Warns that no leader has confirmed the response. A verb that polls warns once.
 fn stale(why: &str) {
-    output::stderr(&format!("note: what is shown may be old: {why}\n"));
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    WARNED.call_once(|| output::stderr(&format!("note: what is shown may be old: {why}\n")));
 }
 
 pub(crate) struct Context {

@@ -112,16 +112,17 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let socket = config.socket();
-    let listener = netd_api::listen(&socket)
+    let roles = config.socket.roles();
+    let listener = netd_api::listen(&socket, !roles.is_empty())
         .await
         .with_context(|| format!("socket {}", socket.display()))?;
     let plugins = Plugins {
         open_datapath: netd_reconcile::open,
         router: netd_api::router,
-        query: |router, query| Box::pin(netd_api::query(router, query)),
+        query: |router, node, query| Box::pin(netd_api::query(router, node, query)),
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
-    let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone())));
+    let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone()), roles));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {

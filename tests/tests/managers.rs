@@ -33,8 +33,8 @@ fn leaders_die_under_writes() {
             ensure!(rtt == 2 && seen.iter().filter(|m| m.leader).count() == 1, "{seen:?}");
             Ok(true)
         })?;
-        // A worker refuses changes and names the managers; a follower accepts them.
-        let refused = n5.netctl("network create x")?;
+        // A worker refuses changes of the cluster and names the managers. A follower passes changes on.
+        let refused = n5.netctl("cluster update node-grace=11s")?;
         ensure!(refused.code == 1 && refused.stderr.contains("n1"), "{}", refused.stderr);
         let leads = leader(lab, n1)?;
         let follower = hosts.iter().find(|h| h.name() != leads.name()).context("no follower")?;

@@ -73,7 +73,7 @@ fn a_survivor_goes_on_alone() {
             eventually(&format!("{} to be a worker", host.name()), SETTLED, || {
                 let nodes = list_nodes(host)?;
                 let managers = nodes.iter().filter(|n| n.role == Role::Manager).count();
-                Ok(managers == 1 && host.netctl("service scale web=3 --detach")?.stderr.contains("worker"))
+                Ok(managers == 1 && host.netctl("cluster token manager")?.stderr.contains("is a worker"))
             })?;
         }
         running(n1, 3)?;

@@ -32,10 +32,10 @@ fn created_scaled_restarted_removed() {
             Ok(web.ready == 3)
         })?;
 
-        // From a worker: reads work, changes name the manager.
+        // From a worker: reads work, changes of nodes name the manager.
         let n2 = lab.host("n2")?;
         n2.netctl("service ls")?.ok()?;
-        let refused = n2.netctl("service scale web=1")?;
+        let refused = n2.netctl("node drain n3")?;
         ensure!(refused.code == 1 && refused.stderr.contains("hint:"), "{refused:?}");
 
         for words in [

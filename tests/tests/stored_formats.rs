@@ -94,6 +94,11 @@ fn what_an_older_release_wrote_opens_whole() {
             n1.make_netns("own")?;
             n1.start_netd()?;
             as_written(n1, &format, &[CLUSTER, NODE])?;
+            let access = n1.netctl("cluster inspect -f key=worker-access")?.ok()?.stdout;
+            ensure!(
+                access.contains(" read "),
+                "an upgrade gives workers no rights: {access}"
+            );
             n1.netctl("service scale db=2 --detach")?.ok()?;
             Ok(())
         });

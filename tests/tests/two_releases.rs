@@ -28,6 +28,11 @@ fn an_old_worker_works_with_new_managers() {
 fn a_new_worker_works_with_old_managers() {
     in_lab("new-worker", 3, |lab| {
         form(lab, &["n1", "n2"], 2)?;
+        let refused = lab.host("n3")?.netctl("network create x")?;
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("is a worker"),
+            "{refused:?}"
+        );
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -227,7 +232,7 @@ fn read_nodes(lab: &Lab, node: &Host, leading: &Host) -> anyhow::Result<()> {
 fn change_and_remove(lab: &Lab, manager: &Host) -> anyhow::Result<()> {
     let (client, voting) = (lab.client()?, voters(manager)?);
     for worker in lab.nodes().iter().filter(|n| !voting.contains(n.name())) {
-        let refused = worker.netctl(&format!("service scale {SERVICE}=1"))?;
+        let refused = worker.netctl("cluster update node-grace=11s")?;
         ensure!(refused.code == 1 && refused.stderr.contains("manager"), "{refused:?}");
     }
     let refused = manager.netctl("network rm app")?;

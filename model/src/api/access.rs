@@ -14,3 +14,17 @@ pub enum CallerRole {
     /// Also changes nodes and the cluster, and reads tokens and keys.
     Administer,
 }
+
+impl CallerRole {
+    /// In ascending order.
+    pub const ALL: [CallerRole; 3] = [CallerRole::Read, CallerRole::Operate, CallerRole::Administer];
+
+    /// The name in JSON, settings and messages.
+    pub const fn name(self) -> &'static str {
+        match self {
+            CallerRole::Read => "read",
+            CallerRole::Operate => "operate",
+            CallerRole::Administer => "administer",
+        }
+    }
+}

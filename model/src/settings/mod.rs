@@ -6,6 +6,7 @@ mod key;
 #[cfg(test)]
 mod tests;
 mod text;
+pub mod worker_access;
 
 use std::{net::Ipv4Addr, ops::RangeInclusive, time::Duration};
 

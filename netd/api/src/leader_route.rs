@@ -15,7 +15,7 @@ use axum::{
 use http_body_util::Full;
 use model::{
     Code, NodeId,
-    api::{CallerRole, REQUEST_HEADER, STALE_HEADER},
+    api::{CallerRole, STALE_HEADER},
 };
 use netd_identity::admit_manager;
 use netd_lifecycle::ClusterMember;
@@ -29,6 +29,8 @@ use crate::{
     answer::{self, Fail},
     nodes,
     not_leader::{elsewhere, not_leader},
+    passed_headers, relay,
+    relay_wire::{AnsweredAt, Relayed},
     repeatable::Repeatable,
     stream_query::{self, FromStream},
 };
@@ -53,7 +55,7 @@ pub(crate) enum AnsweredBy {
     AnyManager,
     /// The leader, from the reports in its memory. Workers may ask.
     Reports,
-    /// The leader. Managers pass the request on; workers refuse it.
+    /// The leader. Workers may ask as far as `worker-access` allows.
     Leader,
 }
 
@@ -74,8 +76,10 @@ enum Origin {
     Socket,
     /// Another manager, by HTTP on the managers' port.
     Manager,
-    /// Any member, over its stream.
+    /// Any member, by a query on its stream.
     Stream,
+    /// A client of a worker, whose whole request came over the stream.
+    Relay,
 }
 
 impl Access {
@@ -86,6 +90,7 @@ impl Access {
             // Release 0.1 passes on the read of a service, network or node that is named `tasks`.
             Origin::Manager if self.by == View => self.path.ends_with('}'),
             Origin::Manager => matches!(self.by, Leader | Reports),
+            Origin::Relay => self.on_socket && self.by != AnsweredBy::Here,
             Origin::Stream => matches!(self.by, AnyManager | Reports),
         }
     }
@@ -102,6 +107,8 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
         Origin::Manager
     } else if req.extensions().get::<FromStream>().is_some() {
         Origin::Stream
+    } else if req.extensions().get::<Relayed>().is_some() {
+        Origin::Relay
     } else {
         Origin::Socket
     };
@@ -111,6 +118,11 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
     let manager = cluster.as_ref().and_then(|c| c.manager_now());
     match (access.by, cluster, manager) {
         (_, _, None) if origin != Origin::Socket => not_leader(),
+        (_, Some(c), Some(m)) if origin == Origin::Relay => for_worker(&c, &m, access, req, next).await,
+        // The other views are tokens and keys, which no worker holds.
+        (AnsweredBy::View, Some(c), None) if access.role == CallerRole::Read => {
+            relay::mark_if_stale(&c, next.run(req).await)
+        }
         (AnsweredBy::View, _, Some(m)) => {
             let settled = settle(&m).await;
             let mut answer = next.run(req).await;
@@ -121,9 +133,7 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
             }
             answer
         }
-        (AnsweredBy::Here | AnsweredBy::View, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => {
-            next.run(req).await
-        }
+        (AnsweredBy::Here, ..) | (AnsweredBy::AnyManager, _, Some(_)) | (_, None, _) => next.run(req).await,
         (_, Some(c), manager) => match (Repeatable::read(req).await, manager) {
             (Err(e), _) => e.into_response(),
             (Ok(req), Some(m)) => to_leader(&c, &m, access, origin, &req, next).await,
@@ -140,7 +150,7 @@ async fn refusal(origin: Origin, req: Request) -> Fail {
             "managers forward only requests that need the leader",
             "",
         ),
-        Origin::Stream => Fail(stream_query::not_offered(req.uri().path())),
+        Origin::Stream | Origin::Relay => Fail(stream_query::not_offered(req.uri().path())),
     }
 }
 
@@ -190,14 +200,45 @@ async fn to_leader(
     }
 }
 
-/// Runs the handler, so that a wrong name is refused even without managers. If the handler only lacks a manager, and
-/// workers may ask, the request goes over this node's stream.
-async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
-    let answer = next.run(req.rebuild()).await;
-    if answer.extensions().get() == Some(&Code::NotManager) && access.admits(Origin::Stream) {
-        return stream_query::pass(c, access.path, req).await.into_response();
+/// Answers a request that a worker has relayed. Only the leader does, since others may hold an older `worker-access`.
+async fn for_worker(c: &ClusterMember, m: &Manager, access: Access, req: Request, next: Next) -> Response {
+    // A leader without a majority must not give out secrets by a setting that may have changed.
+    if !m.leads() || (access.role == CallerRole::Administer && m.settle().await.is_err()) {
+        return not_leader();
     }
+    let cap = m.worker_access();
+    if access.role > cap {
+        return Fail(relay::above_cap(&c.intent(), access.role, cap)).into_response();
+    }
+    let mut answer = match Repeatable::read(req).await {
+        Ok(req) => to_leader(c, m, access, Origin::Relay, &req, next).await,
+        Err(e) => e.into_response(),
+    };
+    answer.extensions_mut().insert(AnsweredAt(c.intent().revision));
     answer
+}
+
+/// Relays the request. Failing that, runs the handler, so that a wrong name is refused even without managers. If the
+/// handler only lacks a manager, a read goes over the stream in the form that every release answers.
+async fn as_worker(c: &ClusterMember, access: Access, req: &Repeatable, next: Next) -> Response {
+    let failure = match access.by {
+        AnsweredBy::AnyManager => None,
+        _ => match relay::relay(c, access.role, req).await {
+            Ok(Some(answer)) => return answer,
+            Ok(None) => None,
+            Err(e) if access.role == CallerRole::Read => Some(e),
+            Err(e) => return Fail(e).into_response(),
+        },
+    };
+    let answer = next.run(req.rebuild()).await;
+    if answer.extensions().get() != Some(&Code::NotManager) {
+        return relay::mark_if_stale(c, answer);
+    }
+    match failure {
+        Some(e) => Fail(e).into_response(),
+        None if access.admits(Origin::Stream) => stream_query::pass(c, access.path, req).await.into_response(),
+        None => answer,
+    }
 }
 
 /// Waits until this manager has applied all acknowledged writes. The error says why that cannot be confirmed.
@@ -224,22 +265,17 @@ async fn settle(m: &Manager) -> Result<(), String> {
 
 async fn pass(m: &Manager, node: NodeId, addr: &str, req: &Repeatable) -> std::io::Result<Response> {
     let to: SocketAddr = addr.parse().map_err(std::io::Error::other)?;
-    let request = hyper::Request::builder()
+    let mut request = hyper::Request::builder()
         .method(req.method.clone())
         .uri(&req.path)
         .header(header::HOST, "netd")
-        .header(header::CONTENT_TYPE, "application/json")
-        .header(REQUEST_HEADER, format!("{:x}", req.id))
         .body(Full::new(req.body.clone()))
         .map_err(std::io::Error::other)?;
+    request.headers_mut().extend(passed_headers::of_request(req));
     let (head, body) = m.leader_client.send(node, to, request).await?.into_parts();
     let mut answer = Response::new(Body::from(body));
     *answer.status_mut() = head.status;
-    for name in [header::CONTENT_TYPE, NOT_LEADER] {
-        if let Some(v) = head.headers.get(&name) {
-            answer.headers_mut().insert(name, v.clone());
-        }
-    }
+    *answer.headers_mut() = passed_headers::select(&head.headers);
     Ok(answer)
 }
 
@@ -257,7 +293,7 @@ mod tests {
             (AnsweredBy::Leader, true, false),
         ] {
             for on_socket in [false, true] {
-                let admitted = [Origin::Socket, Origin::Manager, Origin::Stream].map(|o| {
+                let admitted = [Origin::Socket, Origin::Manager, Origin::Stream, Origin::Relay].map(|o| {
                     Access {
                         path: "/",
                         by,
@@ -266,7 +302,8 @@ mod tests {
                     }
                     .admits(o)
                 });
-                assert_eq!(admitted, [on_socket, manager, stream], "{by:?}");
+                let relay = on_socket && by != AnsweredBy::Here;
+                assert_eq!(admitted, [on_socket, manager, stream, relay], "{by:?}");
             }
         }
     }

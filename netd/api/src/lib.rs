@@ -1,4 +1,4 @@
-//! The API on the Unix socket: HTTP/1.1 and JSON under `/v1`. Only root may connect.
+//! The API on the Unix socket: HTTP/1.1 and JSON under `/v1`.
 //!
 //! Handlers validate a request, call the daemon's subsystems and respond. They do not wait for convergence; clients
 //! poll `/v1/convergence` for that.
@@ -6,19 +6,26 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod answer;
+mod audit;
 mod body;
+mod caller;
 mod cluster;
 mod endpoints;
+mod guard;
 mod internal;
 mod leader_route;
+mod limits;
 mod networks;
 mod node_ref;
 mod nodes;
 mod not_leader;
 mod openapi;
 mod parameters;
+mod passed_headers;
 mod placement;
 mod ports;
+mod relay;
+mod relay_wire;
 mod repeatable;
 mod route;
 mod routes;

@@ -12,7 +12,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    cluster, endpoints, internal,
+    cluster, endpoints, guard, internal,
     leader_route::{
         self, Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -20,7 +20,7 @@ use crate::{
     networks, nodes, openapi, parameters, placement, ports,
     route::{Route, route},
     services, settings, status,
-    stream_query::{STUCK, TROUBLE},
+    stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
     tasks, version, watch,
 };
 
@@ -72,7 +72,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/services/{name}/update", Leader, Operate, services::update, "Replace the specification"),
         route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
         route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
-        route("POST /v1/services/{name}/preview", Leader, Read, placement::preview, "Placement without a change"),
+        route("POST /v1/services/{name}/preview", Leader, Operate, placement::preview, "Placement without a change"),
         route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
         route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
@@ -103,6 +103,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
             post(internal::command).layer(DefaultBodyLimit::max(internal::MAX)),
         ),
         (SETTLED_PATH, Leader, get(internal::settled)),
+        (WORKER_ACCESS, AnyManager, get(internal::worker_access)),
         (STUCK.1, Reports, get(internal::stuck)),
         (TROUBLE.1, Reports, get(internal::task_trouble)),
     ]
@@ -136,7 +137,8 @@ pub fn router(daemon: ApiState) -> Router {
     let mut router = Router::new();
     for (access, handler) in all() {
         let road = from_fn_with_state((daemon.clone(), access), leader_route::route);
-        router = router.route(access.path, handler.route_layer(road));
+        let guard = from_fn_with_state((daemon.clone(), access), guard::guard);
+        router = router.route(access.path, handler.route_layer(road).route_layer(guard));
     }
     router
         .fallback(answer::unknown_path)
@@ -152,7 +154,7 @@ pub fn router(daemon: ApiState) -> Router {
 mod tests {
     use super::*;
 
-    /// A worker's stream reaches these routes. None may change anything or show a secret.
+    /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything or show a secret.
     #[test]
     fn workers_may_ask_for_these_routes_only() {
         let open: Vec<&str> = all()
@@ -171,6 +173,7 @@ mod tests {
                 "/v1/tasks",
                 "/v1/tasks/{id}",
                 "/v1/tasks/{id}/logs",
+                WORKER_ACCESS,
                 STUCK.1,
                 TROUBLE.1
             ]

@@ -1,22 +1,41 @@
 //! `/v1/cluster` and `/v1/cluster/update`: settings of the cluster.
 
+use std::time::Duration;
+
 use axum::extract::State;
 use cluster::state::{Applied, Command};
 use model::{
     Code,
-    api::{ChangeAnswer, ClusterUpdate, ClusterView, SettingView},
+    api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView},
     intent::Role,
-    settings::Change,
+    settings::{Change, worker_access},
 };
+use netd_lifecycle::ClusterMember;
 
 use crate::{
     ApiState,
     answer::{Answer, Fail},
     body::Body,
+    stream_query::{WORKER_ACCESS, from_manager},
 };
 
+/// How long a worker waits for the one setting that only managers hold.
+const ASK_MANAGER: Duration = Duration::from_millis(1500);
+
+async fn read_worker_access(c: &ClusterMember) -> Option<CallerRole> {
+    match c.manager_now() {
+        Some(m) => Some(m.worker_access()),
+        None => tokio::time::timeout(ASK_MANAGER, from_manager(c, WORKER_ACCESS))
+            .await
+            .ok()?
+            .ok(),
+    }
+}
+
 pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<ClusterView>, Fail> {
-    let intent = d.cluster()?.intent();
+    let c = d.cluster()?;
+    let access = read_worker_access(&c).await;
+    let intent = c.intent();
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let table = intent.settings.list().into_iter().map(|(key, value)| SettingView {
         key: key.name().to_owned(),
@@ -30,14 +49,14 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<ClusterV
         revision: intent.revision,
         managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
         nodes: count(intent.nodes.len()),
-        table: table.collect(),
+        table: table.chain(access.map(worker_access::view)).collect(),
         settings: intent.settings.clone(),
     }))
 }
 
 pub(crate) async fn update(
     State(d): State<ApiState>,
-    Body(req): Body<ClusterUpdate>,
+    Body(mut req): Body<ClusterUpdate>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
     if req.set.is_empty() {
@@ -47,14 +66,22 @@ pub(crate) async fn update(
             "netctl cluster update KEY=VALUE",
         ));
     }
+    let access = req
+        .set
+        .remove(worker_access::KEY)
+        .map(|value| worker_access::parse(&value));
+    let access = access.transpose().map_err(model::ApiError::from)?;
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
-    let set: Vec<String> = changes.iter().map(Change::show).collect();
+    let mut set: Vec<String> = changes.iter().map(Change::show).collect();
     let (revision, applied) = c.manager()?.propose(Command::UpdateSettings(changes)).await?;
-    let mut message = match applied {
-        Applied::Unchanged => "unchanged".to_owned(),
-        _ => set.join(" "),
-    };
+    let mut changed = applied != Applied::Unchanged;
+    // The log may refuse the other settings but never this one, so it comes last.
+    if let Some(role) = access {
+        changed |= c.manager()?.set_worker_access(role).await?;
+        set.push(format!("{}={}", worker_access::KEY, role.name()));
+    }
+    let mut message = if changed { set.join(" ") } else { "unchanged".to_owned() };
     let intent = c.intent();
     if req.set.contains_key("autolock") && applied != Applied::Unchanged {
         let m = c.manager()?;

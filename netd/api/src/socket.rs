@@ -1,10 +1,10 @@
 //! The socket's accept loop: peer credentials, connection limit and header timeout.
 
 use std::{
+    collections::BTreeMap,
     io::ErrorKind,
     os::{fd::AsFd, unix::fs::PermissionsExt},
     path::Path,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -13,14 +13,20 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
+use model::api::CallerRole;
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::{UnixListener, UnixStream},
-    sync::Semaphore,
+};
+use tower::ServiceExt;
+
+use crate::{
+    caller::{Caller, UserNames},
+    limits::{Admission, Pool},
 };
 
-/// Connections at once; further ones wait in the listen queue.
-const MAX_CONNECTIONS: usize = 256;
+/// How long a connection lasts that was accepted only to be refused.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time for a request's head to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,7 +34,9 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 const DYING: Duration = Duration::from_secs(3);
 
 /// Binds the socket, replacing a stale socket file. Fails if another daemon answers on it.
-pub async fn listen(path: &Path) -> std::io::Result<UnixListener> {
+///
+/// A file has only one group, so with `for_groups` every user may connect, and [`serve`] tells them apart.
+pub async fn listen(path: &Path, for_groups: bool) -> std::io::Result<UnixListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -53,17 +61,16 @@ pub async fn listen(path: &Path) -> std::io::Result<UnixListener> {
         }
     }
     let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+    let mode = if for_groups { 0o666 } else { 0o600 };
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
     Ok(listener)
 }
 
-/// Serves until the task is dropped.
-pub async fn serve(listener: UnixListener, router: Router) {
-    let conn_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+/// Serves until the task is dropped. `roles` has the role of each gid.
+pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, CallerRole>) {
+    let mut pools = BTreeMap::new();
+    let mut names = UserNames::default();
     loop {
-        let Ok(conn_permit) = conn_permits.clone().acquire_owned().await else {
-            return;
-        };
         let stream = match listener.accept().await {
             Ok((s, _)) => s,
             Err(e) => {
@@ -73,28 +80,46 @@ pub async fn serve(listener: UnixListener, router: Router) {
                 continue;
             }
         };
-        // The file mode already keeps other users out. This check covers a descriptor that was passed on.
-        match stream.peer_cred() {
-            Ok(c) if c.uid() == 0 || c.uid() == nix::unistd::geteuid().as_raw() => {}
-            _ => continue,
-        }
-        let service = TowerToHyperService::new(router.clone());
-        tokio::spawn(async move {
-            let _permit = conn_permit;
-            let gone = peer_gone(&stream);
-            let served = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEAD_TIMEOUT)
-                // A client may shut down its write side before the response: `printf ... | socat`.
-                .half_close(true)
-                .serve_connection(TokioIo::new(stream), service);
-            tokio::select! {
-                served = served => if let Err(e) = served {
-                    tracing::debug!("a connection on the socket ended: {e}");
-                },
-                () = gone => {}
-            }
+        let mut caller = Caller::on_socket(&stream, &roles).unwrap_or_else(|e| {
+            tracing::warn!("cannot read the credentials of a caller, who therefore has no role: {e}");
+            Caller::default()
         });
+        let pool = pools.entry((caller.is_root(), caller.role));
+        let Some((admission, permit)) = pool.or_insert_with(|| Pool::for_caller(&caller)).admit() else {
+            continue;
+        };
+        let (name, router) = (caller.uid.map(|uid| names.get(uid)), router.clone());
+        tokio::spawn(async move {
+            if let Some(name) = name {
+                caller.user = name.await;
+            }
+            serve_connection(stream, router, caller, admission).await;
+            drop(permit);
+        });
+    }
+}
+
+async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, admission: Admission) {
+    let refused = matches!(admission, Admission::Refused);
+    let service = router.map_request(move |mut req: hyper::Request<hyper::body::Incoming>| {
+        req.extensions_mut().insert(caller.clone());
+        req.extensions_mut().insert(admission.clone());
+        req
+    });
+    let gone = peer_gone(&stream);
+    let served = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .keep_alive(!refused)
+        // A client may shut down its write side before the response: `printf ... | socat`.
+        .half_close(true)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+    tokio::select! {
+        served = served => if let Err(e) = served {
+            tracing::debug!("a connection on the socket ended: {e}");
+        },
+        () = gone => {}
+        () = tokio::time::sleep(REFUSAL_TIMEOUT), if refused => {}
     }
 }
 
@@ -118,7 +143,12 @@ fn peer_gone(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use std::sync::Arc;
+
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        sync::Semaphore,
+    };
 
     use super::*;
 
@@ -149,8 +179,8 @@ mod tests {
         let router = Router::new()
             .route("/slow", axum::routing::get(slow))
             .route("/never", axum::routing::get(never));
-        let listener = listen(&path).await.unwrap();
-        tokio::spawn(serve(listener, router));
+        let listener = listen(&path, false).await.unwrap();
+        tokio::spawn(serve(listener, router, BTreeMap::new()));
         (path, running)
     }
 
@@ -199,7 +229,7 @@ mod tests {
                 while Instant::now() < until {}
                 drop(dying);
             });
-            let taken = listen(&path).await;
+            let taken = listen(&path, false).await;
             end.join().unwrap();
             assert!(taken.is_ok(), "after {} us: {taken:?}", n * 5);
         }

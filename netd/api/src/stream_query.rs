@@ -1,7 +1,7 @@
 //! Reads that travel over a node's stream to its manager, since managers take no HTTP from workers.
 //!
 //! A query is one line of text in the form that release 0.1 reads: mostly the path of a GET. The manager turns it back
-//! into a request to its router.
+//! into a request to its router. `relay_wire` defines the query that carries a whole request.
 
 use axum::{
     RequestExt, Router,
@@ -10,18 +10,26 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use model::{ApiError, Code, NodeId};
+use model::{ApiError, Code, NodeId, api::CallerRole};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Manager, leader_client::NOT_LEADER};
 use serde::de::DeserializeOwned;
 use tower::ServiceExt;
 
-use crate::{answer::Fail, node_ref, repeatable::Repeatable};
+use crate::{
+    answer::Fail,
+    caller::Caller,
+    node_ref,
+    relay_wire::{self, Relayed},
+    repeatable::Repeatable,
+};
 
 /// The query and the route for the reasons why rollouts are stuck.
 pub(crate) const STUCK: (&str, &str) = ("stuck", "/internal/stuck");
 /// The query and the route for the failing and completed tasks of each service.
 pub(crate) const TROUBLE: (&str, &str) = ("told", "/internal/task-trouble");
+/// The query and the route for the setting `worker-access`.
+pub(crate) const WORKER_ACCESS: &str = "/internal/worker-access";
 
 /// Marks a request that came as a query.
 #[derive(Clone, Copy)]
@@ -74,6 +82,14 @@ pub(crate) async fn pass(c: &ClusterMember, route: &str, req: &Repeatable) -> Re
             let asked = Query::<ConvergenceQuery>::try_from_uri(request.uri());
             format!("{route}?revision={}", asked.map_or(0, |q| q.revision))
         }
+        _ if request.uri().query().is_some_and(|query| !query.is_empty()) => {
+            let message = format!("the parameters of {} need netd 0.2 on the managers", req.path);
+            return Err(Fail::new(
+                Code::Unsupported,
+                message,
+                "leave them out, or upgrade the managers",
+            ));
+        }
         _ => route.replace(&format!("{{{key}}}"), name),
     };
     let body = send(c, &query).await?;
@@ -85,11 +101,17 @@ pub(crate) async fn pass(c: &ClusterMember, route: &str, req: &Repeatable) -> Re
 }
 
 /// Answers another node's query: HTTP status and JSON body.
-pub async fn query(router: Router, query: String) -> (u16, String) {
+pub async fn query(router: Router, node: NodeId, query: String) -> (u16, String) {
     let answer = async {
-        let Ok(answer) = router
-            .oneshot(request(&query).ok_or_else(|| not_offered(&query))?)
-            .await;
+        let request = relay_wire::decode_request(&query).or_else(|| request(&query));
+        let mut request = request.ok_or_else(|| not_offered(&query))?;
+        let caller = Caller::behind(node, request.headers(), CallerRole::Read);
+        request.extensions_mut().insert(caller);
+        let relayed = request.extensions().get::<Relayed>().is_some();
+        let Ok(answer) = router.oneshot(request).await;
+        if relayed {
+            return Ok((200, relay_wire::encode_answer(answer).await?));
+        }
         if answer.headers().contains_key(NOT_LEADER) {
             return Err(ApiError::new(
                 Code::Unavailable,

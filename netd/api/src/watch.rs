@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use axum::{
+    Extension,
     body::Body as HttpBody,
     extract::{Path, State},
     response::IntoResponse,
@@ -12,7 +13,9 @@ use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
     Code, EndpointId, Intent, NodeId, ServiceSpec,
-    api::{Assignment, Assignments, Done, EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate, TaskStatus},
+    api::{
+        Assignment, Assignments, CallerRole, Done, EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate, TaskStatus,
+    },
     row::{Row, RowBody, RowKey},
     spec::template::{self, Fill},
 };
@@ -24,6 +27,7 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, Lines, segment},
     body::Body,
+    caller::Caller,
     parameters::Query,
 };
 
@@ -199,6 +203,7 @@ fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
 /// Streams one NDJSON line for each change. The stream ends when netd stops, and the client reconnects.
 pub(crate) async fn watch(
     State(d): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Query(q): Query<WatchQuery>,
 ) -> Result<Lines<serde_json::Value>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
@@ -215,7 +220,7 @@ pub(crate) async fn watch(
         }
     };
     let facts_too = !matches!(known, WatchPosition::Assignments(_));
-    let reader = (!facts_too).then(|| d.runners.enter());
+    let reader = (!facts_too && caller.may(CallerRole::Operate)).then(|| d.runners.enter());
     let lines = stream::unfold((d, known, reader), move |(d, mut known, reader)| async move {
         loop {
             // Subscribe before reading, so that no change is missed.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster::state::Command;
-use model::{ApiError, NodeId, intent::Role};
+use model::{ApiError, NodeId, api::NodeHealth, intent::Role};
 use netd_agent::address::NodeAddress;
 use netd_rpc::NodeAddresses;
 
@@ -105,6 +105,7 @@ impl ClusterMember {
     /// the log can record the move.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
         let (mut facts, mut intent) = (self.facts.clone(), self.intent_changes());
+        let mut silent = Vec::new();
         loop {
             let (known, now) = (facts.borrow_and_update().clone(), intent.borrow_and_update().clone());
             let managers = now
@@ -132,6 +133,17 @@ impl ClusterMember {
                 *old = reach;
                 new
             });
+            // Gossip notices a dead leader long before the stream's heartbeats do, and a worker's clients are waiting.
+            let is_silent =
+                |id: &NodeId| matches!(known.health.get(id), Some(NodeHealth::Down | NodeHealth::DaemonDown));
+            let leader_died = self
+                .to_manager
+                .leader()
+                .is_some_and(|id| is_silent(&id) && !silent.contains(&id));
+            silent = at.keys().copied().filter(is_silent).collect();
+            if leader_died && silent.len() < at.len() && self.manager_now().is_none() {
+                self.to_manager.anew();
+            }
             self.to_manager.managers_at(at);
             let r = tokio::select! {
                 r = facts.changed() => r,

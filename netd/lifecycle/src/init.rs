@@ -6,7 +6,7 @@ use model::{
     ApiError, ClusterSettings,
     api::{ClusterInit, ClusterInitAnswer},
     intent::Role,
-    settings::Change,
+    settings::{Change, worker_access},
 };
 use netd_agent::{address::AddressFlags, host};
 use netd_identity::NodeKey;
@@ -15,7 +15,7 @@ use crate::Daemon;
 
 impl Daemon {
     /// Creates a cluster with this node as its only manager.
-    pub async fn init(self: &Arc<Self>, req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
+    pub async fn init(self: &Arc<Self>, mut req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
         let _turn = self.changing.lock().await;
         self.refuse_second()?;
         let flags = AddressFlags {
@@ -28,6 +28,10 @@ impl Daemon {
             toward: None,
         };
         let (addressing, now) = self.addressing(flags).await?;
+        let access = req.settings.remove(worker_access::KEY);
+        let access = access
+            .as_deref()
+            .map_or(Ok(worker_access::DEFAULT), worker_access::parse)?;
         let settings = self.first_settings(&req)?;
         let config = addressing.effective(&self.config);
         self.refuse_taken(Some(config.cluster.listen), &config, settings.data_path_port)
@@ -35,7 +39,7 @@ impl Daemon {
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = now.rpc;
         let routed = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
-        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, routed)?;
+        let (credentials, first) = netd_manager::found(&self.hostname, &key, rpc, settings, access, routed)?;
         let unlock = first.unlock.clone();
         self.wipe_log()?;
         let entered = async {

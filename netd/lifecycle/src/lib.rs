@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
+mod audit_log;
 mod autojoin;
 pub mod discover;
 mod init;
@@ -44,6 +45,7 @@ use netd_rpc::NodeAddresses;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::{mpsc, watch};
 
+pub use audit_log::{AuditFile, AuditLog};
 pub use member::ClusterMember;
 pub use recover::backup;
 
@@ -60,6 +62,7 @@ pub struct Daemon {
     pub config: Config,
     /// Display name.
     pub hostname: String,
+    pub audit: AuditLog,
     plugins: Plugins,
     cluster: watch::Sender<Option<Arc<ClusterMember>>>,
     /// Set before shutdown drops the cluster, so that its absence is not mistaken for leaving.
@@ -113,6 +116,7 @@ impl Daemon {
         let (fatal, ends) = mpsc::channel(4);
         let assigned = AssignmentWatch::open(&config.node.run_dir);
         let daemon = Arc::new(Daemon {
+            audit: AuditLog::start(&config)?,
             config,
             hostname,
             plugins,
@@ -218,7 +222,7 @@ impl Daemon {
         let problems = self.problems.lock().map(|p| p.values().cloned().collect::<Vec<_>>());
         let cluster = self.cluster_now();
         let more = cluster.map(|c| [c.announce_problem(), c.runner_problem()]);
-        let more = more.into_iter().flatten().flatten();
+        let more = more.into_iter().flatten().flatten().chain(self.audit.problem());
         problems.unwrap_or_default().into_iter().chain(more).collect()
     }
 

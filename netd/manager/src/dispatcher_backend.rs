@@ -118,8 +118,8 @@ impl DispatcherBackend for ManagerBackend {
         })
     }
 
-    fn query(&self, _node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {
-        (self.node.query)(self.node.router.clone(), path)
+    fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {
+        (self.node.query)(self.node.router.clone(), node, path)
     }
 
     fn gossip_of(&self, node: NodeId) -> Option<SocketAddr> {

@@ -22,6 +22,7 @@ mod request_id;
 mod rollouts;
 pub mod store;
 mod task_trouble;
+mod worker_access;
 
 use std::{
     collections::BTreeMap,

@@ -9,8 +9,8 @@ use netd_identity::{LockedNode, UnlockKey, Vault};
 use netd_rpc::NodeAddresses;
 use tokio::sync::watch;
 
-/// Answers a read that a worker passes on: status code and JSON.
-pub type QueryHandler = fn(axum::Router, String) -> BoxFuture<'static, (u16, String)>;
+/// Answers a query from a node's stream: status code and JSON.
+pub type QueryHandler = fn(axum::Router, NodeId, String) -> BoxFuture<'static, (u16, String)>;
 
 /// The node that a manager runs on.
 pub struct OwnNode {

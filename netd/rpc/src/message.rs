@@ -139,7 +139,7 @@ pub enum ToManager {
 pub enum ManagerRequest {
     /// One more address block.
     NeedBlock { vni: Vni },
-    /// A read of the manager's memory.
+    /// A read of the manager's memory, or a request that a worker relays. The package `netd-api` defines the text.
     Query { path: String },
     /// A new certificate for the same key.
     Renew { csr: String },

@@ -185,7 +185,9 @@ impl ClientMachine {
                     }
                 }
             }
-            (Streaming(_), OwnAddressChanged) => self.reconnect_soon(now, "this node's address has changed"),
+            (Streaming(_), OwnAddressChanged) => {
+                self.reconnect_soon(now, "this node's address has changed, or its manager died")
+            }
             (Streaming(stream), Timer) => {
                 if stream.heartbeat.tick(now.time) {
                     self.actions.push(ClientAction::Send(ToManager::Ping));

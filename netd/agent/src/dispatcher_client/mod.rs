@@ -186,7 +186,7 @@ impl DispatcherClient {
         self.discovered.send_replace(found);
     }
 
-    /// Reconnects after this node's address changed, instead of waiting for the old stream to time out.
+    /// Reconnects after this node's address changed or its manager died, instead of waiting for the stream to time out.
     pub fn anew(&self) {
         self.address_changed.notify_one();
     }

@@ -1,0 +1,40 @@
+//! The setting `worker-access`: the highest role of a request that comes through a worker.
+//!
+//! It is no field of `ClusterSettings`, whose form in the log release 0.1 fixes. The managers store it among their
+//! secrets, a map in which every release keeps unknown names.
+
+use super::SettingError;
+use crate::api::{CallerRole, SettingView};
+
+/// The key, and the name among the secrets.
+pub const KEY: &str = "worker-access";
+/// The value in a new cluster.
+pub const DEFAULT: CallerRole = CallerRole::Operate;
+
+const RANGE: &str = "read, operate or administer";
+
+/// Parses a value as a user types it.
+pub fn parse(value: &str) -> Result<CallerRole, SettingError> {
+    let role = CallerRole::ALL.into_iter().find(|role| role.name() == value);
+    role.ok_or_else(|| SettingError {
+        message: format!("{KEY}: \"{value:.80}\" is not {RANGE}"),
+        hint: format!("{KEY}={}", DEFAULT.name()),
+    })
+}
+
+/// Decodes the stored value. A cluster that release 0.1 made has none, and its workers gain no rights.
+pub fn from_stored(stored: Option<&[u8]>) -> CallerRole {
+    let role = stored.and_then(|bytes| parse(&String::from_utf8_lossy(bytes)).ok());
+    role.unwrap_or(CallerRole::Read)
+}
+
+/// The row in the table of settings.
+pub fn view(value: CallerRole) -> SettingView {
+    SettingView {
+        key: KEY.to_owned(),
+        value: value.name().to_owned(),
+        default: DEFAULT.name().to_owned(),
+        range: RANGE.to_owned(),
+        help: "highest role of a request that comes through a worker".to_owned(),
+    }
+}

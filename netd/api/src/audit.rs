@@ -1,0 +1,80 @@
+//! The audit log's entry for a request. It never holds a body.
+
+use std::time::Duration;
+
+use axum::{extract::Request, http::StatusCode, response::Response};
+use model::api::CallerRole;
+use netd_lifecycle::{AuditFile, AuditLog};
+use netd_manager::leader_client::NOT_LEADER;
+use serde_json::{Value, json};
+use tracing_subscriber::fmt::{
+    format::Writer,
+    time::{FormatTime, SystemTime},
+};
+
+use crate::{caller::Caller, leader_route::Access};
+
+/// An answer waits so long for its line, which then survives the death of netd.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The file for a request; `None` for a permitted read of nothing secret.
+pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
+    match access.path {
+        _ if !caller.may(access.role) => Some(AuditFile::Denied),
+        _ if access.role == CallerRole::Read || !access.on_socket => None,
+        "/v1/tasks/{id}/status" | "/v1/endpoints/{id}/health" => Some(AuditFile::Reports),
+        path if path.starts_with("/v1/endpoints/") => Some(AuditFile::Endpoints),
+        _ => Some(AuditFile::Changes),
+    }
+}
+
+/// If dropped, it is written without a status: the client has hung up, and its change may still take effect.
+pub(crate) struct AuditEntry<'a> {
+    log: &'a AuditLog,
+    file: AuditFile,
+    fields: Option<Value>,
+}
+
+impl<'a> AuditEntry<'a> {
+    pub(crate) fn begin(log: &'a AuditLog, file: AuditFile, caller: &Caller, req: &Request) -> AuditEntry<'a> {
+        let mut time = String::new();
+        let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+        let shorten = |text: &str| format!("{text:.512}");
+        let fields = Some(json!({
+            "time": time,
+            "uid": caller.uid,
+            "user": caller.user.as_deref().map(shorten),
+            "pid": caller.pid,
+            "role": caller.role,
+            "node": caller.node,
+            "method": req.method().as_str(),
+            "path": req.uri().path_and_query().map(|path| shorten(path.as_str())),
+            "request_id": caller.request_id.as_deref().map(shorten),
+            "status": null,
+        }));
+        AuditEntry { log, file, fields }
+    }
+
+    pub(crate) async fn finish(mut self, answer: Response) -> Response {
+        // A request that is sent on to another manager gets its entry there.
+        if let Some(mut fields) = self.fields.take()
+            && !answer.headers().contains_key(NOT_LEADER)
+        {
+            fields["status"] = answer.status().as_u16().into();
+            let file = match answer.status() {
+                StatusCode::MISDIRECTED_REQUEST => AuditFile::Denied,
+                _ => self.file,
+            };
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, self.log.append(file, fields)).await;
+        }
+        answer
+    }
+}
+
+impl Drop for AuditEntry<'_> {
+    fn drop(&mut self) {
+        if let Some(fields) = self.fields.take() {
+            drop(self.log.append(self.file, fields));
+        }
+    }
+}

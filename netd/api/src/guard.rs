@@ -1,0 +1,105 @@
+//! The first middleware of every route: checks the caller's role, applies the limits and writes the audit log.
+
+use axum::{
+    extract::{Request, State},
+    http::HeaderValue,
+    middleware::Next,
+    response::{IntoResponse, Response},
+};
+use http_body_util::{BodyExt, Limited};
+use model::{
+    ApiError, Code,
+    api::{CallerRole, REQUEST_HEADER},
+};
+use netd_manager::leader_client::Forwarded;
+
+use crate::{
+    ApiState,
+    answer::{Fail, MAX_BODY},
+    audit::{self, AuditEntry},
+    caller::Caller,
+    leader_route::{Access, AnsweredBy},
+    limits::{self, Admission, BodyTimer},
+};
+
+pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req: Request, next: Next) -> Response {
+    let mut caller = identify(&d, &req);
+    let entry = audit::file_for(access, &caller).map(|file| {
+        if access.by != AnsweredBy::Here {
+            ensure_id(&mut req);
+        }
+        if caller.request_id.is_none() {
+            let id = req.headers().get(REQUEST_HEADER).and_then(|id| id.to_str().ok());
+            caller.request_id = id.map(str::to_owned);
+        }
+        AuditEntry::begin(&d.audit, file, &caller, &req)
+    });
+    let answer = run(access, caller, req, next).await;
+    match entry {
+        Some(entry) => entry.finish(answer).await,
+        None => answer,
+    }
+}
+
+/// A request of unknown origin has no role.
+fn identify(d: &ApiState, req: &Request) -> Caller {
+    if let Some(Forwarded(peer)) = req.extensions().get() {
+        return Caller::behind(peer.node, req.headers(), CallerRole::Administer);
+    }
+    let mut caller: Caller = req.extensions().get().cloned().unwrap_or_default();
+    caller.node = caller.node.or_else(|| Some(d.cluster_now()?.me));
+    caller
+}
+
+/// The id links this node's entry in the audit log to the leader's.
+fn ensure_id(req: &mut Request) {
+    if let Ok(id) = HeaderValue::from_str(&format!("{:032x}", rand::random::<u128>())) {
+        req.headers_mut().entry(REQUEST_HEADER).or_insert(id);
+    }
+}
+
+async fn run(access: Access, caller: Caller, req: Request, next: Next) -> Response {
+    let timer = BodyTimer::default();
+    let mut req = timer.start(req);
+    if !caller.may(access.role) {
+        let refusal = forbidden(access, &caller, &req);
+        discard(req).await;
+        return refusal.into_response();
+    }
+    req.extensions_mut().insert(caller);
+    let admission = req.extensions_mut().remove::<Admission>();
+    let answer = match admission {
+        Some(Admission::Refused) => {
+            discard(req).await;
+            limits::too_many_connections()
+        }
+        Some(Admission::Served { watches }) => limits::count_watch(next.run(req).await, watches),
+        None => next.run(req).await,
+    };
+    timer.refusal().unwrap_or(answer)
+}
+
+/// Reads the body. A client that is still sending it would see a broken pipe instead of the refusal.
+async fn discard(req: Request) {
+    let mut body = Limited::new(req.into_body(), MAX_BODY);
+    while let Some(Ok(_)) = body.frame().await {}
+}
+
+fn forbidden(access: Access, caller: &Caller, req: &Request) -> Fail {
+    let who = match (&caller.user, caller.uid) {
+        (Some(user), _) => format!("user {user}"),
+        (None, Some(uid)) => format!("uid {uid}"),
+        (None, None) => "the caller".to_owned(),
+    };
+    let (needs, has) = (access.role.name(), caller.role.map_or("none", CallerRole::name));
+    let error = ApiError::new(
+        Code::Forbidden,
+        format!(
+            "{} {} needs the role {needs}; {who} has {has}",
+            req.method(),
+            req.uri().path()
+        ),
+        format!("the same as root, or as a member of a group that socket.{needs} names in netd's configuration"),
+    );
+    Fail(error.because("role"))
+}

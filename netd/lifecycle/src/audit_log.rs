@@ -1,0 +1,159 @@
+//! The files of the audit log. A thread appends to them and rotates them, so that a slow disk blocks no request.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, ErrorKind, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use netd_config::Config;
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot};
+
+/// Entries that wait for the disk. Further ones are counted as lost.
+const QUEUE: usize = 8192;
+
+/// Each file rotates by itself, so that frequent entries cannot displace rare ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AuditFile {
+    /// Changes of the cluster, and reads of tokens and keys.
+    Changes,
+    Endpoints,
+    /// Runners' reports of state and health.
+    Reports,
+    /// Requests without the role that they need.
+    Denied,
+}
+
+impl AuditFile {
+    fn name(self) -> &'static str {
+        match self {
+            AuditFile::Changes => "changes.log",
+            AuditFile::Endpoints => "endpoints.log",
+            AuditFile::Reports => "reports.log",
+            AuditFile::Denied => "denied.log",
+        }
+    }
+}
+
+/// For each file, the number of entries lost since its last line, and the latest cause.
+#[derive(Default)]
+struct Losses(Mutex<BTreeMap<AuditFile, (u64, String)>>);
+
+impl Losses {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<AuditFile, (u64, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, file: AuditFile, count: u64, cause: String) {
+        let mut losses = self.lock();
+        let loss = losses.entry(file).or_default();
+        *loss = (loss.0 + count, cause);
+    }
+}
+
+pub struct AuditLog {
+    dir: PathBuf,
+    queue: mpsc::Sender<(AuditFile, Value, oneshot::Sender<()>)>,
+    losses: Arc<Losses>,
+}
+
+impl AuditLog {
+    pub(crate) fn start(config: &Config) -> io::Result<AuditLog> {
+        let (queue, mut entries) = mpsc::channel(QUEUE);
+        let log = AuditLog {
+            dir: config.audit_dir(),
+            queue,
+            losses: Arc::default(),
+        };
+        let writer = AuditWriter {
+            dir: log.dir.clone(),
+            max_size: config.audit.max_size,
+            keep: config.audit.keep.get(),
+            losses: log.losses.clone(),
+        };
+        std::thread::Builder::new().name("audit".into()).spawn(move || {
+            while let Some((file, entry, done)) = entries.blocking_recv() {
+                writer.write(file, entry);
+                let _ = done.send(());
+            }
+        })?;
+        Ok(log)
+    }
+
+    /// Queues a JSON object. The receiver completes when the kernel has the line, or the entry is lost.
+    pub fn append(&self, file: AuditFile, entry: Value) -> oneshot::Receiver<()> {
+        let (done, written) = oneshot::channel();
+        if self.queue.try_send((file, entry, done)).is_err() {
+            self.losses.add(file, 1, "the disk is too slow".to_owned());
+        }
+        written
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let losses = self.losses.lock();
+        let (file, (count, cause)) = losses.first_key_value()?;
+        Some(format!(
+            "the audit log {} lacks its last entries ({count}): {cause}; hint: check audit.dir and its disk: df -h",
+            self.dir.join(file.name()).display()
+        ))
+    }
+}
+
+struct AuditWriter {
+    dir: PathBuf,
+    max_size: u64,
+    keep: u8,
+    losses: Arc<Losses>,
+}
+
+impl AuditWriter {
+    fn write(&self, file: AuditFile, mut entry: Value) {
+        let lost = self.losses.lock().remove(&file).map_or(0, |(count, _)| count);
+        if lost > 0 {
+            entry["lost_before"] = lost.into();
+        }
+        let path = self.dir.join(file.name());
+        if let Err(e) = self.append_line(&path, &format!("{entry}\n")) {
+            if lost == 0 {
+                tracing::warn!("cannot write the audit log {}: {e}", path.display());
+            }
+            self.losses.add(file, lost + 1, e.to_string());
+        }
+    }
+
+    /// Opens the file for each line, so that other programs may move or delete it.
+    fn append_line(&self, path: &Path, line: &str) -> io::Result<()> {
+        let mut file = self.open(path)?;
+        let mut size = file.metadata()?.size();
+        if size > 0 && size + line.len() as u64 > self.max_size {
+            self.rotate(path)?;
+            (file, size) = (self.open(path)?, 0);
+        }
+        // A full disk may take half a line.
+        file.write_all(line.as_bytes())
+            .inspect_err(|_| drop(file.set_len(size)))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<File> {
+        let open = || File::options().append(true).create(true).mode(0o600).open(path);
+        open().or_else(|_| {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            open()
+        })
+    }
+
+    fn rotate(&self, path: &Path) -> io::Result<()> {
+        let rotated = |age: u8| path.with_extension(format!("log.{age}"));
+        for age in (1..self.keep).rev() {
+            match fs::rename(rotated(age), rotated(age + 1)) {
+                Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
+                _ => {}
+            }
+        }
+        fs::rename(path, rotated(1))
+    }
+}
