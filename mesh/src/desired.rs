@@ -161,8 +161,10 @@ pub struct Backend {
     /// family.
     pub slot: Option<u32>,
     pub state: BackendState,
-    /// Share of new flows, if the data path supports weights. Usually 1.
+    /// Weight of its node, usually 1. Only IPVS uses it, as a factor of `endpoint_weight`.
     pub weight: u16,
+    /// Share of new flows, usually 1. At least 1 for an active backend.
+    pub endpoint_weight: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,6 +5,8 @@
 //! the backend's identity alone: every node fills the same row, and a flow that enters through another node, or whose
 //! affinity entry has expired, meets the same backend. This file is therefore a contract between nodes: a change of the
 //! hash, the turn order or the lengths moves flows while versions are mixed.
+//!
+//! A backend lighter than the heaviest skips turns in proportion. With equal weights none is skipped.
 
 use crate::desired::BackendId;
 
@@ -23,11 +25,12 @@ pub fn row_len(backends: usize) -> u32 {
         .map_or(0, |(_, len)| *len)
 }
 
-/// The hash values that determine a backend's permutation of the cells.
+/// The hash values that determine a backend's permutation of the cells, and its weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seed {
     offset: u64,
     skip: u64,
+    weight: u16,
 }
 
 impl Seed {
@@ -44,6 +47,16 @@ impl Seed {
         Seed {
             offset: mix(h),
             skip: mix(h ^ 0x9e37_79b9_7f4a_7c15),
+            weight: 1,
+        }
+    }
+
+    /// Sets the weight; 0 counts as 1.
+    #[must_use]
+    pub fn weighted(self, weight: u8) -> Self {
+        Seed {
+            weight: weight.max(1).into(),
+            ..self
         }
     }
 }
@@ -66,8 +79,16 @@ pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
     let mut walks: Vec<(u64, u64)> = seeds.iter().map(|s| (s.offset % m, s.skip % (m - 1) + 1)).collect();
     let mut row = vec![FREE; len as usize];
     let mut left = len;
+    let turn_cost = seeds.iter().map(|s| s.weight).max().unwrap_or(1);
+    // Every backend can afford the first turn, so that none is left without a cell.
+    let mut credits: Vec<(u16, u16)> = seeds.iter().map(|s| (turn_cost - s.weight, s.weight)).collect();
     'turns: loop {
-        for (index, (at, skip)) in walks.iter_mut().enumerate() {
+        for (index, ((at, skip), (credit, weight))) in walks.iter_mut().zip(&mut credits).enumerate() {
+            *credit += *weight;
+            if *credit < turn_cost {
+                continue;
+            }
+            *credit -= turn_cost;
             // `len` is prime, so a walk meets every cell: a free one is found while `left` is above 0.
             while let Some(cell) = row.get_mut(*at as usize) {
                 *at += *skip;
@@ -139,7 +160,8 @@ mod tests {
             Seed::new(&id),
             Seed {
                 offset: 13_796_447_042_722_327_971,
-                skip: 9_132_382_616_039_993_105
+                skip: 9_132_382_616_039_993_105,
+                weight: 1
             }
         );
         assert_eq!(fill(&seeds(3), 13), [1, 0, 2, 0, 1, 0, 1, 0, 0, 2, 2, 2, 1]);
@@ -167,6 +189,23 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn equal_weights_give_the_unweighted_row(n in 1u64..20, weight in 1u8..=100) {
+            let weighted: Vec<Seed> = seeds(n).into_iter().map(|s| s.weighted(weight)).collect();
+            prop_assert_eq!(fill(&weighted, 1021), fill(&seeds(n), 1021));
+        }
+
+        #[test]
+        fn shares_follow_weights(weights in prop::collection::vec(1u8..=100, 1..=10)) {
+            let all: Vec<Seed> = seeds(10).into_iter().zip(&weights).map(|(s, w)| s.weighted(*w)).collect();
+            let (row, sum) = (fill(&all, 1021), weights.iter().map(|w| usize::from(*w)).sum::<usize>());
+            for (index, weight) in (0..).zip(&weights) {
+                let cells = row.iter().filter(|b| **b == index).count();
+                let due = 1021 * usize::from(*weight) / sum;
+                prop_assert!(cells > 0 && cells.abs_diff(due) <= 2 + due / 100, "{} for {}", cells, due);
+            }
+        }
+
         #[test]
         fn shares_differ_by_one_cell(n in 1u64..200) {
             let row = fill(&seeds(n), row_len(n as usize));

@@ -1,6 +1,8 @@
 //! Facts: rows that one node owns, versions and signs, and that gossip spreads (docs/design/contracts.md, Joining,
 //! identity, rows).
 
+mod extras;
+
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -9,6 +11,9 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{EndpointId, Mac, Name, NodeId, Proto, Vni};
+use extras::TaggedField;
+
+pub use extras::{EndpointExtras, Weight};
 
 /// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
 /// owner and key, the higher version wins.
@@ -30,11 +35,51 @@ pub enum RowKey {
 
 /// Content of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "PackedBody", into = "PackedBody")]
 pub enum RowBody {
     Node(NodeRow),
     Endpoint(EndpointRow),
     /// The subject is gone. Kept, so that an older version cannot return.
     Tombstone,
+}
+
+/// Binary form of a [`RowBody`]. An endpoint without extras has the bytes of release 0.1.
+#[derive(Serialize, Deserialize)]
+enum PackedBody {
+    Node(NodeRow),
+    Endpoint(EndpointRow),
+    Tombstone,
+    /// Release 0.1 cannot read this.
+    ExtendedEndpoint(EndpointRow, Vec<TaggedField>),
+}
+
+impl From<RowBody> for PackedBody {
+    fn from(body: RowBody) -> PackedBody {
+        match body {
+            RowBody::Node(row) => PackedBody::Node(row),
+            RowBody::Endpoint(row) if row.extras.is_empty() => PackedBody::Endpoint(row),
+            RowBody::Endpoint(row) => {
+                let fields = row.extras.encode();
+                PackedBody::ExtendedEndpoint(row, fields)
+            }
+            RowBody::Tombstone => PackedBody::Tombstone,
+        }
+    }
+}
+
+impl TryFrom<PackedBody> for RowBody {
+    type Error = &'static str;
+    fn try_from(body: PackedBody) -> Result<RowBody, &'static str> {
+        Ok(match body {
+            PackedBody::Node(row) => RowBody::Node(row),
+            PackedBody::Endpoint(row) => RowBody::Endpoint(row),
+            PackedBody::Tombstone => RowBody::Tombstone,
+            PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
+                extras: EndpointExtras::decode(&fields)?,
+                ..row
+            }),
+        })
+    }
 }
 
 /// Data path of a node: how it balances and forwards.
@@ -94,6 +139,9 @@ pub struct EndpointRow {
     pub state: EndpointState,
     /// Ports that the endpoint listens on, sorted; at most [`EndpointRow::MAX_LISTENING`].
     pub listening: Vec<(Proto, u16)>,
+    /// Encoded by [`RowBody`]. New facts go in here.
+    #[serde(skip)]
+    pub extras: EndpointExtras,
 }
 
 impl EndpointRow {
@@ -122,6 +170,44 @@ pub fn listens(list: &[(Proto, u16)], port: (Proto, u16)) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn extras_follow_the_first_releases_bytes_and_unknown_ones_are_skipped() {
+        let plain = b"\x81\x20\x01\x0a\0\0\x09\0\x1102:02:02:02:02:02\0\0\x01\0";
+        let bytes = |variant: u8, fields: &[u8]| [&[variant][..], &plain[..], fields].concat();
+        let read = |bytes: &[u8]| postcard::from_bytes::<RowBody>(bytes).ok();
+        let body = |extras| {
+            RowBody::Endpoint(EndpointRow {
+                vni: Vni::try_from(4097).unwrap(),
+                v4: Some([10, 0, 0, 9].into()),
+                v6: None,
+                mac: Mac([2; 6]),
+                service: None,
+                slot: None,
+                state: EndpointState::Ready,
+                listening: Vec::new(),
+                extras,
+            })
+        };
+        let all = EndpointExtras {
+            weight: "7".parse().unwrap(),
+            healthy: Some(false),
+            ephemeral: true,
+        };
+        for (body, bytes) in [
+            (body(EndpointExtras::default()), bytes(1, &[])),
+            (RowBody::Tombstone, vec![2]),
+            (body(all), bytes(3, &[3, 0, 1, 7, 1, 1, 0, 2, 0])),
+        ] {
+            assert_eq!(postcard::to_allocvec(&body).unwrap(), bytes);
+            assert_eq!(read(&bytes), Some(body));
+        }
+        assert_eq!(
+            read(&bytes(3, &[1, 99, 2, 5, 5])),
+            Some(body(EndpointExtras::default()))
+        );
+        assert_eq!(read(&bytes(3, &[1, 0, 1, 101])), None, "too heavy");
+    }
 
     #[test]
     fn a_published_port_is_known_however_many_others_are_listened_on() {

@@ -254,6 +254,7 @@ pub(crate) fn endpoints() -> Vec<EndpointView> {
         state: EndpointState::Ready,
         resolv_conf: "nameserver 127.0.0.11\n".into(),
         problem: problem.map(str::to_owned),
+        extras: Default::default(),
     };
     vec![
         endpoint("web.1", Some("web"), None),

@@ -95,7 +95,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
             own.all(|b| b.in_use) && !tasks.iter().any(fails)
         })
         .count();
-    let managed = !service.service.spec.command.is_empty();
+    let managed = service.service.spec.has_tasks();
     // A task that succeeded and will not restart counts as done.
     let ended = |t: &&TaskView| t.desired && t.state == TaskState::Complete;
     let wanted = if managed {

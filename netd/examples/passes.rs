@@ -275,6 +275,7 @@ impl Load {
                     slot: None,
                     state: EndpointState::Ready,
                     listening: vec![(Proto::Tcp, 80)],
+                    extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);
                 rows.entry(node)

@@ -8,7 +8,7 @@ use std::{
     process::ExitStatus,
 };
 
-use kernel::netns::{Netns, NetnsId, Process, ProcessError, Spawn};
+use kernel::netns::{Netns, NetnsId, Process, ProcessError, Spawn, boot_id};
 use model::EndpointId;
 use nix::{
     sys::signal::{Signal, kill},
@@ -33,10 +33,6 @@ pub(crate) struct ProcessMarks {
     pub(crate) start: u64,
     /// `/proc/sys/kernel/random/boot_id`.
     pub(crate) boot: String,
-}
-
-pub(crate) fn boot_id() -> io::Result<String> {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|t| t.trim().to_owned())
 }
 
 /// A task's environment, as its command and its health checks have it.

@@ -138,7 +138,7 @@ impl Supervisor {
     /// Creates a supervisor and adopts the tasks of the previous run.
     pub(crate) fn new(client: Client, store: RecordStore, logs: Logs) -> anyhow::Result<Self> {
         let (sender, inbox) = mpsc::channel(QUEUE);
-        let boot = process::boot_id().context("cannot read the machine's boot id from /proc")?;
+        let boot = kernel::netns::boot_id().context("cannot read the machine's boot id from /proc")?;
         let mut supervisor = Supervisor {
             netd: Netd::new(client.clone()),
             client,

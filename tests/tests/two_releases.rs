@@ -19,6 +19,7 @@ use tests::{
 fn an_old_worker_works_with_new_managers() {
     in_lab("old-worker", 3, |lab| {
         form(lab, &["n3"], 2)?;
+        rows_stay_readable(lab)?;
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -128,6 +129,23 @@ fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
         node.sees_ready(lab.nodes().len(), SETTLED)?;
     }
     create_app_network(n2).map(drop)
+}
+
+/// The old n3 must see an endpoint whose row would have extras among new nodes.
+fn rows_stay_readable(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    n1.netctl("service create db --network app")?.ok()?;
+    n1.attach("db", "app", Some("db"))?;
+    for words in ["endpoint update db --weight 2", "service update db --runner vm"] {
+        let refused = n1.netctl(words)?;
+        ensure!(refused.stderr.contains("upgrade netd on n3"), "{refused:?}");
+    }
+    for healthy in [true, false, true] {
+        n1.netctl(&format!("endpoint update db --healthy {healthy}"))?.ok()?;
+        known(lab, "db", healthy.into())?;
+    }
+    n1.netctl("endpoint rm db")?.ok()?;
+    n1.netctl("service rm db")?.ok().map(drop)
 }
 
 /// Two managers and two workers, one of each from the old release.

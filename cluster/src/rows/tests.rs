@@ -82,6 +82,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         slot: Some(1),
         state: EndpointState::Ready,
         listening: vec![(Proto::Tcp, 8080)],
+        extras: Default::default(),
     }
 }
 

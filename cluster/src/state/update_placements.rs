@@ -63,7 +63,7 @@ impl State {
         let spec = &service.spec;
         let mut ask = PlacementRequest::new(name, &spec.placement, spec.replicas);
         ask.mode = spec.mode;
-        if spec.command.is_empty() {
+        if !spec.has_tasks() {
             // There is nothing that netd could start: an orchestrator attaches the endpoints.
             (ask.mode, ask.replicas) = (Mode::Replicated, 0);
         }
@@ -71,7 +71,7 @@ impl State {
         ask.near = others(&spec.placement.near);
         ask.apart = others(&spec.placement.apart);
         ask.after = others(&spec.placement.after);
-        if !spec.command.is_empty() {
+        if spec.has_tasks() {
             self.host_ports(&mut ask, service);
         }
         ask

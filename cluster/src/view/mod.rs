@@ -19,7 +19,7 @@ use model::{
 use crate::rows::Facts;
 
 pub use changes::{EndpointIndex, ServiceSelection, changed_services, each_difference, service_of};
-pub use release::{Release, known_to_all, known_to_managers};
+pub use release::{Release, known_to_all, known_to_managers, some_run_older};
 
 /// An endpoint as known from gossip.
 #[derive(Debug, Clone, Copy)]
@@ -88,6 +88,7 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
     match e.row.state {
         EndpointState::Ready => None,
         EndpointState::Draining => Some("draining".to_owned()),
+        EndpointState::Starting if e.row.extras.healthy == Some(false) => Some("unhealthy".to_owned()),
         EndpointState::Starting => {
             let service = e.row.service.as_ref().and_then(|s| intent.services.get(s));
             let listened = |really| service.into_iter().flat_map(move |s| listened(s, e.row, really));

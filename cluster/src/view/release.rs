@@ -29,6 +29,12 @@ pub fn known_to_all(intent: &Intent, facts: &Facts, since: Release, what: &str) 
     known_to(None, intent, facts, since, what)
 }
 
+/// Whether a node's row names a release before `since`. Unlike [`known_to_all`], it ignores nodes without a row.
+pub fn some_run_older(intent: &Intent, facts: &Facts, since: Release) -> bool {
+    let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
+    rows.any(|row| Release::read(&row.version).is_none_or(|release| release < since))
+}
+
 fn known_to(role: Option<Role>, intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
     let nodes = intent
         .nodes

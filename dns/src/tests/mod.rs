@@ -118,6 +118,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         slot,
         state,
         listening: vec![],
+        extras: Default::default(),
     }
 }
 

@@ -17,7 +17,7 @@ use nix::{
     sys::{stat::fstat, statfs::fstatfs},
 };
 
-pub use process::{Process, ProcessError, Spawn, open_many};
+pub use process::{Process, ProcessError, Spawn, boot_id, open_many};
 
 use crate::rtnl::{
     NetlinkError, Rtnl, RtnlError,

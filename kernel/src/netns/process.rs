@@ -252,6 +252,11 @@ impl Process {
         })
     }
 
+    /// Opens the process that has this id now. Returns `Ok(None)` if there is none.
+    pub fn open(pid: u32) -> Result<Option<Self>, ProcessError> {
+        start_time(pid).map_or(Ok(None), |start| Process::find(pid, start))
+    }
+
     /// Finds a process that an earlier run of this program started. Returns `Ok(None)` if it has ended.
     pub fn find(pid: u32, start: u64) -> Result<Option<Self>, ProcessError> {
         // Open the pidfd before the check, so that it refers to the checked process.
@@ -335,6 +340,11 @@ impl AsFd for Process {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
+}
+
+/// Identifies this boot of the machine. Process ids and start times repeat in other boots.
+pub fn boot_id() -> io::Result<String> {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|t| t.trim().to_owned())
 }
 
 fn pidfd(pid: u32) -> io::Result<OwnedFd> {

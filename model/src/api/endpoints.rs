@@ -10,7 +10,7 @@ use crate::ids::Mac;
 use crate::ids::Name;
 use crate::ids::NodeId;
 use crate::ids::Vni;
-use crate::row::EndpointState;
+use crate::row::{EndpointExtras, EndpointState, Weight};
 
 /// `PUT /v1/endpoints/ID`: attaches a network namespace to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +35,33 @@ pub struct EndpointCreate {
     /// removed together with this one. The default route uses `network`.
     #[serde(default)]
     pub further: Vec<Name>,
+    /// Share of new flows. Default: 1, or the present weight if the endpoint exists.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub weight: Option<Weight>,
+    /// Health at the start. A repeated request does not change the health.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub healthy: Option<bool>,
+    /// Whether netd removes the endpoint when the process `pid` ends.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub ephemeral: bool,
+}
+
+/// `PUT /v1/endpoints/ID/health`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EndpointHealth {
+    /// `false` takes the endpoint out of use, whether or not its service has a health check.
+    pub healthy: bool,
+}
+
+/// `PUT /v1/endpoints/ID/weight`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EndpointWeight {
+    /// Share of new flows.
+    pub weight: Weight,
 }
 
 /// An endpoint of this node. Answer to `PUT /v1/endpoints/ID`; `GET /v1/endpoints` returns a list of these.
@@ -72,6 +99,9 @@ pub struct EndpointView {
     pub resolv_conf: String,
     /// Current problem, for example a namespace that vanished.
     pub problem: Option<String>,
+    /// Weight, health and lifetime.
+    #[serde(flatten)]
+    pub extras: EndpointExtras,
 }
 
 /// A line of `GET /v1/watch?resource=endpoints`: the changes since the previous line, in the whole cluster.
@@ -115,6 +145,9 @@ pub struct EndpointInfo {
     pub service: Option<Name>,
     /// State as the load balancer sees it.
     pub state: EndpointState,
+    /// Weight, health and lifetime.
+    #[serde(flatten)]
+    pub extras: EndpointExtras,
 }
 
 /// `POST /v1/endpoints/ID/drain`: stops new flows to an endpoint on all nodes. netd answers when its established flows

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
-use crate::spec::{Health, PortSpec, Restart};
+use crate::spec::{Health, Limits, PortSpec, Resources, Restart};
 
 /// Most tasks in an answer to `GET /v1/tasks`.
 pub const MAX_TASKS: usize = 10_000;
@@ -195,7 +195,8 @@ impl TaskStatus {
     }
 }
 
-/// A line of `GET /v1/watch?resource=assignments`: all tasks that this node should run, sent again at each change.
+/// A line of `GET /v1/watch?resource=assignments`: all tasks that one runner should run on this node, sent again at
+/// each change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Assignments {
@@ -243,6 +244,15 @@ pub struct Assignment {
     /// replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Vec<PortSpec>>,
+    /// Labels of the service. They change without a new generation.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Resources that placement has reserved for the task.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub reserve: Resources,
+    /// Resource limits, for the runner to enforce.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub limits: Limits,
 }
 
 #[cfg(test)]

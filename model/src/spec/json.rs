@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EndpointMode, Health, Lb, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp, Timeouts,
-    Traffic,
+    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp,
+    Timeouts, Traffic,
 };
 use crate::{defaults::is_default, ids::Name};
 
@@ -57,6 +57,10 @@ json! {
     timeouts in traffic: Timeouts,
     #[serde(skip_serializing_if = "is_default")]
     names_before_ready: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    runner: Option<Name>,
+    #[serde(skip_serializing_if = "is_default")]
+    limits: Limits,
 }
 
 // Written out, so that a new field without a key does not compile.
@@ -87,6 +91,8 @@ impl From<Json> for ServiceSpec {
             drain_timeout_ms: json.drain_timeout_ms,
             attachable: json.attachable,
             names_before_ready: json.names_before_ready,
+            runner: json.runner.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER),
+            limits: json.limits,
         }
     }
 }

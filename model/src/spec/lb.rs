@@ -17,11 +17,11 @@ pub enum Lb {
     Maglev,
     /// Round robin.
     Rr,
-    /// Round robin, weighted by the `netd.weight` label of the tasks' nodes.
+    /// Round robin, by each endpoint's weight times the `netd.weight` label of its node.
     Wrr,
     /// The task with the fewest flows.
     Lc,
-    /// The task with the fewest flows in relation to its node's weight.
+    /// The task with the fewest flows in relation to that weight.
     Wlc,
     /// Hashing over the client's address: a client stays with its task.
     Sh,

@@ -3,6 +3,7 @@
 mod health;
 mod json;
 mod lb;
+mod limits;
 mod packed;
 mod placement;
 mod port;
@@ -19,6 +20,7 @@ use crate::ids::Vni;
 
 pub use health::{Health, Probe};
 pub use lb::Lb;
+pub use limits::Limits;
 pub use placement::{PlacementSpec, Resources, Strategy};
 pub use port::{PortKey, PortSpec, PublishAddress, PublishMode, parse_ports};
 pub use restart::{Condition, Restart};

@@ -9,8 +9,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    EndpointMode, Health, Lb, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp, Timeouts,
-    Traffic, json::Json,
+    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp,
+    Timeouts, Traffic, json::Json,
 };
 use crate::ids::Name;
 
@@ -30,9 +30,13 @@ macro_rules! packed {
                     allow_from: s.traffic.allow_from,
                     timeouts: s.traffic.timeouts,
                 };
-                let further = s.names_before_ready.then_some(Further::NamesBeforeReady);
+                let further = [
+                    s.names_before_ready.then_some(Further::NamesBeforeReady),
+                    s.runner.map(Further::Runner),
+                    (s.limits != Limits::default()).then_some(Further::Limits(s.limits)),
+                ];
                 Packed {
-                    last: Last::new(s.attachable, later, further.into_iter().collect()),
+                    last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
                     $($field: s.$field,)+
                 }
             }
@@ -47,8 +51,18 @@ macro_rules! packed {
                     Last::YesAnd(later) => (true, later, Vec::new()),
                     Last::With(attachable, later, further) => (attachable, later, further),
                 };
+                let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
+                for field in further {
+                    match field {
+                        Further::NamesBeforeReady => names_before_ready = true,
+                        Further::Runner(name) => runner = Some(name),
+                        Further::Limits(set) => limits = set,
+                    }
+                }
                 ServiceSpec {
-                    names_before_ready: further.contains(&Further::NamesBeforeReady),
+                    names_before_ready,
+                    runner,
+                    limits,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -97,6 +111,8 @@ enum Last {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Further {
     NamesBeforeReady,
+    Runner(Name),
+    Limits(Limits),
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -183,6 +199,15 @@ mod tests {
     #[test]
     fn what_is_new_is_read_again_in_both_forms() {
         let later = [
+            ServiceSpec {
+                runner: Some("vm".parse().unwrap()),
+                limits: Limits {
+                    cpu_milli: 500,
+                    memory: 1 << 30,
+                    pids: 64,
+                },
+                ..web(true)
+            },
             ServiceSpec {
                 traffic: Traffic {
                     lb: Lb::Rr,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Health, PlacementSpec, PortSpec, Restart, RollingUpdate, Traffic};
+use super::{Health, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, Traffic};
 use crate::ids::Name;
 
 /// Rule for the number of a service's tasks.
@@ -42,7 +42,8 @@ pub struct ServiceSpec {
     pub mode: Mode,
     /// Number of tasks of a replicated service, 0 to 1,000,000.
     pub replicas: u32,
-    /// Command and arguments that netd-run starts for each task. Empty: an orchestrator attaches the endpoints.
+    /// Command and arguments of each task. Without it and without `runner`, netd places no tasks: an orchestrator
+    /// attaches the endpoints.
     pub command: Vec<String>,
     /// Environment variables of the command, besides `NETD_SERVICE`, `NETD_SLOT` and `NETD_NODE`. Values may contain
     /// the same templates as `hostname`.
@@ -50,7 +51,7 @@ pub struct ServiceSpec {
     /// Host name inside each task, with the templates `{{.Service}}`, `{{.Slot}}` and `{{.Node}}`. Default: the host's.
     /// Without `{{.Slot}}` all tasks have the same name. That causes no conflict, since only the task itself sees it.
     pub hostname: Option<String>,
-    /// User-defined labels, for filters. netd ignores them.
+    /// User-defined labels, for filters and runners. netd ignores them.
     pub labels: BTreeMap<String, String>,
     /// Published ports.
     pub publish: Vec<PortSpec>,
@@ -80,6 +81,12 @@ pub struct ServiceSpec {
     /// use ready tasks only.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub names_before_ready: bool,
+    /// Name of the program that starts the tasks. Default: `netd-run`. Other runners need no `command`.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub runner: Option<Name>,
+    /// Resource limits of each task, for its runner to enforce.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub limits: Limits,
 }
 
 impl ServiceSpec {
@@ -95,14 +102,28 @@ impl ServiceSpec {
     /// It is not a field, because release 0.1 would ignore a field, but replaces tasks for a changed variable.
     pub const RULES: &str = "NETD_RULES";
 
+    /// The runner of services that name none.
+    pub const DEFAULT_RUNNER: &str = "netd-run";
+
+    pub fn runner_name(&self) -> &str {
+        self.runner.as_ref().map_or(Self::DEFAULT_RUNNER, Name::as_str)
+    }
+
+    /// Whether netd places tasks for the service.
+    pub fn has_tasks(&self) -> bool {
+        !self.command.is_empty() || self.runner_name() != Self::DEFAULT_RUNNER
+    }
+
     /// Whether a task created from `self` must be replaced to serve `new`. This is so if its command, environment, host
-    /// name or networks differ, or the target of a published port. All other changes, such as replicas, new published
-    /// ports, placement or policies, leave the task running.
+    /// name, networks, runner or limits differ, or the target of a published port. All other changes, such as replicas,
+    /// new published ports, placement or policies, leave the task running.
     ///
     /// Managers compute the log's state with this, so all releases must return the same result.
     pub fn replaces(&self, new: &ServiceSpec) -> bool {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
-        made_from(self) != made_from(new) || lead_elsewhere(&self.publish, &new.publish)
+        made_from(self) != made_from(new)
+            || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
+            || lead_elsewhere(&self.publish, &new.publish)
     }
 
     /// Whether `new` has a health check or placement rule that a running task of `self` may fail, although it need not
@@ -160,6 +181,8 @@ impl Default for ServiceSpec {
             drain_timeout_ms: 10_000,
             attachable: true,
             names_before_ready: false,
+            runner: None,
+            limits: Limits::default(),
         }
     }
 }

@@ -1,18 +1,22 @@
 //! `netctl endpoint ...`: namespaces attached on this node.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use model::{
     ApiError, Code, EndpointId, EndpointState, Name,
-    api::{EndpointCreate, EndpointView},
+    api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointHealth, EndpointView, EndpointWeight},
+    row::Weight,
 };
 
 use crate::{
     Run,
-    context::{Context, ListArgs},
+    context::{Context, ListArgs, duration},
     output::{Cell, Column, Table, Tone, cell, column, maybe, stderr, wide},
 };
+
+/// Exceeds the longest drain, which is a day.
+const DRAIN_ANSWER: Duration = Duration::from_secs(25 * 3600);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
@@ -30,6 +34,26 @@ pub(crate) enum Verb {
     /// Show the details of an endpoint on this node, as JSON.
     #[command(after_help = "Example:\n  netctl endpoint inspect web.1")]
     Inspect {
+        /// Endpoint id.
+        id: EndpointId,
+    },
+    /// Change the weight or the health of an endpoint on this node.
+    #[command(
+        after_help = "Examples:\n  netctl endpoint update db --weight 3\n  netctl endpoint update db --healthy false"
+    )]
+    Update(Update),
+    /// Stop new connections to an endpoint, and wait for the established ones.
+    #[command(after_help = "Example:\n  netctl endpoint drain db --timeout 1m")]
+    Drain {
+        /// Endpoint id.
+        id: EndpointId,
+        /// How long to wait for established connections; default: the service's drain timeout.
+        #[arg(long, value_parser = duration, value_name = "TIME")]
+        timeout: Option<Duration>,
+    },
+    /// Take a drain back, so that the endpoint gets new connections again.
+    #[command(after_help = "Example:\n  netctl endpoint undrain db")]
+    Undrain {
         /// Endpoint id.
         id: EndpointId,
     },
@@ -54,6 +78,30 @@ pub(crate) struct Add {
     /// Add the endpoint to this service as a backend.
     #[arg(long, value_name = "NAME")]
     service: Option<Name>,
+    /// Remove the endpoint when the process of --pid ends.
+    #[arg(long, conflicts_with = "netns")]
+    ephemeral: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("change").args(["weight", "healthy"]).required(true).multiple(true)))]
+pub(crate) struct Update {
+    /// Endpoint id.
+    id: EndpointId,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+#[derive(Debug, Default, Args)]
+struct Settings {
+    /// Share of the service's new connections, 0 to 100; a new endpoint has 1.
+    #[arg(long, value_name = "N")]
+    weight: Option<Weight>,
+    /// Health of the endpoint; false takes it out of use.
+    #[arg(long, value_name = "BOOL")]
+    healthy: Option<bool>,
 }
 
 #[derive(Debug, Args)]
@@ -85,6 +133,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             let view: EndpointView = cx.client.get(&format!("/v1/endpoints/{id}")).await?;
             cx.out.one(id.as_str(), &view)
         }
+        Verb::Update(args) => update(cx, args).await,
+        Verb::Drain { id, timeout } => drain(cx, &id, timeout).await,
+        Verb::Undrain { id } => {
+            let view: EndpointView = cx.client.delete(&format!("/v1/endpoints/{id}/drain")).await?;
+            cx.out
+                .done(&format!("endpoint {id} is not draining"), id.as_str(), &view)
+        }
         Verb::Rm { id } => {
             // Deletion is idempotent for orchestrators, so check first: a person wants to know that the id is wrong.
             let path = format!("/v1/endpoints/{id}");
@@ -93,6 +148,40 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             cx.out.done(&format!("endpoint {id} is removed"), id.as_str(), &answer)
         }
     }
+}
+
+async fn update(cx: &Context, Update { id, settings }: Update) -> Run {
+    let path = format!("/v1/endpoints/{id}");
+    let mut view: Option<EndpointView> = None;
+    if let Some(weight) = settings.weight {
+        view = cx
+            .client
+            .put(&format!("{path}/weight"), &EndpointWeight { weight })
+            .await?;
+    }
+    if let Some(healthy) = settings.healthy {
+        view = cx
+            .client
+            .put(&format!("{path}/health"), &EndpointHealth { healthy })
+            .await?;
+    }
+    cx.out.done(&format!("endpoint {id} is updated"), id.as_str(), &view)
+}
+
+async fn drain(cx: &Context, id: &EndpointId, timeout: Option<Duration>) -> Run {
+    let timeout_ms = timeout.map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
+    let client = cx.client.clone().with_timeout(DRAIN_ANSWER);
+    let done: EndpointDrained = client
+        .post(&format!("/v1/endpoints/{id}/drain"), &EndpointDrain { timeout_ms })
+        .await?;
+    if !done.acknowledged {
+        stderr("warning: not all nodes have confirmed the drain\ntry: netctl node ls\n");
+    }
+    let sentence = match done.cut {
+        0 => format!("endpoint {id} is drained"),
+        open => format!("endpoint {id} gets no new connections; still established: {open}"),
+    };
+    cx.out.done(&sentence, id.as_str(), &done)
 }
 
 fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
@@ -120,6 +209,9 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
         service: args.service,
         slot: None,
         further: networks.collect(),
+        weight: args.settings.weight,
+        healthy: args.settings.healthy,
+        ephemeral: args.ephemeral,
     };
     Ok((id, body))
 }
@@ -176,6 +268,7 @@ const COLUMNS: &[Column] = &[
     wide("INTERFACE"),
     wide("MAC"),
     wide("MTU"),
+    wide("WEIGHT"),
     wide("NETNS"),
 ];
 
@@ -187,11 +280,15 @@ fn table(endpoints: &[EndpointView]) -> Table {
             cell(&e.network),
             cell(addresses(e)),
             maybe(e.service.as_ref()),
-            state_cell(e.state),
+            match (e.state, e.extras.healthy) {
+                (EndpointState::Starting, Some(false)) => Cell::toned("unhealthy", Tone::Bad),
+                (state, _) => state_cell(state),
+            },
             Cell::toned(e.problem.as_deref().unwrap_or_default(), Tone::Bad),
             cell(&e.interface),
             cell(e.mac),
             cell(e.mtu),
+            cell(e.extras.weight.get()),
             cell(&e.netns),
         ];
         table.row(&e.id, cells, e);
@@ -218,6 +315,8 @@ mod tests {
             },
             networks: vec!["app".parse().unwrap()],
             service: None,
+            ephemeral: false,
+            settings: Settings::default(),
         }
     }
 

@@ -8,10 +8,10 @@ use kernel::{
 };
 use model::{
     ApiError, Code, EndpointId, Proto,
-    api::{EndpointDrain, EndpointDrained},
+    api::{EndpointDrain, EndpointDrained, EndpointView},
 };
 
-use crate::Agent;
+use crate::{Agent, endpoints::Endpoint};
 
 /// Drain timeout if no service sets one.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -36,13 +36,44 @@ impl Agent {
     /// TCP and SCTP connections, up to the drain timeout; UDP has no visible end. See docs/design/contracts.md,
     /// "Draining".
     pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
-        let Some(e) = self.by_itself(id)? else {
-            return Err(ApiError::new(
-                Code::NotFound,
-                format!("no endpoint {id} on this node"),
-                "netctl endpoint ls",
-            ));
+        let e = self.primary(id)?;
+        let mut changes = self.endpoint_changes();
+        let is_cancelled = || {
+            self.endpoints()
+                .get(id)
+                .is_some_and(|now| now.cancelled_drains > e.cancelled_drains)
         };
+        let cancelled = async { while !is_cancelled() && changes.changed().await.is_ok() {} };
+        let drained = tokio::select! {
+            () = cancelled => None,
+            drained = self.drain_flows(id, &e, req) => Some(drained?),
+        };
+        drained.filter(|_| !is_cancelled()).ok_or_else(|| {
+            let message = format!("the drain of endpoint {id} was taken back");
+            ApiError::new(Code::Conflict, message, format!("netctl endpoint drain {id}"))
+                .because("drain_cancelled")
+                .about("endpoint", id)
+        })
+    }
+
+    /// Takes a drain back, unless the log no longer wants the endpoint.
+    pub fn undrain(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
+        let (e, intent) = (self.primary(id)?, self.intent());
+        self.may_join(&intent, &e.network, e.service.as_ref(), e.slot)?;
+        if e.draining && e.is_outdated(&intent) {
+            let message = format!("endpoint {id} must go on draining: an update is replacing its task");
+            let refusal = ApiError::new(Code::Conflict, message, "netctl task ls");
+            return Err(refusal.because("wrong_state").about("endpoint", id));
+        }
+        self.change_endpoint(id, |e| e.cancelled_drains += u64::from(std::mem::take(&mut e.draining)))
+    }
+
+    async fn drain_flows(
+        &self,
+        id: &EndpointId,
+        e: &Endpoint,
+        req: &EndpointDrain,
+    ) -> Result<EndpointDrained, ApiError> {
         let (group, netns, ports, limit) = {
             let mut table = self.endpoints();
             let mut group = table.group(id);

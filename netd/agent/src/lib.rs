@@ -13,8 +13,10 @@ pub mod dispatcher_client;
 pub mod dns_server;
 mod dns_sync;
 mod drain;
+mod endpoint_settings;
 pub mod endpoints;
 pub mod gossip;
+mod handover;
 pub mod host;
 pub mod join_client;
 mod local_tasks;
@@ -22,6 +24,7 @@ mod machine;
 mod manager_questions;
 pub mod name_table;
 pub mod own_rows;
+mod process_watch;
 mod reports;
 pub mod runner_presence;
 mod task_logs;
@@ -46,11 +49,7 @@ use dns_sync::keep_table;
 use endpoints::{Endpoints, UnusedBlocks};
 use gossip::{Gossip, GossipConfig};
 use local_tasks::LocalTasks;
-use model::{
-    ApiError, Code, EndpointId, Intent, NodeId, NodeRow, Vni,
-    api::{TaskState, TaskStatus},
-    intent::Role,
-};
+use model::{ApiError, Code, Intent, NodeId, NodeRow, Vni, intent::Role};
 use netd_config::Config;
 use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
 use netd_rpc::{
@@ -258,6 +257,7 @@ impl Agent {
         self.publish_node();
         self.spawn(self.clone().follow_settings());
         self.spawn(self.clone().keep_rows());
+        self.spawn(self.clone().watch_processes());
         self.spawn(self.clone().wake_reconciler());
         self.spawn(self.clone().report());
         self.spawn(self.clone().keep_names());
@@ -284,6 +284,7 @@ impl Agent {
 
     pub fn spawn(&self, f: impl Future<Output = ()> + Send + 'static) {
         if let Ok(mut r) = self.running.lock() {
+            while r.try_join_next().is_some() {}
             r.spawn(f);
         }
     }
@@ -394,30 +395,6 @@ impl Agent {
             tokio::time::timeout(limit, held.wait_for(|v| *v >= version)).await,
             Ok(Ok(_))
         )
-    }
-
-    /// Records a runner's task report, which decides whether the task's endpoints get new connections.
-    pub fn task_reported(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
-        let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
-        let mut taken = Ok(());
-        self.tasks.send_if_modified(|t| {
-            taken = t.take(&id, status.clone(), keep);
-            taken.is_ok()
-        });
-        taken?;
-        let changed = self
-            .endpoints()
-            .record_status(&self.intent(), &id, &status)
-            .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
-        if changed {
-            self.endpoints_changed();
-        }
-        Ok(())
-    }
-
-    /// Whether a task is running, according to its runner.
-    pub(crate) fn task_runs(&self, id: &EndpointId) -> Option<bool> {
-        self.tasks.borrow().get(id).map(|t| t.state == TaskState::Running)
     }
 
     /// Counters of the data path that are not 0.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use model::{
-    ApiError, Code, EndpointId, Intent, Map, NodeId, Shared,
+    ApiError, Code, EndpointId, Intent, Map, Name, NodeId, Shared,
     api::{TaskState, TaskStatus},
     intent::Placed,
 };
@@ -19,12 +19,28 @@ const MESSAGE: usize = 300;
 pub struct LocalTasks {
     now: BTreeMap<EndpointId, TaskStatus>,
     past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
+    /// The runner behind each status in `now`, unless it is netd-run.
+    runners: BTreeMap<EndpointId, Name>,
 }
 
 impl LocalTasks {
     /// The last reported status.
     pub fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
         self.now.get(id)
+    }
+
+    /// The runner that reported the last status; `None` means netd-run.
+    pub fn runner(&self, id: &EndpointId) -> Option<&Name> {
+        self.runners.get(id)
+    }
+
+    /// Attributes a slot's next reports to `runner`, and forgets the status that another one left.
+    pub fn assign(&mut self, id: &EndpointId, runner: Option<Name>) {
+        if self.runner(id) != runner.as_ref() {
+            self.now.remove(id);
+            self.runners.remove(id);
+            self.runners.extend(runner.map(|name| (id.clone(), name)));
+        }
     }
 
     /// The file with a task's output, also of one that has ended.
@@ -54,8 +70,10 @@ impl LocalTasks {
                 return Err(ApiError::new(
                     Code::Conflict,
                     format!("{id} was {:?}: it cannot be {:?} now", before.state, status.state),
-                    "another number of restarts, when it is another task in the same slot",
-                ));
+                    "for a new task in this slot, report another number of restarts, or an end and then starting",
+                )
+                .because("wrong_state")
+                .about("task", id));
             }
             if (before.state, before.restarts) == (status.state, status.restarts) {
                 status.at = before.at;
@@ -79,6 +97,7 @@ impl LocalTasks {
         self.past.retain(|id, _| service(id));
         self.now
             .retain(|id, t| service(id) && (!t.state.is_end() || here(intent, me, id)));
+        self.runners.retain(|id, _| self.now.contains_key(id));
     }
 
     /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
@@ -88,7 +107,7 @@ impl LocalTasks {
             let slots = nodes.get(&me).into_iter().flat_map(|s| s.iter());
             for id in slots.map(|slot| EndpointId::task(name, slot)) {
                 let status = self.now.get(&id).cloned().unwrap_or_else(|| TaskStatus {
-                    message: "no netd-run has taken it yet".to_owned(),
+                    message: "its runner has not taken it yet".to_owned(),
                     ..TaskStatus::of(TaskState::Accepted)
                 });
                 now.insert(id, status);
@@ -108,8 +127,9 @@ impl LocalTasks {
     }
 }
 
-fn here(intent: &Intent, me: NodeId, id: &EndpointId) -> bool {
-    let placed = |map: &Map<model::Name, Shared<Placed>>| {
+/// Whether a task is placed on node `me`, or is still leaving it.
+pub(crate) fn here(intent: &Intent, me: NodeId, id: &EndpointId) -> bool {
+    let placed = |map: &Map<Name, Shared<Placed>>| {
         let (name, slot) = id.slot()?;
         map.get(&name)?.get(&me).map(|s| s.contains(slot))
     };
@@ -182,7 +202,7 @@ mod tests {
         let told: Vec<(u32, &str)> = past[&id].iter().map(|s| (s.restarts, s.message.as_str())).collect();
         assert_eq!(told, [(8, "again"), (7, "again"), (6, "again")]);
         let slots = model::intent::SlotSet::from_iter([1, 2]);
-        let web: model::Name = "web".parse().unwrap();
+        let web: Name = "web".parse().unwrap();
         intent
             .placements
             .insert(web, BTreeMap::from([(NodeId(1), slots)]).into());

@@ -7,11 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster::view::{Release, known_to_all, some_run_older};
 use kernel::{
     netns::{self, Netns},
     sockdiag,
 };
-use model::{EndpointId, EndpointRow, NodeRow, Proto, RowBody, RowKey};
+use model::{EndpointId, EndpointRow, NodeRow, Proto, RowBody, RowKey, row::EndpointExtras};
 
 use crate::{
     Agent,
@@ -46,8 +47,9 @@ impl Agent {
 
     /// Publishes an endpoint's row. Returns its version, or 0 if there is no row.
     pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
-        let endpoint = self.endpoints().get(id).cloned();
-        match endpoint.and_then(|e| self.row(&e)) {
+        // Keep the lock, or an older state could get the newer version.
+        let table = self.endpoints();
+        match table.get(id).and_then(|e| self.row(id, e)) {
             Some(row) => match self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row)) {
                 Ok(version) => version,
                 Err(e) => {
@@ -59,7 +61,7 @@ impl Agent {
         }
     }
 
-    fn row(&self, e: &Endpoint) -> Option<EndpointRow> {
+    fn row(&self, id: &EndpointId, e: &Endpoint) -> Option<EndpointRow> {
         let intent = self.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
         Some(EndpointRow {
@@ -71,7 +73,31 @@ impl Agent {
             slot: e.slot,
             state: e.state(&intent),
             listening: EndpointRow::list(&e.listening, &e.published(&intent)),
+            extras: self.row_extras(id, e),
         })
+    }
+
+    /// The extras for a row; none while a node might not be able to read them.
+    fn row_extras(&self, id: &EndpointId, e: &Endpoint) -> EndpointExtras {
+        let extras = EndpointExtras {
+            // The state already shows a task's passed health check.
+            healthy: e.healthy.filter(|healthy| !healthy).or(e.extras.healthy),
+            ..e.extras.clone()
+        };
+        if extras.is_empty() {
+            return extras;
+        }
+        let (intent, facts) = (self.intent(), self.facts());
+        let last = facts
+            .rows
+            .get(&self.me)
+            .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
+        let readable = match last.map(|row| &row.body) {
+            // A joining node has no row yet. That must not reset all weights for a moment.
+            Some(RowBody::Endpoint(row)) if !row.extras.is_empty() => !some_run_older(&intent, &facts, Release(0, 2)),
+            _ => known_to_all(&intent, &facts, Release(0, 2), "an extended row").is_ok(),
+        };
+        if readable { extras } else { EndpointExtras::default() }
     }
 
     /// Maintains the rows until the node leaves. Starts after the first reconciler pass, so that a restart withdraws
@@ -132,7 +158,7 @@ impl Agent {
 pub async fn look_who_listens(endpoints: &Mutex<Endpoints>) {
     let table = || endpoints.lock().unwrap_or_else(|e| e.into_inner());
     let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();
-    for (id, e) in table().all() {
+    for (id, e) in table().all().iter().filter(|(_, e)| !e.ended) {
         by_path.entry(e.netns.clone()).or_default().push(id.clone());
     }
     let looked = tokio::task::spawn_blocking(move || {

@@ -1,15 +1,24 @@
-//! Reports this node's state and that of its tasks to the managers.
+//! Takes the runners' reports, and reports this node's state and that of its tasks to the managers.
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use model::{
+    ApiError, Code, EndpointId, Intent,
+    api::{TaskState, TaskStatus},
+    intent::Availability,
+};
 use netd_rpc::message::NodeReport;
 
 use crate::{
-    Agent, machine,
-    runner_presence::{self, NOBODY},
+    Agent,
+    handover::desired_runner,
+    local_tasks::here,
+    machine,
+    runner_presence::{RunnerName, advice, display},
 };
 
 /// Delay before a report, to coalesce a burst of changes.
@@ -26,8 +35,8 @@ impl Agent {
         let mut runner = runners.changes();
         loop {
             runner.mark_unchanged();
-            let missed_in = runners.missed_in(Instant::now());
-            let missed = missed_in == Some(Duration::ZERO);
+            let time = Instant::now();
+            let deadline = runners.next_deadline(time);
             let now = reconciled.borrow_and_update().clone();
             let placed = intent.borrow_and_update().clone();
             // Forget the tasks of removed services.
@@ -36,13 +45,11 @@ impl Agent {
                 false
             });
             let (mut mine, past) = tasks.borrow_and_update().report(&placed, self.me);
-            if missed {
-                mine.values_mut()
-                    .filter(|t| !t.state.is_end())
-                    .for_each(|t| t.message = NOBODY.to_owned());
+            for (id, status) in &mut mine {
+                self.explain_wait(&placed, id, status, time);
             }
             let mut problems = now.problems.clone();
-            problems.extend(self.runner_problem());
+            problems.extend(self.missing_runners(&placed, mine.keys().cloned()));
             problems.extend(now.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
             unnamed.mark_unchanged();
             problems.extend(self.nameless());
@@ -56,10 +63,10 @@ impl Agent {
                 machine: machine::look(addresses.borrow_and_update().data_path),
                 datapath: self.reconciler.chosen().why.clone(),
                 // Tasks that run here go on without a runner.
-                idle: missed && !self.endpoints().all().values().any(|e| e.slot.is_some()),
+                idle: runners.all_missing(time) && !self.endpoints().all().values().any(|e| e.slot.is_some()),
             });
             let r = tokio::select! {
-                () = tokio::time::sleep(missed_in.unwrap_or_default()), if missed_in.is_some() && !missed => Ok(()),
+                () = tokio::time::sleep_until(deadline.unwrap_or(time).into()), if deadline.is_some() => Ok(()),
                 r = runner.changed() => r,
                 r = holding.changed() => r,
                 r = unnamed.changed() => r,
@@ -76,11 +83,100 @@ impl Agent {
         }
     }
 
-    /// The problem to report if a runner is needed but missing.
-    pub fn runner_problem(&self) -> Option<String> {
-        let missed = self.runners.missed_in(Instant::now()) == Some(Duration::ZERO);
-        missed
-            .then(|| runner_presence::problem(&self.intent(), self.me))
-            .flatten()
+    /// Puts the runner that a task waits for into its status.
+    fn explain_wait(&self, intent: &Intent, id: &EndpointId, status: &mut TaskStatus, now: Instant) {
+        let reporter = self.tasks.borrow().runner(id).cloned();
+        if status.state != TaskState::Accepted
+            && reporter != desired_runner(intent, id)
+            && self.slot_holder(id).is_none()
+        {
+            // The status is that of the former runner's task. The generation tells managers that a new one follows.
+            let template = id
+                .slot()
+                .and_then(|(name, slot)| Some(intent.services.get(&name)?.template(slot)));
+            *status = TaskStatus {
+                generation: template.map_or(0, |(_, generation)| generation),
+                ..TaskStatus::of(TaskState::Accepted)
+            };
+        }
+        if !status.state.is_end()
+            && let Some(why) = self.waits_for_runner(intent, id, now)
+        {
+            status.message = why;
+        }
+    }
+
+    /// One problem for each runner that is needed here but missing.
+    pub fn runner_problems(&self) -> Vec<String> {
+        let intent = self.intent();
+        let tasks = intent
+            .tasks_on(self.me)
+            .map(|(name, _, slot)| EndpointId::task(name, slot));
+        self.missing_runners(&intent, tasks)
+    }
+
+    fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
+        let (me, now) = (self.me, Instant::now());
+        let Some(node) = intent.nodes.get(&me).filter(|n| n.availability == Availability::Active) else {
+            return Vec::new();
+        };
+        let mut needed: BTreeSet<RunnerName> = tasks.map(|id| self.acting_runner(&id)).collect();
+        // A node without any runner gets no tasks, so none would show the lack.
+        if needed.is_empty() && self.runners.all_missing(now) {
+            let specs = intent.services.values().map(|s| &s.spec);
+            needed.extend(specs.filter(|s| s.has_tasks()).map(|s| s.runner.clone()).min());
+        }
+        let problem = |runner| {
+            let (name, host, advice) = (display(runner), &node.hostname, advice(runner));
+            format!(
+                "{name} does not run on {host}, so none of its tasks starts there; {advice}, or netctl node pause {me}"
+            )
+        };
+        needed
+            .iter()
+            .filter(|runner| self.runners.is_missing(runner, now))
+            .map(problem)
+            .collect()
+    }
+
+    /// Records a runner's task report, which decides whether the task's endpoints get new connections.
+    pub fn task_reported(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
+        self.check_known(&id)?;
+        let runner = self.acting_runner(&id);
+        let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
+        let mut taken = Ok(());
+        self.tasks.send_if_modified(|t| {
+            t.assign(&id, runner);
+            taken = t.take(&id, status.clone(), keep);
+            taken.is_ok()
+        });
+        taken?;
+        let changed = self
+            .endpoints()
+            .record_status(&self.intent(), &id, &status)
+            .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
+        if changed {
+            self.endpoints_changed();
+        }
+        Ok(())
+    }
+
+    /// Whether a task is running, according to its runner.
+    pub(crate) fn task_runs(&self, id: &EndpointId) -> Option<bool> {
+        self.tasks.borrow().get(id).map(|t| t.state == TaskState::Running)
+    }
+
+    /// Refuses an id that is not placed here, not attached, and not that of a task that is still stopping.
+    fn check_known(&self, id: &EndpointId) -> Result<(), ApiError> {
+        let attached = self.endpoints().get(id).is_some();
+        if attached || here(&self.intent(), self.me, id) || self.task_runs(id).is_some() {
+            return Ok(());
+        }
+        let refusal = ApiError::new(
+            Code::NotFound,
+            format!("no task or endpoint {id} on this node"),
+            "netctl task ls",
+        );
+        Err(refusal.because("not_placed_here").about("task", id))
     }
 }

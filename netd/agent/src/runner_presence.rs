@@ -1,79 +1,115 @@
-//! Tracks whether a runner, netd-run or another orchestrator, is watching this node's assignments.
+//! Tracks which runners, netd-run or others, are watching this node's assignments.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use model::{Intent, NodeId, intent::Availability};
+use model::{Name, ServiceSpec};
 use tokio::sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
 pub const MISSED: Duration = Duration::from_secs(10);
 
-/// The status message of a task without a runner.
-pub const NOBODY: &str = "netd-run does not run on this node; try: systemctl start netd-run";
+/// As in a service's specification: `None` is netd-run.
+pub type RunnerName = Option<Name>;
 
-/// A shared count of the clients that watch this node's assignments.
+/// A runner as messages name it.
+pub(crate) fn display(runner: &RunnerName) -> String {
+    runner.as_ref().map_or_else(
+        || ServiceSpec::DEFAULT_RUNNER.to_owned(),
+        |name| format!("runner {name}"),
+    )
+}
+
+/// The end of a message about a missing runner.
+pub(crate) fn advice(runner: &RunnerName) -> &'static str {
+    match runner {
+        None => "try: systemctl start netd-run",
+        Some(_) => "hint: start it, or keep its services off this node with --constraint",
+    }
+}
+
+/// A shared count of the clients that watch this node's assignments, by runner.
 #[derive(Debug, Clone)]
-pub struct Runners(Arc<watch::Sender<RunnerState>>);
+pub struct Runners {
+    states: Arc<watch::Sender<BTreeMap<RunnerName, RunnerState>>>,
+    /// Until then, any runner may still be reconnecting after netd's start.
+    first_deadline: Instant,
+}
 
 #[derive(Debug, Clone, Copy)]
-pub struct RunnerState {
+pub(crate) struct RunnerState {
     readers: usize,
-    /// When the count fell to 0, or netd started.
-    since: Instant,
+    /// Without readers, it is missing from then on.
+    deadline: Instant,
+}
+
+impl RunnerState {
+    fn is_missing(&self, now: Instant) -> bool {
+        self.readers == 0 && self.deadline <= now
+    }
 }
 
 /// Counts as one runner until dropped.
 #[derive(Debug)]
-pub struct RunnerReader(Runners);
+pub struct RunnerReader(Runners, RunnerName);
 
 impl Default for Runners {
     fn default() -> Runners {
-        let since = Instant::now();
-        Runners(Arc::new(watch::Sender::new(RunnerState { readers: 0, since })))
+        Runners {
+            states: Arc::new(watch::Sender::new(BTreeMap::new())),
+            first_deadline: Instant::now() + MISSED,
+        }
     }
 }
 
 impl Runners {
     /// Registers a runner.
-    pub fn enter(&self) -> RunnerReader {
-        self.0.send_modify(|s| s.readers += 1);
-        RunnerReader(self.clone())
+    pub fn enter(&self, runner: RunnerName) -> RunnerReader {
+        let now = Instant::now();
+        self.states.send_modify(|states| {
+            states.retain(|_, state| !state.is_missing(now));
+            let new = RunnerState {
+                readers: 0,
+                deadline: now,
+            };
+            states.entry(runner.clone()).or_insert(new).readers += 1;
+        });
+        RunnerReader(self.clone(), runner)
     }
 
     /// Notifies when a runner connects or disconnects.
-    pub fn changes(&self) -> watch::Receiver<RunnerState> {
-        self.0.subscribe()
+    pub(crate) fn changes(&self) -> watch::Receiver<BTreeMap<RunnerName, RunnerState>> {
+        self.states.subscribe()
     }
 
-    /// Time until the runner counts as missing; zero if it already does. `None` while one is connected.
-    pub fn missed_in(&self, now: Instant) -> Option<Duration> {
-        let RunnerState { readers, since } = *self.0.borrow();
-        (readers == 0).then(|| MISSED.saturating_sub(now.saturating_duration_since(since)))
+    pub(crate) fn is_missing(&self, runner: &RunnerName, now: Instant) -> bool {
+        self.first_deadline <= now && self.states.borrow().get(runner).is_none_or(|s| s.is_missing(now))
+    }
+
+    pub(crate) fn all_missing(&self, now: Instant) -> bool {
+        self.first_deadline <= now && self.states.borrow().values().all(|s| s.is_missing(now))
+    }
+
+    /// The next time at which a runner may go missing.
+    pub(crate) fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let states = self.states.borrow();
+        let deadlines = states.values().filter(|s| s.readers == 0).map(|s| s.deadline);
+        deadlines.chain([self.first_deadline]).filter(|at| *at > now).min()
     }
 }
 
 impl Drop for RunnerReader {
     fn drop(&mut self) {
-        self.0.0.send_modify(|s| {
-            s.readers = s.readers.saturating_sub(1);
-            s.since = Instant::now();
+        self.0.states.send_modify(|states| {
+            if let Some(state) = states.get_mut(&self.1) {
+                state.readers = state.readers.saturating_sub(1);
+                state.deadline = Instant::now() + MISSED;
+            }
         });
     }
-}
-
-/// The problem to report for a missing runner. `None` if no service has a command, or this node gets no tasks.
-pub fn problem(intent: &Intent, me: NodeId) -> Option<String> {
-    let node = intent.nodes.get(&me)?;
-    let runs = intent.services.values().any(|s| !s.spec.command.is_empty());
-    (runs && node.availability == Availability::Active).then(|| {
-        format!(
-            "netd-run does not run on {}, so no task starts there; try: systemctl start netd-run, or netctl node pause {me}",
-            node.hostname
-        )
-    })
 }
 
 #[cfg(test)]
@@ -81,21 +117,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_runner_is_missed_after_a_while_and_not_during_a_restart() {
-        let runners = Runners::default();
-        let start = Instant::now();
-        assert!(
-            runners.missed_in(start).is_some_and(|left| !left.is_zero()),
-            "it may be starting"
-        );
-        assert_eq!(runners.missed_in(start + MISSED), Some(Duration::ZERO));
-        let first = runners.enter();
-        let second = runners.enter();
-        assert_eq!(runners.missed_in(start + MISSED), None);
+    fn a_runner_is_missed_by_name_after_a_while_and_not_during_a_restart() {
+        let (runners, vm) = (Runners::default(), Some("vm".parse().unwrap()));
+        assert!(!runners.is_missing(&vm, Instant::now()), "it may be starting");
+        let later = Instant::now() + MISSED;
+        assert!(runners.is_missing(&vm, later) && runners.all_missing(later));
+        let (first, second) = (runners.enter(vm.clone()), runners.enter(vm.clone()));
+        assert!(runners.is_missing(&None, later) && !runners.all_missing(later));
         drop(first);
-        assert_eq!(runners.missed_in(start + MISSED), None);
+        assert!(!runners.is_missing(&vm, later + MISSED));
         drop(second);
-        let left = runners.missed_in(Instant::now());
-        assert!(left.is_some_and(|left| !left.is_zero()), "{left:?}");
+        assert!(!runners.is_missing(&vm, later), "it may be restarting");
+        assert!(runners.is_missing(&vm, runners.next_deadline(later).unwrap()));
     }
 }

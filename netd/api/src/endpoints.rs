@@ -3,7 +3,9 @@
 use axum::extract::{Path, State};
 use model::{
     Code, EndpointId,
-    api::{EndpointCreate, EndpointDrain, EndpointDrained, EndpointRemoved, EndpointView},
+    api::{
+        EndpointCreate, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved, EndpointView, EndpointWeight,
+    },
 };
 
 use crate::{
@@ -51,4 +53,27 @@ pub(crate) async fn drain(
 ) -> Result<Answer<EndpointDrained>, Fail> {
     let id: EndpointId = segment(path)?;
     Ok(Answer(d.cluster()?.drain(&id, &req).await?))
+}
+
+pub(crate) async fn undrain(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.undrain(&id)?))
+}
+
+pub(crate) async fn health(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointHealth>,
+) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.set_health(&id, req.healthy)?))
+}
+
+pub(crate) async fn weight(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointWeight>,
+) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.set_weight(&id, req.weight)?))
 }

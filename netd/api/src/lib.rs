@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod answer;
+mod assignments;
 mod audit;
 mod body;
 mod caller;

@@ -196,8 +196,15 @@ async fn unused(c: &ClusterMember, name: &Name, vni: Vni) -> Result<(), Fail> {
             ));
         }
         let answers = |node: NodeId| node == c.me || now.health.get(&node) == Some(&NodeHealth::Ready);
-        if !ending.iter().any(|e| answers(e.node)) || timeout_at(until, facts.changed()).await.is_err() {
+        let Some(task) = ending.iter().find(|e| answers(e.node)) else {
             return Ok(());
+        };
+        if timeout_at(until, facts.changed()).await.is_err() {
+            let (id, node) = (task.id, task.node);
+            let message = format!("network {name} is in use by task {id} on {node}, which has not stopped yet");
+            let hint = format!("wait for its runner, or on that node: netctl endpoint rm {id}");
+            let refusal = model::ApiError::new(Code::Conflict, message, hint);
+            return Err(refusal.because("in_use").about("network", name).into());
         }
     }
 }

@@ -232,6 +232,7 @@ mod tests {
                 slot: Some(1),
                 state: EndpointState::Ready,
                 listening: ports.iter().map(|p| (Proto::Tcp, *p)).collect(),
+                extras: Default::default(),
             }),
         };
         let rows = Arc::new(BTreeMap::from([(key, row)]));

@@ -12,7 +12,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    cluster, endpoints, guard, internal,
+    assignments, cluster, endpoints, guard, internal,
     leader_route::{
         self, Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -82,12 +82,15 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
         route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
-        route("PUT /v1/tasks/{id}/status", Here, Operate, watch::task_status, "Report the state of a task"),
+        route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
         route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
         route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),
         route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach it"),
         route("POST /v1/endpoints/{id}/drain", Here, Operate, endpoints::drain, "Stop new flows, await the rest"),
+        route("DELETE /v1/endpoints/{id}/drain", Here, Operate, endpoints::undrain, "Take a drain back"),
+        route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::health, "Report its health"),
+        route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::weight, "Set its share of new flows"),
     ]
 }
 

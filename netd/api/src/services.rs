@@ -72,7 +72,7 @@ fn seen(
         .get(name)
         .map_or(0, |p| p.values().map(SlotSet::len).sum());
     let wanted = match service.spec.mode {
-        _ if service.spec.command.is_empty() => 0,
+        _ if !service.spec.has_tasks() => 0,
         Mode::Replicated => service.spec.replicas,
         // Surge slots do not count as desired.
         Mode::Global => {
@@ -144,6 +144,12 @@ fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&ServiceSpec>) -
     }
     let default = ServiceSpec::default();
     let had = had.unwrap_or(&default);
+    if spec.runner.is_some() && had.runner.is_none() {
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--runner")?;
+    }
+    if spec.limits != default.limits && had.limits == default.limits {
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a service with limits")?;
+    }
     for feature in spec.traffic.features_since(&had.traffic) {
         require(c, feature, &feature.to_string())?;
     }

@@ -1,32 +1,24 @@
-//! `/v1/watch`, and the task reports of orchestrators.
+//! `/v1/watch`
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
-use axum::{
-    Extension,
-    body::Body as HttpBody,
-    extract::{Path, State},
-    response::IntoResponse,
-};
+use axum::{Extension, body::Body as HttpBody, extract::State, response::IntoResponse};
 use bytes::Bytes;
 use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
-    Code, EndpointId, Intent, NodeId, ServiceSpec,
-    api::{
-        Assignment, Assignments, CallerRole, Done, EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate, TaskStatus,
-    },
+    Code, Name, NodeId,
+    api::{EndpointInfo, EndpointKey, EndpointsUpdate, NodesUpdate},
     row::{Row, RowBody, RowKey},
-    spec::template::{self, Fill},
 };
 use netd_agent::assignments::AssignmentWatch;
-use netd_lifecycle::{ClusterMember, Daemon};
+use netd_lifecycle::ClusterMember;
 use serde::Deserialize;
 
 use crate::{
     ApiState,
-    answer::{Answer, Fail, Lines, segment},
-    body::Body,
+    answer::{Fail, Lines},
+    assignments::RunnerWatch,
     caller::Caller,
     parameters::Query,
 };
@@ -45,89 +37,30 @@ enum Resource {
 #[derive(Deserialize, schemars::JsonSchema)]
 pub(crate) struct WatchQuery {
     resource: String,
-}
-
-/// The tasks that should run on node `me`.
-fn assignments(me: NodeId, intent: &Intent) -> Assignments {
-    let hostname = intent.nodes.get(&me).map(|n| n.hostname.as_str()).unwrap_or_default();
-    let tasks = intent.tasks_on(me).map(|(name, service, slot)| {
-        let (spec, generation) = service.template(slot);
-        let fill = Fill {
-            service: name,
-            slot,
-            node: me,
-            hostname,
-        };
-        Assignment {
-            id: EndpointId::task(name, slot),
-            service: name.clone(),
-            slot,
-            networks: spec.networks.clone(),
-            command: spec.command.clone(),
-            env: filled(&spec.env, &fill),
-            published: Some(spec.publish.clone()),
-            hostname: spec.hostname.as_deref().map(|h| template::hostname(h, &fill)),
-            // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
-            restart: service.spec.restart.clone(),
-            health: spec.health.clone(),
-            stop_grace_ms: service.spec.stop_grace_ms,
-            drain_timeout_ms: service.spec.drain_timeout_ms,
-            generation,
-            identity: format!("{}/{}", intent.cluster, service.index),
-        }
-    });
-    let tasks = tasks.collect();
-    Assignments {
-        revision: intent.revision,
-        node: me,
-        tasks,
-    }
-}
-
-fn filled(env: &BTreeMap<String, String>, fill: &Fill<'_>) -> BTreeMap<String, String> {
-    let own = env.iter().filter(|(k, _)| *k != ServiceSpec::RULES);
-    let pairs = own.map(|(k, v)| (k.clone(), template::fill(v, fill)));
-    pairs.collect()
+    /// For assignments: the runner whose tasks to send. Default: `netd-run`.
+    runner: Option<Name>,
 }
 
 /// The state that a stream has sent so far.
 enum WatchPosition {
-    Assignments(Option<Assignments>),
+    Assignments(RunnerWatch),
     Nodes(Option<NodesUpdate>),
     Endpoints(Option<Arc<Facts>>),
 }
 
 impl WatchPosition {
+    /// Waits until a runner gets a slot from another one.
+    async fn handed_over(&self, c: Option<&ClusterMember>) {
+        match (self, c) {
+            (WatchPosition::Assignments(runner), Some(c)) => runner.released(c).await,
+            _ => std::future::pending().await,
+        }
+    }
+
     /// Returns the next line if anything has changed.
     fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         match self {
-            WatchPosition::Assignments(last) => {
-                let intent = c.map(|c| c.intent());
-                // The intent is missing, or older than before the restart. That must not look like an empty assignment.
-                if intent.as_ref().is_some_and(|i| !assigned.allows(i)) {
-                    return None;
-                }
-                let now = match (c, &intent) {
-                    (Some(c), Some(intent)) => assignments(c.me, intent),
-                    _ => Assignments {
-                        revision: 0,
-                        node: NodeId(0),
-                        tasks: Vec::new(),
-                    },
-                };
-                if last
-                    .as_ref()
-                    .is_some_and(|o| o.tasks == now.tasks && o.node == now.node)
-                {
-                    return None;
-                }
-                if let Some(intent) = &intent {
-                    assigned.note(intent);
-                }
-                let line = serde_json::to_vec(&now).ok();
-                *last = Some(now);
-                line
-            }
+            WatchPosition::Assignments(runner) => runner.line(c, assigned),
             WatchPosition::Nodes(last) => {
                 let now = NodesUpdate {
                     nodes: c.map(|c| c.facts().health.clone()).unwrap_or_default(),
@@ -197,6 +130,7 @@ fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
         v6: e.v6,
         service: e.service.clone(),
         state: e.state,
+        extras: e.extras.clone(),
     })
 }
 
@@ -208,7 +142,14 @@ pub(crate) async fn watch(
 ) -> Result<Lines<serde_json::Value>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
     let known = match resource {
-        Ok(Resource::Assignments) => WatchPosition::Assignments(None),
+        Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(&d.runners, q.runner, &caller)),
+        Ok(_) if q.runner.is_some() => {
+            return Err(Fail::new(
+                Code::Invalid,
+                format!("{} have no runner", q.resource),
+                "/v1/watch?resource=assignments&runner=NAME",
+            ));
+        }
         Ok(Resource::Nodes) => WatchPosition::Nodes(None),
         Ok(Resource::Endpoints) => WatchPosition::Endpoints(None),
         Err(_) => {
@@ -220,8 +161,7 @@ pub(crate) async fn watch(
         }
     };
     let facts_too = !matches!(known, WatchPosition::Assignments(_));
-    let reader = (!facts_too && caller.may(CallerRole::Operate)).then(|| d.runners.enter());
-    let lines = stream::unfold((d, known, reader), move |(d, mut known, reader)| async move {
+    let lines = stream::unfold((d, known), move |(d, mut known)| async move {
         loop {
             // Subscribe before reading, so that no change is missed.
             let mut joined = d.cluster_changes();
@@ -242,7 +182,9 @@ pub(crate) async fn watch(
             if c.is_none() && d.is_apart() {
                 // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
                 // after a restart, and reports its tasks to the new subsystems.
-                if matches!(known, WatchPosition::Assignments(Some(_))) || joined.changed().await.is_err() {
+                if matches!(&known, WatchPosition::Assignments(runner) if runner.has_sent())
+                    || joined.changed().await.is_err()
+                {
                     return None;
                 }
                 continue;
@@ -252,7 +194,7 @@ pub(crate) async fn watch(
             }
             if let Some(mut line) = known.line(c.as_deref(), &d.assigned) {
                 line.push(b'\n');
-                return Some((Ok::<Bytes, Infallible>(Bytes::from(line)), (d, known, reader)));
+                return Some((Ok::<Bytes, Infallible>(Bytes::from(line)), (d, known)));
             }
             let ended = match (&mut intent, &mut facts) {
                 (Some(i), Some(f)) => tokio::select! {
@@ -261,6 +203,7 @@ pub(crate) async fn watch(
                     r = joined.changed() => r.is_err(),
                 },
                 (Some(i), None) => tokio::select! {
+                    () = known.handed_over(c.as_deref()) => false,
                     r = i.changed() => r.is_err(),
                     r = joined.changed() => r.is_err(),
                 },
@@ -272,20 +215,6 @@ pub(crate) async fn watch(
         }
     });
     Ok(Lines(HttpBody::from_stream(lines).into_response().into()))
-}
-
-pub(crate) async fn task_status(
-    State(d): State<ApiState>,
-    path: Path<String>,
-    Body(status): Body<TaskStatus>,
-) -> Result<Answer<Done>, Fail> {
-    let id: EndpointId = segment(path)?;
-    report(&d, id, status)?;
-    Ok(Answer(Done {}))
-}
-
-fn report(d: &Daemon, id: EndpointId, status: TaskStatus) -> Result<(), Fail> {
-    Ok(d.cluster()?.task_reported(id, status)?)
 }
 
 #[cfg(test)]
@@ -307,6 +236,7 @@ mod tests {
                 slot: None,
                 state: EndpointState::Ready,
                 listening: Vec::new(),
+                extras: Default::default(),
             });
             let row = Row {
                 owner: NodeId(*node),

@@ -158,7 +158,7 @@ async fn mark_nodes(m: &Manager, actions: Vec<MonitorAction>) -> Result<(), ApiE
         match action {
             MonitorAction::LogHealth { node, health } => tracing::info!(%node, ?health, "a node's health changed"),
             MonitorAction::LogMissingRunner { node } => {
-                tracing::warn!(%node, "the node gets no tasks: netd-run does not run there");
+                tracing::warn!(%node, "the node gets no tasks: neither netd-run nor another runner runs there");
             }
             MonitorAction::SetDown { node, down } => {
                 m.propose(Command::SetNodeDown { node, down }).await?;

@@ -484,6 +484,8 @@ impl Loop {
             .lock()
             .map(|e| e.all().clone())
             .unwrap_or_default();
+        // The namespace path of an ended process may lead to another process by now.
+        let (ended, endpoints): (BTreeMap<_, _>, BTreeMap<_, _>) = endpoints.into_iter().partition(|(_, e)| e.ended);
         let before = self.out.borrow().clone();
         if intent.revision == 0 {
             // An unknown intent must not be treated as an empty one.
@@ -531,8 +533,12 @@ impl Loop {
             tracing::warn!("not applied: {p}");
         }
         done.problems.append(&mut done.notes);
+        for id in ended.keys() {
+            let why = format!("its process has ended; try: netctl endpoint rm {id}");
+            done.endpoints.insert(id.clone(), why);
+        }
         if let Ok(mut table) = self.inputs.endpoints.lock() {
-            for (id, e) in &endpoints {
+            for (id, e) in endpoints.iter().chain(&ended) {
                 let attached = done.attached.contains_key(id);
                 let problem = done.endpoints.get(id).cloned();
                 if e.attached != attached || e.problem != problem {

@@ -7,7 +7,7 @@ use std::{
 
 use model::{
     EndpointId,
-    api::{LogPosition, TaskStatus},
+    api::{LogPosition, TaskState, TaskStatus},
 };
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +46,10 @@ pub type PastTasks = BTreeMap<EndpointId, Vec<TaskStatus>>;
 
 /// Whether a report may follow the slot's previous one: a valid transition, or a new task.
 pub fn follows(before: &TaskStatus, next: &TaskStatus) -> bool {
-    let same = before.restarts == next.restarts;
-    let begins = before.state.is_end() && next.state < model::api::TaskState::Running;
-    !same || begins || before.state == next.state || before.state.may_become(next.state)
+    let same = before.restarts == next.restarts && [0, before.generation].contains(&next.generation);
+    let begins = before.state.is_end() && next.state < TaskState::Running;
+    let resumes = (before.state, next.state) == (TaskState::Shutdown, TaskState::Running);
+    !same || begins || resumes || before.state == next.state || before.state.may_become(next.state)
 }
 
 /// Seconds since 1970.

@@ -26,7 +26,7 @@ pub(super) struct Trial {
 impl TaskOrder {
     /// Whether a task that runs `self` can adopt the generation `new` without a restart.
     pub(super) fn can_become(&self, new: &TaskOrder) -> bool {
-        let made_from = |o: &TaskOrder| (o.node, o.task.hostname.clone(), o.task.networks.clone());
+        let made_from = |o: &TaskOrder| (o.node, o.task.hostname.clone(), o.task.networks.clone(), o.task.limits);
         let (Some(had), Some(has)) = (&self.task.published, &new.task.published) else {
             return false;
         };

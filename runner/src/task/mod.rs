@@ -435,6 +435,9 @@ impl Task {
             service: Some(order.task.service.clone()),
             slot: Some(order.task.slot),
             further: further.to_vec(),
+            weight: None,
+            healthy: None,
+            ephemeral: false,
         }));
         true
     }

@@ -68,6 +68,9 @@ fn order(generation: u64) -> TaskOrder {
             generation,
             identity: String::new(),
             published: None,
+            labels: BTreeMap::new(),
+            reserve: Default::default(),
+            limits: Default::default(),
         },
     }
 }

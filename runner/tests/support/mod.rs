@@ -194,6 +194,9 @@ impl Node {
             generation,
             identity: String::new(),
             published: None,
+            labels: BTreeMap::new(),
+            reserve: Default::default(),
+            limits: Default::default(),
         }
     }
 
@@ -407,6 +410,7 @@ async fn attach(
         state: EndpointState::Starting,
         resolv_conf: "nameserver 127.0.0.11\n".into(),
         problem: None,
+        extras: Default::default(),
     };
     let further: Vec<String> = body.further.iter().map(|n| format!(" and {n}")).collect();
     inner.see(|s| s.asked.push(format!("put {id}{}", further.concat())));

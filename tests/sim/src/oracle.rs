@@ -433,7 +433,7 @@ pub(crate) fn check_intent(i: &Intent) -> Check {
         }
         let surge = s.rollout.as_ref().filter(|r| r.is_open()).map_or(0, |r| r.surge.len());
         let asked = (placed.len() as u32).saturating_sub(surge);
-        let all = s.spec.command.is_empty() || asked == s.spec.replicas;
+        let all = !s.spec.has_tasks() || asked == s.spec.replicas;
         if asked > s.spec.replicas || (!all && s.problem.is_none()) {
             return broken(10, format!("{asked} of {} slots of {name} are placed", s.spec.replicas));
         }

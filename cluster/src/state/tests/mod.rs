@@ -214,7 +214,7 @@ fn check(state: &State) {
             "a surge that is placed nowhere"
         );
         let asked = slots.len() as u32 - surge.len();
-        match (s.spec.command.is_empty(), s.spec.mode) {
+        match (!s.spec.has_tasks(), s.spec.mode) {
             (true, _) => assert_eq!(asked, 0),
             (_, Mode::Replicated) if s.problem.is_none() => assert_eq!(asked, s.spec.replicas),
             (_, Mode::Replicated) => assert!(asked < s.spec.replicas),

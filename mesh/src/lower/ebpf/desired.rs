@@ -343,7 +343,12 @@ impl DesiredMaps {
         let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = backends
             .iter()
             .filter(|(_, b)| b.state == BackendState::Active)
-            .map(|(id, b)| ((b.vni.get(), ebpf_abi::mac(b.mac.0)), Seed::new(id)))
+            .map(|(id, b)| {
+                (
+                    (b.vni.get(), ebpf_abi::mac(b.mac.0)),
+                    Seed::new(id).weighted(b.endpoint_weight),
+                )
+            })
             .unzip();
         if cells.is_empty() {
             return None;

@@ -61,6 +61,7 @@ fn backend(n: u8, node: u8) -> (BackendId, Backend) {
         slot: Some(n.into()),
         state: BackendState::Active,
         weight: 1,
+        endpoint_weight: 1,
     };
     (id, b)
 }

@@ -389,7 +389,11 @@ fn balanced(
             Some(port) => (service.target(id, port), service.takes(id, b, port)),
             None => (0, b.state == BackendState::Active),
         };
-        let weight = if takes { u32::from(b.weight) } else { 0 };
+        let weight = if takes {
+            u32::from(b.weight) * u32::from(b.endpoint_weight)
+        } else {
+            0
+        };
         let dest = Dest {
             weight,
             forward: Forward::Masquerade,

@@ -63,7 +63,7 @@ fn attached(name: &Name) -> String {
 
 pub(super) async fn run(cx: &Context, args: Create) -> Run {
     let spec = spec(&args)?;
-    if spec.command.is_empty() && args.flags.asks_for_tasks() {
+    if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command(&args.name, &shell_words::typed()));
     }
     for note in args.flags.surprises() {
@@ -78,7 +78,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
         true => publish::given(cx, &args.name).await?,
         false => String::new(),
     };
-    if spec.command.is_empty() {
+    if !spec.has_tasks() {
         stderr(&format!("note: {}", attached(&args.name)));
     }
     let done = format!("service {} is made{given}", args.name);

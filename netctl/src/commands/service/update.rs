@@ -95,7 +95,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
         let path = format!("/v1/services/{name}");
         let view: ServiceView = cx.client.get(&path).await?;
         let (mut spec, seen) = (view.service.spec, view.service.changed);
-        if spec.command.is_empty() {
+        if !spec.has_tasks() {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!("{name} has no command: restart its processes with the tool that attached their endpoints"),

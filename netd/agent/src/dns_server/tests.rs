@@ -142,6 +142,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             slot: Some(n.into()),
             state: EndpointState::Ready,
             listening: vec![],
+            extras: Default::default(),
         })
         .collect();
     Arc::new(NameTable::new(&i, &rows))

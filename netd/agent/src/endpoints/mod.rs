@@ -1,6 +1,7 @@
 //! The persistent table of this node's endpoints. Allocates their addresses from the node's blocks, without a manager
 //! as long as a block has room.
 
+mod process;
 #[cfg(test)]
 mod tests;
 mod unused_blocks;
@@ -15,9 +16,11 @@ use model::{
     EndpointId, EndpointState, Intent, Mac, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
     intent::{BLOCK, Network, PublishedPort, Service},
+    row::EndpointExtras,
 };
 use serde::{Deserialize, Serialize};
 
+pub use process::EndpointProcess;
 pub(crate) use unused_blocks::UnusedBlocks;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
@@ -41,9 +44,23 @@ pub struct Endpoint {
     /// The primary endpoint, if this one is on a task's additional network. Both are attached and detached together.
     #[serde(default)]
     pub of: Option<EndpointId>,
-    /// A draining endpoint never becomes ready again.
+    /// As set by requests about the endpoint itself.
+    #[serde(default, skip_serializing_if = "EndpointExtras::is_empty")]
+    pub extras: EndpointExtras,
+    /// The runner of its task; `None` means netd-run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runner: Option<Name>,
+    /// Set if it was attached by process id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<EndpointProcess>,
+    /// Whether `process` has ended. Checked anew when the table is opened.
+    #[serde(skip)]
+    pub ended: bool,
     pub draining: bool,
-    /// The last health check result. Persisted, so that a restart of netd withdraws nothing.
+    /// Lets a waiting drain notice its cancellation even if another drain has begun since.
+    #[serde(skip)]
+    pub cancelled_drains: u64,
+    /// The health in its task's last report. Persisted, so that a restart of netd withdraws nothing.
     #[serde(default)]
     pub healthy: Option<bool>,
     /// Whether the task runs, according to its runner's last report, if any. Not persisted.
@@ -136,7 +153,7 @@ impl Endpoints {
     /// A missing file is an empty table. A damaged one is an error, because its addresses must not be allocated twice.
     pub fn open(state_dir: &Path) -> std::io::Result<Endpoints> {
         let file = state_dir.join("endpoints.json");
-        let kept = match std::fs::read(&file) {
+        let mut kept: EndpointsFile = match std::fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| {
                 std::io::Error::other(format!(
                     "{}: {e}; hint: remove it when no endpoint is attached",
@@ -146,6 +163,9 @@ impl Endpoints {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => EndpointsFile::default(),
             Err(e) => return Err(e),
         };
+        for e in kept.endpoints.values_mut() {
+            e.ended = e.process.as_ref().is_some_and(EndpointProcess::has_ended);
+        }
         Ok(Endpoints { file, kept })
     }
 
@@ -270,7 +290,9 @@ impl Endpoints {
         let task = id.slot();
         let of_task = |(key, e): &(&EndpointId, &mut Endpoint)| {
             let here = e.service.as_ref().zip(e.slot);
-            *key == id || task.as_ref().is_some_and(|(name, slot)| here == Some((name, *slot)))
+            *key == id
+                || e.of.as_ref() == Some(id)
+                || task.as_ref().is_some_and(|(name, slot)| here == Some((name, *slot)))
         };
         let (mut changed, mut keep) = (false, false);
         for (_, e) in self.kept.endpoints.iter_mut().filter(of_task) {
@@ -318,11 +340,23 @@ impl Endpoint {
         if self.draining {
             return EndpointState::Draining;
         }
-        if !self.attached || !self.is_fit(intent) || !self.serves(intent) {
+        if self.ended || !self.attached || !self.is_fit(intent) || !self.serves(intent) {
             EndpointState::Starting
         } else {
             EndpointState::Ready
         }
+    }
+
+    /// Whether its slot should run another generation by now.
+    pub fn is_outdated(&self, intent: &Intent) -> bool {
+        let now = TaskOrigin::now(intent, self.service.as_ref(), self.slot);
+        now.zip(self.made.as_ref())
+            .is_some_and(|(now, made)| now.generation != made.generation)
+    }
+
+    /// Joins the health set for the endpoint with that of its task. Either can take it out of use.
+    pub fn health(&self) -> Option<bool> {
+        self.healthy.into_iter().chain(self.extras.healthy).min()
     }
 
     /// Whether the runner's reports allow traffic. If the service has a health check, one must have passed. A manually
@@ -334,7 +368,7 @@ impl Endpoint {
             (None, Some(slot)) => s.template(slot).0.health.is_some(),
             (None, None) => s.spec.health.is_some(),
         });
-        self.running != Some(false) && self.healthy.unwrap_or(!asks || self.slot.is_none())
+        self.running != Some(false) && self.health().unwrap_or(!asks || self.slot.is_none())
     }
 
     /// Whether it listens on at least one published port, if its service has any. Each other port waits for its own

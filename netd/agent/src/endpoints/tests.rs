@@ -35,6 +35,11 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         served: false,
         attached: true,
         problem: None,
+        extras: Default::default(),
+        runner: None,
+        process: None,
+        ended: false,
+        cancelled_drains: 0,
     }
 }
 
@@ -220,6 +225,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             slot: Some(1),
             state,
             listening: Vec::new(),
+            extras: Default::default(),
         };
         Row {
             owner: NodeId(1),

@@ -84,6 +84,7 @@ pub(super) fn mesh_wanted_of(
             (None, _) if e.node == here.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
                 BackendState::Draining
             }
+            (None, _) if e.row.extras.weight.get() == 0 => BackendState::Draining,
             (None, _) => BackendState::Active,
             (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
             _ => continue,
@@ -100,6 +101,7 @@ pub(super) fn mesh_wanted_of(
             slot: e.row.slot,
             state,
             weight: weight(intent, e.node),
+            endpoint_weight: e.row.extras.weight.get(),
         };
         let id = BackendId {
             node: e.node,
@@ -144,6 +146,7 @@ pub(super) fn mesh_wanted_of(
             slot: e.slot,
             state: BackendState::Draining,
             weight: weight(intent, here.me),
+            endpoint_weight: e.extras.weight.get(),
         });
     }
     for (index, quiet) in &quiet {
@@ -283,6 +286,11 @@ mod tests {
             served: false,
             attached: false,
             problem: None,
+            extras: Default::default(),
+            runner: None,
+            process: None,
+            ended: false,
+            cancelled_drains: 0,
         };
         let own = BTreeMap::from([(id.clone(), endpoint)]);
         let mut here = HostFacts {
@@ -406,6 +414,7 @@ mod tests {
             slot: Some(1),
             state,
             listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
+            extras: Default::default(),
         };
         let ports = |state, on: &[u16]| served(&intent, &row(state, on)).map(Vec::from_iter);
         assert_eq!(ports(EndpointState::Ready, &[80]), Some(vec!["8090/tcp".to_owned()]));
@@ -439,6 +448,7 @@ mod tests {
                 slot: None,
                 state,
                 weight: 1,
+                endpoint_weight: 1,
             };
             (backend(n), b)
         };
@@ -482,6 +492,7 @@ mod tests {
                 slot,
                 state: EndpointState::Ready,
                 listening: on.iter().map(|port| (Proto::Tcp, *port)).collect(),
+                extras: Default::default(),
             };
             target_there(&service, &row, &port)
         };

@@ -94,7 +94,11 @@ fn sample_rows() -> Vec<Row> {
         slot: Some(1),
         state: EndpointState::Ready,
         listening: vec![(model::Proto::Tcp, 80), (model::Proto::Udp, 53)],
+        extras: Default::default(),
     };
+    let mut extended = endpoint.clone();
+    extended.extras.weight = sure("3".parse());
+    extended.extras.healthy = Some(false);
     let node = NodeRow {
         hostname: "host2".into(),
         gossip: member(2).addr,
@@ -114,6 +118,7 @@ fn sample_rows() -> Vec<Row> {
         row(RowKey::Node, 1, RowBody::Node(node)),
         row(RowKey::Endpoint(sure("web.1".parse())), 2, RowBody::Endpoint(endpoint)),
         row(RowKey::Endpoint(sure("web.2".parse())), 3, RowBody::Tombstone),
+        row(RowKey::Endpoint(sure("web.3".parse())), 4, RowBody::Endpoint(extended)),
     ]
 }
 

@@ -281,5 +281,6 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         slot: Some(slot),
         state: EndpointState::Ready,
         listening: vec![],
+        extras: Default::default(),
     })
 }

@@ -38,6 +38,7 @@ fn backend(n: u8, net: u32, node: u8) -> (BackendId, Backend) {
         slot: Some(n.into()),
         state: BackendState::Active,
         weight: 1,
+        endpoint_weight: 1,
     };
     (id, b)
 }
@@ -156,6 +157,7 @@ fn a_service_with_backends_here_and_there() {
     leaves.1.state = BackendState::Draining;
     let mut strong = backend(2, APP, 2);
     strong.1.weight = 3;
+    strong.1.endpoint_weight = 2;
     let l = lower(&wanted([service(
         &[("80:8080", 1), ("53/udp", 4)],
         [backend(1, APP, 1), strong, leaves],
@@ -166,27 +168,27 @@ fn a_service_with_backends_here_and_there() {
         network 4096
           fwm +1 v4 mh port,fallback
             10.77.1.1:8080 1
-            10.77.2.2:8080 3
+            10.77.2.2:8080 6
             10.77.3.3:8080 0
           fwm +1 v6 mh port,fallback
             [fd00::1:1]:8080 1
-            [fd00::2:2]:8080 3
+            [fd00::2:2]:8080 6
             [fd00::3:3]:8080 0
           fwm +4 v4 mh port,fallback
             10.77.1.1:53 1
-            10.77.2.2:53 3
+            10.77.2.2:53 6
             10.77.3.3:53 0
           fwm +4 v6 mh port,fallback
             [fd00::1:1]:53 1
-            [fd00::2:2]:53 3
+            [fd00::2:2]:53 6
             [fd00::3:3]:53 0
           fwm +800002 v4 mh port,fallback
             10.77.1.1:0 1
-            10.77.2.2:0 3
+            10.77.2.2:0 6
             10.77.3.3:0 0
           fwm +800002 v6 mh port,fallback
             [fd00::1:1]:0 1
-            [fd00::2:2]:0 3
+            [fd00::2:2]:0 6
             [fd00::3:3]:0 0
           vip 10.77.0.2 80/tcp -> +1
           vip 10.77.0.2 53/udp -> +4

@@ -16,6 +16,9 @@ pub(super) struct TaskFlags {
     /// Number of tasks; default: 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     replicas: Option<u32>,
+    /// Program that starts the tasks; default: netd-run. Other runners need no command.
+    #[arg(long, value_name = "NAME")]
+    runner: Option<Name>,
     /// Environment variable for the tasks; may be repeated. Values may use the templates {{.Service}}, {{.Slot}} and
     /// {{.Node}}.
     #[arg(short, long, value_name = "NAME=VALUE")]
@@ -92,6 +95,9 @@ impl TaskFlags {
             spec.networks.clone_from(&self.networks);
         }
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
+        if let Some(name) = &self.runner {
+            spec.runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then(|| name.clone());
+        }
         if let Some(name) = &self.hostname {
             spec.hostname = Some(name.clone()).filter(|n| !n.is_empty());
         }

@@ -177,6 +177,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         slot: None,
         state,
         listening: Vec::new(),
+        extras: Default::default(),
     })
 }
 

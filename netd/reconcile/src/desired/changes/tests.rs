@@ -54,6 +54,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Row) {
         slot: None,
         state,
         listening: Vec::new(),
+        extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
 }

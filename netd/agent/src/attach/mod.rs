@@ -1,4 +1,6 @@
-//! Attaching, detaching and draining endpoints of this node.
+//! Attaches and detaches endpoints of this node.
+
+mod request;
 
 use std::{
     collections::BTreeMap,
@@ -8,94 +10,34 @@ use std::{
 
 use kernel::netns::{self, Netns};
 use model::{
-    ApiError, Code, EndpointId, Intent, Name, Vni,
+    ApiError, Code, EndpointId, Vni,
     api::{EndpointCreate, EndpointView},
+    row::EndpointExtras,
 };
 
 use crate::{
     Agent,
-    endpoints::{Endpoint, NoAddress, TaskOrigin, endpoint_mac},
+    endpoints::{Endpoint, EndpointProcess, NoAddress, TaskOrigin},
 };
+use request::RequestedEndpoint;
 
 /// Longest wait for the kernel to hold a new endpoint.
 const ATTACH: Duration = Duration::from_secs(10);
 /// Longest wait for a manager to give a block.
 const BLOCK: Duration = Duration::from_secs(5);
 
-fn unknown(what: &str, have: Vec<String>, list: &str) -> ApiError {
-    let have = if have.is_empty() {
-        "there is none".to_owned()
-    } else {
-        format!("there are: {}", have.join(", "))
-    };
-    ApiError::new(Code::NotFound, format!("no {what}; {have}"), list)
-}
-
-struct RequestedEndpoint {
-    id: EndpointId,
-    network: Name,
-    vni: Vni,
-}
-
 impl Agent {
-    pub fn endpoint_views(&self) -> Vec<EndpointView> {
-        let table = self.endpoints();
-        table.all().iter().map(|(id, e)| self.endpoint_view(id, e)).collect()
-    }
-
-    fn endpoint_view(&self, id: &EndpointId, e: &Endpoint) -> EndpointView {
-        let intent = self.intent();
-        let network = intent.network_by_vni(e.vni).map(|(_, n)| n);
-        EndpointView {
-            id: id.clone(),
-            node: self.me,
-            network: e.network.clone(),
-            vni: e.vni,
-            netns: e.netns.display().to_string(),
-            interface: e.interface.clone(),
-            v4: network.map(|n| n.v4(e.offset)),
-            v6: network.and_then(|n| n.v6(e.offset)),
-            mac: network.map_or(model::Mac([0; 6]), |n| endpoint_mac(n, e.offset)),
-            mtu: self
-                .reconciled()
-                .mtu
-                .min(network.and_then(|n| n.mtu).unwrap_or(u16::MAX)),
-            service: e.service.clone(),
-            part_of: e.of.clone(),
-            state: e.state(&intent),
-            resolv_conf: self.names.resolv_conf(self.config.dns.address),
-            problem: e.problem.clone().or_else(|| self.no_names(&e.netns)),
-        }
-    }
-
-    fn no_names(&self, netns: &Path) -> Option<String> {
-        let unnamed = self.names.problems();
-        let why = unnamed.borrow().get(netns).cloned();
-        why.map(|why| format!("DNS is unavailable: {why}"))
-    }
-
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
         let _turn = self.attaching.lock().await;
         let wanted = self.may_attach(&id, &req)?;
+        let process = request::process(&req)?;
+        self.forget_if_ended(&id).await?;
         let known = self.endpoints().group(&id);
         if let Some(e) = known.get(&id) {
-            let same = e.of.is_none()
-                && e.service == req.service
-                && e.slot == req.slot
-                && e.ours == (req.netns.is_none() && req.pid.is_none())
-                && known.len() == wanted.len()
-                && wanted.iter().all(|w| known.get(&w.id).is_some_and(|e| e.vni == w.vni));
-            if !same || e.draining {
-                let networks: Vec<&str> = known.values().map(|e| e.network.as_str()).collect();
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    format!(
-                        "endpoint {id} exists already, on network {} with other settings",
-                        networks.join(", ")
-                    ),
-                    format!("netctl endpoint rm {}", e.of.as_ref().unwrap_or(&id)),
-                ));
+            request::check_repeated((&id, e), &known, &req, &wanted)?;
+            if let Some(weight) = req.weight {
+                self.set_weight(&id, weight)?;
             }
             if e.ours {
                 self.namespace(&req, &id).await?;
@@ -107,8 +49,18 @@ impl Agent {
                 Code::Conflict,
                 format!("endpoint {} exists already", w.id),
                 format!("netctl endpoint rm {}", w.id),
-            ));
+            )
+            .because("exists")
+            .about("endpoint", &w.id));
         }
+        let extras = EndpointExtras {
+            weight: req.weight.unwrap_or_default(),
+            healthy: req.healthy,
+            ephemeral: req.ephemeral,
+        };
+        self.check_weight(extras.weight)?;
+        let task = req.service.as_ref().zip(req.slot);
+        let runner = task.and_then(|(service, slot)| self.acting_runner(&EndpointId::task(service, slot)));
         let (path, ours) = self.namespace(&req, &id).await?;
         let added = async {
             let interfaces = self.interfaces(&path, wanted.len()).await?;
@@ -124,7 +76,12 @@ impl Agent {
                     service: req.service.clone(),
                     slot: req.slot,
                     of: (w.id != id).then(|| id.clone()),
+                    extras: extras.clone(),
+                    runner: runner.clone(),
+                    process: process.clone(),
+                    ended: false,
                     draining: false,
+                    cancelled_drains: 0,
                     healthy: None,
                     running: self.task_runs(&id),
                     made: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
@@ -154,69 +111,6 @@ impl Agent {
                 Err(e)
             }
         }
-    }
-
-    /// Validates a request and returns its endpoints, the primary network's first.
-    fn may_attach(&self, id: &EndpointId, req: &EndpointCreate) -> Result<Vec<RequestedEndpoint>, ApiError> {
-        let intent = self.intent();
-        let mut parts: Vec<RequestedEndpoint> = Vec::new();
-        for network in [&req.network].into_iter().chain(&req.further) {
-            let id = match parts.is_empty() {
-                true => id.clone(),
-                // The client's id may be too long to take a suffix.
-                false => id.on(network).as_str().parse()?,
-            };
-            let vni = self.may_join(&intent, network, req)?;
-            if parts.iter().any(|p| p.vni == vni) {
-                return Err(ApiError::new(
-                    Code::Invalid,
-                    format!("the network {network} is named twice"),
-                    format!("--network {network} once"),
-                ));
-            }
-            let network = network.clone();
-            parts.push(RequestedEndpoint { id, network, vni });
-        }
-        Ok(parts)
-    }
-
-    fn may_join(&self, intent: &Intent, on: &Name, req: &EndpointCreate) -> Result<Vni, ApiError> {
-        let network = intent.networks.get(on).ok_or_else(|| {
-            let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
-            unknown(&format!("network {on}"), have, "netctl network ls")
-        })?;
-        if let Some(name) = &req.service {
-            let service = intent.services.get(name).ok_or_else(|| {
-                let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
-                unknown(&format!("service {name}"), have, "netctl service ls")
-            })?;
-            if !service.networks().any(|n| n == on) {
-                let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    format!("service {name} is not on network {on} but on {}", others.join(", ")),
-                    format!("--network {}", others.first().cloned().unwrap_or_default()),
-                ));
-            }
-            match req.slot {
-                None if !service.spec.attachable => {
-                    return Err(ApiError::new(
-                        Code::Forbidden,
-                        format!("service {name} does not accept endpoints attached by hand"),
-                        "--service of another, or none",
-                    ));
-                }
-                Some(slot) if !intent.holds(name, self.me, slot) => {
-                    return Err(ApiError::new(
-                        Code::Conflict,
-                        format!("slot {slot} of service {name} is not placed on this node"),
-                        format!("netctl service ps {name}"),
-                    ));
-                }
-                _ => {}
-            }
-        }
-        Ok(network.vni)
     }
 
     /// Returns the requested namespace or creates one. The flag is `true` if netd owns it.
@@ -390,20 +284,14 @@ impl Agent {
         Ok(true)
     }
 
-    /// Looks an endpoint up. Refuses a secondary endpoint.
-    pub(crate) fn by_itself(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
-        let found = self.endpoints().get(id).cloned();
-        match found.as_ref().and_then(|e| e.of.as_ref()) {
-            Some(first) => Err(ApiError::new(
-                Code::Conflict,
-                format!("endpoint {id} belongs to {first}: the two are one task on several networks"),
-                format!("netctl endpoint rm {first}"),
-            )),
-            None => Ok(found),
-        }
+    /// Frees the id of an endpoint whose process has ended, for its successor.
+    async fn forget_if_ended(&self, id: &EndpointId) -> Result<(), ApiError> {
+        let ended = |e: &Endpoint| e.of.is_none() && e.process.as_ref().is_some_and(EndpointProcess::has_ended);
+        let due = self.endpoints().get(id).is_some_and(ended);
+        if due { self.forget(id).await } else { Ok(()) }
     }
 
-    async fn forget(&self, id: &EndpointId) -> Result<(), ApiError> {
+    pub(crate) async fn forget(&self, id: &EndpointId) -> Result<(), ApiError> {
         let removed = self
             .endpoints()
             .remove(id)
@@ -414,7 +302,11 @@ impl Agent {
         self.endpoints_changed();
         self.reconciler.look();
         let mut status = self.reconcile_changes();
-        let gone = status.wait_for(|s| removed.keys().all(|id| !s.attached.contains_key(id)));
+        let gone = status.wait_for(|s| {
+            removed
+                .keys()
+                .all(|id| !s.attached.contains_key(id) && !s.endpoints.contains_key(id))
+        });
         let _ = tokio::time::timeout(ATTACH, gone).await;
         Ok(())
     }

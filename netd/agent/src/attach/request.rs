@@ -1,0 +1,153 @@
+//! Validates a request to attach a namespace.
+
+use std::collections::BTreeMap;
+
+use model::{ApiError, Code, EndpointId, Intent, Name, Vni, api::EndpointCreate};
+
+use crate::{
+    Agent,
+    endpoints::{Endpoint, EndpointProcess},
+};
+
+fn unknown(what: &str, have: Vec<String>, list: &str) -> ApiError {
+    let have = if have.is_empty() {
+        "there is none".to_owned()
+    } else {
+        format!("there are: {}", have.join(", "))
+    };
+    ApiError::new(Code::NotFound, format!("no {what}; {have}"), list)
+}
+
+pub(super) struct RequestedEndpoint {
+    pub(super) id: EndpointId,
+    pub(super) network: Name,
+    pub(super) vni: Vni,
+}
+
+impl Agent {
+    /// Validates a request and returns its endpoints, the primary network's first.
+    pub(super) fn may_attach(&self, id: &EndpointId, req: &EndpointCreate) -> Result<Vec<RequestedEndpoint>, ApiError> {
+        let intent = self.intent();
+        let mut parts: Vec<RequestedEndpoint> = Vec::new();
+        for network in [&req.network].into_iter().chain(&req.further) {
+            let id = match parts.is_empty() {
+                true => id.clone(),
+                // The client's id may be too long to take a suffix.
+                false => id.on(network).as_str().parse()?,
+            };
+            let vni = self.may_join(&intent, network, req.service.as_ref(), req.slot)?;
+            if parts.iter().any(|p| p.vni == vni) {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    format!("the network {network} is named twice"),
+                    format!("--network {network} once"),
+                ));
+            }
+            let network = network.clone();
+            parts.push(RequestedEndpoint { id, network, vni });
+        }
+        Ok(parts)
+    }
+
+    /// Checks that the log grants such an endpoint to this node.
+    pub(crate) fn may_join(
+        &self,
+        intent: &Intent,
+        on: &Name,
+        service: Option<&Name>,
+        slot: Option<u32>,
+    ) -> Result<Vni, ApiError> {
+        let network = intent.networks.get(on).ok_or_else(|| {
+            let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
+            unknown(&format!("network {on}"), have, "netctl network ls")
+        })?;
+        if let Some(name) = service {
+            let service = intent.services.get(name).ok_or_else(|| {
+                let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
+                unknown(&format!("service {name}"), have, "netctl service ls")
+            })?;
+            if !service.networks().any(|n| n == on) {
+                let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
+                return Err(ApiError::new(
+                    Code::Conflict,
+                    format!("service {name} is not on network {on} but on {}", others.join(", ")),
+                    format!("--network {}", others.first().cloned().unwrap_or_default()),
+                )
+                .because("wrong_network")
+                .about("service", name));
+            }
+            match slot {
+                None if !service.spec.attachable => {
+                    return Err(ApiError::new(
+                        Code::Forbidden,
+                        format!("service {name} does not accept endpoints attached by hand"),
+                        "--service of another, or none",
+                    ));
+                }
+                Some(slot) if !intent.holds(name, self.me, slot) => {
+                    return Err(ApiError::new(
+                        Code::Conflict,
+                        format!("slot {slot} of service {name} is not placed on this node"),
+                        format!("netctl service ps {name}"),
+                    )
+                    .because("not_placed_here")
+                    .about("task", EndpointId::task(name, slot)));
+                }
+                _ => {}
+            }
+        }
+        Ok(network.vni)
+    }
+}
+
+/// Identifies the process that a request names.
+pub(super) fn process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
+    if !req.ephemeral {
+        // The id of a thread names a namespace too, but has no pidfd.
+        return Ok(req.pid.and_then(|pid| EndpointProcess::identify(pid).ok().flatten()));
+    }
+    let Some(pid) = req.pid else {
+        return Err(ApiError::new(
+            Code::Invalid,
+            "an ephemeral endpoint needs the pid of the process that it ends with",
+            "--pid PID",
+        ));
+    };
+    let found = EndpointProcess::identify(pid).map_err(|e| ApiError::internal("the endpoint's process", e))?;
+    found
+        .map(Some)
+        .ok_or_else(|| ApiError::new(Code::NotFound, format!("no process {pid} runs"), "lsns -t net"))
+}
+
+/// Accepts a request for the existing endpoint `e`, whose group is `known`, if it asks for the same.
+pub(super) fn check_repeated(
+    (id, e): (&EndpointId, &Endpoint),
+    known: &BTreeMap<EndpointId, Endpoint>,
+    req: &EndpointCreate,
+    wanted: &[RequestedEndpoint],
+) -> Result<(), ApiError> {
+    let primary = e.of.as_ref().unwrap_or(id);
+    if e.draining {
+        let hint = format!("netctl endpoint undrain {primary}\nnetctl endpoint rm {primary}");
+        let refusal = ApiError::new(Code::Conflict, format!("endpoint {id} is draining"), hint);
+        return Err(refusal.because("draining").about("endpoint", id));
+    }
+    let same = e.of.is_none()
+        && e.service == req.service
+        && e.slot == req.slot
+        && e.ours == (req.netns.is_none() && req.pid.is_none())
+        && e.extras.ephemeral == req.ephemeral
+        && (!req.ephemeral || e.process.as_ref().map(|p| p.pid) == req.pid)
+        && known.len() == wanted.len()
+        && wanted.iter().all(|w| known.get(&w.id).is_some_and(|e| e.vni == w.vni));
+    if same {
+        return Ok(());
+    }
+    let networks: Vec<&str> = known.values().map(|e| e.network.as_str()).collect();
+    let message = format!(
+        "endpoint {id} exists already, on network {} with other settings",
+        networks.join(", ")
+    );
+    let refusal = ApiError::new(Code::Conflict, message, format!("netctl endpoint rm {primary}"));
+    Err(refusal.because("exists").about("endpoint", id))
+}

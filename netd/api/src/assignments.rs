@@ -1,0 +1,147 @@
+//! The runners' side of the API: the assignments of each, and their task reports.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{Path, State};
+use model::{
+    EndpointId, Intent, Name, NodeId, ServiceSpec,
+    api::{Assignment, Assignments, CallerRole, Done, TaskStatus},
+    intent::Service,
+    spec::template::{self, Fill},
+};
+use netd_agent::{
+    assignments::AssignmentWatch,
+    runner_presence::{RunnerName, RunnerReader, Runners},
+};
+use netd_lifecycle::ClusterMember;
+
+use crate::{
+    ApiState,
+    answer::{Answer, Fail, segment},
+    body::Body,
+    caller::Caller,
+};
+
+/// One runner's watch. The runner counts as present until this is dropped.
+pub(crate) struct RunnerWatch {
+    runner: RunnerName,
+    sent: Option<Assignments>,
+    /// Its slots that another runner has not released yet.
+    withheld: BTreeMap<EndpointId, RunnerName>,
+    /// A caller that may only read is no runner.
+    _presence: Option<RunnerReader>,
+}
+
+impl RunnerWatch {
+    pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller) -> RunnerWatch {
+        let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
+        RunnerWatch {
+            _presence: caller.may(CallerRole::Operate).then(|| runners.enter(runner.clone())),
+            runner,
+            sent: None,
+            withheld: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn has_sent(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    /// Returns the next line if the runner's tasks have changed.
+    pub(crate) fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
+        self.withheld.clear();
+        let intent = c.map(|c| c.intent());
+        let now = match c.zip(intent.as_deref()) {
+            // The intent is missing, or older than before the restart. That must not look like an empty assignment.
+            Some((_, intent)) if !assigned.allows(intent) => return None,
+            Some((c, intent)) => self.assignments(c, intent),
+            None => Assignments {
+                revision: 0,
+                node: NodeId(0),
+                tasks: Vec::new(),
+            },
+        };
+        if self
+            .sent
+            .as_ref()
+            .is_some_and(|sent| sent.tasks == now.tasks && sent.node == now.node)
+        {
+            return None;
+        }
+        if let Some(intent) = &intent {
+            assigned.note(intent);
+        }
+        serde_json::to_vec(self.sent.insert(now)).ok()
+    }
+
+    /// Waits until a withheld slot is free.
+    pub(crate) async fn released(&self, c: &ClusterMember) {
+        c.slot_released(&self.withheld).await;
+    }
+
+    fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
+        let mut tasks = Vec::new();
+        for (name, service, slot) in intent.tasks_on(c.me) {
+            if service.template(slot).0.runner != self.runner {
+                continue;
+            }
+            let task = assignment(c.me, intent, name, service, slot);
+            match c.slot_holder(&task.id).filter(|holder| *holder != self.runner) {
+                Some(holder) => drop(self.withheld.insert(task.id, holder)),
+                None => tasks.push(task),
+            }
+        }
+        Assignments {
+            revision: intent.revision,
+            node: c.me,
+            tasks,
+        }
+    }
+}
+
+fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot: u32) -> Assignment {
+    let hostname = intent.nodes.get(&me).map(|n| n.hostname.as_str()).unwrap_or_default();
+    let (spec, generation) = service.template(slot);
+    let fill = Fill {
+        service: name,
+        slot,
+        node: me,
+        hostname,
+    };
+    Assignment {
+        id: EndpointId::task(name, slot),
+        service: name.clone(),
+        slot,
+        networks: spec.networks.clone(),
+        command: spec.command.clone(),
+        env: filled(&spec.env, &fill),
+        published: Some(spec.publish.clone()),
+        hostname: spec.hostname.as_deref().map(|h| template::hostname(h, &fill)),
+        // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
+        restart: service.spec.restart.clone(),
+        health: spec.health.clone(),
+        stop_grace_ms: service.spec.stop_grace_ms,
+        drain_timeout_ms: service.spec.drain_timeout_ms,
+        generation,
+        identity: format!("{}/{}", intent.cluster, service.index),
+        labels: service.spec.labels.clone(),
+        reserve: service.spec.placement.reserve,
+        limits: spec.limits,
+    }
+}
+
+fn filled(env: &BTreeMap<String, String>, fill: &Fill<'_>) -> BTreeMap<String, String> {
+    let own = env.iter().filter(|(k, _)| *k != ServiceSpec::RULES);
+    let pairs = own.map(|(k, v)| (k.clone(), template::fill(v, fill)));
+    pairs.collect()
+}
+
+pub(crate) async fn task_status(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(status): Body<TaskStatus>,
+) -> Result<Answer<Done>, Fail> {
+    let id: EndpointId = segment(path)?;
+    d.cluster()?.task_reported(id, status)?;
+    Ok(Answer(Done {}))
+}
