@@ -150,6 +150,25 @@ async fn item(watch: &mut super::Watch<Line>) -> u64 {
 }
 
 #[tokio::test]
+async fn a_watch_drops_a_position_that_is_gone() {
+    let folder = Folder::new();
+    let listener = UnixListener::bind(folder.socket()).unwrap();
+    let gone = http("410 Gone", r#"{"code":"conflict","message":"too old"}"#);
+    let answers = vec![http("503 Service Unavailable", ""), gone, stream("")];
+    let server = tokio::spawn(serve(listener, answers));
+    let mut watch = Client::new(folder.socket())
+        .watch::<Line>("/w", |_| None)
+        .resume_from("7");
+    assert!(matches!(watch.next().await, WatchEvent::Down(_)));
+    assert!(matches!(watch.next().await, WatchEvent::Down(e) if e.message == "too old"));
+    assert!(matches!(watch.next().await, WatchEvent::Up));
+    assert_eq!(
+        server.await.unwrap()[1..],
+        ["GET /w?resume=7 HTTP/1.1", "GET /w HTTP/1.1"]
+    );
+}
+
+#[tokio::test]
 async fn a_watch_reconnects_and_resumes() {
     let folder = Folder::new();
     let listener = UnixListener::bind(folder.socket()).unwrap();

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, marker::PhantomData, time::Duration};
 
 use http_body_util::BodyExt;
 use hyper::{
-    Method,
+    Method, StatusCode,
     body::{Bytes, Incoming},
 };
 use serde::de::DeserializeOwned;
@@ -25,6 +25,7 @@ pub enum WatchEvent<T> {
     Up,
     Item(T),
     /// The stream ended or could not be opened. Sent once per failure; the client reopens the stream after a pause.
+    /// Also sent when netd no longer has the position (410); the stream then reopens with a snapshot.
     Down(ApiError),
 }
 
@@ -56,6 +57,12 @@ impl<T: DeserializeOwned> Watch<T> {
             told_down: false,
             _item: PhantomData,
         }
+    }
+
+    /// Begins after `position`, which comes from a list's header `netd-position` or from an earlier watch.
+    pub fn resume_from(mut self, position: impl Into<String>) -> Self {
+        self.last = Some(position.into());
+        self
     }
 
     /// Cancel safe: a dropped future loses no data and does not restart the pause.
@@ -96,6 +103,11 @@ impl<T: DeserializeOwned> Watch<T> {
             .await
             .map_err(|_| self.client.slow(&path))??;
         let status = response.status();
+        if status == StatusCode::GONE && self.last.take().is_some() {
+            // The caller learns of the gap even during an outage that it already knows.
+            self.told_down = false;
+            self.pause = PAUSE.0;
+        }
         if !status.is_success() {
             let body = http_body_util::Limited::new(response.into_body(), MAX_ANSWER).collect();
             let bytes = timeout(self.client.timeout, body).await.ok().and_then(Result::ok);

@@ -1,6 +1,12 @@
 //! An ordered map that shares memory between its versions.
 
-use std::{borrow::Borrow, collections::BTreeMap, fmt, marker::PhantomData, ops::Index};
+use std::{
+    borrow::Borrow,
+    collections::BTreeMap,
+    fmt,
+    marker::PhantomData,
+    ops::{Bound, Index},
+};
 
 use imbl::{
     OrdMap,
@@ -92,6 +98,12 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
 
     pub fn iter(&self) -> Iter<'_, K, V> {
         Iter(self.0.iter())
+    }
+
+    /// The entries after `key`, or all without one. Finding the first costs O(log n).
+    pub fn after(&self, key: Option<K>) -> impl Iterator<Item = (&K, &V)> {
+        let range = (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.0.range::<_, K>(range).map(|(k, v)| (k, &**v))
     }
 
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {

@@ -123,6 +123,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
     let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone()), roles));
+    let feeds = tokio::spawn(netd_api::run_feeds(daemon.clone()));
     let ready = {
         let daemon = daemon.clone();
         tokio::spawn(async move {
@@ -138,6 +139,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     };
     notify::stopping();
     ready.abort();
+    feeds.abort();
     served.abort();
     daemon.stop().await;
     // The file is ours alone: a second daemon would have refused to start.

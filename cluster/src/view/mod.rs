@@ -126,11 +126,11 @@ fn nothing_listens(on: impl Iterator<Item = (Proto, u16)>) -> Option<String> {
     (!ports.is_empty()).then(|| format!("nothing listens on {}", ports.join(", ")))
 }
 
-/// The backends of each service, or just of `only`, as this node sees them.
-pub fn backends(intent: &Intent, facts: &Facts, only: Option<&Name>) -> BTreeMap<Name, Vec<BackendView>> {
+/// The backends of the `wanted` services, as this node sees them.
+pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) -> BTreeMap<Name, Vec<BackendView>> {
     let mut out: BTreeMap<Name, Vec<BackendView>> = BTreeMap::new();
     for e in endpoints(intent, facts) {
-        let Some(name) = e.row.service.as_ref().filter(|s| only.is_none_or(|only| only == *s)) else {
+        let Some(name) = e.row.service.as_ref().filter(|s| wanted(s)) else {
             continue;
         };
         let service = intent.services.get(name).into_iter();

@@ -10,6 +10,7 @@ mod nodes;
 mod services;
 mod tasks;
 mod version;
+mod watch;
 
 pub use access::*;
 pub use cluster::*;
@@ -21,6 +22,7 @@ pub use nodes::*;
 pub use services::*;
 pub use tasks::*;
 pub use version::*;
+pub use watch::*;
 
 /// The answer to a request that has nothing to return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

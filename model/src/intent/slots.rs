@@ -46,6 +46,10 @@ impl SlotSet {
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.iter().flat_map(|(a, b)| *a..=*b)
     }
+    /// The slots from `first` on, without visiting the earlier ones.
+    pub fn iter_from(&self, first: u32) -> impl Iterator<Item = u32> + '_ {
+        self.0.iter().flat_map(move |(from, to)| first.max(*from)..=*to)
+    }
     pub fn len(&self) -> u32 {
         self.0.iter().map(|(a, b)| b - a + 1).sum()
     }

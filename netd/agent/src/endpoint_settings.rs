@@ -29,7 +29,7 @@ impl Agent {
         table.all().iter().map(|(id, e)| self.endpoint_view(id, e)).collect()
     }
 
-    pub(crate) fn endpoint_view(&self, id: &EndpointId, e: &Endpoint) -> EndpointView {
+    pub fn endpoint_view(&self, id: &EndpointId, e: &Endpoint) -> EndpointView {
         let intent = self.intent();
         let network = intent.network_by_vni(e.vni).map(|(_, n)| n);
         EndpointView {

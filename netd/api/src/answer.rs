@@ -53,6 +53,9 @@ pub(crate) struct Lines<T>(pub(crate) Prepared<T>);
 
 impl<T> IntoResponse for Lines<T> {
     fn into_response(self) -> Response {
+        if !self.0.0.status().is_success() {
+            return self.0.0;
+        }
         ([(header::CONTENT_TYPE, "application/x-ndjson")], self.0).into_response()
     }
 }

@@ -12,10 +12,21 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    feed::FROM_SNAPSHOT,
+    labels,
+    page::{ListQuery, Page, range_after},
+    parameters::Query,
 };
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<EndpointView>>, Fail> {
-    Ok(Answer(d.cluster()?.endpoint_views()))
+pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<EndpointView>, Fail> {
+    let c = d.cluster()?;
+    let (intent, table) = (c.intent(), c.endpoints());
+    let rest = table.all().range(range_after(q.after::<EndpointId>()?));
+    let (page, next) = q.take(rest.filter(|(_, e)| q.label.matches(labels::of_service(&intent, e.service.as_ref()))));
+    let items = page.into_iter().map(|(id, e)| c.endpoint_view(id, e)).collect();
+    // The watch also has the other nodes' endpoints.
+    let position = Ok(FROM_SNAPSHOT.to_owned());
+    Ok(Page { items, next, position })
 }
 
 pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<EndpointView>, Fail> {

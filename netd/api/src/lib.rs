@@ -12,8 +12,10 @@ mod body;
 mod caller;
 mod cluster;
 mod endpoints;
+mod feed;
 mod guard;
 mod internal;
+mod labels;
 mod leader_route;
 mod limits;
 mod networks;
@@ -21,6 +23,7 @@ mod node_ref;
 mod nodes;
 mod not_leader;
 mod openapi;
+mod page;
 mod parameters;
 mod passed_headers;
 mod placement;
@@ -44,6 +47,7 @@ use std::sync::Arc;
 
 use netd_lifecycle::Daemon;
 
+pub use feed::run_feeds;
 pub use routes::router;
 pub use socket::{listen, serve};
 pub use stream_query::query;

@@ -21,6 +21,10 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    feed::{self, Resource},
+    labels::NO_LABELS,
+    page::{ListQuery, Page, range_after},
+    parameters::Query,
 };
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
@@ -61,8 +65,22 @@ pub(crate) fn views(c: &ClusterMember) -> Vec<NetworkView> {
     c.intent().networks.iter().map(|(name, n)| view(c, name, n)).collect()
 }
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<NetworkView>>, Fail> {
-    Ok(Answer(views(&*d.cluster()?)))
+pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<NetworkView>, Fail> {
+    let c = d.cluster()?;
+    let range = range_after(q.after::<Name>()?);
+    let (sources, position) = feed::for_list(&d, &c, Resource::Networks).await;
+    let (page, next) = q.take(
+        sources
+            .intent
+            .networks
+            .range(range)
+            .filter(|_| q.label.matches(&NO_LABELS)),
+    );
+    let items = page
+        .into_iter()
+        .map(|(name, network)| view(&c, name, network))
+        .collect();
+    Ok(Page { items, next, position })
 }
 
 pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<NetworkView>, Fail> {

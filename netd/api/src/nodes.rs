@@ -25,21 +25,28 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, Prepared},
     body::Body,
+    feed::{self, Resource, Sources},
     node_ref::find,
     not_leader::not_leader,
+    page::{ListQuery, Page, range_after},
     parameters::Query,
     stream_query::from_leader,
 };
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
 pub(crate) async fn views(c: &ClusterMember) -> Vec<NodeView> {
-    let (intent, facts) = (c.intent(), c.facts());
+    let sources = Sources::of(c);
+    let ids = sources.intent.nodes.keys().copied().collect();
+    views_of(c, sources, ids).await
+}
+
+async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<NodeView> {
+    let Sources { intent, facts, .. } = sources;
     let progress = progress(c, 0).await;
     let leader = c.leader();
     let loads = loads(&intent);
-    intent
-        .nodes
-        .iter()
+    ids.iter()
+        .filter_map(|id| intent.nodes.get_key_value(id))
         .map(|(id, n)| {
             let row = c.node_row(&facts, *id);
             let told = progress.as_ref().and_then(|p| p.nodes.iter().find(|p| p.id == *id));
@@ -108,8 +115,20 @@ fn loads(intent: &Intent) -> BTreeMap<NodeId, NodeLoad> {
     loads
 }
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<NodeView>>, Fail> {
-    Ok(Answer(views(&*d.cluster()?).await))
+pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<NodeView>, Fail> {
+    let c = d.cluster()?;
+    let number = q.after.as_ref().and_then(|text| text.parse().ok());
+    let range = range_after(number.map_or_else(|| q.after(), |number| Ok(Some(NodeId(number))))?);
+    let (sources, position) = feed::for_list(&d, &c, Resource::Nodes).await;
+    let nodes = sources.intent.nodes.range(range);
+    let (page, next) = q.take(
+        nodes
+            .filter(|(_, n)| q.label.matches(&n.labels))
+            .map(|(id, _)| (id.0, *id)),
+    );
+    let ids = page.into_iter().map(|(_, id)| id).collect();
+    let items = views_of(&c, sources, ids).await;
+    Ok(Page { items, next, position })
 }
 
 pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<NodeView>, Fail> {

@@ -12,7 +12,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    assignments, cluster, endpoints, guard, internal,
+    assignments, cluster, endpoints, feed, guard, internal,
     leader_route::{
         self, Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -79,6 +79,12 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/publish", Leader, Operate, ports::publish, "Publish a port"),
         route("POST /v1/unpublish", Leader, Operate, ports::unpublish, "Withdraw a port"),
         route("GET /v1/watch", Here, Read, watch::watch, "Follow changes"),
+        route("GET /v1/watch/services", View, Read, feed::handlers::services, "Follow services"),
+        route("GET /v1/watch/networks", View, Read, feed::handlers::networks, "Follow networks"),
+        route("GET /v1/watch/nodes", View, Read, feed::handlers::nodes, "Follow nodes"),
+        route("GET /v1/watch/tasks", View, Read, feed::handlers::tasks, "Follow tasks"),
+        route("GET /v1/watch/endpoints", View, Read, feed::handlers::endpoints, "Follow all nodes' endpoints"),
+        route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),
         route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
         route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
@@ -107,6 +113,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         ),
         (SETTLED_PATH, Leader, get(internal::settled)),
         (WORKER_ACCESS, AnyManager, get(internal::worker_access)),
+        (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (STUCK.1, Reports, get(internal::stuck)),
         (TROUBLE.1, Reports, get(internal::task_trouble)),
     ]
@@ -177,6 +184,7 @@ mod tests {
                 "/v1/tasks/{id}",
                 "/v1/tasks/{id}/logs",
                 WORKER_ACCESS,
+                feed::TASK_CHANGES,
                 STUCK.1,
                 TROUBLE.1
             ]

@@ -24,6 +24,9 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    feed::{self, Resource, Sources},
+    page::{ListQuery, Page},
+    parameters::Query,
     stream_query::{STUCK, TROUBLE, from_leader},
 };
 
@@ -63,10 +66,7 @@ fn seen(
     backends: Vec<BackendView>,
     stuck: &BTreeMap<Name, String>,
 ) -> Option<ServiceView> {
-    let mut service = intent.services.get(name)?.clone();
-    let pending = service.rollout.iter_mut().flat_map(|r| &mut r.pending);
-    let kept = pending.map(|p| &mut *p.spec).chain(service.previous.as_deref_mut());
-    kept.chain([&mut service.spec]).for_each(ServiceSpec::unmark);
+    let service = feed::unmarked(intent.services.get(name)?);
     let placed = intent
         .placements
         .get(name)
@@ -96,13 +96,17 @@ fn seen(
 }
 
 pub(crate) async fn views(c: &ClusterMember) -> Vec<ServiceView> {
-    let (intent, facts) = (c.intent(), c.facts());
-    let stuck = stuck(c, &intent, intent.services.keys()).await;
-    let mut backends = view::backends(&intent, &facts, None);
-    let all = intent.services.keys();
-    let all = all.filter_map(|n| seen(&intent, n, backends.remove(n).unwrap_or_default(), &stuck));
-    let mut all: Vec<ServiceView> = all.collect();
-    explain(c, &intent, &mut all).await;
+    let sources = Sources::of(c);
+    views_of(c, &sources, sources.intent.services.keys().collect()).await
+}
+
+async fn views_of(c: &ClusterMember, sources: &Sources, names: BTreeSet<&Name>) -> Vec<ServiceView> {
+    let Sources { intent, facts, .. } = sources;
+    let stuck = stuck(c, intent, names.clone().into_iter()).await;
+    let mut backends = view::backends(intent, facts, |name| names.contains(name));
+    let view = |name| seen(intent, name, backends.remove(name).unwrap_or_default(), &stuck);
+    let mut all: Vec<ServiceView> = names.into_iter().filter_map(view).collect();
+    explain(c, intent, &mut all).await;
     all
 }
 
@@ -120,8 +124,20 @@ fn unknown(c: &ClusterMember, name: &Name) -> Fail {
     )
 }
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<ServiceView>>, Fail> {
-    Ok(Answer(views(&*d.cluster()?).await))
+pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<ServiceView>, Fail> {
+    let c = d.cluster()?;
+    let after = q.after()?;
+    let (sources, position) = feed::for_list(&d, &c, Resource::Services).await;
+    let (page, next) = q.take(
+        sources
+            .intent
+            .services
+            .after(after)
+            .filter(|(_, s)| q.label.matches(&s.spec.labels)),
+    );
+    let names = page.into_iter().map(|(name, _)| name).collect();
+    let items = views_of(&c, &sources, names).await;
+    Ok(Page { items, next, position })
 }
 
 pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ServiceView>, Fail> {
@@ -129,7 +145,7 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     let c = d.cluster()?;
     let (intent, facts) = (c.intent(), c.facts());
     let stuck = stuck(&c, &intent, [&name].into_iter()).await;
-    let mut backends = view::backends(&intent, &facts, Some(&name));
+    let mut backends = view::backends(&intent, &facts, |service| *service == name);
     let backends = backends.remove(&name).unwrap_or_default();
     let mut view = seen(&intent, &name, backends, &stuck).ok_or_else(|| unknown(&c, &name))?;
     explain(&c, &intent, std::slice::from_mut(&mut view)).await;

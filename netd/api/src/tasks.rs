@@ -10,7 +10,11 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    feed::FROM_SNAPSHOT,
+    labels,
     node_ref::find,
+    page::{ListQuery, Page},
+    parameters::Query,
 };
 
 /// Returns the next chunk of a slot's logs.
@@ -26,9 +30,38 @@ pub(crate) async fn logs(
     Ok(Answer(c.manager()?.logs(&service, Some(slot), &ask, &c.facts()).await?))
 }
 
-pub(crate) async fn list(State(d): State<ApiState>) -> Result<Answer<Vec<TaskView>>, Fail> {
+pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<TaskView>, Fail> {
     let c = d.cluster()?;
-    Ok(Answer(c.manager()?.all_tasks(&c.intent(), &c.facts(), |_| true)))
+    let no_task = |id: &EndpointId| {
+        model::BadValue::new(
+            "after",
+            id.as_str(),
+            "is not the id of a task",
+            "SERVICE.SLOT, such as web.1",
+        )
+    };
+    let after = q
+        .after::<EndpointId>()?
+        .map(|id| id.slot().ok_or_else(|| no_task(&id)))
+        .transpose()?;
+    let intent = c.intent();
+    let begun = after.as_ref().map(|(name, slot)| (name, slot.saturating_add(1)));
+    let later = intent
+        .services
+        .after(begun.map(|(name, _)| name.clone()))
+        .map(|(name, _)| (name, 0));
+    let services = begun
+        .into_iter()
+        .chain(later)
+        .filter(|(name, _)| q.label.matches(labels::of_service(&intent, Some(name))));
+    let (items, last) = c.manager()?.task_page(services, q.limit(), &c.facts());
+    // The leader answers, and its positions are not valid on the node that was asked.
+    let position = Ok(FROM_SNAPSHOT.to_owned());
+    Ok(Page {
+        items,
+        next: last.map(|id| id.to_string()),
+        position,
+    })
 }
 
 pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {

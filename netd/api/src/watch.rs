@@ -34,8 +34,23 @@ enum Resource {
     Endpoints,
 }
 
+/// A line of `GET /v1/watch`. Its form depends on `resource`.
+#[derive(schemars::JsonSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "it only describes the lines")]
+pub(crate) enum ResourceUpdate {
+    Assignments(model::api::Assignments),
+    Nodes(NodesUpdate),
+    Endpoints(EndpointsUpdate),
+}
+
 #[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct WatchQuery {
+    /// Accepted and not needed: the first line has everything.
+    #[serde(rename = "resume")]
+    _resume: Option<String>,
+    /// `assignments`, `nodes` or `endpoints`.
     resource: String,
     /// For assignments: the runner whose tasks to send. Default: `netd-run`.
     runner: Option<Name>,
@@ -106,6 +121,9 @@ fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
     }
     for (node, old) in before {
         let rows = now.rows.get(node).unwrap_or(&none);
+        if Arc::ptr_eq(old, rows) {
+            continue;
+        }
         let gone = old.keys().filter(|key| !rows.contains_key(*key));
         seen.removed.extend(gone.filter_map(|key| match key {
             RowKey::Endpoint(id) => Some(EndpointKey {
@@ -118,7 +136,7 @@ fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
     seen
 }
 
-fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
+pub(crate) fn endpoint(node: NodeId, key: &RowKey, row: &Row) -> Option<EndpointInfo> {
     let (RowKey::Endpoint(id), RowBody::Endpoint(e)) = (key, &row.body) else {
         return None;
     };
@@ -139,7 +157,7 @@ pub(crate) async fn watch(
     State(d): State<ApiState>,
     Extension(caller): Extension<Caller>,
     Query(q): Query<WatchQuery>,
-) -> Result<Lines<serde_json::Value>, Fail> {
+) -> Result<Lines<ResourceUpdate>, Fail> {
     let resource: Result<Resource, serde_json::Error> = serde_json::from_value(q.resource.clone().into());
     let known = match resource {
         Ok(Resource::Assignments) => WatchPosition::Assignments(RunnerWatch::new(&d.runners, q.runner, &caller)),
@@ -156,7 +174,7 @@ pub(crate) async fn watch(
             return Err(Fail::new(
                 Code::Invalid,
                 format!("no resource {} to watch", q.resource),
-                "/v1/watch?resource=assignments, nodes or endpoints",
+                "/v1/watch?resource=assignments\n/v1/watch/services, networks, nodes, tasks, endpoints or events",
             ));
         }
     };

@@ -226,13 +226,19 @@ impl Daemon {
         problems.unwrap_or_default().into_iter().chain(more).collect()
     }
 
-    fn problem(&self, about: &'static str, what: Option<String>) {
+    /// Sets or clears a line of [`Daemon::problems`].
+    pub fn problem(&self, about: &'static str, what: Option<String>) {
         if let Ok(mut p) = self.problems.lock() {
             match what {
                 Some(what) => p.insert(about, what),
                 None => p.remove(about),
             };
         }
+    }
+
+    /// The folder with the journals of the API's watches.
+    pub fn watch_dir(&self) -> std::path::PathBuf {
+        self.config.node.run_dir.join("watch")
     }
 
     pub fn discovery(&self) -> discover::DiscoverContext {
@@ -348,11 +354,13 @@ impl Daemon {
         let state = &self.config.node.state_dir;
         self.wipe_log()?;
         self.vault.wipe()?;
-        match std::fs::remove_dir_all(state.join("gossip")) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                return Err(ApiError::internal("the state cannot be wiped", e));
+        for folder in [state.join("gossip"), self.watch_dir()] {
+            match std::fs::remove_dir_all(folder) {
+                Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(ApiError::internal("the state cannot be wiped", e));
+                }
+                _ => {}
             }
-            _ => {}
         }
         for name in [intent_file::WHOLE, intent_file::CHANGES, "endpoints.json", "node.json"] {
             match std::fs::remove_file(state.join(name)) {

@@ -49,6 +49,8 @@ pub struct ClusterMember {
     /// The intent, with manager addresses updated from gossip.
     pub(crate) reach: watch::Sender<Arc<Intent>>,
     announcer: Mutex<Option<Announcer>>,
+    /// State that the API keeps for as long as this membership runs, by type.
+    pub api_state: Mutex<axum::http::Extensions>,
 }
 
 impl std::ops::Deref for ClusterMember {
@@ -132,6 +134,7 @@ impl ClusterMember {
             addressing: Mutex::new(addressing),
             reach: watch::Sender::new(agent.intent()),
             announcer: Mutex::new(announcer),
+            api_state: Mutex::default(),
             agent,
         });
         if let (Some(log), Some(listener)) = (log, listener) {

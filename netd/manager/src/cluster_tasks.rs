@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ops::RangeInclusive,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -202,6 +203,36 @@ impl ClusterTasks {
 
     /// A service's tasks by slot: the desired one first, then the newest.
     pub(crate) fn view(&self, name: &Name, reported: &ReportedTasks, facts: &Facts, now: Instant) -> Vec<TaskView> {
+        let status = |node, id: &EndpointId| reported.get(&node)?.get(id).cloned();
+        self.view_of_slots(name, 0..=u32::MAX, status, facts, now)
+    }
+
+    /// Up to `count` slots from `first` on that have a task or a history.
+    pub(crate) fn slots(&self, name: &Name, first: u32, count: usize) -> Vec<u32> {
+        let places = [&self.seen.placements, &self.seen.leaving];
+        let sets = places
+            .into_iter()
+            .filter_map(|map| map.get(name))
+            .flat_map(|placed| placed.values());
+        let mut slots: BTreeSet<u32> = sets.flat_map(|set| set.iter_from(first).take(count)).collect();
+        let past = self.past.get(name).into_iter().flat_map(|past| past.range(first..));
+        slots.extend(
+            past.filter(|(_, ends)| !ends.is_empty())
+                .map(|(slot, _)| *slot)
+                .take(count),
+        );
+        slots.into_iter().take(count).collect()
+    }
+
+    /// Like [`ClusterTasks::view`], for the slots in `range`.
+    pub(crate) fn view_of_slots(
+        &self,
+        name: &Name,
+        range: RangeInclusive<u32>,
+        reported: impl Fn(NodeId, &EndpointId) -> Option<TaskStatus>,
+        facts: &Facts,
+        now: Instant,
+    ) -> Vec<TaskView> {
         let intent = &self.seen;
         let mut lines: BTreeMap<u32, Vec<TaskView>> = BTreeMap::new();
         let placed_s = self
@@ -212,9 +243,9 @@ impl ClusterTasks {
         for (map, desired) in places {
             for (node, slots) in map.get(name).into_iter().flatten() {
                 let hostname = intent.nodes.get(node).map(|n| n.hostname.clone()).unwrap_or_default();
-                for slot in slots.iter() {
+                for slot in slots.iter_from(*range.start()).take_while(|slot| range.contains(slot)) {
                     let id = EndpointId::task(name, slot);
-                    let told = reported.get(node).and_then(|r| r.get(&id)).cloned();
+                    let told = reported(*node, &id);
                     let mut status = told.unwrap_or_else(|| TaskStatus {
                         at: unix_s().saturating_sub(placed_s.as_secs()),
                         ..TaskStatus::of(TaskState::Assigned)
@@ -237,7 +268,12 @@ impl ClusterTasks {
             }
         }
         let limit = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
-        for (slot, past) in self.past.get(name).into_iter().flatten() {
+        for (slot, past) in self
+            .past
+            .get(name)
+            .into_iter()
+            .flat_map(|past| past.range(range.clone()))
+        {
             let lines = lines.entry(*slot).or_default();
             for line in past {
                 let known = |t: &TaskView| {

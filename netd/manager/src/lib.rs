@@ -21,6 +21,7 @@ mod read_index;
 mod request_id;
 mod rollouts;
 pub mod store;
+mod task_pages;
 mod task_trouble;
 mod worker_access;
 
@@ -57,7 +58,7 @@ use task_trouble::{TaskTrouble, says_something};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
-pub use dispatcher::Leader;
+pub use dispatcher::{Leader, ReceivedReport};
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::{REQUEST, RequestId};

@@ -1,0 +1,173 @@
+//! The encoded objects of one resource, and their last changes. Versions share memory, so readers need no lock.
+
+use std::collections::BTreeSet;
+
+use model::{ApiError, Code, Map, Shared};
+use serde::{Deserialize, Serialize};
+
+use super::position::Position;
+use crate::labels::Labels;
+
+/// Size of a resource's history, in bytes.
+const HISTORY: usize = 4 << 20;
+/// The same for events, which every node records all the time.
+const EVENT_HISTORY: usize = 1 << 20;
+/// Estimated memory of a record beside its texts, in bytes.
+const RECORD: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Object {
+    pub(super) json: String,
+    pub(super) labels: Labels,
+    /// A lower version never replaces a higher one. After a restart, a source may know less than it did.
+    version: u64,
+}
+
+impl Object {
+    pub(super) fn encode(value: &impl Serialize, labels: &Labels, version: u64) -> Shared<Object> {
+        let mut json = serde_json::to_string(value).unwrap_or_else(|_| "null".to_owned());
+        json.shrink_to_fit();
+        Shared::new(Object {
+            json,
+            labels: labels.clone(),
+            version,
+        })
+    }
+}
+
+/// A key and its new object; `None` removes it.
+pub(super) type Change = (String, Option<Shared<Object>>);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Batch {
+    pub(super) revision: u64,
+    /// Whether objects that `changes` omits are gone.
+    pub(super) complete: bool,
+    pub(super) changes: Vec<Change>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) key: String,
+    pub(super) object: Option<Shared<Object>>,
+    /// `None`: the object is new.
+    pub(super) former_labels: Option<Labels>,
+    pub(super) position: String,
+}
+
+impl Record {
+    fn size(&self) -> usize {
+        let labels = self
+            .former_labels
+            .iter()
+            .chain(self.object.iter().map(|o| &o.labels))
+            .flatten();
+        let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
+        RECORD + labels + self.object.as_ref().map_or(0, |o| o.json.len())
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct ChangeLog {
+    pub(super) end: Position,
+    /// Events have no objects that last.
+    pub(super) history_only: bool,
+    pub(super) objects: Map<String, Shared<Object>>,
+    /// By sequence number, without gaps, up to `end`.
+    pub(super) history: Map<u64, Record>,
+    history_size: usize,
+}
+
+impl ChangeLog {
+    pub(super) fn new(cluster: u64, history_only: bool) -> ChangeLog {
+        let end = Position {
+            cluster,
+            log: rand::random(),
+            ..Position::default()
+        };
+        ChangeLog {
+            end,
+            history_only,
+            ..ChangeLog::default()
+        }
+    }
+
+    /// The lowest sequence number that a reader can continue after.
+    pub(super) fn oldest(&self) -> u64 {
+        self.end.sequence - self.history.len() as u64
+    }
+
+    /// Returns the changes that had an effect. Applied to the former log, they give the same positions.
+    pub(super) fn apply(&mut self, mut batch: Batch) -> Batch {
+        if std::mem::take(&mut batch.complete) {
+            let kept: BTreeSet<&String> = batch.changes.iter().map(|(key, _)| key).collect();
+            let gone = self.objects.keys().filter(|key| !kept.contains(key));
+            let gone: Vec<Change> = gone.map(|key| (key.clone(), None)).collect();
+            batch.changes.splice(..0, gone);
+        }
+        // No reader has a position before the first batch, so that needs no history.
+        let recorded = self.end.revision > 0 || self.history_only;
+        if !recorded {
+            self.end.revision = batch.revision;
+        }
+        batch.changes.retain(|(key, object)| {
+            let former = self.objects.get(key);
+            let older = former
+                .zip(object.as_ref())
+                .is_some_and(|(former, new)| new.version < former.version);
+            if older || former == object.as_ref() {
+                return false;
+            }
+            if recorded {
+                self.record(batch.revision, key, object.clone());
+            }
+            match object {
+                Some(object) if !self.history_only => self.objects.insert(key.clone(), object.clone()),
+                _ => self.objects.remove(key),
+            };
+            true
+        });
+        batch
+    }
+
+    fn record(&mut self, revision: u64, key: &str, object: Option<Shared<Object>>) {
+        self.end.revision = self.end.revision.max(revision);
+        self.end.sequence += 1;
+        let record = Record {
+            key: key.to_owned(),
+            object,
+            former_labels: self.objects.get(key).map(|former| former.labels.clone()),
+            position: self.end.to_string(),
+        };
+        self.history_size += record.size();
+        self.history.insert(self.end.sequence, record);
+        let limit = if self.history_only { EVENT_HISTORY } else { HISTORY };
+        while self.history_size > limit
+            && let Some(dropped) = self.history.remove(&(self.oldest() + 1))
+        {
+            self.history_size -= dropped.size();
+        }
+    }
+
+    /// Checks that the history has every change after `position`.
+    pub(super) fn continues(&self, position: Position) -> Result<(), ApiError> {
+        let (reason, why) = if position.cluster != self.end.cluster {
+            ("other_cluster", "belongs to another cluster")
+        } else if position.log != self.end.log || position.sequence > self.end.sequence {
+            (
+                "unknown_position",
+                "belongs to another node or resource, or to a history that this node has lost",
+            )
+        } else if position.sequence < self.oldest() {
+            ("position_too_old", "is older than the changes that this node keeps")
+        } else {
+            return Ok(());
+        };
+        let error = ApiError::new(
+            Code::Conflict,
+            format!("position {position} {why}"),
+            "the same watch without resume",
+        );
+        Err(error.because(reason).about("position", position))
+    }
+}

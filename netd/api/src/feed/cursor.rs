@@ -1,0 +1,117 @@
+//! One watcher's place in a change log. It copies encoded objects into lines, and queues nothing.
+
+use model::{Map, Shared};
+
+use super::change_log::{ChangeLog, Object};
+use crate::labels::Selector;
+
+/// A chunk ends with the line that reaches this many bytes. hyper buffers 16 chunks for a slow reader.
+const CHUNK: usize = 8 << 10;
+/// After this many changes that its labels exclude, a watcher gets a newer position.
+const SKIPPED: usize = 64;
+
+pub(super) struct Cursor {
+    selector: Selector,
+    snapshot: Option<Snapshot>,
+    /// The last change that was sent, or that the snapshot contains.
+    sequence: u64,
+    /// Changes that were skipped since the last `synced`; `None` before the first.
+    skipped: Option<usize>,
+}
+
+struct Snapshot {
+    objects: Map<String, Shared<Object>>,
+    last_key: Option<String>,
+}
+
+impl Cursor {
+    /// Continues after a sequence number, or begins with everything.
+    pub(super) fn new(log: &ChangeLog, after: Option<u64>, selector: Selector) -> Cursor {
+        let after = after.or(log.history_only.then(|| log.oldest()));
+        Cursor {
+            selector,
+            snapshot: after.is_none().then(|| Snapshot {
+                objects: log.objects.clone(),
+                last_key: None,
+            }),
+            sequence: after.unwrap_or(log.end.sequence),
+            skipped: None,
+        }
+    }
+
+    /// The next lines; empty if the watcher has everything. `None` if it has fallen out of the history.
+    pub(super) fn read(&mut self, log: &ChangeLog) -> Option<Vec<u8>> {
+        if self.sequence < log.oldest() {
+            return None;
+        }
+        let mut out = Vec::new();
+        if let Some(snapshot) = &mut self.snapshot {
+            if !snapshot.read(&self.selector, &mut out) {
+                return Some(out);
+            }
+            self.snapshot = None;
+        }
+        for (sequence, record) in log.history.after(Some(self.sequence)) {
+            if out.len() >= CHUNK {
+                return Some(out);
+            }
+            self.sequence = *sequence;
+            let object = record.object.as_deref().filter(|o| self.selector.matches(&o.labels));
+            if object.is_some() || record.former_labels.as_ref().is_some_and(|l| self.selector.matches(l)) {
+                write_change(&mut out, &record.key, object, Some(&record.position));
+            } else {
+                self.skipped = self.skipped.map(|n| n + 1);
+            }
+        }
+        if self.skipped.is_none_or(|n| n >= SKIPPED) {
+            write(
+                &mut out,
+                &[r#"{"type":"synced","position":""#, &log.end.to_string(), "\"}\n"],
+            );
+            self.skipped = Some(0);
+        }
+        Some(out)
+    }
+}
+
+impl Snapshot {
+    /// Returns whether the snapshot has ended.
+    fn read(&mut self, selector: &Selector, out: &mut Vec<u8>) -> bool {
+        if self.last_key.is_none() {
+            write(out, &[r#"{"type":"reset"}"#, "\n"]);
+        }
+        for (key, object) in self
+            .objects
+            .after(self.last_key.take())
+            .filter(|(_, o)| selector.matches(&o.labels))
+        {
+            write_change(out, key, Some(object), None);
+            if out.len() >= CHUNK {
+                self.last_key = Some(key.clone());
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Writes a [`model::api::WatchLine`].
+fn write_change(out: &mut Vec<u8>, key: &str, object: Option<&Object>, position: Option<&str>) {
+    write(
+        out,
+        &[r#"{"type":""#, object.map_or("remove", |_| "put"), r#"","key":"#],
+    );
+    // Writing a string to memory cannot fail.
+    let _ = serde_json::to_writer(&mut *out, key);
+    if let Some(object) = object {
+        write(out, &[r#","object":"#, &object.json]);
+    }
+    if let Some(position) = position {
+        write(out, &[r#","position":""#, position, "\""]);
+    }
+    write(out, &["}\n"]);
+}
+
+fn write(out: &mut Vec<u8>, parts: &[&str]) {
+    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+}

@@ -1,0 +1,87 @@
+//! Keeps the watched feeds up to date.
+
+use std::{future::pending, time::Duration};
+
+use futures_util::future::join_all;
+use model::ApiError;
+use netd_lifecycle::ClusterMember;
+use tokio::{sync::watch, time::sleep};
+
+use super::{Feeds, Resource, task_mirror};
+use crate::ApiState;
+
+/// Minimum interval between two updates of a feed. The first change of a burst goes out at once.
+const PACE: Duration = Duration::from_millis(10);
+/// Added for each watcher, since an update costs a write to each. That leaves CPU for short requests.
+const PACE_PER_WATCHER: Duration = Duration::from_micros(100);
+/// Pause after a failed update.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Records events and serves the watches of every cluster that this node enters. Runs until it is dropped.
+pub async fn run_feeds(d: ApiState) {
+    let mut membership = d.cluster_changes();
+    loop {
+        let member = membership.borrow_and_update().clone();
+        let follow_all = async {
+            let Some(c) = member else { return pending().await };
+            let feeds = Feeds::of(&d, &c);
+            let _recorder = feeds.get(Resource::Events).subscribe();
+            join_all(Resource::ALL.map(|resource| follow(&d, &c, &feeds, resource))).await
+        };
+        tokio::select! {
+            _ = follow_all => {}
+            () = changed(Some(&mut membership)) => {}
+        }
+    }
+}
+
+async fn follow(d: &ApiState, c: &ClusterMember, feeds: &Feeds, resource: Resource) {
+    let feed = feeds.get(resource);
+    if resource.follows_facts() {
+        // Until then, the facts are those from the disk.
+        d.wait_ready().await;
+    }
+    loop {
+        while feed.log.receiver_count() == 0 {
+            feed.subscribed.notified().await;
+        }
+        if let Err(e) = update_and_wait(c, feeds, resource).await {
+            tracing::debug!("cannot update the watch of {}: {}", resource.name(), e.message);
+            sleep(RETRY).await;
+        }
+    }
+}
+
+async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -> Result<(), ApiError> {
+    let feed = feeds.get(resource);
+    // Subscribe before reading, so that no change is missed.
+    let (mut intent, mut facts) = (c.intent_changes(), c.facts_changes());
+    intent.mark_unchanged();
+    facts.mark_unchanged();
+    let manager = c.manager_now().filter(|_| resource == Resource::Tasks);
+    let (mut reports, mut leader) = manager.map(|m| (m.dispatcher.changed(), m.leader())).unzip();
+    feeds.refresh(c, resource).await?;
+    if resource == Resource::Events {
+        feed.start_journal(c).await?;
+    }
+    let on_leader = feed.writer.lock().await.baseline.on_leader();
+    sleep(PACE + PACE_PER_WATCHER * u32::try_from(feed.log.receiver_count()).unwrap_or(0)).await;
+    match on_leader {
+        Some(position) => task_mirror::wait(c, position).await,
+        None => tokio::select! {
+            () = changed(Some(&mut intent)) => {}
+            () = changed(Some(&mut facts)), if resource.follows_facts() => {}
+            () = changed(reports.as_mut()) => {}
+            () = changed(leader.as_mut()) => {}
+        },
+    }
+    Ok(())
+}
+
+/// Completes when the source changes or ends; never without a source.
+async fn changed<T>(source: Option<&mut watch::Receiver<T>>) {
+    match source {
+        Some(source) => _ = source.changed().await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,151 @@
+//! `/v1/watch/RESOURCE`, and the leader's route for other nodes' watches of tasks.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    body::Body,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use futures_util::{StreamExt, stream};
+use model::api::{EndpointInfo, Event, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo, WatchLine};
+use serde::Deserialize;
+use tokio::{sync::watch, time::timeout};
+
+use super::{
+    CATCH_UP, FROM_SNAPSHOT, Feeds, Resource, catch_up,
+    change_log::ChangeLog,
+    cursor::Cursor,
+    position::Position,
+    task_mirror::{self, MirrorAnswer, MirrorQuery},
+};
+use crate::{
+    ApiState,
+    answer::{Answer, Fail, Lines},
+    labels::Selector,
+    parameters::Query,
+};
+
+/// How long the leader holds a request for changes of tasks. Below the timeout of requests between nodes.
+const LONG_POLL: Duration = Duration::from_secs(5);
+
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FeedQuery {
+    /// Continues after this position, from a line or a list's header `netd-position`; 410 if it is gone. Default, or
+    /// `0`: begins with everything.
+    resume: Option<String>,
+    /// Conditions that must all hold, separated by commas: `KEY`, `!KEY`, `KEY=VALUE`, `KEY!=VALUE`.
+    #[serde(default)]
+    #[schemars(with = "String")]
+    label: Selector,
+}
+
+type Watched<T> = Result<Lines<WatchLine<T>>, Fail>;
+
+pub(crate) async fn services(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<ServiceInfo> {
+    Ok(Lines(open(&d, Resource::Services, q).await?.into()))
+}
+
+pub(crate) async fn networks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<NetworkInfo> {
+    Ok(Lines(open(&d, Resource::Networks, q).await?.into()))
+}
+
+pub(crate) async fn nodes(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<NodeInfo> {
+    Ok(Lines(open(&d, Resource::Nodes, q).await?.into()))
+}
+
+pub(crate) async fn tasks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskInfo> {
+    Ok(Lines(open(&d, Resource::Tasks, q).await?.into()))
+}
+
+pub(crate) async fn endpoints(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<EndpointInfo> {
+    Ok(Lines(open(&d, Resource::Endpoints, q).await?.into()))
+}
+
+pub(crate) async fn events(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<Event> {
+    Ok(Lines(open(&d, Resource::Events, q).await?.into()))
+}
+
+async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Response, Fail> {
+    let resume = query.resume.filter(|text| text != FROM_SNAPSHOT);
+    let resume: Option<Position> = resume.map(|text| text.parse()).transpose()?;
+    let mut membership = d.cluster_changes();
+    let c = d.cluster()?;
+    let feeds = Feeds::of(d, &c);
+    if resource.follows_facts() {
+        d.wait_ready().await;
+    }
+    if resource == Resource::Events {
+        // The other events need no leader.
+        let _ = timeout(CATCH_UP, feeds.refresh(&c, Resource::Tasks)).await;
+    }
+    feeds.refresh(&c, resource).await?;
+    feeds.get(resource).start_journal(&c).await?;
+    let changes = feeds.get(resource).subscribe();
+    let log = changes.borrow().clone();
+    if let Some(position) = resume
+        && let Err(gone) = log.continues(position)
+    {
+        // The client takes a snapshot next, which must not be older than its position. With a manager connected, a
+        // revision that does not arrive was lost in a restore.
+        if position.cluster == log.end.cluster
+            && let Err(behind) = catch_up(&c, position.revision).await
+            && !*c.to_manager.connected().borrow()
+        {
+            return Err(behind.into());
+        }
+        return Ok((StatusCode::GONE, Fail(gone)).into_response());
+    }
+    let watcher = Watcher {
+        cursor: Cursor::new(&log, resume.map(|position| position.sequence), query.label),
+        changes,
+        _tasks: (resource == Resource::Events).then(|| feeds.get(Resource::Tasks).subscribe()),
+    };
+    let chunks = stream::unfold(watcher, Watcher::next_chunk).take_until(async move { membership.changed().await });
+    Ok(Body::from_stream(chunks.map(Ok::<_, Infallible>)).into_response())
+}
+
+struct Watcher {
+    cursor: Cursor,
+    changes: watch::Receiver<Arc<ChangeLog>>,
+    /// Keeps the feed of tasks running, which makes their events.
+    _tasks: Option<watch::Receiver<Arc<ChangeLog>>>,
+}
+
+impl Watcher {
+    async fn next_chunk(mut self) -> Option<(Vec<u8>, Watcher)> {
+        // Lets short requests pass between the chunks of a snapshot.
+        tokio::task::yield_now().await;
+        loop {
+            let log = self.changes.borrow_and_update().clone();
+            let mut chunk = self.cursor.read(&log)?;
+            if !chunk.is_empty() {
+                chunk.shrink_to_fit();
+                return Some((chunk, self));
+            }
+            drop(log);
+            self.changes.changed().await.ok()?;
+        }
+    }
+}
+
+pub(crate) async fn task_changes(
+    State(d): State<ApiState>,
+    Query(query): Query<MirrorQuery>,
+) -> Result<Answer<MirrorAnswer>, Fail> {
+    let c = d.cluster()?;
+    let feeds = Feeds::of(&d, &c);
+    let (sources, end) = feeds.refresh(&c, Resource::Tasks).await?;
+    let mut changes = feeds.get(Resource::Tasks).subscribe();
+    if query.wait && query.resume == Some(end.to_string()) {
+        let _ = timeout(LONG_POLL, changes.wait_for(|log| log.end != end)).await;
+    }
+    let log = changes.borrow().clone();
+    Ok(Answer(task_mirror::answer(
+        &log,
+        sources.intent.revision.max(log.end.revision),
+        query,
+    )?))
+}

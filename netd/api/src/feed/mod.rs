@@ -1,0 +1,243 @@
+//! The feeds behind `/v1/watch/RESOURCE`: one change log for each resource, shared by all its watchers.
+//!
+//! A feed follows its source only while it has watchers. Otherwise the next list or watch adds the difference.
+
+mod change_log;
+mod cursor;
+mod events;
+mod follow;
+pub(crate) mod handlers;
+mod journal;
+mod objects;
+mod position;
+mod task_mirror;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use model::ApiError;
+use netd_lifecycle::ClusterMember;
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
+
+use self::{
+    change_log::{Batch, Change, ChangeLog},
+    position::Position,
+    writer::{Baseline, Writer, behind},
+};
+use crate::ApiState;
+
+pub use follow::run_feeds;
+pub(crate) use objects::{Sources, unmarked};
+pub(crate) use position::FROM_SNAPSHOT;
+pub(crate) use task_mirror::TASK_CHANGES;
+
+/// How long a request waits for a restarted node to reach the revision that it had.
+const CATCH_UP: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resource {
+    Services,
+    Networks,
+    Nodes,
+    Tasks,
+    Endpoints,
+    Events,
+}
+
+impl Resource {
+    const ALL: [Resource; 6] = [
+        Self::Services,
+        Self::Networks,
+        Self::Nodes,
+        Self::Tasks,
+        Self::Endpoints,
+        Self::Events,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Services => "services",
+            Self::Networks => "networks",
+            Self::Nodes => "nodes",
+            Self::Tasks => "tasks",
+            Self::Endpoints => "endpoints",
+            Self::Events => "events",
+        }
+    }
+
+    fn follows_facts(self) -> bool {
+        matches!(self, Self::Nodes | Self::Endpoints | Self::Events)
+    }
+
+    fn changes(self, before: &Sources, now: &Sources) -> Vec<Change> {
+        match self {
+            Self::Services => objects::services(before, now),
+            Self::Networks => objects::networks(before, now),
+            Self::Nodes => objects::nodes(before, now),
+            Self::Tasks => objects::tasks(before, now),
+            Self::Endpoints => objects::endpoints(before, now),
+            // The objects that exist when netd starts are no news.
+            Self::Events if before.intent.revision == 0 => Vec::new(),
+            Self::Events => events::between(before, now),
+        }
+    }
+
+    /// Costs O(1); `false` does not mean that anything differs.
+    fn unchanged(self, before: &Sources, now: &Sources) -> bool {
+        match self {
+            Self::Services => before.intent.services.same(&now.intent.services),
+            Self::Networks => before.intent.networks.same(&now.intent.networks),
+            Self::Tasks => false,
+            _ => Arc::ptr_eq(&before.intent, &now.intent) && Arc::ptr_eq(&before.facts, &now.facts),
+        }
+    }
+}
+
+struct Feed {
+    /// Each receiver counts as a watcher.
+    log: watch::Sender<Arc<ChangeLog>>,
+    subscribed: Notify,
+    writer: Arc<Mutex<Writer>>,
+}
+
+type WriterGuard = OwnedMutexGuard<Writer>;
+
+/// Runs a step of a writer off the async threads. The step completes even if its request is dropped.
+async fn blocking(
+    mut writer: WriterGuard,
+    step: impl FnOnce(&mut Writer) + Send + 'static,
+) -> Result<WriterGuard, ApiError> {
+    let done = tokio::task::spawn_blocking(move || {
+        step(&mut writer);
+        writer
+    });
+    done.await.map_err(|e| ApiError::internal("the log of a watch", e))
+}
+
+async fn catch_up(c: &ClusterMember, revision: u64) -> Result<(), ApiError> {
+    let mut intent = c.intent_changes();
+    let _ = tokio::time::timeout(CATCH_UP, intent.wait_for(|i| i.revision >= revision)).await;
+    match c.intent().revision {
+        has if has < revision => Err(behind(has, revision)),
+        _ => Ok(()),
+    }
+}
+
+impl Feed {
+    fn subscribe(&self) -> watch::Receiver<Arc<ChangeLog>> {
+        let log = self.log.subscribe();
+        self.subscribed.notify_one();
+        log
+    }
+
+    /// Takes the writer once this node's intent is at least as new as the log.
+    async fn writer(&self, c: &ClusterMember) -> Result<WriterGuard, ApiError> {
+        let mut revision = 1;
+        loop {
+            catch_up(c, revision).await?;
+            let (mut writer, intent) = (self.writer.clone().lock_owned().await, c.intent());
+            if !writer.loaded {
+                let cluster = intent.cluster.clone();
+                writer = blocking(writer, move |w| w.load(&cluster)).await?;
+            }
+            revision = writer.log().end.revision;
+            if revision <= intent.revision {
+                return Ok(writer);
+            }
+        }
+    }
+
+    async fn start_journal(&self, c: &ClusterMember) -> Result<(), ApiError> {
+        let writer = self.writer(c).await?;
+        if !writer.journaled {
+            blocking(writer, Writer::start_journal).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The feeds of one membership in a cluster.
+#[derive(Clone)]
+struct Feeds(Arc<[Feed; Resource::ALL.len()]>);
+
+impl Feeds {
+    fn of(d: &ApiState, c: &ClusterMember) -> Feeds {
+        let feed = |resource| {
+            let log = watch::Sender::new(Arc::default());
+            let writer = Arc::new(Mutex::new(Writer::new(d, resource, log.clone())));
+            Feed {
+                log,
+                subscribed: Notify::new(),
+                writer,
+            }
+        };
+        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        state
+            .get_or_insert_with(|| Feeds(Arc::new(Resource::ALL.map(feed))))
+            .clone()
+    }
+
+    fn get(&self, resource: Resource) -> &Feed {
+        &self.0[resource as usize]
+    }
+
+    /// Brings a feed up to date. Returns the view that it now reflects, and its position.
+    async fn refresh(&self, c: &ClusterMember, resource: Resource) -> Result<(Sources, Position), ApiError> {
+        let mut writer = self.get(resource).writer(c).await?;
+        let now = Sources::of(c);
+        if resource == Resource::Tasks {
+            writer = self.refresh_tasks(c, writer, now.clone()).await?;
+        } else if !matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
+            let now = now.clone();
+            writer = blocking(writer, |w| w.advance(now)).await?;
+        }
+        Ok((now, writer.log().end))
+    }
+
+    async fn refresh_tasks(
+        &self,
+        c: &ClusterMember,
+        mut writer: WriterGuard,
+        mut now: Sources,
+    ) -> Result<WriterGuard, ApiError> {
+        let before = writer.log();
+        if let Some(m) = c.leading() {
+            now.reports = m.dispatcher.snapshot();
+            writer = blocking(writer, |w| w.advance(now)).await?;
+        } else {
+            let (batch, position) = task_mirror::fetch(c, writer.baseline.on_leader()).await?;
+            if batch.revision < before.end.revision {
+                return Err(behind(batch.revision, before.end.revision));
+            }
+            let step = move |w: &mut Writer| {
+                w.commit(batch);
+                w.baseline = Baseline::Leader(position);
+            };
+            writer = blocking(writer, step).await?;
+        }
+        let after = writer.log();
+        if after.end.sequence > before.end.sequence {
+            let step = move |w: &mut Writer| {
+                w.commit(Batch {
+                    changes: events::of_tasks(&before, &after),
+                    ..Batch::default()
+                })
+            };
+            blocking(self.get(Resource::Events).writer(c).await?, step).await?;
+        }
+        Ok(writer)
+    }
+}
+
+/// The view for a list, with the position that a watch continues from, or the reason why the view is stale.
+pub(crate) async fn for_list(d: &ApiState, c: &ClusterMember, resource: Resource) -> (Sources, Result<String, String>) {
+    match Feeds::of(d, c).refresh(c, resource).await {
+        Ok((sources, position)) => (sources, Ok(position.to_string())),
+        Err(e) => (Sources::of(c), Err(e.message)),
+    }
+}

@@ -1,0 +1,243 @@
+//! Turns the difference between two views into changed objects.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use cluster::{
+    rows::Facts,
+    view::{each_difference, service_of},
+};
+use model::{
+    EndpointId, Intent, Name, NodeId, Row, RowKey, ServiceSpec,
+    api::{NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
+    intent::Service,
+};
+use netd_lifecycle::ClusterMember;
+use netd_manager::ReceivedReport;
+
+use super::change_log::{Change, Object};
+use crate::{
+    labels::{self, NO_LABELS},
+    watch::endpoint,
+};
+
+/// This node's knowledge at one moment.
+#[derive(Clone, Default)]
+pub(crate) struct Sources {
+    me: Option<NodeId>,
+    pub(crate) intent: Arc<Intent>,
+    pub(crate) facts: Arc<Facts>,
+    /// Filled for the leader's tasks only.
+    pub(super) reports: BTreeMap<NodeId, Arc<ReceivedReport>>,
+}
+
+impl Sources {
+    pub(crate) fn of(c: &ClusterMember) -> Sources {
+        Sources {
+            me: Some(c.me),
+            intent: c.intent(),
+            facts: c.facts(),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn health(&self, node: NodeId) -> NodeHealth {
+        match self.me == Some(node) {
+            true => NodeHealth::Ready,
+            false => self.facts.health.get(&node).copied().unwrap_or(NodeHealth::Unknown),
+        }
+    }
+}
+
+/// A service without netd's own marks in its environment.
+pub(crate) fn unmarked(service: &Service) -> Service {
+    let mut service = service.clone();
+    let pending = service.rollout.iter_mut().flat_map(|r| &mut r.pending);
+    let kept = pending.map(|p| &mut *p.spec).chain(service.previous.as_deref_mut());
+    kept.chain([&mut service.spec]).for_each(ServiceSpec::unmark);
+    service
+}
+
+pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
+    let changes = before
+        .intent
+        .services
+        .diff(&now.intent.services)
+        .map(|(name, _, service)| {
+            let info = service.map(|s| ServiceInfo {
+                name: name.clone(),
+                service: unmarked(s),
+            });
+            (
+                name.to_string(),
+                info.map(|info| Object::encode(&info, &info.service.spec.labels, 0)),
+            )
+        });
+    changes.collect()
+}
+
+pub(super) fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
+    let mut changes = Vec::new();
+    each_difference(&before.intent.networks, &now.intent.networks, |name, _, network| {
+        let info = network.map(|n| NetworkInfo {
+            name: name.clone(),
+            network: n.clone(),
+        });
+        changes.push((name.to_string(), info.map(|info| Object::encode(&info, &NO_LABELS, 0))));
+    });
+    changes
+}
+
+/// The nodes whose configuration or health differs.
+pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId> {
+    let mut ids = BTreeSet::new();
+    if !before.intent.nodes.same(&now.intent.nodes) {
+        each_difference(&before.intent.nodes, &now.intent.nodes, |id, _, _| _ = ids.insert(*id));
+    }
+    if !Arc::ptr_eq(&before.facts, &now.facts) {
+        each_difference(&before.facts.health, &now.facts.health, |id, _, _| _ = ids.insert(*id));
+    }
+    ids
+}
+
+pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
+    let changes = changed_nodes(before, now).into_iter().map(|id| {
+        let info = now.intent.nodes.get(&id).map(|node| NodeInfo {
+            id,
+            hostname: node.hostname.clone(),
+            role: node.role,
+            availability: node.availability,
+            health: now.health(id),
+            labels: node.labels.clone(),
+            max_tasks: node.max_tasks,
+            machine: node.machine.clone(),
+        });
+        (
+            id.0.to_string(),
+            info.map(|info| Object::encode(&info, &info.labels, 0)),
+        )
+    });
+    changes.collect()
+}
+
+/// The nodes whose value is not the very same in both maps, with both values.
+fn replaced<'a, T>(
+    before: &'a BTreeMap<NodeId, Arc<T>>,
+    now: &'a BTreeMap<NodeId, Arc<T>>,
+) -> impl Iterator<Item = (NodeId, [Option<&'a T>; 2])> {
+    let gone = before.keys().filter(|id| !now.contains_key(id));
+    let new = now
+        .iter()
+        .filter(|(id, new)| before.get(id).is_none_or(|old| !Arc::ptr_eq(old, new)));
+    gone.chain(new.map(|(id, _)| id))
+        .map(move |id| (*id, [before, now].map(|map| map.get(id).map(Arc::as_ref))))
+}
+
+/// Visits every row that differs, with its former and its present value.
+pub(super) fn each_changed_row(
+    before: &Sources,
+    now: &Sources,
+    mut visit: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>),
+) {
+    if Arc::ptr_eq(&before.facts, &now.facts) {
+        return;
+    }
+    let none = BTreeMap::new();
+    for (node, [old, new]) in replaced(&before.facts.rows, &now.facts.rows) {
+        each_difference(old.unwrap_or(&none), new.unwrap_or(&none), |key, old, new| {
+            visit(node, key, old, new)
+        });
+    }
+}
+
+/// The services whose labels differ.
+fn relabelled<'a>(before: &'a Intent, now: &'a Intent) -> BTreeSet<&'a Name> {
+    let changed = before.services.diff(&now.services).map(|(name, _, _)| name);
+    changed
+        .filter(|name| labels::of_service(before, Some(name)) != labels::of_service(now, Some(name)))
+        .collect()
+}
+
+pub(super) fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {
+    let mut changes = Vec::new();
+    let mut add = |node: NodeId, key: &RowKey, row: Option<&Row>| {
+        if let RowKey::Endpoint(id) = key {
+            let labels = labels::of_service(&now.intent, row.and_then(service_of));
+            let info = row.and_then(|row| endpoint(node, key, row));
+            changes.push((
+                format!("{id}{node}"),
+                info.map(|info| Object::encode(&info, labels, info.version)),
+            ));
+        }
+    };
+    each_changed_row(before, now, |node, key, _, row| add(node, key, row));
+    let relabelled = relabelled(&before.intent, &now.intent);
+    if !relabelled.is_empty() {
+        let rows = now.facts.rows.values().flat_map(|rows| rows.values());
+        for row in rows.filter(|row| service_of(row).is_some_and(|name| relabelled.contains(name))) {
+            add(row.owner, &row.key, Some(row));
+        }
+    }
+    changes
+}
+
+pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
+    let mut changed = moved_tasks(&before.intent, &now.intent);
+    let none = BTreeMap::new();
+    for (node, reports) in replaced(&before.reports, &now.reports) {
+        let [old, new] = reports.map(|r| r.map_or(&none, |r| &r.report.tasks));
+        each_difference(old, new, |id, _, _| _ = changed.insert((id.clone(), node)));
+    }
+    let changes = changed.into_iter().map(|(id, node)| {
+        let object = task(now, &id, node).map(|info| {
+            // After a restart or an election, a task is `assigned` or `accepted` until its runner reports it again.
+            let version = u64::from(info.state > TaskState::Accepted || info.generation > 0);
+            Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version)
+        });
+        (format!("{id}{node}"), object)
+    });
+    changes.collect()
+}
+
+/// The tasks whose placement or labels differ.
+fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId, NodeId)> {
+    let (mut tasks, none, relabelled) = (BTreeSet::new(), BTreeMap::new(), relabelled(before, now));
+    for (old, new) in [(&before.placements, &now.placements), (&before.leaving, &now.leaving)] {
+        let relabelled = relabelled.iter().map(|name| (*name, None, new.get(*name)));
+        for (name, old, new) in old.diff(new).chain(relabelled) {
+            let [old, new] = [old, new].map(|placed| placed.map_or(&none, |placed| &**placed));
+            each_difference(old, new, |node, old, new| {
+                let slots = old.into_iter().chain(new).flat_map(|set| set.iter());
+                let moved =
+                    slots.filter(|slot| [old, new].iter().any(|set| set.is_none_or(|set| !set.contains(*slot))));
+                tasks.extend(moved.map(|slot| (EndpointId::task(name, slot), *node)));
+            });
+        }
+    }
+    tasks
+}
+
+fn task(now: &Sources, id: &EndpointId, node: NodeId) -> Option<TaskInfo> {
+    let (service, slot) = id.slot().filter(|(name, slot)| now.intent.holds(name, node, *slot))?;
+    let status = now.reports.get(&node).and_then(|r| r.report.tasks.get(id)).cloned();
+    let status = status.unwrap_or_else(|| TaskStatus::of(TaskState::Assigned));
+    Some(TaskInfo {
+        id: id.clone(),
+        desired: now
+            .intent
+            .slots(&service, node)
+            .is_some_and(|slots| slots.contains(slot)),
+        service,
+        slot,
+        node,
+        state: status.state,
+        message: status.message,
+        restarts: status.restarts,
+        generation: status.generation,
+        health: status.health,
+        pid: status.pid,
+        exhausted: status.exhausted,
+    })
+}

@@ -1,0 +1,126 @@
+//! The only writer of a change log. It stores each change before a reader can see it. Its methods block.
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use model::{ApiError, Code};
+use netd_lifecycle::Daemon;
+use tokio::sync::watch;
+
+use super::{
+    Resource,
+    change_log::{Batch, ChangeLog},
+    journal::Journal,
+    objects::Sources,
+    position::{Position, cluster_prefix},
+};
+
+/// Pause after a failed write of the journal. The next attempt encodes the whole log.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The source that the log was last made equal to.
+pub(super) enum Baseline {
+    None,
+    Local(Sources),
+    Leader(Position),
+}
+
+impl Baseline {
+    pub(super) fn on_leader(&self) -> Option<Position> {
+        match self {
+            Baseline::Leader(position) => Some(*position),
+            Baseline::None | Baseline::Local(_) => None,
+        }
+    }
+}
+
+pub(super) struct Writer {
+    daemon: Weak<Daemon>,
+    resource: Resource,
+    published: watch::Sender<Arc<ChangeLog>>,
+    journal: Journal,
+    /// Lists alone start no journal.
+    pub(super) journaled: bool,
+    failed_at: Option<Instant>,
+    pub(super) loaded: bool,
+    pub(super) baseline: Baseline,
+}
+
+pub(super) fn behind(has: u64, needs: u64) -> ApiError {
+    let message = format!("this node has revision {has}, and has not caught up with revision {needs} yet");
+    ApiError::new(Code::Unavailable, message, "again in a moment; netctl cluster members").because("behind")
+}
+
+impl Writer {
+    pub(super) fn new(daemon: &Arc<Daemon>, resource: Resource, published: watch::Sender<Arc<ChangeLog>>) -> Writer {
+        Writer {
+            daemon: Arc::downgrade(daemon),
+            resource,
+            published,
+            journal: Journal::new(daemon.watch_dir().join(resource.name())),
+            journaled: false,
+            failed_at: None,
+            loaded: false,
+            baseline: Baseline::None,
+        }
+    }
+
+    pub(super) fn log(&self) -> Arc<ChangeLog> {
+        self.published.borrow().clone()
+    }
+
+    /// Continues the log of an earlier netd, or starts a new one.
+    pub(super) fn load(&mut self, cluster: &str) {
+        let (cluster, events) = (cluster_prefix(cluster), self.resource == Resource::Events);
+        let stored = self.journal.read().filter(|log| log.end.cluster == cluster);
+        (self.loaded, self.journaled) = (true, stored.is_some());
+        self.published
+            .send_replace(Arc::new(stored.unwrap_or_else(|| ChangeLog::new(cluster, events))));
+    }
+
+    pub(super) fn start_journal(&mut self) {
+        self.journaled = true;
+        self.store(&self.log(), &Batch::default());
+    }
+
+    /// Adds the difference between the baseline and `now`.
+    pub(super) fn advance(&mut self, now: Sources) {
+        let (complete, before) = match std::mem::replace(&mut self.baseline, Baseline::None) {
+            Baseline::Local(before) => (false, before),
+            Baseline::None | Baseline::Leader(_) => (true, Sources::default()),
+        };
+        let changes = self.resource.changes(&before, &now);
+        self.commit(Batch {
+            revision: now.intent.revision,
+            complete,
+            changes,
+        });
+        self.baseline = Baseline::Local(now);
+    }
+
+    pub(super) fn commit(&mut self, batch: Batch) {
+        let mut log = ChangeLog::clone(&self.log());
+        let before = log.end;
+        let batch = log.apply(batch);
+        if log.end != before {
+            self.store(&log, &batch);
+            self.published.send_replace(Arc::new(log));
+        }
+    }
+
+    fn store(&mut self, log: &ChangeLog, batch: &Batch) {
+        if !self.journaled || self.failed_at.is_some_and(|at| at.elapsed() < RETRY) {
+            return;
+        }
+        let problem = self.journal.write(log, batch).err().map(|e| {
+            let path = self.journal.path.display();
+            format!("cannot write {path}: {e}; its watches cannot resume after a restart; try: df -h")
+        });
+        self.failed_at = problem.as_ref().map(|_| Instant::now());
+        if let Some(daemon) = self.daemon.upgrade() {
+            daemon.problem(self.resource.name(), problem);
+        }
+    }
+}
