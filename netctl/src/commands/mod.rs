@@ -6,6 +6,7 @@ mod cluster;
 pub(crate) mod completion;
 mod dial_stdio;
 mod endpoint;
+mod events;
 mod identity;
 mod logs;
 mod managers;
@@ -69,6 +70,8 @@ pub(crate) enum Noun {
     Task(task::Verb),
     /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
+    /// Follow changes of services, networks, nodes, tasks and endpoints.
+    Events(events::EventArgs),
     /// List the managers in a discovery registry.
     Discover(cluster::Discovery),
     /// Connect standard input and output to netd's socket; --socket ssh:// runs this on the remote host.
@@ -95,6 +98,7 @@ pub(crate) async fn run(cli: Cli) -> Run {
         Noun::Service(verb) => service::run(&context, verb).await,
         Noun::Task(verb) => task::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
+        Noun::Events(args) => events::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,
         Noun::Status(args) => status::run(&context, args).await,
         Noun::Completion { shell } => completion::script(shell),

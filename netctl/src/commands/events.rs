@@ -1,0 +1,111 @@
+//! `netctl events`
+
+use std::io::Write;
+
+use clap::Args;
+use model::{
+    ApiError,
+    api::{Event, EventAction, LineKind, WatchLine},
+};
+use netd_client::WatchEvent;
+
+use crate::{
+    Run,
+    context::Context,
+    output::{self, Format},
+    timestamps,
+};
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  netctl events\n  netctl events --since 10m --kind node --no-follow")]
+pub(crate) struct EventArgs {
+    /// Also show earlier events since this time: 10m for the last ten minutes, or 2026-11-28T19:03:11Z.
+    #[arg(long, value_name = "TIME", value_parser = since)]
+    since: Option<u64>,
+    /// Show only events about this kind of object; may be repeated.
+    #[arg(long, value_parser = ["service", "network", "node", "task", "endpoint"])]
+    kind: Vec<String>,
+    /// Show only events about objects with this label; may be repeated.
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label: Vec<String>,
+    /// Print the events that this node remembers, and exit.
+    #[arg(long)]
+    no_follow: bool,
+}
+
+fn since(text: &str) -> Result<u64, String> {
+    timestamps::since(text, timestamps::now_ms())
+}
+
+impl EventArgs {
+    /// `live`: the event came after the history.
+    fn selects(&self, event: &Event, live: bool) -> bool {
+        let in_time = self.since.map_or(live || self.no_follow, |since| event.at_ms >= since);
+        in_time && (self.kind.is_empty() || self.kind.contains(&event.kind))
+    }
+}
+
+pub(crate) async fn run(cx: &Context, args: EventArgs) -> Run {
+    let escaped: Vec<String> = args
+        .label
+        .join(",")
+        .bytes()
+        .map(|byte| format!("%{byte:02x}"))
+        .collect();
+    let path = format!("/v1/watch/events?label={}", escaped.concat());
+    let mut watch = cx.client.watch(&path, WatchLine::<Event>::resume);
+    let mut live = false;
+    loop {
+        let line = match watch.next().await {
+            WatchEvent::Up => continue,
+            WatchEvent::Down(e) if !live => return Err(e),
+            WatchEvent::Down(e) => {
+                output::stderr(&format!("note: {}; connecting again\n", e.message));
+                continue;
+            }
+            WatchEvent::Item(line) => line,
+        };
+        live |= line.kind == LineKind::Synced;
+        if live && args.no_follow {
+            return Ok(());
+        }
+        if let Some(event) = line.object.filter(|event| args.selects(event, live)) {
+            match std::io::stdout().write_all(shown(cx.out.format, &event)?.as_bytes()) {
+                Ok(()) => {}
+                // As in `netctl events | head`.
+                Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
+                Err(e) => {
+                    return Err(ApiError::new(
+                        model::Code::Internal,
+                        format!("cannot write to standard output: {e}"),
+                        "df -h",
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// `2026-11-28T19:03:11.042Z task web.1@2 updated: failed: exit status 1`
+fn shown(format: Format, event: &Event) -> Result<String, ApiError> {
+    let Event { kind, name, .. } = event;
+    let action = match event.action {
+        EventAction::Created => "created",
+        EventAction::Updated => "updated",
+        EventAction::Removed => "removed",
+    };
+    match format {
+        Format::Json => output::line(event),
+        Format::Name => Ok(format!("{name}\n")),
+        Format::Table | Format::Wide => {
+            let mut words = vec![action, event.state.as_deref().unwrap_or_default(), &event.message];
+            words.retain(|word| !word.is_empty());
+            let node = event.node.map(|id| id.to_string()).unwrap_or_default();
+            Ok(format!(
+                "{} {kind} {name}{node} {}\n",
+                timestamps::rfc3339(event.at_ms),
+                words.join(": ")
+            ))
+        }
+    }
+}
