@@ -13,6 +13,7 @@ mod process;
 mod raft;
 mod services;
 mod socket;
+mod watches;
 
 use std::path::PathBuf;
 
@@ -40,6 +41,8 @@ enum Name {
     Joins,
     /// How long a service's user waits, beside Docker Swarm's recorded figures.
     Services,
+    /// Short requests under 500 watches of 5,000 services; 20 restarts of netd under both.
+    Socket,
 }
 
 #[derive(clap::Args)]
@@ -168,6 +171,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             figures.extend(growth::run(&programs, effort)?);
             figures
         }
+        Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
         Name::Joins => joins::run(&programs, effort, args.extra.joiners)?,
     };
