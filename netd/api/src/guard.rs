@@ -41,12 +41,15 @@ pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req
     }
 }
 
-/// A request of unknown origin has no role.
+/// A request from netd itself has its role as an extension. One of unknown origin has no role.
 fn identify(d: &ApiState, req: &Request) -> Caller {
     if let Some(Forwarded(peer)) = req.extensions().get() {
         return Caller::behind(peer.node, req.headers(), CallerRole::Administer);
     }
-    let mut caller: Caller = req.extensions().get().cloned().unwrap_or_default();
+    let mut caller = req.extensions().get::<Caller>().cloned().unwrap_or_else(|| Caller {
+        role: req.extensions().get().copied(),
+        ..Caller::default()
+    });
     caller.node = caller.node.or_else(|| Some(d.cluster_now()?.me));
     caller
 }

@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use model::{ApiError, Code, api::RoleChange, intent::Role};
+use model::{
+    ApiError, Code,
+    api::{CallerRole, RoleChange},
+    intent::Role,
+};
 use tower::ServiceExt;
 
 use crate::{Daemon, member::ClusterMember};
@@ -74,6 +78,7 @@ impl Daemon {
         };
         let body = serde_json::to_vec(&change).map_err(|e| ApiError::internal("demoting this node", e))?;
         let request = axum::http::Request::post(format!("/v1/nodes/{}/role", c.me.in_path()))
+            .extension(CallerRole::Administer)
             .body(axum::body::Body::from(body))
             .map_err(|e| ApiError::internal("demoting this node", e))?;
         // Go through the API router, which forwards to the leader.
