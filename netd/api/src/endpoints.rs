@@ -12,9 +12,8 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
-    feed::FROM_SNAPSHOT,
     labels,
-    page::{ListQuery, Page, range_after},
+    page::{FROM_SNAPSHOT, ListQuery, Page, range_after},
     parameters::Query,
 };
 

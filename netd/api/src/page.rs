@@ -19,6 +19,9 @@ use crate::{
     signature::{Signature, SignaturePart},
 };
 
+/// The value of `resume` that asks for a snapshot.
+pub(crate) const FROM_SNAPSHOT: &str = "0";
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListQuery {

@@ -10,10 +10,9 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
-    feed::FROM_SNAPSHOT,
     labels,
     node_ref::find,
-    page::{ListQuery, Page},
+    page::{FROM_SNAPSHOT, ListQuery, Page},
     parameters::Query,
 };
 

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
 use super::{
-    CATCH_UP, FROM_SNAPSHOT, Feeds, Resource, catch_up,
+    CATCH_UP, Feeds, Resource, catch_up,
     change_log::ChangeLog,
     cursor::Cursor,
     position::Position,
@@ -24,6 +24,7 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, Lines},
     labels::Selector,
+    page::FROM_SNAPSHOT,
     parameters::Query,
 };
 

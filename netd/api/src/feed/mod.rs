@@ -33,7 +33,6 @@ use crate::ApiState;
 
 pub use follow::run_feeds;
 pub(crate) use objects::{Sources, unmarked};
-pub(crate) use position::FROM_SNAPSHOT;
 pub(crate) use task_mirror::TASK_CHANGES;
 
 /// How long a request waits for a restarted node to reach the revision that it had.

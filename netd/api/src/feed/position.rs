@@ -5,9 +5,6 @@ use std::{fmt, str::FromStr};
 use model::BadValue;
 use serde::{Deserialize, Serialize};
 
-/// The value of `resume` that asks for a snapshot.
-pub(crate) const FROM_SNAPSHOT: &str = "0";
-
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// See [`cluster_prefix`].
