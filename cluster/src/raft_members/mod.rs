@@ -99,7 +99,9 @@ impl Members {
                 Code::Conflict,
                 format!("{node} ({hostname}) is the last manager: the cluster would end"),
                 "netctl node promote NODE",
-            ));
+            )
+            .because("quorum")
+            .about("node", node));
         }
         let demotion = Demotion {
             node,
@@ -164,6 +166,8 @@ impl Demotion {
             format!("demoting {node} ({hostname}) would break the quorum: {why}"),
             hint,
         )
+        .because("quorum")
+        .about("node", node)
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use model::{Name, NodeId, Shared, intent::SlotSet};
 
-use super::{Applied, CommandRefusal, State};
+use super::{Applied, Cause, CommandRefusal, State};
 
 /// How long a node is avoided, ms of log time.
 pub(crate) const AVOID_MS: u64 = 10 * 60 * 1000;
@@ -57,6 +57,7 @@ impl State {
         }
         (self.intent, self.loads, self.avoided) = (intent, loads, avoided);
         Err(CommandRefusal::conflict(
+            Cause::new("exhausted", "service", name),
             format!("no other node may take the tasks that fail on {node}"),
             format!("netctl service ps {name}\nthen choose another command, constraint or node"),
         ))

@@ -1,12 +1,12 @@
-use std::{collections::BTreeMap, fmt};
+use std::{cell::Cell, collections::BTreeMap, fmt};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
-    ApiError, ClusterSettings, Code, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
+    ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
     intent::{Availability, Machine, Role, SlotSet, Trust},
-    settings::{Change, SettingError},
+    settings::Change,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// A log entry: a command with its request id and log time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +209,23 @@ pub enum Command {
         /// The public part, which all nodes receive.
         trust: Trust,
     },
+    /// Applies `command` if the object that it changes has one of these entity tags. Since release 0.2.
+    IfMatch {
+        tags: Vec<String>,
+        #[serde(deserialize_with = "inner_command")]
+        command: Box<Command>,
+    },
+}
+
+/// Refuses a second level of nesting, with which damaged bytes could exhaust the stack.
+fn inner_command<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Command>, D::Error> {
+    thread_local!(static INSIDE: Cell<bool> = const { Cell::new(false) });
+    if INSIDE.replace(true) {
+        return Err(serde::de::Error::custom("a condition inside a condition"));
+    }
+    let command = Box::deserialize(from);
+    INSIDE.set(false);
+    command
 }
 
 /// How the leader ends a rollout.
@@ -306,44 +323,4 @@ pub enum Applied {
     Moved(u32),
     /// A manager's id in Raft.
     Raft(u64),
-}
-
-/// Why a command was refused. It had no effect.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{}", model::hint::inline(message, hint))]
-pub struct CommandRefusal {
-    pub code: Code,
-    pub message: String,
-    pub hint: String,
-}
-
-impl CommandRefusal {
-    pub(crate) fn new(code: Code, message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
-        CommandRefusal {
-            code,
-            message: message.into(),
-            hint: hint.into(),
-        }
-    }
-    pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
-        CommandRefusal::new(Code::Invalid, message, hint)
-    }
-    pub(crate) fn conflict(message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
-        CommandRefusal::new(Code::Conflict, message, hint)
-    }
-    pub(crate) fn not_found(message: impl Into<String>, hint: impl Into<String>) -> CommandRefusal {
-        CommandRefusal::new(Code::NotFound, message, hint)
-    }
-}
-
-impl From<SettingError> for CommandRefusal {
-    fn from(e: SettingError) -> CommandRefusal {
-        CommandRefusal::invalid(e.message, e.hint)
-    }
-}
-
-impl From<CommandRefusal> for ApiError {
-    fn from(r: CommandRefusal) -> ApiError {
-        ApiError::new(r.code, r.message, r.hint)
-    }
 }

@@ -5,13 +5,16 @@
 
 mod avoid;
 mod command;
+pub mod etag;
 mod graceful_move;
 mod networks;
 mod node_update;
 mod nodes;
+mod note;
 mod placement_check;
 mod ports;
 mod preview;
+mod refusal;
 mod replace_lost_node;
 mod requests;
 mod roles;
@@ -28,6 +31,7 @@ mod update_placements;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
@@ -44,12 +48,14 @@ use crate::{
 };
 
 pub use command::{
-    Applied, CodecError, Command, CommandRefusal, Envelope, InitCluster, MAX_COMMAND, NewNode, NodeUpdate, Retired,
-    RolloutEnd, Secret,
+    Applied, CodecError, Command, Envelope, InitCluster, MAX_COMMAND, NewNode, NodeUpdate, Retired, RolloutEnd, Secret,
 };
+pub use note::Note;
 pub use preview::{Preview, Proposal};
+pub use refusal::{Cause, CommandRefusal};
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
 pub use roles::{EPOCH, MAX_MANAGERS};
+pub use rollouts::changed_meanwhile;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
 pub use settings::check as check_settings;
 pub use snapshot::SnapshotError;
@@ -180,7 +186,25 @@ impl State {
             (self.intent.revision, applied)
         });
         self.requests.put(self.now_ms, envelope.request, outcome.clone());
+        if let Some(note) = self.note(&envelope.command, outcome.is_ok()) {
+            self.requests.notes.insert(envelope.request, note);
+        }
         outcome
+    }
+
+    /// The outcome of a recent request.
+    pub fn remembered(&self, request: u128) -> Option<(RequestOutcome, Option<Note>)> {
+        Some((self.requests.get(request)?, self.requests.notes.get(&request).cloned()))
+    }
+
+    /// The ids of recent requests within a range.
+    pub fn remembered_in(&self, ids: RangeInclusive<u128>) -> impl Iterator<Item = u128> {
+        self.requests.within(ids)
+    }
+
+    /// Whether the log has held a command at which a manager of release 0.1 stops.
+    pub fn has_newer_commands(&self) -> bool {
+        self.newer_commands
     }
 
     /// Advances past an entry without a command: a leader's first entry, or a membership change.
@@ -236,6 +260,11 @@ impl State {
                 availability,
             } => self.join(index, node, secret, *availability),
             Command::ReplaceSecrets { seen, secrets, trust } => self.replace_secrets(index, *seen, secrets, trust),
+            Command::IfMatch { tags, command } => {
+                self.newer_commands = true;
+                self.check_tag(tags, command)?;
+                self.run(index, command)
+            }
             Command::Avoid { service, node, slots } => self.avoid(index, service, *node, slots),
             Command::UpdateSettings(changes) => self.update_settings(index, changes),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{Name, NetworkSpec, NodeId, Vni, intent::Network};
 
-use super::{Applied, CommandRefusal, NetPools, State, nodes::listed};
+use super::{Applied, Cause, CommandRefusal, NetPools, State, nodes::listed};
 use crate::ipam::{self, BLOCK_REST_MS, NumberError, REST_MS};
 
 /// Minimum MTU of IPv6 (RFC 8200 5) and of IPv4 (RFC 791).
@@ -22,6 +22,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         if self.intent.networks.contains_key(name) {
             return Err(CommandRefusal::conflict(
+                Cause::new("exists", "network", name),
                 format!("the network {name} exists already"),
                 format!("netctl network inspect {name}"),
             ));
@@ -76,6 +77,7 @@ impl State {
             let clash = taken.iter().find(|(_, t)| t.contains(&net) || net.contains(t));
             if let Some((who, _)) = clash {
                 return Err(CommandRefusal::conflict(
+                    Cause::new("in_use", "subnet", net),
                     format!("the subnet {net} overlaps {who}"),
                     "give another --subnet, or none to get one from the default pool",
                 ));
@@ -89,6 +91,7 @@ impl State {
             .map(|(net, next)| (net, Some(next)))
             .ok_or_else(|| {
                 CommandRefusal::conflict(
+                    Cause::new("exhausted", "subnet", pool),
                     format!("the default pool {pool} has no free subnet: each overlaps a network or a host's route"),
                     "--subnet 172.30.0.0/16\nnetctl cluster update default-addr-pool=10.16.0.0/12",
                 )
@@ -115,6 +118,7 @@ impl State {
             let clash = taken.iter().find(|(_, t)| t.contains(&net) || net.contains(t));
             if let Some((who, _)) = clash {
                 return Err(CommandRefusal::conflict(
+                    Cause::new("in_use", "subnet", net),
                     format!("the IPv6 subnet {net} overlaps {who}"),
                     "another --subnet6, or --ipv6 alone to get one",
                 ));
@@ -123,7 +127,7 @@ impl State {
         }
         let next = self.pools()?.next_v6;
         let pool = self.intent.settings.default_addr_pool6.ok_or_else(|| {
-            CommandRefusal::conflict(
+            CommandRefusal::conflict(Cause::new("wrong_state", "cluster", "self"), 
                 "the cluster has no IPv6 pool",
                 "netctl cluster update default-addr-pool6=fd12:3456:789a::/48\nor give the network a --subnet6 of its own",
             )
@@ -133,6 +137,7 @@ impl State {
             .map(|(net, next)| (net, Some(next)))
             .ok_or_else(|| {
                 CommandRefusal::conflict(
+                    Cause::new("exhausted", "subnet", pool),
                     format!("the IPv6 pool {pool} has no free /64"),
                     "--subnet6 fd00:77::/64",
                 )
@@ -142,8 +147,13 @@ impl State {
     fn choose_vni(&mut self, asked: Option<Vni>) -> Result<Vni, CommandRefusal> {
         let Some(vni) = asked else {
             let number = self.vnis.take(self.now_ms).and_then(|n| Vni::try_from(n).ok());
-            return number
-                .ok_or_else(|| CommandRefusal::conflict("all VNIs are in use or quarantined", "netctl network ls"));
+            return number.ok_or_else(|| {
+                CommandRefusal::conflict(
+                    Cause::new("exhausted", "cluster", "self"),
+                    "all VNIs are in use or quarantined",
+                    "netctl network ls",
+                )
+            });
         };
         let why = match self.vnis.claim(vni.get(), self.now_ms) {
             Ok(()) => return Ok(vni),
@@ -160,6 +170,7 @@ impl State {
             Err(NumberError::Outside) => "it is outside 1 to 16777215".into(),
         };
         Err(CommandRefusal::conflict(
+            Cause::new("in_use", "vni", vni),
             format!("the VNI {vni} is not available: {why}"),
             "another --vni, or none to get one",
         ))
@@ -173,6 +184,7 @@ impl State {
         let vni = self.network(name)?.vni;
         if name.as_str() == "default" {
             return Err(CommandRefusal::conflict(
+                Cause::new("in_use", "network", name),
                 "the network default cannot be removed: services without a network join it",
                 "netctl network ls",
             ));
@@ -186,6 +198,7 @@ impl State {
             .collect();
         if let Some(one) = users.first().cloned() {
             return Err(CommandRefusal::conflict(
+                Cause::new("in_use", "network", name),
                 format!("the network {name} is used by: {}", listed(users)),
                 format!("netctl service rm {one}"),
             ));
@@ -224,6 +237,7 @@ impl State {
             let network = self.intent.network_by_vni(vni);
             let name = network.map_or_else(|| vni.to_string(), |(n, _)| n.to_string());
             return Err(CommandRefusal::conflict(
+                Cause::new("exhausted", "network", &name),
                 format!("the network {name} has no free address block: all {total} are assigned or quarantined"),
                 "use a network with a larger --subnet for more services",
             ));

@@ -7,7 +7,7 @@ use model::{
     intent::{Availability, Node, Role},
 };
 
-use super::{Applied, CommandRefusal, InitCluster, NewNode, Pools, State, settings};
+use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, settings};
 use crate::{
     fault_injection::{self, Mutant},
     ipam::BLOCK_REST_MS,
@@ -20,6 +20,7 @@ impl State {
     pub(super) fn init(&mut self, index: u64, init: &InitCluster) -> Result<Applied, CommandRefusal> {
         if self.pools.is_some() {
             return Err(CommandRefusal::conflict(
+                Cause::new("exists", "cluster", "self"),
                 format!("this node is in cluster {} already", self.intent.cluster),
                 "netctl status",
             ));
@@ -75,6 +76,7 @@ impl State {
         };
         if old.role != node.role {
             return Err(CommandRefusal::conflict(
+                Cause::new("exists", "node", id),
                 format!("{id} ({}) is in the cluster with another role", old.hostname),
                 format!("netctl node rm {id}"),
             ));
@@ -115,6 +117,7 @@ impl State {
         if node.role == Role::Manager && !fault_injection::on(Mutant::IgnoreRole) {
             self.not_last(id, node)?;
             return Err(CommandRefusal::conflict(
+                Cause::new("wrong_state", "node", id),
                 format!("{id} ({}) is a manager", node.hostname),
                 format!("netctl node demote {id}"),
             ));

@@ -8,7 +8,7 @@ use model::{
     spec::{EndpointMode, Order},
 };
 
-use super::{Applied, CommandRefusal, State, nodes::listed};
+use super::{Applied, Cause, CommandRefusal, State, nodes::listed};
 use crate::ipam::REST_MS;
 
 /// Per service.
@@ -32,6 +32,7 @@ impl State {
         }
         if let Some(has) = old.ports.values().find(|p| p.spec.meets(&port)) {
             return Err(CommandRefusal::conflict(
+                Cause::new("port_held", "port", port.key()),
                 format!("{name} publishes {} already", has.spec),
                 format!("netctl service unpublish {name} {}", has.spec),
             ));
@@ -163,6 +164,7 @@ impl State {
             ..*port
         };
         Err(CommandRefusal::conflict(
+            Cause::new("port_held", "port", port.key()),
             format!("the port {} is published by the service {other}{also}", port.key()),
             format!("{instead} instead of {port}\nnetctl service unpublish {other} {held}"),
         ))
@@ -192,6 +194,7 @@ impl State {
             };
             if let Some(other) = ports.values().find(|p| p.spec.meets(&published.spec)) {
                 return Err(CommandRefusal::conflict(
+                    Cause::new("port_held", "port", published.spec.key()),
                     format!(
                         "the port {} was given to {} of this service",
                         published.spec,
@@ -212,10 +215,13 @@ impl State {
         given: &mut AllocatedPorts,
     ) -> Result<PublishedPort, CommandRefusal> {
         let now = self.now_ms;
-        let mark = self
-            .marks
-            .take(now)
-            .ok_or_else(|| CommandRefusal::conflict("all marks of published ports are in use", "netctl service ls"))?;
+        let mark = self.marks.take(now).ok_or_else(|| {
+            CommandRefusal::conflict(
+                Cause::new("exhausted", "cluster", "self"),
+                "all marks of published ports are in use",
+                "netctl service ls",
+            )
+        })?;
         given.marks.push(mark);
         let mut port = *asked;
         if asked.is_auto() {
@@ -231,7 +237,7 @@ impl State {
             let number = got.and_then(|n| u16::try_from(n).ok()).ok_or_else(|| {
                 let (first, last) = (PortSpec::AUTO.start(), PortSpec::AUTO.end());
                 let minutes = REST_MS / 60_000;
-                CommandRefusal::conflict(
+                CommandRefusal::conflict(Cause::new("exhausted", "port", asked), 
                     format!(
                         "no port of {first} to {last} is free: all are published, quarantined for {minutes} minutes after \
                          use, or are in use on a node"

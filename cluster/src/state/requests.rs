@@ -1,8 +1,11 @@
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, CommandRefusal};
+use super::{Applied, Cause, CommandRefusal, Note};
 use crate::fault_injection::{self, Mutant};
 
 /// In ms of log time. A manager that waits for a leader retries for 10 s, and each attempt may be in flight for 10 s
@@ -25,6 +28,9 @@ pub(super) struct Requests {
     /// Log time in ms, and request id.
     order: VecDeque<(u64, u128)>,
     outcomes: BTreeMap<u128, PackedOutcome>,
+    /// An extension of the snapshot.
+    #[serde(skip)]
+    pub(super) notes: BTreeMap<u128, Note>,
 }
 
 /// An outcome that stores the common case without an allocation.
@@ -59,6 +65,29 @@ impl Requests {
         self.outcomes.get(&request).cloned().map(RequestOutcome::from)
     }
 
+    pub(super) fn within(&self, ids: RangeInclusive<u128>) -> impl Iterator<Item = u128> {
+        self.outcomes.range(ids).map(|(id, _)| *id)
+    }
+
+    /// The causes of the refusals, which the encoded outcomes lack.
+    pub(super) fn causes(&self) -> Vec<(u128, &Cause)> {
+        let causes = self.outcomes.iter().filter_map(|(id, outcome)| match outcome {
+            PackedOutcome::Other(outcome) => Some((*id, (**outcome).as_ref().err()?.cause.as_deref()?)),
+            PackedOutcome::Done(_) => None,
+        });
+        causes.collect()
+    }
+
+    pub(super) fn restore_causes(&mut self, causes: Vec<(u128, Cause)>) {
+        for (id, cause) in causes {
+            if let Some(PackedOutcome::Other(outcome)) = self.outcomes.get_mut(&id)
+                && let Err(refusal) = &mut **outcome
+            {
+                refusal.cause = Some(Box::new(cause));
+            }
+        }
+    }
+
     pub(super) fn put(&mut self, now_ms: u64, request: u128, outcome: RequestOutcome) {
         if fault_injection::on(Mutant::ForgetRequest) {
             return;
@@ -71,6 +100,7 @@ impl Requests {
             && let Some((_, old)) = self.order.pop_front()
         {
             self.outcomes.remove(&old);
+            self.notes.remove(&old);
         }
         self.order.push_back((now_ms, request));
     }

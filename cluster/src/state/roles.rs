@@ -7,7 +7,7 @@ use model::{
     intent::{Availability, Node, Role},
 };
 
-use super::{Applied, CommandRefusal, NewNode, State, nodes::check_node};
+use super::{Applied, Cause, CommandRefusal, NewNode, State, nodes::check_node};
 use crate::{
     fault_injection::{self, Mutant},
     ipam::{BLOCK_REST_MS, REST_MS},
@@ -86,6 +86,7 @@ impl State {
     pub(super) fn not_last(&self, id: NodeId, node: &Node) -> Result<(), CommandRefusal> {
         if node.role == Role::Manager && self.managers() == 1 {
             return Err(CommandRefusal::conflict(
+                Cause::new("quorum", "node", id),
                 format!("{id} ({}) is the last manager: the cluster would end", node.hostname),
                 "netctl node promote NODE\non that node, to end the cluster: netctl cluster leave --force",
             ));
@@ -119,6 +120,7 @@ impl State {
                 if node.raft.is_some_and(|r| self.is_raft_member(r)) {
                     // It may have been promoted again meanwhile. Without its log the others could lose their majority.
                     return Err(CommandRefusal::conflict(
+                        Cause::new("wrong_state", "node", id),
                         format!("{id} ({}) is still a member of Raft", node.hostname),
                         format!("netctl node demote {id}"),
                     ));
@@ -153,6 +155,7 @@ impl State {
         let node = self.node(id)?;
         let Some(raft) = node.raft else {
             return Err(CommandRefusal::conflict(
+                Cause::new("wrong_state", "node", id),
                 format!("{id} ({}) is not a manager", node.hostname),
                 format!("netctl node promote {id}"),
             ));
@@ -232,6 +235,7 @@ impl State {
 
 fn full() -> CommandRefusal {
     CommandRefusal::conflict(
+        Cause::new("exhausted", "cluster", "self"),
         format!("there are {MAX_MANAGERS} managers already: more would slow down changes without adding safety"),
         "netctl node demote NODE",
     )

@@ -7,13 +7,22 @@ use model::{
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
 };
 
-use super::{Applied, CommandRefusal, RolloutEnd, State, graceful_move};
+use super::{Applied, Cause, CommandRefusal, RolloutEnd, State, graceful_move};
 use crate::placement::slots::{all, minus};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
 /// In characters.
 const MAX_MESSAGE: usize = 1000;
+
+/// Refuses a replacement that is based on revision `seen` of a service.
+pub fn changed_meanwhile(name: &Name, changed: u64, seen: u64) -> CommandRefusal {
+    CommandRefusal::conflict(
+        Cause::new("changed", "service", name),
+        format!("{name} was changed meanwhile (revision {changed}, but the request is based on revision {seen})"),
+        format!("netctl service inspect {name}\nthen make the change again"),
+    )
+}
 
 impl State {
     pub(super) fn replace_service(
@@ -25,13 +34,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
         if old.changed != seen {
-            return Err(CommandRefusal::conflict(
-                format!(
-                    "{name} was changed meanwhile (revision {}, but the request is based on revision {seen})",
-                    old.changed
-                ),
-                format!("netctl service inspect {name}\nthen make the change again"),
-            ));
+            return Err(changed_meanwhile(name, old.changed, seen));
         }
         let applied = self.put_service(index, name, spec.clone(), Some(old))?;
         self.resume(index, name);
@@ -88,6 +91,7 @@ impl State {
         let generation = same.map_or(index, |at| pending.remove(at).generation);
         if pending.len() > MAX_PENDING {
             return Err(CommandRefusal::conflict(
+                Cause::new("wrong_state", "service", name),
                 format!(
                     "tasks of {name} run {} different versions already, left by overlapping updates",
                     pending.len()
@@ -108,6 +112,7 @@ impl State {
         let old = self.service(name)?.clone();
         let Some(target) = old.previous.clone() else {
             return Err(CommandRefusal::conflict(
+                Cause::new("wrong_state", "service", name),
                 format!("{name} has nothing to go back to: it was not changed, or has gone back already"),
                 format!("netctl service inspect {name}"),
             ));

@@ -7,7 +7,7 @@ use model::{
     intent::{Availability, Role, Trust},
 };
 
-use super::{Applied, CommandRefusal, NewNode, Secret, State};
+use super::{Applied, Cause, CommandRefusal, NewNode, Secret, State};
 use crate::fault_injection::{self, Mutant};
 
 /// Name of the secret that workers join with.
@@ -58,6 +58,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         if seen != self.secrets_at && !fault_injection::on(Mutant::IgnoreSeen) {
             return Err(CommandRefusal::conflict(
+                Cause::new("changed", "cluster", "self"),
                 "the managers' secrets were changed by somebody else meanwhile",
                 "the same command again",
             ));

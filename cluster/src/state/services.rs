@@ -8,7 +8,7 @@ use model::{
     spec::EndpointMode,
 };
 
-use super::{Applied, CommandRefusal, State, nodes::listed, ports::AllocatedPorts, rollouts};
+use super::{Applied, Cause, CommandRefusal, State, nodes::listed, ports::AllocatedPorts, rollouts};
 use crate::ipam::REST_MS;
 
 /// Per service.
@@ -25,6 +25,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         if self.intent.services.contains_key(name) {
             return Err(CommandRefusal::conflict(
+                Cause::new("exists", "service", name),
                 format!("the service {name} exists already"),
                 format!("netctl service inspect {name}"),
             ));
@@ -230,10 +231,13 @@ impl State {
         let number = match old {
             Some(old) => old.index,
             None => {
-                let n = self
-                    .indices
-                    .take(now)
-                    .ok_or_else(|| CommandRefusal::conflict("all service indices are in use", "netctl service ls"))?;
+                let n = self.indices.take(now).ok_or_else(|| {
+                    CommandRefusal::conflict(
+                        Cause::new("exhausted", "cluster", "self"),
+                        "all service indices are in use",
+                        "netctl service ls",
+                    )
+                })?;
                 given.index = Some(n);
                 n
             }
@@ -251,6 +255,7 @@ impl State {
             let pool = self.nets.get_mut(&network.vni).map(|n| &mut n.vips);
             let Some(offset) = pool.and_then(|p| p.take(now)) else {
                 return Err(CommandRefusal::conflict(
+                    Cause::new("exhausted", "network", name),
                     format!(
                         "the network {name} has no free VIP: its {} are in use or quarantined for 10 minutes after use",
                         network.vip_pool() - 1

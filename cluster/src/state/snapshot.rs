@@ -52,13 +52,19 @@ impl From<postcard::Error> for SnapshotError {
 
 impl State {
     fn extensions(&self) -> postcard::Result<Vec<Extension>> {
-        let all = [extension("newer-commands", false, &self.newer_commands)?];
+        let all = [
+            extension("newer-commands", false, &self.newer_commands)?,
+            extension("refusal-causes", false, &self.requests.causes())?,
+            extension("request-notes", false, &self.requests.notes)?,
+        ];
         Ok(all.into_iter().flatten().collect())
     }
 
     fn extend(&mut self, Extension { tag, required, body }: Extension) -> Result<(), SnapshotError> {
         match tag.as_str() {
             "newer-commands" => self.newer_commands = postcard::from_bytes(&body)?,
+            "refusal-causes" => self.requests.restore_causes(postcard::from_bytes(&body)?),
+            "request-notes" => self.requests.notes = postcard::from_bytes(&body)?,
             _ if required => return Err(SnapshotError::UnknownExtension(tag)),
             _ => {}
         }

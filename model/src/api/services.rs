@@ -196,6 +196,32 @@ pub struct Replace {
     /// The service's `changed` when the client read it. The request is refused if somebody has changed the service
     /// since.
     pub seen: u64,
+    /// Gives every field that `spec` omits its default. Otherwise omitted fields that release 0.1 lacks keep their
+    /// values, and netd refuses a `spec` that is visibly partial if a value would be lost.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub whole: bool,
+}
+
+impl Replace {
+    /// Replaces the whole specification of the service that was `read`. Sets `whole` only where it matters, since
+    /// release 0.1 refuses that field.
+    pub fn new(read: &Service, spec: ServiceSpec) -> Replace {
+        let keys = serde_json::to_value(&read.spec).unwrap_or_default();
+        let mut keys = keys.as_object().into_iter().flat_map(|fields| fields.keys());
+        Replace {
+            spec,
+            seen: read.changed,
+            whole: keys.any(|key| !Replace::FIRST_FIELDS.contains(&key.as_str())),
+        }
+    }
+
+    /// The fields of a specification in release 0.1.
+    #[rustfmt::skip]
+    pub const FIRST_FIELDS: [&str; 21] = [
+        "networks", "mode", "replicas", "command", "env", "hostname", "labels", "publish", "endpoint_mode", "lb",
+        "health", "restart", "update", "rollback", "placement", "stop_grace_ms", "drain_timeout_ms", "attachable",
+        "source_ip", "allow_from", "timeouts",
+    ];
 }
 
 /// `POST /v1/services/NAME/rebalance`: moves tasks to nodes that have fewer. The answer is a `Rebalanced`.

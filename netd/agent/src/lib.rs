@@ -181,6 +181,8 @@ impl Agent {
                 format!("gossip cannot start: {e}"),
                 "set another cluster.gossip_port, or look who has it: ss -lunp",
             )
+            .because("port_held")
+            .about("node", "self")
         })?;
         let seeds: Vec<SocketAddr> = credentials
             .managers

@@ -24,15 +24,29 @@ pub(crate) struct Body<T>(pub(crate) T);
 impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Fail;
     async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
-        let bytes = Bytes::from_request(req, state).await.map_err(|e| {
-            Fail::new(
-                Code::Invalid,
-                format!("the body cannot be read: {e}"),
-                format!("at most {MAX_BODY} bytes of JSON"),
-            )
-        })?;
-        decode(&bytes).map(Body)
+        decode(&read(req, state).await?).map(Body)
     }
+}
+
+/// Like [`Body`], with the JSON that shows which fields the client gave.
+pub(crate) struct BodyWithJson<T>(pub(crate) T, pub(crate) Value);
+
+impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequest<S> for BodyWithJson<T> {
+    type Rejection = Fail;
+    async fn from_request(req: Request, state: &S) -> Result<Self, Fail> {
+        let bytes = read(req, state).await?;
+        Ok(BodyWithJson(decode(&bytes)?, decode(&bytes)?))
+    }
+}
+
+async fn read<S: Send + Sync>(req: Request, state: &S) -> Result<Bytes, Fail> {
+    Bytes::from_request(req, state).await.map_err(|e| {
+        Fail::new(
+            Code::Invalid,
+            format!("the body cannot be read: {e}"),
+            format!("at most {MAX_BODY} bytes of JSON"),
+        )
+    })
 }
 
 pub(crate) fn decode<T: DeserializeOwned + JsonSchema>(bytes: &[u8]) -> Result<T, Fail> {

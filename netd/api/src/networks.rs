@@ -7,20 +7,26 @@ use std::{
 };
 
 use axum::extract::{Path, State};
-use cluster::{state::Command, view};
+use cluster::{
+    state::{Applied, Command, etag},
+    view,
+};
 use ipnet::IpNet;
 use model::{
-    Code, Name, NetworkSpec, NodeId, RowBody, Vni,
+    ApiError, Code, Name, NetworkSpec, NodeId, RowBody, Vni,
     api::{ChangeAnswer, NetworkView, NodeHealth},
     intent::Network,
 };
 use netd_lifecycle::ClusterMember;
+use netd_manager::Changed;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    change::commit,
+    condition::{IfMatch, IfNoneMatch, Tagged},
     feed::{self, Resource},
     labels::NO_LABELS,
     page::{ListQuery, Page, range_after},
@@ -83,12 +89,12 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<NetworkView>, Fail> {
+pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Tagged<NetworkView>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let intent = c.intent();
     match intent.networks.get(&name) {
-        Some(n) => Ok(Answer(view(&c, &name, n))),
+        Some(n) => Ok(Tagged(etag::of_network(n), view(&c, &name, n))),
         None => Err(Fail::new(
             Code::NotFound,
             format!("no network {name}"),
@@ -97,63 +103,78 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     }
 }
 
-pub(crate) async fn create(
-    State(d): State<ApiState>,
-    path: Path<String>,
-    Body(spec): Body<NetworkSpec>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let m = c.manager()?;
-    let members = addresses(&c);
+/// Checks a new network against the hosts' addresses and routes.
+async fn creation(c: &ClusterMember, name: &Name, spec: NetworkSpec) -> Result<Command, Fail> {
+    let members = addresses(c);
     let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
     for asked in asked.into_iter().flatten() {
         if let Some((address, node)) = members.iter().find(|(a, _)| asked.contains(*a)) {
-            return Err(Fail::new(
+            return Err(Fail(ApiError::new(
                 Code::Conflict,
                 format!(
                     "subnet {asked} has the address {address} of node {node} in it: members would not reach that node"
                 ),
                 format!("netctl network create {name}\nit takes a free subnet"),
-            ));
+            ).because("in_use").about("subnet", asked)));
         }
     }
     // Ask every live node for its routes: an overlapping network would cut that host off from the subnet.
-    let (routes, top_level) = tokio::join!(m.host_routes(), c.is_top_level(&name));
-    let routes = routes?;
+    let routes = c.manager()?.host_routes().await?;
     if let Some(asked) = spec.subnet
         && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V4(asked), r))
     {
-        return Err(Fail::new(
-            Code::Conflict,
-            format!("subnet {asked} overlaps {route}, which node {node} routes"),
-            format!("netctl network create {name}"),
+        return Err(Fail(
+            ApiError::new(
+                Code::Conflict,
+                format!("subnet {asked} overlaps {route}, which node {node} routes"),
+                format!("netctl network create {name}"),
+            )
+            .because("in_use")
+            .about("subnet", asked),
         ));
     }
     if let Some(asked) = spec.subnet6
         && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V6(asked), r))
     {
-        return Err(Fail::new(
-            Code::Conflict,
-            format!("subnet {asked} overlaps {route}, which node {node} routes"),
-            "another --subnet6",
+        return Err(Fail(
+            ApiError::new(
+                Code::Conflict,
+                format!("subnet {asked} overlaps {route}, which node {node} routes"),
+                "another --subnet6",
+            )
+            .because("in_use")
+            .about("subnet", asked),
         ));
     }
     let avoid = routes.into_iter().map(|(_, r)| r);
     // Also avoid the addresses of offline nodes, which cannot be asked.
     let avoid: BTreeSet<IpNet> = avoid.chain(members.into_keys().map(IpNet::from)).collect();
-    let (revision, _) = m
-        .propose(Command::CreateNetwork {
-            name: name.clone(),
-            spec,
-            avoid: avoid.into_iter().collect(),
-        })
-        .await?;
-    let made = c.intent().networks.get(&name).cloned();
-    let mut message = made.map_or_else(String::new, |n| {
-        let v6 = n.subnet6.map(|s| format!(" and {s}")).unwrap_or_default();
-        format!("network {name}: VNI {}, {}{v6}", n.vni, n.subnet)
-    });
+    Ok(Command::CreateNetwork {
+        name: name.clone(),
+        spec,
+        avoid: avoid.into_iter().collect(),
+    })
+}
+
+pub(crate) async fn create(
+    State(d): State<ApiState>,
+    IfNoneMatch(condition): IfNoneMatch,
+    path: Path<String>,
+    Body(spec): Body<NetworkSpec>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = segment(path)?;
+    let c = d.cluster()?;
+    // A worker must not wait for the DNS query below.
+    c.manager()?;
+    let (changed, top_level) = tokio::join!(commit(&c, &condition, creation(&c, &name, spec)), c.is_top_level(&name));
+    let Changed { revision, applied, .. } = changed?;
+    let mut message = match applied {
+        Applied::Network { vni, subnet, subnet6 } => {
+            let v6 = subnet6.map(|s| format!(" and {s}")).unwrap_or_default();
+            format!("network {name}: VNI {vni}, {subnet}{v6}")
+        }
+        _ => format!("network {name} is unchanged"),
+    };
     if top_level {
         message += &format!(
             "\nwarning: .{name} is a top-level domain too. In tasks a service SERVICE of this network hides the public name \
@@ -163,20 +184,29 @@ pub(crate) async fn create(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
-pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+pub(crate) async fn remove(
+    State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
+    path: Path<String>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let m = c.manager()?;
-    let intent = c.intent();
-    // The state machine refuses to remove a network in use, and names the service.
-    let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
-    if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
-        unused(&c, &name, network.vni).await?;
-    }
-    let (revision, _) = m.propose(Command::RemoveNetwork { name: name.clone() }).await?;
+    let prepare = async {
+        let intent = c.intent();
+        // The state machine refuses to remove a network in use, and names the service.
+        let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
+        if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
+            unused(&c, &name, network.vni).await?;
+        }
+        Ok(Command::RemoveNetwork { name: name.clone() })
+    };
+    let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
-        message: format!("network {name} is removed"),
+        message: match applied {
+            Applied::Unchanged => format!("there is no network {name}"),
+            _ => format!("network {name} is removed"),
+        },
     }))
 }
 
@@ -207,10 +237,14 @@ async fn unused(c: &ClusterMember, name: &Name, vni: Vni) -> Result<(), Fail> {
         });
         if !left.is_empty() {
             let left: Vec<String> = left.iter().take(3).map(|e| format!("{} on {}", e.id, e.node)).collect();
-            return Err(Fail::new(
-                Code::Conflict,
-                format!("network {name} is in use by endpoints: {}", left.join(", ")),
-                format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
+            return Err(Fail(
+                ApiError::new(
+                    Code::Conflict,
+                    format!("network {name} is in use by endpoints: {}", left.join(", ")),
+                    format!("netctl service ls --filter networks={name}\non that node: netctl endpoint ls"),
+                )
+                .because("in_use")
+                .about("network", name),
             ));
         }
         let answers = |node: NodeId| node == c.me || now.health.get(&node) == Some(&NodeHealth::Ready);

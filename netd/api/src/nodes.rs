@@ -9,22 +9,25 @@ use axum::{
 use cluster::{
     placement::NodeLoad,
     rows::Facts,
-    state::{Command, NodeUpdate},
+    state::{Command, NodeUpdate, Note, etag},
 };
 use model::{
-    Code, Intent, NodeId,
+    ApiError, Code, Intent, NodeId,
     api::{ChangeAnswer, NodeChange, NodeHealth, NodeView, RoleAnswer, RoleChange},
     intent::Role,
     row::RowBody,
     spec::Resources,
 };
 use netd_lifecycle::ClusterMember;
+use netd_manager::Changed;
 use serde::Deserialize;
 
 use crate::{
     ApiState,
     answer::{Answer, Fail, Prepared},
     body::Body,
+    change::{commit, note_lost},
+    condition::{IfMatch, Tagged},
     feed::{self, Resource, Sources},
     node_ref::find,
     not_leader::not_leader,
@@ -131,11 +134,11 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Answer<NodeView>, Fail> {
+pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Tagged<NodeView>, Fail> {
     let c = d.cluster()?;
     let id = find(&c, &text)?;
     let view = views(&c).await.into_iter().find(|v| v.id == id);
-    view.map(Answer)
+    view.map(|v| Tagged(etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks), v))
         .ok_or_else(|| Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls"))
 }
 
@@ -149,49 +152,66 @@ pub(crate) struct RemoveQuery {
 
 pub(crate) async fn remove(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     Path(text): Path<String>,
     Query(q): Query<RemoveQuery>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
-    let id = find(&c, &text)?;
+    let changed = commit(&c, &condition, async { removal(&c, &text, q.force) }).await?;
+    answer(&changed, "is removed; its id is never used again")
+}
+
+fn removal(c: &ClusterMember, text: &str, force: bool) -> Result<Command, Fail> {
+    let id = find(c, text)?;
     if c.intent().nodes.get(&id).is_some_and(|n| n.role == Role::Manager) {
-        return Err(Fail::new(
-            Code::Conflict,
-            format!("{id} is a manager"),
-            format!("netctl node demote {id}"),
+        return Err(Fail(
+            ApiError::new(
+                Code::Conflict,
+                format!("{id} is a manager"),
+                format!("netctl node demote {id}"),
+            )
+            .because("wrong_state")
+            .about("node", id),
         ));
     }
-    if id == c.me || (!q.force && c.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
-        return Err(Fail::new(
-            Code::Conflict,
-            format!("{id} is alive"),
-            format!("netctl node rm --force {id}\non that node: netctl cluster leave"),
+    if id == c.me || (!force && c.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
+        return Err(Fail(
+            ApiError::new(
+                Code::Conflict,
+                format!("{id} is alive"),
+                format!("netctl node rm --force {id}\non that node: netctl cluster leave"),
+            )
+            .because("wrong_state")
+            .about("node", id),
         ));
     }
-    let (revision, _) = c.manager()?.propose(Command::RemoveNode { node: id }).await?;
+    Ok(Command::RemoveNode { node: id })
+}
+
+fn answer(changed: &Changed, happened: &str) -> Result<Answer<ChangeAnswer>, Fail> {
+    let Some(Note::Node(node)) = changed.note else {
+        return Err(note_lost(changed));
+    };
     Ok(Answer(ChangeAnswer {
-        revision,
-        message: format!("{id} is removed; its id is never used again"),
+        revision: changed.revision,
+        message: format!("{node} {happened}"),
     }))
 }
 
 pub(crate) async fn update(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     Path(text): Path<String>,
     Body(req): Body<NodeChange>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
-    let node = find(&c, &text)?;
     let update = NodeUpdate {
         availability: req.availability,
         labels: req.labels,
         max_tasks: req.max_tasks.map(|n| (n > 0).then_some(n)),
     };
-    let (revision, _) = c.manager()?.propose(Command::UpdateNode { node, update }).await?;
-    Ok(Answer(ChangeAnswer {
-        revision,
-        message: format!("{node} is changed"),
-    }))
+    let prepare = async { find(&c, &text).map(|node| Command::UpdateNode { node, update }) };
+    answer(&commit(&c, &condition, prepare).await?, "is changed")
 }
 
 pub(crate) async fn role(
@@ -208,14 +228,19 @@ pub(crate) async fn role(
         .get(&id)
         .map(|n| n.hostname.clone())
         .unwrap_or_default();
-    let (done, becomes) = match req.role {
-        Role::Manager => (m.promote(id).await, "a manager"),
-        Role::Worker if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
+    let becomes = match req.role {
+        Role::Manager => "a manager",
+        Role::Worker => "a worker",
+    };
+    let done = match (m.took_effect(), req.role) {
+        (Some(revision), _) => Ok(revision),
+        (None, Role::Manager) => m.promote(id).await,
+        (None, Role::Worker) if cluster::raft_members::must_hand_over(&c.intent(), c.me, id) => {
             // The leader cannot remove itself; its successor does that.
             m.transfer(&c.intent(), None).await?;
             return Ok(not_leader().into());
         }
-        Role::Worker => (m.demote(&c.intent(), id, req.force).await, "a worker"),
+        (None, Role::Worker) => m.demote(&c.intent(), id, req.force).await,
     };
     let revision = match done {
         Ok(revision) => revision,

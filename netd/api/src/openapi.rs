@@ -133,6 +133,13 @@ fn parameters(route: &Route, types: &mut SchemaGenerator) -> Vec<Value> {
             .is_some_and(|names| names.iter().any(|n| n == name));
         all.push(json!({ "name": name, "in": "query", "required": required, "schema": schema }));
     }
+    if let Some(name) = &route.signature.condition {
+        let about = match name.as_str() {
+            "if-match" => "The object's ETag: the change fails with 412 if it has another. `*`: it must exist.",
+            _ => "`*`: the request fails with 412 if the object exists, even if nothing differs.",
+        };
+        all.push(json!({ "name": name.as_str(), "in": "header", "description": about, "schema": text }));
+    }
     if route.method != Method::GET {
         let about = "An id that the client chooses. A repeated request with the same id takes effect once.";
         all.push(json!({ "name": REQUEST_HEADER, "in": "header", "description": about, "schema": text }));
@@ -150,6 +157,9 @@ fn answer_headers(route: &Route) -> Value {
             STALE_HEADER,
             "Present if the answer may be old. The value is the reason.",
         ));
+    }
+    if route.signature.etag {
+        headers.push(("etag", "The object's tag, for `If-Match`."));
     }
     let header = |(name, about)| (name, json!({ "description": about, "schema": { "type": "string" } }));
     headers.into_iter().map(header).collect()

@@ -13,10 +13,13 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    change::commit,
+    condition::IfMatch,
 };
 
 pub(crate) async fn rebalance(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(req): Body<Rebalance>,
 ) -> Result<Answer<Rebalanced>, Fail> {
@@ -25,7 +28,8 @@ pub(crate) async fn rebalance(
         service,
         budget: req.budget,
     };
-    match d.cluster()?.manager()?.propose(command).await? {
+    let changed = commit(&*d.cluster()?, &condition, async { Ok(command) }).await?;
+    match (changed.revision, changed.applied) {
         (revision, Applied::Moved(moved)) => Ok(Answer(Rebalanced { revision, moved })),
         (_, other) => Err(Fail(ApiError::internal(
             "rebalancing",

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use axum::extract::State;
 use cluster::{
     rows::Facts,
-    state::{Applied, Command},
+    state::{Applied, Command, Note},
     view::endpoints,
 };
 use model::{
@@ -13,13 +13,15 @@ use model::{
     api::{Publish, PublishAnswer, TaskState, TaskView},
 };
 use netd_lifecycle::ClusterMember;
-use netd_manager::Manager;
+use netd_manager::{Changed, Manager};
 use tokio::time::Instant;
 
 use crate::{
     ApiState,
     answer::{Answer, Fail},
     body::Body,
+    change::{commit, note_lost},
+    condition::IfMatch,
     services,
 };
 
@@ -90,43 +92,47 @@ fn pick(intent: &Intent, facts: &Facts, port: PortSpec) -> Result<Name, Fail> {
 
 pub(crate) async fn publish(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
     let c = d.cluster()?;
     let m = c.manager()?;
-    let service = match req.service {
-        Some(s) => s,
-        None => choose(&c, &m, req.port).await?,
-    };
-    if !c.intent().services.contains_key(&service) {
-        return Err(Fail::new(
-            Code::NotFound,
-            format!("no service {service}"),
-            "netctl service ls",
-        ));
-    }
-    services::can_publish(&c, req.port)?;
-    m.port_free(req.port).await?;
-    let (revision, applied) = m
-        .propose(Command::Publish {
-            service: service.clone(),
+    let prepare = async {
+        let service = match req.service {
+            Some(s) => s,
+            None => choose(&c, &m, req.port).await?,
+        };
+        if !c.intent().services.contains_key(&service) {
+            return Err(Fail::new(
+                Code::NotFound,
+                format!("no service {service}"),
+                "netctl service ls",
+            ));
+        }
+        services::can_publish(&c, req.port)?;
+        m.port_free(req.port).await?;
+        Ok(Command::Publish {
+            service,
             port: req.port,
         })
-        .await?;
-    let port = given(applied, req.port);
+    };
+    answer(commit(&c, &condition, prepare).await?, req.port)
+}
+
+fn answer(changed: Changed, asked: PortSpec) -> Result<Answer<PublishAnswer>, Fail> {
+    let Some(Note::Service(service)) = changed.note.clone() else {
+        return Err(note_lost(&changed));
+    };
+    // The log's port has the automatic number filled in.
+    let port = match changed.applied {
+        Applied::Published(port) => port,
+        _ => asked,
+    };
     Ok(Answer(PublishAnswer {
-        revision,
+        revision: changed.revision,
         service,
         port,
     }))
-}
-
-/// The published port, with an automatic number filled in.
-fn given(applied: Applied, asked: PortSpec) -> PortSpec {
-    match applied {
-        Applied::Published(port) => port,
-        _ => asked,
-    }
 }
 
 /// The service that publishes a port.
@@ -164,26 +170,21 @@ fn holder(c: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
 
 pub(crate) async fn unpublish(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
     let c = d.cluster()?;
-    let m = c.manager()?;
-    let service = match req.service {
-        Some(s) => s,
-        None => holder(&c, &req.port)?,
-    };
-    let (revision, applied) = m
-        .propose(Command::Unpublish {
-            service: service.clone(),
+    let prepare = async {
+        let service = match req.service {
+            Some(s) => s,
+            None => holder(&c, &req.port)?,
+        };
+        Ok(Command::Unpublish {
+            service,
             port: req.port,
         })
-        .await?;
-    let port = given(applied, req.port);
-    Ok(Answer(PublishAnswer {
-        revision,
-        service,
-        port,
-    }))
+    };
+    answer(commit(&c, &condition, prepare).await?, req.port)
 }
 
 #[cfg(test)]

@@ -35,16 +35,7 @@ impl Repeatable {
                 format!("at most {MAX_BODY} octets of JSON"),
             )
         })?;
-        let given = head.headers.get(REQUEST_HEADER).map(|v| {
-            let id = v.to_str().ok().and_then(|v| u128::from_str_radix(v, 16).ok());
-            id.ok_or_else(|| {
-                Fail::new(
-                    Code::Invalid,
-                    format!("{REQUEST_HEADER} is not a hexadecimal number of at most 32 digits"),
-                    "",
-                )
-            })
-        });
+        let given = head.headers.get(REQUEST_HEADER).map(crate::change::request_id);
         Ok(Repeatable {
             path: head
                 .uri

@@ -12,14 +12,16 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    assignments, cluster, endpoints, feed, guard, internal,
+    assignments, change, cluster, condition, endpoints, feed, guard, internal,
     leader_route::{
         self, Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
     },
     networks, nodes, openapi, parameters, placement, ports,
     route::{Route, route},
-    services, settings, status,
+    service_update, services, settings,
+    signature::Signature,
+    status,
     stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
     tasks, version, watch,
 };
@@ -67,9 +69,10 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/services", View, Read, services::list, "List services"),
         route("PUT /v1/services/{name}", Leader, Operate, services::create, "Create a service"),
         route("GET /v1/services/{name}", View, Read, services::one, "One service"),
+        route("PATCH /v1/services/{name}", Leader, Operate, service_update::patch, "Change some fields"),
         route("DELETE /v1/services/{name}", Leader, Operate, services::remove, "Remove a service"),
         route("POST /v1/services/{name}/scale", Leader, Operate, services::scale, "Set the number of tasks"),
-        route("POST /v1/services/{name}/update", Leader, Operate, services::update, "Replace the specification"),
+        route("POST /v1/services/{name}/update", Leader, Operate, service_update::replace, "Replace the specification"),
         route("POST /v1/services/{name}/rollback", Leader, Operate, services::rollback, "Restore the previous one"),
         route("POST /v1/services/{name}/rebalance", Leader, Operate, placement::rebalance, "Spread tasks anew"),
         route("POST /v1/services/{name}/preview", Leader, Operate, placement::preview, "Placement without a change"),
@@ -119,13 +122,18 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
     ]
 }
 
-fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>)> {
-    let public = on_socket().into_iter().map(|route| match route.signature.query {
-        Some(_) => (route.access, route.handler),
-        None => (
+/// Every route. Those by which a client may change something come with their signature.
+fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signature>)> {
+    let public = on_socket().into_iter().map(|route| {
+        let handler = match route.signature.query {
+            Some(_) => route.handler,
+            None => route.handler.route_layer(map_request(parameters::refuse_any)),
+        };
+        (
             route.access,
-            route.handler.route_layer(map_request(parameters::refuse_any)),
-        ),
+            handler,
+            (!route.method.is_safe()).then_some(route.signature),
+        )
     });
     let internal = between_nodes().into_iter().map(|(path, by, handler)| {
         let role = if by == Leader { Administer } else { Read };
@@ -137,6 +145,7 @@ fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>)> {
                 on_socket: false,
             },
             handler,
+            None,
         )
     });
     public.chain(internal)
@@ -145,10 +154,20 @@ fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>)> {
 /// The one router, for the socket and for other nodes.
 pub fn router(daemon: ApiState) -> Router {
     let mut router = Router::new();
-    for (access, handler) in all() {
+    for (access, mut handler, changes) in all() {
+        if changes.is_some() && access.by == Leader {
+            handler = handler.route_layer(from_fn_with_state(daemon.clone(), change::bind_id));
+        }
         let road = from_fn_with_state((daemon.clone(), access), leader_route::route);
+        handler = handler.route_layer(road);
+        if let Some(signature) = changes {
+            handler = handler.route_layer(from_fn_with_state(
+                (daemon.clone(), signature.condition),
+                condition::check,
+            ));
+        }
         let guard = from_fn_with_state((daemon.clone(), access), guard::guard);
-        router = router.route(access.path, handler.route_layer(road).route_layer(guard));
+        router = router.route(access.path, handler.route_layer(guard));
     }
     router
         .fallback(answer::unknown_path)
@@ -168,8 +187,8 @@ mod tests {
     #[test]
     fn workers_may_ask_for_these_routes_only() {
         let open: Vec<&str> = all()
-            .filter(|(access, _)| matches!(access.by, AnyManager | Reports))
-            .map(|(access, _)| access.path)
+            .filter(|(access, ..)| matches!(access.by, AnyManager | Reports))
+            .map(|(access, ..)| access.path)
             .collect();
         assert_eq!(
             open,

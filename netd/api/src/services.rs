@@ -6,24 +6,25 @@ use axum::extract::{Path, State};
 use cluster::{
     rollout::Rollouts,
     rows::Facts,
-    state::Command,
+    state::{Applied, Command, etag},
     view::{self, Release},
 };
 use model::{
     Code, EndpointId, Feature, Intent, Name, NodeId, PortSpec, ServiceSpec,
-    api::{
-        BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Replace, Scale, ServiceView, TaskView,
-    },
+    api::{BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceView, TaskView},
     intent::{Service, SlotSet},
     row::Datapath,
     spec::Mode,
 };
 use netd_lifecycle::ClusterMember;
+use netd_manager::Changed;
 
 use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    change::commit,
+    condition::{IfMatch, IfNoneMatch, Tagged},
     feed::{self, Resource, Sources},
     page::{ListQuery, Page},
     parameters::Query,
@@ -110,7 +111,7 @@ async fn views_of(c: &ClusterMember, sources: &Sources, names: BTreeSet<&Name>) 
     all
 }
 
-fn unknown(c: &ClusterMember, name: &Name) -> Fail {
+pub(crate) fn unknown(c: &ClusterMember, name: &Name) -> Fail {
     let have: Vec<String> = c.intent().services.keys().map(|n| n.to_string()).take(8).collect();
     let have = if have.is_empty() {
         "there is none".to_owned()
@@ -140,7 +141,7 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
     Ok(Page { items, next, position })
 }
 
-pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ServiceView>, Fail> {
+pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result<Tagged<ServiceView>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let (intent, facts) = (c.intent(), c.facts());
@@ -149,12 +150,12 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     let backends = backends.remove(&name).unwrap_or_default();
     let mut view = seen(&intent, &name, backends, &stuck).ok_or_else(|| unknown(&c, &name))?;
     explain(&c, &intent, std::slice::from_mut(&mut view)).await;
-    Ok(Answer(view))
+    Ok(Tagged(etag::of_service(&view.service), view))
 }
 
 /// Refuses newly requested features that some node's data path lacks. The state machine cannot, since it does not know
 /// the data paths.
-fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
+pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&ServiceSpec>) -> Result<(), Fail> {
     if spec.names_before_ready && !had.is_some_and(|had| had.names_before_ready) {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--names-before-ready")?;
     }
@@ -215,63 +216,42 @@ pub(crate) fn can_publish(c: &ClusterMember, port: PortSpec) -> Result<(), Fail>
 
 pub(crate) async fn create(
     State(d): State<ApiState>,
+    IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
     Body(spec): Body<ServiceSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let m = c.manager()?;
-    can_serve(&c, &spec, None)?;
-    for port in &spec.publish {
-        m.port_free(*port).await?;
-    }
-    let (revision, _) = m
-        .propose(Command::CreateService {
+    let prepare = async {
+        can_serve(&c, &spec, c.intent().services.get(&name).map(|had| &had.spec))?;
+        for port in &spec.publish {
+            m.port_free(*port).await?;
+        }
+        Ok(Command::CreateService {
             name: name.clone(),
             spec,
         })
-        .await?;
+    };
+    let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
-        message: format!("service {name}"),
+        message: match applied {
+            Applied::Unchanged => format!("service {name} is unchanged"),
+            _ => format!("service {name}"),
+        },
     }))
 }
 
-pub(crate) async fn update(
+pub(crate) async fn rollback(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     path: Path<String>,
-    Body(mut req): Body<Replace>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let m = c.manager()?;
-    let had = c.intent().services.get(&name).map(|s| s.spec.clone());
-    can_serve(&c, &req.spec, had.as_ref())?;
-    if let Some(had) = &had {
-        req.spec.mark(had, req.seen);
-    }
-    for port in &req.spec.publish {
-        if had.as_ref().is_some_and(|had| !had.publish.contains(port)) {
-            m.port_free(*port).await?;
-        }
-    }
-    let (revision, _) = m
-        .propose(Command::ReplaceService {
-            name: name.clone(),
-            spec: req.spec,
-            seen: req.seen,
-        })
-        .await?;
-    Ok(Answer(ChangeAnswer {
-        revision,
-        message: format!("service {name} is changed"),
-    }))
-}
-
-pub(crate) async fn rollback(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
-    let name: Name = segment(path)?;
-    let c = d.cluster()?;
-    let (revision, _) = c.manager()?.propose(Command::Rollback { name: name.clone() }).await?;
+    let command = Command::Rollback { name: name.clone() };
+    let Changed { revision, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name} is rolling back"),
@@ -280,34 +260,38 @@ pub(crate) async fn rollback(State(d): State<ApiState>, path: Path<String>) -> R
 
 pub(crate) async fn scale(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     path: Path<String>,
     Body(req): Body<Scale>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let (revision, _) = c
-        .manager()?
-        .propose(Command::Scale {
-            name: name.clone(),
-            replicas: req.replicas,
-        })
-        .await?;
+    let command = Command::Scale {
+        name: name.clone(),
+        replicas: req.replicas,
+    };
+    let Changed { revision, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name}: {} replicas", req.replicas),
     }))
 }
 
-pub(crate) async fn remove(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<ChangeAnswer>, Fail> {
+pub(crate) async fn remove(
+    State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
+    path: Path<String>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let (revision, _) = c
-        .manager()?
-        .propose(Command::RemoveService { name: name.clone() })
-        .await?;
+    let command = Command::RemoveService { name: name.clone() };
+    let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     Ok(Answer(ChangeAnswer {
         revision,
-        message: format!("service {name} is removed"),
+        message: match applied {
+            Applied::Unchanged => format!("there is no service {name}"),
+            _ => format!("service {name} is removed"),
+        },
     }))
 }
 

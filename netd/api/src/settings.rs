@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use cluster::state::{Applied, Command};
+use cluster::state::{Applied, Command, etag};
 use model::{
     Code,
     api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView},
@@ -11,11 +11,14 @@ use model::{
     settings::{Change, worker_access},
 };
 use netd_lifecycle::ClusterMember;
+use netd_manager::{Changed, Condition};
 
 use crate::{
     ApiState,
     answer::{Answer, Fail},
     body::Body,
+    change::commit,
+    condition::{IfMatch, Tagged},
     stream_query::{WORKER_ACCESS, from_manager},
 };
 
@@ -32,7 +35,7 @@ async fn read_worker_access(c: &ClusterMember) -> Option<CallerRole> {
     }
 }
 
-pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<ClusterView>, Fail> {
+pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterView>, Fail> {
     let c = d.cluster()?;
     let access = read_worker_access(&c).await;
     let intent = c.intent();
@@ -44,18 +47,22 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Answer<ClusterV
         range: key.range(),
         help: key.help().to_owned(),
     });
-    Ok(Answer(ClusterView {
-        id: intent.cluster.clone(),
-        revision: intent.revision,
-        managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
-        nodes: count(intent.nodes.len()),
-        table: table.chain(access.map(worker_access::view)).collect(),
-        settings: intent.settings.clone(),
-    }))
+    Ok(Tagged(
+        etag::of_settings(&intent.settings),
+        ClusterView {
+            id: intent.cluster.clone(),
+            revision: intent.revision,
+            managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
+            nodes: count(intent.nodes.len()),
+            table: table.chain(access.map(worker_access::view)).collect(),
+            settings: intent.settings.clone(),
+        },
+    ))
 }
 
 pub(crate) async fn update(
     State(d): State<ApiState>,
+    IfMatch(condition): IfMatch,
     Body(mut req): Body<ClusterUpdate>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
@@ -71,10 +78,18 @@ pub(crate) async fn update(
         .remove(worker_access::KEY)
         .map(|value| worker_access::parse(&value));
     let access = access.transpose().map_err(model::ApiError::from)?;
+    if access.is_some() && matches!(condition, Condition::Tags(_)) {
+        return Err(Fail::new(
+            Code::Invalid,
+            "the cluster's ETag does not cover worker-access",
+            "set it in a request without If-Match",
+        ));
+    }
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
     let mut set: Vec<String> = changes.iter().map(Change::show).collect();
-    let (revision, applied) = c.manager()?.propose(Command::UpdateSettings(changes)).await?;
+    let command = Command::UpdateSettings(changes);
+    let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     let mut changed = applied != Applied::Unchanged;
     // The log may refuse the other settings but never this one, so it comes last.
     if let Some(role) = access {

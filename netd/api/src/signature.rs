@@ -4,13 +4,13 @@ use axum::{
     Extension,
     body::Bytes,
     extract::{Path, Request, State},
-    http::HeaderMap,
+    http::{HeaderMap, HeaderName},
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use crate::{
     answer::{Answer, Fail, Lines, Prepared},
-    body::Body,
+    body::{Body, BodyWithJson},
     parameters::Query,
 };
 
@@ -25,6 +25,10 @@ pub(crate) struct Signature {
     pub(crate) answer: Option<SchemaOf>,
     /// Whether the answer is a stream with one such object a line.
     pub(crate) lines: bool,
+    /// Whether the answer has an `ETag`.
+    pub(crate) etag: bool,
+    /// The conditional header that the handler honours.
+    pub(crate) condition: Option<HeaderName>,
 }
 
 /// An argument or the result of a handler.
@@ -48,6 +52,12 @@ impl<T: JsonSchema> SignaturePart for Query<T> {
 impl<T: JsonSchema> SignaturePart for Body<T> {
     fn describe(signature: &mut Signature) {
         signature.body = Some(SchemaGenerator::subschema_for::<T>);
+    }
+}
+
+impl<T: JsonSchema> SignaturePart for BodyWithJson<T> {
+    fn describe(signature: &mut Signature) {
+        Body::<T>::describe(signature);
     }
 }
 

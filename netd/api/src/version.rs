@@ -10,7 +10,7 @@ use crate::{ApiState, answer::Answer};
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// docs/api.md explains each. Never remove one.
-const FEATURES: &[&str] = &["openapi"];
+const FEATURES: &[&str] = &["openapi", "if-match", "patch", "reasons", "request-ids"];
 
 pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
     let mut cluster_versions = BTreeSet::new();

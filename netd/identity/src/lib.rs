@@ -119,7 +119,11 @@ impl From<IdentityError> for model::ApiError {
         // The text carries its own hint.
         let text = e.to_string();
         let (message, hint) = model::hint::split(&text);
-        model::ApiError::new(code, message, hint)
+        let error = model::ApiError::new(code, message, hint);
+        match e {
+            IdentityError::UnderWay => error.because("wrong_state").about("cluster", "self"),
+            _ => error,
+        }
     }
 }
 

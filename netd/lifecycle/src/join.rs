@@ -30,7 +30,7 @@ fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
             "this host's address {address} lies inside the cluster's network {name} ({subnet}), whose addresses are reserved for tasks: members would not reach this host"
         ),
         "--advertise-addr with an address outside of the cluster's networks (on a member: netctl network ls)",
-    ))
+    ).because("in_use").about("address", address))
 }
 
 impl Daemon {

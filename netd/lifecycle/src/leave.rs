@@ -56,7 +56,9 @@ impl Daemon {
                         Code::Conflict,
                         format!("this node is the only manager, and {others} other nodes would be left without one"),
                         "netctl node promote NODE\nnetctl cluster leave --force",
-                    ));
+                    )
+                    .because("quorum")
+                    .about("node", "self"));
                 }
                 return Ok(());
             }

@@ -317,7 +317,9 @@ impl Daemon {
                 Code::Conflict,
                 format!("this node is in cluster {} already, as {}", c.intent().cluster, c.me),
                 "netctl status\nnetctl cluster leave",
-            )),
+            )
+            .because("exists")
+            .about("cluster", "self")),
             None if self.vault.locked().is_some() => Err(self.why_none()),
             None => Ok(()),
         }

@@ -82,7 +82,9 @@ fn not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
         model::Code::Conflict,
         format!("[cluster] log_dir is {dir}, and this manager's log is in {last}"),
         format!("move the folder {last} to {dir} and start netd again, or set log_dir = \"{last}\""),
-    ))
+    )
+    .because("wrong_state")
+    .about("node", "self"))
 }
 
 fn holds_log(dir: &Path) -> bool {

@@ -75,7 +75,9 @@ impl Daemon {
                 Code::Conflict,
                 "a majority of the managers answers: the cluster does not need recovery",
                 "netctl cluster members\nnetctl node demote NODE",
-            ));
+            )
+            .because("wrong_state")
+            .about("cluster", "self"));
         }
         let node = before.nodes.get(&c.me).cloned();
         let node = node.ok_or_else(|| ApiError::internal("this node", "it is not in its own log"))?;
@@ -120,7 +122,9 @@ impl Daemon {
                     c.me
                 ),
                 "netctl cluster leave",
-            ));
+            )
+            .because("exists")
+            .about("cluster", "self"));
         }
         let (file, secret) = (decode(&req.file, "the file")?, decode(&req.secret, "the passphrase")?);
         let opened = tokio::task::spawn_blocking(move || backup::open(&file, &secret));
@@ -215,6 +219,8 @@ impl Daemon {
                 alive.join(", ")
             ),
             "netctl cluster join TOKEN ADDR\nor stop them for good, then repeat this with --force",
-        ))
+        )
+        .because("wrong_state")
+        .about("cluster", "self"))
     }
 }

@@ -45,11 +45,11 @@ impl Daemon {
     pub async fn unlock(self: &Arc<Self>, req: ClusterUnlock) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
         if self.vault.locked().is_none() {
-            return Err(ApiError::new(
-                Code::Conflict,
-                "this node is not locked",
-                "netctl status",
-            ));
+            return Err(
+                ApiError::new(Code::Conflict, "this node is not locked", "netctl status")
+                    .because("wrong_state")
+                    .about("node", "self"),
+            );
         }
         let gate = || self.tries.lock().unwrap_or_else(|e| e.into_inner());
         if !gate().open(Instant::now(), HERE) {
@@ -161,7 +161,9 @@ impl ClusterMember {
                     new.node, new.cluster, old.node, old.cluster
                 ),
                 "a manager of this node's cluster; if the node was removed: netctl cluster leave --force, then join",
-            ));
+            )
+            .because("wrong_state")
+            .about("node", "self"));
         }
         let until = PeerId::of_pem(&new.certificate)?.until;
         let until = until

@@ -146,13 +146,18 @@ impl Manager {
 
     /// Starts a CA rotation, to a generated root or to one whose key an external signer holds.
     pub async fn rotate_ca(&self, intent: &Intent, given: Option<&str>) -> Result<(), ApiError> {
+        if self.took_effect().is_some() {
+            return Ok(());
+        }
         let given = given.map(Root::given).transpose()?;
         if given.is_some() && intent.settings.external_ca.is_empty() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "a CA certificate without its key needs an external signer, and none is set",
                 "netctl cluster update external-ca=url=https://ca.example.net/sign",
-            ));
+            )
+            .because("wrong_state")
+            .about("cluster", "self"));
         }
         let now_ms = self.clock.now_ms(&self.store);
         self.change_secrets(|h| {
@@ -171,7 +176,9 @@ impl Manager {
                 Code::Conflict,
                 "autolock is off: there is no unlock key",
                 "netctl cluster update autolock=true",
-            ));
+            )
+            .because("wrong_state")
+            .about("cluster", "self"));
         }
         self.new_unlock_key(rotate).await?;
         let made = held(&self.store)?.secrets.unlock;

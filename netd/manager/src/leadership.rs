@@ -86,7 +86,9 @@ impl Manager {
                 Code::Conflict,
                 "there is no other manager that could lead",
                 "netctl cluster members\nnetctl node promote NODE",
-            ));
+            )
+            .because("wrong_state")
+            .about("cluster", "self"));
         }
         if !self.hand_over(raft, Instant::now() + HAND_OVER).await {
             return Err(ApiError::new(
@@ -115,6 +117,8 @@ impl Manager {
                     format!("{node} is not a voting manager"),
                     format!("netctl node promote {node}"),
                 )
+                .because("wrong_state")
+                .about("node", node)
             })
     }
 

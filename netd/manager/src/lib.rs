@@ -5,6 +5,7 @@
 
 pub mod backup;
 mod bootstrap;
+mod change;
 mod cluster_tasks;
 mod dispatcher;
 mod dispatcher_backend;
@@ -34,7 +35,7 @@ use std::{
 use cluster::{
     raft_members::Members,
     rows::Facts,
-    state::{Applied, Command, CommandRefusal},
+    state::{Applied, Command},
 };
 use cluster_tasks::ClusterTasks;
 use dispatcher::Dispatcher;
@@ -58,6 +59,7 @@ use task_trouble::{TaskTrouble, says_something};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 pub use bootstrap::{FirstCommand, found};
+pub use change::{Changed, Condition};
 pub use dispatcher::{Leader, ReceivedReport};
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
@@ -93,6 +95,7 @@ pub struct Manager {
     leader: watch::Sender<Leader>,
     secrets: LastRead,
     members: Mutex<Members>,
+    open_requests: request_id::OpenRequests,
     running: Mutex<JoinSet<()>>,
 }
 
@@ -155,6 +158,7 @@ impl Manager {
             leader: watch::Sender::new(Leader::Nobody),
             secrets: LastRead::default(),
             members: Mutex::default(),
+            open_requests: request_id::OpenRequests::default(),
             running: Mutex::default(),
             node: node.clone(),
             store,
@@ -205,7 +209,12 @@ impl Manager {
 
     /// Puts a command into the log, through whatever manager leads, and waits until it is applied here.
     pub async fn propose(&self, command: Command) -> Result<(u64, Applied), ApiError> {
-        let request = match request_id::next() {
+        self.propose_as(request_id::next(), command).await
+    }
+
+    /// Like [`Manager::propose`], under this id or a random one.
+    async fn propose_as(&self, request: Option<u128>, command: Command) -> Result<(u64, Applied), ApiError> {
+        let request = match request {
             Some(id) => id,
             None => u128::from_le_bytes(netd_identity::random()?),
         };
@@ -258,11 +267,7 @@ impl Manager {
         }
         let elsewhere = answer.headers().contains_key(leader_client::NOT_LEADER);
         match serde_json::from_slice::<ApiError>(answer.body()) {
-            Ok(e) if !e.retryable && !elsewhere => Err(ProposeError::Refused(CommandRefusal {
-                code: e.code,
-                message: e.message,
-                hint: e.hint,
-            })),
+            Ok(e) if !e.retryable && !elsewhere => Err(ProposeError::Refused(e.into())),
             _ => Err(unknown(format!("{node} is no longer the leader"))),
         }
     }

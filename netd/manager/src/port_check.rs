@@ -6,7 +6,7 @@ use cluster::state::Command;
 use model::{ApiError, Code, NodeId, PortSpec, PublishAddress};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
-use crate::{Manager, own_node::OwnNode};
+use crate::{Manager, own_node::OwnNode, request_id};
 
 impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
@@ -70,7 +70,11 @@ impl Manager {
                 Ok(_) => return Err(ApiError::internal("ports", format!("{node} sent an unexpected answer"))),
             }
         }
-        self.propose(Command::SeePorts(seen.into_iter().collect())).await?;
+        self.propose_as(
+            request_id::for_preparation(),
+            Command::SeePorts(seen.into_iter().collect()),
+        )
+        .await?;
         Ok(())
     }
 }
@@ -90,4 +94,6 @@ fn taken(c: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
         ),
         format!("{other} instead of {port}"),
     )
+    .because("port_held")
+    .about("port", port.key())
 }

@@ -8,7 +8,8 @@ use std::{
 
 use cluster::{
     raft_members::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE},
-    state::{Applied, Command},
+    state::{Applied, Command, State},
+    view::{Release, known_to_all},
 };
 use model::{ApiError, Code, Intent, NodeId, api::NodeHealth, intent::Role};
 use netd_rpc::{
@@ -86,7 +87,20 @@ impl Manager {
                     n.hostname
                 ),
                 "netctl node ls",
-            ));
+            )
+            .because("wrong_state")
+            .about("node", node));
+        }
+        if self.store.with(State::has_newer_commands) {
+            let mut promoted = Intent::clone(&intent);
+            promoted.nodes.retain(|id, _| *id == node);
+            known_to_all(&promoted, &self.node.facts(), Release(0, 2), "").map_err(|e| ApiError {
+                message: format!(
+                    "{node} ({}) cannot be a manager: the log has commands of netd 0.2",
+                    n.hostname
+                ),
+                ..e
+            })?;
         }
         let rpc = match self.dispatcher.ask(node, NodeQuery::ManagerAddress, ASK).await {
             Ok(NodeAnswer::Address { addr }) => addr.to_string(),
@@ -95,7 +109,9 @@ impl Manager {
                     Code::Conflict,
                     format!("{node} ({}) cannot be a manager: {why}", n.hostname),
                     "ss -ltnp",
-                ));
+                )
+                .because("wrong_state")
+                .about("node", node));
             }
             Ok(_) => {
                 return Err(ApiError::internal(

@@ -1,26 +1,82 @@
 //! Derives command ids from an API request's id, so that a retry after a leader change takes effect once.
+//!
+//! A command's id is *bound* to its request: 72 bits hash the client's id, 48 bits hash the request, and 8 bits count its
+//! commands. So the ids that the log remembers reveal a reuse, and nothing more is stored.
+//!
+//! Release 0.1 counts up from the client's id. All managers do so while one of them runs it, since any may get the retry.
 
-use std::cell::Cell;
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, btree_map::Entry},
+    ops::RangeInclusive,
+    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+};
+
+use ring::digest::{SHA256, digest};
 
 tokio::task_local! {
     /// Set while a retryable request is being handled.
     pub static REQUEST: RequestId;
 }
 
+/// The bits that count commands.
+const COUNTER: u128 = 0xff;
+/// The bits that do not come from the client's id.
+const CONTENT: u128 = (1 << 56) - 1;
+
 /// Ids for the commands of one request.
 #[derive(Debug)]
 pub struct RequestId {
-    first: u128,
+    pub(crate) first: u128,
     used: Cell<u128>,
+    bound: bool,
 }
 
 impl RequestId {
+    /// Longest id of a client, in characters.
+    pub const MAX_TEXT: usize = 128;
+
     pub fn new(first: u128) -> RequestId {
         RequestId {
             first,
             used: Cell::new(0),
+            bound: false,
         }
     }
+
+    /// Reads a client's id. A hexadecimal number stays itself, since nodes pass ids on in that form.
+    pub fn parse(text: &str) -> Option<u128> {
+        let valid = (1..=RequestId::MAX_TEXT).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
+        valid.then(|| u128::from_str_radix(text, 16).unwrap_or_else(|_| hash(text.as_bytes())))
+    }
+
+    pub(crate) fn bound(client: u128, content: &[u8]) -> RequestId {
+        let first = (hash(&client.to_be_bytes()) & !CONTENT) | (hash(content) & CONTENT & !COUNTER);
+        RequestId {
+            bound: true,
+            ..RequestId::new(first)
+        }
+    }
+
+    /// The ids of this bound request's commands.
+    pub(crate) fn own(&self) -> RangeInclusive<u128> {
+        self.first..=(self.first | COUNTER)
+    }
+
+    /// The ids of all bound requests with the same id of the client.
+    pub(crate) fn namesakes(&self) -> RangeInclusive<u128> {
+        (self.first & !CONTENT)..=(self.first | CONTENT)
+    }
+}
+
+fn hash(bytes: &[u8]) -> u128 {
+    u128::from_be_bytes(
+        digest(&SHA256, bytes)
+            .as_ref()
+            .first_chunk()
+            .copied()
+            .unwrap_or_default(),
+    )
 }
 
 /// The id for the current request's next command, or `None` outside a request.
@@ -32,6 +88,53 @@ pub(crate) fn next() -> Option<u128> {
             r.first.wrapping_add(n)
         })
         .ok()
+}
+
+pub(crate) fn is_bound() -> bool {
+    REQUEST.try_with(|r| r.bound).unwrap_or(false)
+}
+
+/// The id for a command that only prepares a change. A bound request does not count it, since a repeat skips it.
+pub(crate) fn for_preparation() -> Option<u128> {
+    if is_bound() { None } else { next() }
+}
+
+/// The requests that this leader is handling. The log does not know their ids yet.
+#[derive(Debug, Default)]
+pub(crate) struct OpenRequests {
+    /// By the client's id: the first command's id, and the number of handlers.
+    handlers: Mutex<BTreeMap<u128, (u128, usize)>>,
+    /// The last term in which this manager confirmed that it has applied all entries of earlier leaders.
+    pub(crate) settled_term: AtomicU64,
+}
+
+impl OpenRequests {
+    /// `None` if another request has the client's id.
+    pub(crate) fn open(&self, client: u128, id: &RequestId) -> Option<OpenRequest<'_>> {
+        let mut handlers = self.handlers();
+        let (first, count) = handlers.entry(client).or_insert((id.first, 0));
+        (*first == id.first).then(|| {
+            *count += 1;
+            OpenRequest(self, client)
+        })
+    }
+
+    fn handlers(&self) -> MutexGuard<'_, BTreeMap<u128, (u128, usize)>> {
+        self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct OpenRequest<'a>(&'a OpenRequests, u128);
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut entry) = self.0.handlers().entry(self.1) {
+            entry.get_mut().1 -= 1;
+            if entry.get().1 == 0 {
+                entry.remove();
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Table and property tests of the state machine, and their fixtures.
 
+mod conditions;
 mod moving;
 mod placing;
 mod ports;

@@ -55,7 +55,7 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
 pub(super) async fn update(cx: &Context, args: Update) -> Run {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
-    let (mut spec, gone) = changed(&args, view.service.spec)?;
+    let (mut spec, gone) = changed(&args, view.service.spec.clone())?;
     for note in gone.iter().chain(&args.flags.surprises()) {
         stderr(&format!("note: {note}\n"));
     }
@@ -65,10 +65,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     if args.force {
         again(&mut spec, view.service.changed);
     }
-    let body = Replace {
-        spec,
-        seen: view.service.changed,
-    };
+    let body = Replace::new(&view.service, spec);
     let done: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
     let sentence = format!("service {} is updated", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
@@ -94,7 +91,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
     for name in &args.names {
         let path = format!("/v1/services/{name}");
         let view: ServiceView = cx.client.get(&path).await?;
-        let (mut spec, seen) = (view.service.spec, view.service.changed);
+        let (mut spec, seen) = (view.service.spec.clone(), view.service.changed);
         if !spec.has_tasks() {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -105,7 +102,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
         again(&mut spec, seen);
         let done: ChangeAnswer = cx
             .client
-            .post(&format!("{path}/update"), &Replace { spec, seen })
+            .post(&format!("{path}/update"), &Replace::new(&view.service, spec))
             .await?;
         changes.push(done);
     }

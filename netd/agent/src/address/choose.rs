@@ -92,7 +92,9 @@ fn by_itself(
                     listed(here)
                 ),
                 format!("use {flag} with an address that others reach{other}"),
-            ));
+            )
+            .because("wrong_state")
+            .about("node", "self"));
         }
         [one] => return Ok(one.address),
         _ => {}

@@ -55,5 +55,7 @@ pub async fn listen(at: SocketAddr) -> Result<TcpListener, ApiError> {
             format!("cannot listen on the managers' port {at}: {e}"),
             "set another cluster.listen, or look who has it: ss -ltnp",
         )
+        .because("port_held")
+        .about("port", format!("{}/tcp", at.port()))
     })
 }

@@ -57,7 +57,9 @@ pub fn refuse_taken(ports: &PortUse) -> Result<(), ApiError> {
     }
     let (what, mut flags): (Vec<String>, Vec<String>) = taken.into_iter().unzip();
     flags.dedup();
-    Err(ApiError::new(Code::Conflict, what.join("\n"), flags.join("\n")))
+    Err(ApiError::new(Code::Conflict, what.join("\n"), flags.join("\n"))
+        .because("port_held")
+        .about("node", "self"))
 }
 
 /// An alternative port to suggest.

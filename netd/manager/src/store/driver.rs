@@ -330,11 +330,11 @@ impl From<RequestError> for ProposeError {
         match e {
             RequestError::NotLeader { leader } => ProposeError::NotLeader { leader },
             RequestError::Codec(e) => e.into(),
-            RequestError::Members { why, hint } => ProposeError::Refused(cluster::state::CommandRefusal {
-                code: model::Code::Conflict,
-                message: why,
+            RequestError::Members { why, hint } => ProposeError::Refused(cluster::state::CommandRefusal::conflict(
+                cluster::state::Cause::new("quorum", "cluster", "self"),
+                why,
                 hint,
-            }),
+            )),
             // Proposals are refused during a leadership transfer, but a retry will soon succeed.
             e @ (RequestError::Unknown { .. } | RequestError::Overloaded) => ProposeError::Unknown(e.to_string()),
             e @ RequestError::DiskFull => ProposeError::Unavailable(e.to_string()),

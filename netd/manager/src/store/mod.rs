@@ -89,11 +89,11 @@ pub enum ProposeError {
 
 impl From<CodecError> for ProposeError {
     fn from(e: CodecError) -> Self {
-        ProposeError::Refused(CommandRefusal {
-            code: Code::Invalid,
-            message: e.to_string(),
-            hint: "a shorter command, environment or list".into(),
-        })
+        ProposeError::Refused(CommandRefusal::new(
+            Code::Invalid,
+            e.to_string(),
+            "a shorter command, environment or list",
+        ))
     }
 }
 
@@ -130,16 +130,12 @@ impl Store {
         let refused = match answered.try_recv() {
             Ok(Ok(Ok(_))) => return Store::spawn(driver),
             Ok(Ok(Err(refusal)) | Err(ProposeError::Refused(refusal))) => refusal,
-            Ok(Err(e)) => CommandRefusal {
-                code: Code::Internal,
-                message: e.to_string(),
-                hint: "netctl cluster init".into(),
-            },
-            Err(_) => CommandRefusal {
-                code: Code::Internal,
-                message: "the first command was not applied".into(),
-                hint: "netctl cluster init".into(),
-            },
+            Ok(Err(e)) => CommandRefusal::new(Code::Internal, e.to_string(), "netctl cluster init"),
+            Err(_) => CommandRefusal::new(
+                Code::Internal,
+                "the first command was not applied",
+                "netctl cluster init",
+            ),
         };
         drop(driver);
         let mut files = Store::files(dir)?;

@@ -1,0 +1,98 @@
+//! Request ids of changes.
+
+use axum::{
+    extract::{Request, State},
+    http::{
+        HeaderValue,
+        header::{IF_MATCH, IF_NONE_MATCH},
+        request::Parts,
+    },
+    middleware::Next,
+    response::Response,
+};
+use cluster::state::Command;
+use model::{ApiError, Code, api::REQUEST_HEADER};
+use netd_lifecycle::ClusterMember;
+use netd_manager::{Changed, Condition, RequestId, store::ProposeError};
+use serde_json::Value;
+
+use crate::{ApiState, answer::Fail, not_leader::not_leader};
+
+pub(crate) fn request_id(header: &HeaderValue) -> Result<u128, Fail> {
+    header.to_str().ok().and_then(RequestId::parse).ok_or_else(|| {
+        let message = format!(
+            "{REQUEST_HEADER} must have 1 to {} visible ASCII characters",
+            RequestId::MAX_TEXT
+        );
+        Fail::new(Code::Invalid, message, "send a UUID")
+    })
+}
+
+/// The leader's middleware of each change. Refuses an id that was another request's.
+pub(crate) async fn bind_id(State(d): State<ApiState>, req: Request, next: Next) -> Result<Response, Fail> {
+    let Some(m) = d.cluster_now().and_then(|c| c.manager_now()) else {
+        return Ok(next.run(req).await);
+    };
+    match m.settle_term().await {
+        Ok(()) => {}
+        Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
+        // Handing over the lead must work on a full disk, which takes no command anyway.
+        Err(_) if m.store.status().disk_full => {}
+        Err(e) => return Err(Fail(e.into())),
+    }
+    let (head, body) = req.into_parts();
+    // The road to the leader has read and bounded the body.
+    let body = axum::body::to_bytes(body, usize::MAX).await;
+    let body = body.map_err(|e| ApiError::internal("reading the body", e))?;
+    let content = content(&head, &body);
+    let answer = m
+        .bind_request(&content, next.run(Request::from_parts(head, body.into())))
+        .await;
+    answer.ok_or_else(|| {
+        let message = format!("the id in {REQUEST_HEADER} was used for another request; nothing was changed");
+        let error = ApiError::new(Code::Conflict, message, "send a new id with each new request");
+        Fail(error.because("request_id_reused").about("request", "self"))
+    })
+}
+
+/// Everything that makes two requests the same. Blanks and the order of keys in the body do not count.
+fn content(head: &Parts, body: &[u8]) -> Vec<u8> {
+    let mut content = format!(
+        "{} {}?{}\n",
+        head.method,
+        head.uri.path(),
+        head.uri.query().unwrap_or_default()
+    )
+    .into_bytes();
+    let conditions = [IF_MATCH, IF_NONE_MATCH].map(|name| head.headers.get(name));
+    for condition in conditions {
+        content.extend(condition.map(HeaderValue::as_bytes).unwrap_or_default());
+        content.push(b'\n');
+    }
+    match serde_json::from_slice::<Value>(body) {
+        Ok(mut json) => {
+            json.sort_all_objects();
+            content.extend(json.to_string().bytes());
+        }
+        Err(_) => content.extend(body),
+    }
+    content
+}
+
+/// Proposes the command of `prepare`, unless the request is a repeat. All checks of the state belong into `prepare`.
+pub(crate) async fn commit(
+    c: &ClusterMember,
+    condition: &Condition,
+    prepare: impl Future<Output = Result<Command, Fail>>,
+) -> Result<Changed, Fail> {
+    c.manager()?.change(condition, prepare).await
+}
+
+/// The error for a repeat whose note was lost in a snapshot of release 0.1.
+pub(crate) fn note_lost(changed: &Changed) -> Fail {
+    let why = format!(
+        "revision {} has the change, but the answer is no longer known",
+        changed.revision
+    );
+    Fail(ApiError::internal("repeating a request", why))
+}

@@ -1,0 +1,157 @@
+//! A client's change on the leader: it takes effect once, and only if its condition holds.
+
+use std::sync::atomic::Ordering;
+
+use cluster::{
+    state::{Applied, Command, Note},
+    view::{Release, known_to_managers},
+};
+use model::{ApiError, Code};
+
+use crate::{
+    Manager,
+    request_id::{self, REQUEST, RequestId},
+    store::ProposeError,
+};
+
+/// A client's demand on the object that it changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// Creating an equal object, or removing a missing one, succeeds with [`Applied::Unchanged`].
+    None,
+    /// An object to create must be new, and any other must exist.
+    Strict,
+    /// The object must have one of these entity tags.
+    Tags(Vec<String>),
+}
+
+/// The result of a change, the same for each repeat of its request.
+#[derive(Debug)]
+pub struct Changed {
+    pub revision: u64,
+    pub applied: Applied,
+    pub note: Option<Note>,
+}
+
+impl Manager {
+    /// Waits, once a term, until this leader knows the requests that its predecessors applied.
+    pub async fn settle_term(&self) -> Result<(), ProposeError> {
+        let (term, settled) = (
+            self.store.watch_status().borrow().term,
+            &self.open_requests.settled_term,
+        );
+        if settled.load(Ordering::Acquire) != term {
+            self.store.settle().await?;
+            self.catch_up();
+            settled.store(term, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Runs `handler` with the current request's id bound to `content`. `None`: the id was another request's. Call
+    /// [`Manager::settle_term`] first.
+    pub async fn bind_request<T>(&self, content: &[u8], handler: impl Future<Output = T>) -> Option<T> {
+        let Ok(client) = REQUEST.try_with(|r| r.first) else {
+            return Some(handler.await);
+        };
+        let id = RequestId::bound(client, content);
+        let _open = self.open_requests.open(client, &id)?;
+        let (earlier, began_unbound) = self.store.with(|state| {
+            (
+                state.remembered_in(id.namesakes()).next(),
+                state.remembered(client).is_some(),
+            )
+        });
+        let bind = match earlier {
+            Some(earlier) if id.own().contains(&earlier) => true,
+            Some(_) => return None,
+            None => !began_unbound && self.all_upgraded("a bound request id").is_ok(),
+        };
+        Some(
+            REQUEST
+                .scope(if bind { id } else { RequestId::new(client) }, handler)
+                .await,
+        )
+    }
+
+    fn all_upgraded(&self, what: &str) -> Result<(), ApiError> {
+        known_to_managers(&self.node.intent(), &self.node.facts(), Release(0, 2), what)
+    }
+
+    /// Refuses `what` if the current request is handled as in release 0.1.
+    pub fn require_bound(&self, what: &str) -> Result<(), ApiError> {
+        if request_id::is_bound() {
+            return Ok(());
+        }
+        self.all_upgraded(what)?;
+        let error = ApiError::new(
+            Code::Conflict,
+            "this request id was used while a manager ran netd 0.1",
+            "send a new id",
+        );
+        Err(error.because("request_id_reused").about("request", "self"))
+    }
+
+    /// Proposes the command that `prepare` has checked. A repeated request gets its first result without these checks,
+    /// which its own effect may now fail.
+    pub async fn change<E: From<ApiError>>(
+        &self,
+        condition: &Condition,
+        prepare: impl Future<Output = Result<Command, E>>,
+    ) -> Result<Changed, E> {
+        if matches!(condition, Condition::Tags(_)) {
+            self.require_bound("If-Match")?;
+        }
+        let id = request_id::is_bound().then(request_id::next).flatten();
+        let remembered = || Some(self.remembered(id?, condition)?.map_err(E::from));
+        if let Some(first) = remembered() {
+            return first;
+        }
+        let command = match (prepare.await, condition) {
+            // A concurrent try of this request may have overtaken the checks.
+            (Err(e), _) => return remembered().unwrap_or(Err(e)),
+            (Ok(command), Condition::Tags(tags)) => Command::IfMatch {
+                tags: tags.clone(),
+                command: Box::new(command),
+            },
+            (Ok(command), _) => command,
+        };
+        let note = Note::of(&command);
+        let result = self.propose_as(id.or_else(request_id::next), command).await;
+        if result.as_ref().is_err_and(|e| !e.retryable) && !self.leads() {
+            // A successor refused it, and its note is not here yet. Without the note the refusal stands.
+            let _ = tokio::time::timeout(crate::ASK, self.settle()).await;
+        }
+        remembered().unwrap_or_else(|| {
+            let (revision, applied) = result?;
+            Ok(Changed {
+                revision,
+                applied,
+                note,
+            })
+        })
+    }
+
+    fn remembered(&self, id: u128, condition: &Condition) -> Option<Result<Changed, ApiError>> {
+        let (outcome, note) = self.store.with(|state| state.remembered(id))?;
+        let (revision, applied) = match (outcome, &note, condition) {
+            (Ok(done), ..) => done,
+            (Err(_), Some(Note::Satisfied(revision)), Condition::None) => (*revision, Applied::Unchanged),
+            (Err(refusal), ..) => return Some(Err(refusal.into())),
+        };
+        Some(Ok(Changed {
+            revision,
+            applied,
+            note,
+        }))
+    }
+
+    /// The revision of a command that an earlier try of the current request has applied.
+    pub fn took_effect(&self) -> Option<u64> {
+        let own = request_id::is_bound().then(|| REQUEST.with(RequestId::own))?;
+        let done = self
+            .store
+            .with(|state| state.remembered_in(own).find_map(|id| state.remembered(id)?.0.ok()));
+        done.map(|(revision, _)| revision)
+    }
+}
