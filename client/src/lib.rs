@@ -45,6 +45,7 @@ pub struct Client {
     target: Target,
     timeout: Duration,
     notice: Option<fn(&str)>,
+    headers: Vec<(String, String)>,
 }
 
 impl Client {
@@ -59,6 +60,7 @@ impl Client {
             target,
             timeout: DEFAULT_TIMEOUT,
             notice: None,
+            headers: Vec::new(),
         }
     }
 
@@ -72,6 +74,13 @@ impl Client {
     pub fn with_notice(mut self, notice: fn(&str)) -> Self {
         self.notice = Some(notice);
         self
+    }
+
+    /// A copy that adds this header to its requests, such as `If-Match` or `netd-request`.
+    pub fn with_header(&self, name: &str, value: &str) -> Self {
+        let mut client = self.clone();
+        client.headers.push((name.to_owned(), value.to_owned()));
+        client
     }
 
     pub fn target(&self) -> &Target {
@@ -132,10 +141,14 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(Response<Incoming>, Connection), ApiError> {
-        let request = Request::builder()
+        let request = self
+            .headers
+            .iter()
+            .fold(Request::builder(), |request, (name, value)| request.header(name, value))
             .method(method)
             .uri(path)
             .header(header::HOST, "netd")
+            .header(header::USER_AGENT, concat!("netd-client/", env!("CARGO_PKG_VERSION")))
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::ACCEPT, "application/json")
             .body(Full::new(body))

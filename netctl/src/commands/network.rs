@@ -87,7 +87,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         }
         Verb::Rm { name, wait } => {
             let path = format!("/v1/networks/{name}");
-            let changed: ChangeAnswer = cx.client.delete(&path).await?;
+            let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path).await?;
             settle(cx, &wait, &changed).await?;
             cx.out.done(&changed.message, name.as_str(), &changed)
         }
@@ -97,7 +97,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
 async fn create(cx: &Context, args: Create) -> Run {
     let path = format!("/v1/networks/{}", args.name);
     let spec = spec(&args)?;
-    let changed: ChangeAnswer = cx.client.put(&path, &spec).await?;
+    let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
     settle(cx, &args.wait, &changed).await?;
     cx.out.done(&changed.message, args.name.as_str(), &changed)
 }

@@ -16,7 +16,7 @@ fn drain() -> Command {
     }
 }
 
-const NODE_TAG: &str = "TAG1";
+const NODE_TAG: &str = "17e9580676ca64ba";
 
 #[test]
 fn tags_stay_as_released() {

@@ -73,7 +73,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
         return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
     let path = format!("/v1/services/{}", args.name);
-    let changed: ChangeAnswer = cx.client.put(&path, &spec).await?;
+    let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
     let given = match spec.publish.iter().any(PortSpec::is_auto) {
         true => publish::given(cx, &args.name).await?,
         false => String::new(),

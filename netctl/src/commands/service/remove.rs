@@ -13,7 +13,11 @@ use crate::{
 };
 
 pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
-    let changed: ChangeAnswer = cx.client.delete(&format!("/v1/services/{name}")).await?;
+    let changed: ChangeAnswer = cx
+        .client
+        .with_header("if-match", "*")
+        .delete(&format!("/v1/services/{name}"))
+        .await?;
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::everywhere(cx, wait, changed.revision, &mut progress).await?;
