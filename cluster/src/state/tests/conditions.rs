@@ -26,7 +26,7 @@ fn tags_stay_as_released() {
         etag::of_network(&intent.networks[&name("default")]),
         etag::of_settings(&intent.settings),
     ];
-    assert_eq!(tags, [NODE_TAG, "TAG2", "TAG3"]);
+    assert_eq!(tags, [NODE_TAG, "72cc8f927349d2f3", "7ac4b4393156fe1a"]);
 }
 
 #[test]
