@@ -1,8 +1,7 @@
-//! HTTP client of the Unix socket, local or through `ssh`. Each request has its own connection; watch streams
-//! reconnect.
-//!
-//! Every failure is an [`ApiError`], so callers print one type: netd's answer, or [`Code::Unreachable`] with a hint.
+#![doc = include_str!("../README.md")]
+#![warn(missing_docs)]
 
+mod list;
 mod target;
 mod watch;
 
@@ -13,7 +12,7 @@ use std::{io, path::PathBuf, time::Duration};
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
-    Method, Request, Response, StatusCode,
+    HeaderMap, Method, Request, Response, StatusCode,
     body::{Bytes, Incoming},
     client::conn::http1::{self, SendRequest},
     header,
@@ -25,9 +24,12 @@ use tokio::{task::JoinHandle, time::timeout};
 use self::target::Helper;
 use model::{ApiError, Code, api::STALE_HEADER};
 
+pub use list::List;
+pub use model;
 pub use target::{Ssh, Target};
 pub use watch::{MAX_LINE, Watch, WatchEvent};
 
+/// Where netd listens unless it is configured otherwise.
 pub const DEFAULT_SOCKET: &str = "/run/netd/netd.sock";
 
 /// Environment variable that overrides [`DEFAULT_SOCKET`]: a path, or `ssh://[user@]host[:port][/path]`.
@@ -83,6 +85,7 @@ impl Client {
         client
     }
 
+    /// The netd that this client asks.
     pub fn target(&self) -> &Target {
         &self.target
     }
@@ -90,6 +93,17 @@ impl Client {
     /// `GET path`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         self.call(Method::GET, path, Bytes::new()).await
+    }
+
+    /// `GET path`, with the `ETag` that a change can send as `If-Match`.
+    pub async fn get_tagged<T: DeserializeOwned>(&self, path: &str) -> Result<(T, Option<String>), ApiError> {
+        let (value, headers) = self.exchange(Method::GET, path, Bytes::new()).await?;
+        Ok((value, header_text(&headers, "etag")))
+    }
+
+    /// `PATCH path` with a JSON merge patch.
+    pub async fn patch<T: DeserializeOwned>(&self, path: &str, body: &(impl Serialize + Sync)) -> Result<T, ApiError> {
+        self.call(Method::PATCH, path, encode(body)?).await
     }
 
     /// `PUT path` with a JSON body. Idempotent.
@@ -114,24 +128,33 @@ impl Client {
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, ApiError> {
+        Ok(self.exchange(method, path, body).await?.0)
+    }
+
+    async fn exchange<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(T, HeaderMap), ApiError> {
         let what = format!("{method} {path}");
         let exchange = async {
             let (response, _connection) = self.send(method, path, body).await?;
-            let status = response.status();
+            let (head, body) = response.into_parts();
             if let Some(tell) = self.notice
-                && let Some(why) = response.headers().get(STALE_HEADER).and_then(|v| v.to_str().ok())
+                && let Some(why) = head.headers.get(STALE_HEADER).and_then(|v| v.to_str().ok())
             {
                 tell(why);
             }
-            let bytes = Limited::new(response.into_body(), MAX_ANSWER)
+            let bytes = Limited::new(body, MAX_ANSWER)
                 .collect()
                 .await
                 .map_err(|e| self.unreachable(format!("the answer to {what} was interrupted: {e}")))?
                 .to_bytes();
-            Ok::<_, ApiError>((status, bytes))
+            Ok::<_, ApiError>((head, bytes))
         };
-        let (status, bytes) = timeout(self.timeout, exchange).await.map_err(|_| self.slow(&what))??;
-        decode(&what, status, &bytes)
+        let (head, bytes) = timeout(self.timeout, exchange).await.map_err(|_| self.slow(&what))??;
+        Ok((decode(&what, head.status, &bytes)?, head.headers))
     }
 
     /// Sends a request and reads the head of the answer. The connection closes when the guard is dropped.
@@ -234,6 +257,10 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+fn header_text(headers: &HeaderMap, name: &str) -> Option<String> {
+    Some(headers.get(name)?.to_str().ok()?.to_owned())
 }
 
 fn encode(body: &impl Serialize) -> Result<Bytes, ApiError> {

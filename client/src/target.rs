@@ -28,14 +28,18 @@ const MAX_COMPLAINT: usize = 2048;
 /// For `ssh://` the client runs `ssh HOST netctl dial-stdio`, so the user's ssh program, keys and settings apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
+    /// The path of a socket on this host.
     Unix(PathBuf),
+    /// A socket on another host.
     Ssh(Ssh),
 }
 
+/// The parts of an `ssh://` address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ssh {
     /// Default: ssh's choice.
     pub user: Option<String>,
+    /// A name, an address, or an alias of ssh's configuration.
     pub host: String,
     /// Default: ssh's choice.
     pub port: Option<u16>,

@@ -19,16 +19,19 @@ pub const MAX_LINE: usize = 16 << 20;
 /// First and longest pause before the client reopens a stream.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
+/// A line of a watch, or a change of its connection.
 #[derive(Debug)]
 pub enum WatchEvent<T> {
     /// The stream is open, for the first time or again. A snapshot follows unless netd could resume.
     Up,
+    /// One line.
     Item(T),
     /// The stream ended or could not be opened. Sent once per failure; the client reopens the stream after a pause.
     /// Also sent when netd no longer has the position (410); the stream then reopens with a snapshot.
     Down(ApiError),
 }
 
+/// A stream of lines that reconnects by itself. Made by [`Client::watch`].
 #[derive(Debug)]
 pub struct Watch<T> {
     client: Client,

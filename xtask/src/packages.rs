@@ -73,7 +73,17 @@ const OPENSSL: Package = Package {
 const PYTHON: Package = Package {
     name: "python3",
     program: "python3",
-    purpose: "its HTTPS",
+    purpose: "its HTTPS, and the example orchestrator",
+};
+const JSONSCHEMA: Package = Package {
+    name: "python3-jsonschema",
+    program: "/usr/lib/python3/dist-packages/jsonschema/__init__.py",
+    purpose: "checking answers against the OpenAPI description",
+};
+const JQ: Package = Package {
+    name: "jq",
+    program: "jq",
+    purpose: "the examples of the API's manual",
 };
 
 const SERF_PACKAGE: Package = Package {
@@ -151,6 +161,8 @@ pub(crate) const ALL: &[Package] = &[
     NFTABLES,
     OPENSSL,
     PYTHON,
+    JSONSCHEMA,
+    JQ,
     IPTABLES,
 ];
 /// Extra packages for the stock kernel lanes.

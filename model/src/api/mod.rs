@@ -11,6 +11,7 @@ mod services;
 mod tasks;
 mod version;
 mod watch;
+pub mod worker_access;
 
 pub use access::*;
 pub use cluster::*;

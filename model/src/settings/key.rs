@@ -125,7 +125,7 @@ impl FromStr for Key {
             let shown: String = s.chars().take(80).collect();
             SettingError {
                 message: format!("{shown:?} is no setting of the cluster"),
-                hint: format!("one of: {}, {}", all.join(", "), super::worker_access::KEY),
+                hint: format!("one of: {}, {}", all.join(", "), super::WORKER_ACCESS),
             }
         })
     }

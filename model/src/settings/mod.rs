@@ -6,7 +6,6 @@ mod key;
 #[cfg(test)]
 mod tests;
 mod text;
-pub mod worker_access;
 
 use std::{net::Ipv4Addr, ops::RangeInclusive, time::Duration};
 
@@ -278,3 +277,6 @@ fn wrong_signers(all: &[ExternalCa]) -> Option<String> {
             .then(|| format!("the cacert of {url} is no PEM certificate of at most {MAX_PEM} bytes"))
     })
 }
+
+/// The key of a setting that is no field of [`ClusterSettings`]; see `api::worker_access`.
+pub const WORKER_ACCESS: &str = "worker-access";

@@ -6,9 +6,9 @@ use axum::extract::State;
 use cluster::state::{Applied, Command, etag};
 use model::{
     Code,
-    api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView},
+    api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access},
     intent::Role,
-    settings::{Change, worker_access},
+    settings::Change,
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};

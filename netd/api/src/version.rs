@@ -9,8 +9,25 @@ use crate::{ApiState, answer::Answer};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// docs/api.md explains each. Never remove one.
-const FEATURES: &[&str] = &["openapi", "if-match", "patch", "reasons", "request-ids"];
+/// docs/api.md lists each. Never remove one.
+const FEATURES: &[&str] = &[
+    "openapi",
+    "roles",
+    "audit-log",
+    "worker-forwarding",
+    "if-match",
+    "request-ids",
+    "patch",
+    "reasons",
+    "paging",
+    "watches",
+    "events",
+    "runners",
+    "endpoint-health",
+    "endpoint-weights",
+    "ephemeral-endpoints",
+    "undrain",
+];
 
 pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
     let mut cluster_versions = BTreeSet::new();

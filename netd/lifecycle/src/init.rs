@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use model::{
     ApiError, ClusterSettings,
-    api::{ClusterInit, ClusterInitAnswer},
+    api::{ClusterInit, ClusterInitAnswer, worker_access},
     intent::Role,
-    settings::{Change, worker_access},
+    settings::Change,
 };
 use netd_agent::{address::AddressFlags, host};
 use netd_identity::NodeKey;

@@ -4,7 +4,7 @@ use cluster::state::{Command, Secret};
 use model::{
     ApiError,
     api::CallerRole,
-    settings::worker_access::{KEY, from_stored},
+    api::worker_access::{KEY, from_stored},
 };
 
 use crate::Manager;

@@ -3,11 +3,11 @@
 //! It is no field of `ClusterSettings`, whose form in the log release 0.1 fixes. The managers store it among their
 //! secrets, a map in which every release keeps unknown names.
 
-use super::SettingError;
-use crate::api::{CallerRole, SettingView};
+use super::{CallerRole, SettingView};
+use crate::settings::{SettingError, WORKER_ACCESS};
 
 /// The key, and the name among the secrets.
-pub const KEY: &str = "worker-access";
+pub const KEY: &str = WORKER_ACCESS;
 /// The value in a new cluster.
 pub const DEFAULT: CallerRole = CallerRole::Operate;
 

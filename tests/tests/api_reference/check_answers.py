@@ -1,0 +1,191 @@
+"""Calls every route of two fresh nodes, and checks requests and answers against /v1/openapi.json.
+
+Prints the table of routes for docs/api.md.
+Arguments: the socket and the address of the first node, the socket of the second.
+"""
+
+import http.client
+import json
+import re
+import socket
+import sys
+import time
+
+from jsonschema import Draft202012Validator
+
+FIRST, ADDRESS, SECOND = sys.argv[1:]
+# Only a restarted, sealed manager accepts this one. The story `autolock` has it.
+REFUSED_ONLY = {("POST", "/v1/cluster/unlock")}
+answered = set()
+
+
+def send(method, path, body, node):
+    connection = http.client.HTTPConnection("netd")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(60)
+    connection.sock.connect(node)
+    connection.request(method, path, None if body is None else json.dumps(body))
+    return connection.getresponse()
+
+
+def closed(schema):
+    """Makes a field that the description lacks an error."""
+    if isinstance(schema, list):
+        return [closed(inner) for inner in schema]
+    if not isinstance(schema, dict):
+        return schema
+    whole = "properties" in schema and not {"oneOf", "anyOf", "$ref"} & schema.keys()
+    return ({"additionalProperties": False} if whole else {}) | {key: closed(inner) for key, inner in schema.items()}
+
+
+DOCUMENT = json.load(send("GET", "/v1/openapi.json", None, FIRST))
+COMPONENTS = {"components": closed(DOCUMENT["components"])}
+OPERATIONS = {(method.upper(), path): op for path, ops in DOCUMENT["paths"].items() for method, op in ops.items()}
+
+
+def validate(value, part, media_type="application/json"):
+    schema = part["content"][media_type]["schema"]
+    Draft202012Validator({"allOf": [schema]} | COMPONENTS).validate(value)
+
+
+def call(request, body=None, node=FIRST, status=200):
+    print(request, file=sys.stderr)
+    method, path = request.split()
+    fits = lambda key: key[0] == method and re.fullmatch(re.sub(r"{\w+}", "[^/]+", key[1]), path.partition("?")[0])
+    (key,) = filter(fits, OPERATIONS)
+    if body is not None:
+        validate(body, OPERATIONS[key]["requestBody"])
+    response = send(method, path, body, node)
+    assert response.status == status, (response.status, response.read())
+    assert response.headers["netd-api-version"] == DOCUMENT["info"]["version"] and response.headers["netd-version"]
+    described = OPERATIONS[key]["responses"]["200" if status == 200 else "default"]
+    for line in response:
+        answer = json.loads(line)
+        validate(answer, described, response.headers["content-type"])
+        if "/watch" in path and answer.get("type", "synced") == "synced":
+            break
+    if status == 200:
+        answered.add(key)
+    return answer
+
+
+def wait(request, done):
+    deadline = time.monotonic() + 60
+    while not done(answer := call(request)):
+        assert time.monotonic() < deadline, answer
+        time.sleep(0.1)
+    return answer
+
+
+def form_cluster():
+    for path in ("version", "openapi.json", "healthz", "readyz", "status"):
+        call(f"GET /v1/{path}")
+    call("GET /v1/services", status=409)
+    call("POST /v1/cluster/init", {})
+    call("POST /v1/cluster/token", {"role": "worker"})
+    token = call("GET /v1/cluster/token?role=worker")
+    call("POST /v1/cluster/join", token, SECOND)
+    wait("GET /v1/nodes", lambda nodes: [node["health"] for node in nodes] == ["ready"] * 2)
+    call("POST /v1/discover", {"url": f"nodes://{ADDRESS}"})
+    call("POST /v1/nodes/n2", {"labels": {"zone": "a"}, "availability": "pause"})
+    return token
+
+
+def run_service():
+    port = {"published": 81, "target": 80, "proto": "udp"}
+    spec = {"networks": ["app"], "runner": "mine", "command": ["x"], "labels": {"a": "b"}, "limits": {"pids": 9}}
+    call("PUT /v1/networks/app", {"ipv6": True})
+    call("PUT /v1/services/web", spec | {"health": {"probe": {"tcp": {"port": 80}}}, "names_before_ready": True})
+    call("PUT /v1/services/web", {}, status=409)
+    call("POST /v1/publish", {"service": "web", "port": port})
+    call("PUT /v1/endpoints/web.1", {"network": "app", "service": "web", "slot": 1})
+    call("PUT /v1/tasks/web.1/status", {"state": "running", "log": __file__})
+    call("PUT /v1/endpoints/web.1/health", {"healthy": True})
+    call("PUT /v1/endpoints/web.1/weight", {"weight": 2})
+    call("POST /v1/endpoints/web.1/drain", {"timeout_ms": 1})
+    call("DELETE /v1/endpoints/web.1/drain")
+    wait("GET /v1/tasks/web.1", lambda tasks: tasks[0]["state"] == "running")
+    call("POST /v1/tasks/web.1/logs", {"tail": 1})
+    call("POST /v1/services/web/logs", {"tail": 1})
+    call("PATCH /v1/services/web", {"env": {"A": "1"}})
+    read_everything()
+    call("POST /v1/services/web/rollback")
+    call("POST /v1/services/web/preview", {"replicas": 2})
+    call("POST /v1/services/web/scale", {"replicas": 0})
+    call("GET /v1/services/web/ending")
+    call("DELETE /v1/endpoints/web.1")
+    web = wait("GET /v1/services/web", lambda web: web["rollout"]["state"].endswith("completed"))
+    call("POST /v1/services/web/update", {"spec": web["spec"], "seen": web["changed"]})
+    call("POST /v1/services/web/rebalance", {"budget": 1})
+    call("POST /v1/unpublish", {"port": port})
+    call("DELETE /v1/services/web")
+    wait("GET /v1/networks/app", lambda network: network["endpoints"] == 0)
+    call("DELETE /v1/networks/app")
+
+
+def read_everything():
+    for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
+            nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
+            watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
+            watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
+        call(f"GET /v1/{path}")
+
+
+def administer(token):
+    call("POST /v1/cluster/renew", token, SECOND)
+    backup = call("POST /v1/cluster/backup", {"secret": "a long enough secret"})
+    call("POST /v1/nodes/n2/role", {"role": "manager"})
+    wait("GET /v1/cluster/quorum", lambda quorum: quorum["reachable"] == 2)
+    call("POST /v1/cluster/transfer", {"to": "n2"})
+    call("POST /v1/cluster/transfer", {"to": "n1"})
+    call("POST /v1/cluster/leave", {"force": True}, SECOND)
+    wait("GET /v1/cluster/quorum", lambda quorum: quorum["leader"] is None)
+    call("POST /v1/cluster/recover")
+    call("DELETE /v1/nodes/n2?force=true")
+    call("POST /v1/cluster/update", {"set": {"autolock": "true"}})
+    call("POST /v1/cluster/unlock-key")
+    call("POST /v1/cluster/unlock", call("GET /v1/cluster/unlock-key"), status=409)
+    call("POST /v1/cluster/ca/rotate", {})
+    call("POST /v1/cluster/restore", {"secret": "a long enough secret", "file": backup["file"], "force": True}, SECOND)
+
+
+def malformed_requests():
+    for method, path, body, status, words in [
+        ("PUT", "/v1/services/b1", [], 400, "must be of type object"),
+        ("PUT", "/v1/services/b1", {"publish": ["80"]}, 400, "field publish[0]"),
+        ("GET", "/v1/watch", None, 400, "resource"),
+        ("GET", "/v1/convergence?revision=x", None, 400, "revision"),
+        ("GET", "/v1/status?verbose=1", None, 400, "takes no parameters"),
+        ("GET", "/v1/services/%ff", None, 400, "UTF-8"),
+        ("POST", "/v1/status", None, 405, "POST is not offered"),
+        ("GET", "/v2/status", None, 404, "no such path"),
+    ]:
+        response = send(method, path, body, FIRST)
+        error = json.load(response)
+        validate(error, OPERATIONS["GET", "/v1/status"]["responses"]["default"], response.headers["content-type"])
+        assert response.status == status and words in error["message"] and response.headers["netd-version"], error
+        assert status != 405 or "GET" in response.headers["allow"]
+
+
+def type_name(part):
+    for media_type, content in part.get("content", {}).items():
+        schema = content["schema"] if isinstance(content["schema"], dict) else {}
+        name = schema.get("items", schema).get("$ref", "object").rpartition("/")[2]
+        return ("list of " if "items" in schema else "lines of " if "ndjson" in media_type else "") + name
+    return ""
+
+
+def main():
+    for schema in DOCUMENT["components"]["schemas"].values():
+        Draft202012Validator.check_schema(schema)
+    token = form_cluster()
+    malformed_requests()
+    run_service()
+    administer(token)
+    assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"
+    for (method, path), op in OPERATIONS.items():
+        types = f"{type_name(op.get('requestBody', {}))} | {type_name(op['responses']['200'])}"
+        print(f"| `{method} {path}` | {op['summary']} | {types} | {op['x-role']} | {op['x-answered-by']} |")
+
+
+main()
