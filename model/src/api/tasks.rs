@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
-use crate::spec::{Health, Limits, PortSpec, Resources, Restart};
+use crate::spec::{Health, Limits, PortSpec, Resources, Restart, RunSpec};
 
 /// Most tasks in an answer to `GET /v1/tasks`.
 pub const MAX_TASKS: usize = 10_000;
@@ -253,6 +253,9 @@ pub struct Assignment {
     /// Resource limits, for the runner to enforce.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub limits: Limits,
+    /// Image, user, mounts, secrets and the like, with templates already expanded.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub run: Box<RunSpec>,
 }
 
 #[cfg(test)]

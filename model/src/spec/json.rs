@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp,
-    Timeouts, Traffic,
+    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
+    SourceIp, Timeouts, Traffic,
 };
 use crate::{defaults::is_default, ids::Name};
 
@@ -61,6 +61,8 @@ json! {
     runner: Option<Name>,
     #[serde(skip_serializing_if = "is_default")]
     limits: Limits,
+    #[serde(skip_serializing_if = "is_plain")]
+    run: Option<Box<RunSpec>>,
 }
 
 // Written out, so that a new field without a key does not compile.
@@ -93,8 +95,13 @@ impl From<Json> for ServiceSpec {
             names_before_ready: json.names_before_ready,
             runner: json.runner.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER),
             limits: json.limits,
+            run: json.run.filter(|run| !is_default(run)),
         }
     }
+}
+
+fn is_plain(run: &Option<Box<RunSpec>>) -> bool {
+    run.as_deref().is_none_or(is_default)
 }
 
 impl Default for Json {

@@ -9,8 +9,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, ServiceSpec, SourceIp,
-    Timeouts, Traffic, json::Json,
+    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
+    SourceIp, Timeouts, Traffic, json::Json,
 };
 use crate::ids::Name;
 
@@ -34,6 +34,7 @@ macro_rules! packed {
                     s.names_before_ready.then_some(Further::NamesBeforeReady),
                     s.runner.map(Further::Runner),
                     (s.limits != Limits::default()).then_some(Further::Limits(s.limits)),
+                    s.run.filter(|run| **run != RunSpec::default()).map(Further::Run),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -52,17 +53,20 @@ macro_rules! packed {
                     Last::With(attachable, later, further) => (attachable, later, further),
                 };
                 let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
+                let mut run = None;
                 for field in further {
                     match field {
                         Further::NamesBeforeReady => names_before_ready = true,
                         Further::Runner(name) => runner = Some(name),
                         Further::Limits(set) => limits = set,
+                        Further::Run(set) => run = Some(set),
                     }
                 }
                 ServiceSpec {
                     names_before_ready,
                     runner,
                     limits,
+                    run,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -113,6 +117,17 @@ enum Further {
     NamesBeforeReady,
     Runner(Name),
     Limits(Limits),
+    Run(#[serde(serialize_with = "to_json", deserialize_with = "from_json")] Box<RunSpec>),
+}
+
+fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
+    serde_json::to_string(value)
+        .map_err(serde::ser::Error::custom)?
+        .serialize(to)
+}
+
+fn from_json<'de, D: Deserializer<'de>, T: serde::de::DeserializeOwned>(from: D) -> Result<T, D::Error> {
+    serde_json::from_str(&String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -201,6 +216,7 @@ mod tests {
         let later = [
             ServiceSpec {
                 runner: Some("vm".parse().unwrap()),
+                run: serde_json::from_str(r#"{"image":"a:1","mounts":[{"target":"/b"}]}"#).unwrap(),
                 limits: Limits {
                     cpu_milli: 500,
                     memory: 1 << 30,

@@ -1,10 +1,10 @@
 //! Specification of a service. `json` has its form in the API, `packed` its form in the log.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Health, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, Traffic};
+use super::{Health, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, Traffic};
 use crate::ids::Name;
 
 /// Rule for the number of a service's tasks.
@@ -42,7 +42,7 @@ pub struct ServiceSpec {
     pub mode: Mode,
     /// Number of tasks of a replicated service, 0 to 1,000,000.
     pub replicas: u32,
-    /// Command and arguments of each task. Without it and without `runner`, netd places no tasks: an orchestrator
+    /// Command and arguments of each task. Without it, an image and `runner`, netd places no tasks: an orchestrator
     /// attaches the endpoints.
     pub command: Vec<String>,
     /// Environment variables of the command, besides `NETD_SERVICE`, `NETD_SLOT` and `NETD_NODE`. Values may contain
@@ -87,6 +87,9 @@ pub struct ServiceSpec {
     /// Resource limits of each task, for its runner to enforce.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub limits: Limits,
+    /// Image, user, mounts, secrets and the like. Default: a plain process of root.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub run: Option<Box<RunSpec>>,
 }
 
 impl ServiceSpec {
@@ -105,17 +108,27 @@ impl ServiceSpec {
     /// The runner of services that name none.
     pub const DEFAULT_RUNNER: &str = "netd-run";
 
+    /// `run`, or its default.
+    pub fn run(&self) -> &RunSpec {
+        static PLAIN: LazyLock<RunSpec> = LazyLock::new(RunSpec::default);
+        self.run.as_deref().unwrap_or(&PLAIN)
+    }
+
+    pub fn run_mut(&mut self) -> &mut RunSpec {
+        self.run.get_or_insert_default()
+    }
+
     pub fn runner_name(&self) -> &str {
         self.runner.as_ref().map_or(Self::DEFAULT_RUNNER, Name::as_str)
     }
 
     /// Whether netd places tasks for the service.
     pub fn has_tasks(&self) -> bool {
-        !self.command.is_empty() || self.runner_name() != Self::DEFAULT_RUNNER
+        !self.command.is_empty() || self.run().image.is_some() || self.runner_name() != Self::DEFAULT_RUNNER
     }
 
     /// Whether a task created from `self` must be replaced to serve `new`. This is so if its command, environment, host
-    /// name, networks, runner or limits differ, or the target of a published port. All other changes, such as replicas,
+    /// name, networks, runner, limits or `run` differ, or the target of a published port. All other changes, such as replicas,
     /// new published ports, placement or policies, leave the task running.
     ///
     /// Managers compute the log's state with this, so all releases must return the same result.
@@ -123,6 +136,7 @@ impl ServiceSpec {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
+            || self.run() != new.run()
             || lead_elsewhere(&self.publish, &new.publish)
     }
 
@@ -183,6 +197,7 @@ impl Default for ServiceSpec {
             names_before_ready: false,
             runner: None,
             limits: Limits::default(),
+            run: None,
         }
     }
 }

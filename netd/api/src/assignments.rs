@@ -108,6 +108,10 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         node: me,
         hostname,
     };
+    let mut run = Box::new(spec.run().clone());
+    for mount in &mut run.mounts {
+        mount.source = template::fill(&mount.source, &fill);
+    }
     Assignment {
         id: EndpointId::task(name, slot),
         service: name.clone(),
@@ -127,6 +131,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         labels: service.spec.labels.clone(),
         reserve: service.spec.placement.reserve,
         limits: spec.limits,
+        run,
     }
 }
 

@@ -31,6 +31,7 @@ impl TaskOrder {
             return false;
         };
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
+            && self.task.run == new.task.run
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }

@@ -71,6 +71,7 @@ fn order(generation: u64) -> TaskOrder {
             labels: BTreeMap::new(),
             reserve: Default::default(),
             limits: Default::default(),
+            run: Box::default(),
         },
     }
 }

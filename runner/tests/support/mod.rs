@@ -197,6 +197,7 @@ impl Node {
             labels: BTreeMap::new(),
             reserve: Default::default(),
             limits: Default::default(),
+            run: Box::default(),
         }
     }
 
