@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use axum::http::Method;
 use model::{
     ApiError,
-    api::{API_VERSION, API_VERSION_HEADER, REQUEST_HEADER, STALE_HEADER, VERSION_HEADER},
+    api::{
+        API_VERSION, API_VERSION_HEADER, NEXT_HEADER, POSITION_HEADER, REQUEST_HEADER, STALE_HEADER, VERSION_HEADER,
+    },
 };
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
@@ -156,6 +158,16 @@ fn answer_headers(route: &Route) -> Value {
         headers.push((
             STALE_HEADER,
             "Present if the answer may be old. The value is the reason.",
+        ));
+    }
+    if route.signature.paged {
+        headers.push((
+            NEXT_HEADER,
+            "The value of `after` for the next page. Absent on the last one.",
+        ));
+        headers.push((
+            POSITION_HEADER,
+            "The value of `resume` for a watch that continues this list.",
         ));
     }
     if route.signature.etag {

@@ -87,5 +87,6 @@ impl<T: Serialize> IntoResponse for Page<T> {
 impl<T: JsonSchema> SignaturePart for Page<T> {
     fn describe(signature: &mut Signature) {
         Answer::<Vec<T>>::describe(signature);
+        signature.paged = true;
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Signature {
     pub(crate) answer: Option<SchemaOf>,
     /// Whether the answer is a stream with one such object a line.
     pub(crate) lines: bool,
+    /// Whether the answer is a page of a list.
+    pub(crate) paged: bool,
     /// Whether the answer has an `ETag`.
     pub(crate) etag: bool,
     /// The conditional header that the handler honours.

@@ -4,6 +4,7 @@ Prints the table of routes for docs/api.md.
 Arguments: the socket and the address of the first node, the socket of the second.
 """
 
+import base64
 import http.client
 import json
 import re
@@ -14,8 +15,8 @@ import time
 from jsonschema import Draft202012Validator
 
 FIRST, ADDRESS, SECOND = sys.argv[1:]
-# Only a restarted, sealed manager accepts this one. The story `autolock` has it.
-REFUSED_ONLY = {("POST", "/v1/cluster/unlock")}
+# These need a dead manager. The stories `autolock` and `quorum_recovery` have them.
+REFUSED_ONLY = {("POST", "/v1/cluster/unlock"), ("POST", "/v1/cluster/recover")}
 answered = set()
 
 
@@ -133,20 +134,21 @@ def read_everything():
 
 def administer(token):
     call("POST /v1/cluster/renew", token, SECOND)
-    backup = call("POST /v1/cluster/backup", {"secret": "a long enough secret"})
+    secret = base64.b64encode(b"a long enough passphrase").decode()
+    backup = call("POST /v1/cluster/backup", {"secret": secret})
     call("POST /v1/nodes/n2/role", {"role": "manager"})
     wait("GET /v1/cluster/quorum", lambda quorum: quorum["reachable"] == 2)
     call("POST /v1/cluster/transfer", {"to": "n2"})
     call("POST /v1/cluster/transfer", {"to": "n1"})
-    call("POST /v1/cluster/leave", {"force": True}, SECOND)
-    wait("GET /v1/cluster/quorum", lambda quorum: quorum["leader"] is None)
-    call("POST /v1/cluster/recover")
+    call("POST /v1/nodes/n2/role", {"role": "worker"})
     call("DELETE /v1/nodes/n2?force=true")
+    call("POST /v1/cluster/leave", {"force": True}, SECOND)
+    call("POST /v1/cluster/recover", status=409)
     call("POST /v1/cluster/update", {"set": {"autolock": "true"}})
     call("POST /v1/cluster/unlock-key")
     call("POST /v1/cluster/unlock", call("GET /v1/cluster/unlock-key"), status=409)
     call("POST /v1/cluster/ca/rotate", {})
-    call("POST /v1/cluster/restore", {"secret": "a long enough secret", "file": backup["file"], "force": True}, SECOND)
+    call("POST /v1/cluster/restore", {"secret": secret, "file": backup["file"], "force": True}, SECOND)
 
 
 def malformed_requests():

@@ -122,7 +122,12 @@ fn shell_backend(lab: &Lab) -> anyhow::Result<()> {
     known(lab, "shop", 1)?;
     eventually("an answer", SOON, || Ok(releases(client, &n1.at(81))? == ["shell"]))?;
     let shell = *n2.processes("backend.sh")?.first().context("no script")?;
-    n2.run(&["sh", "-c", &format!("kill {shell}")])?.ok()?;
+    ensure!(
+        Command::new("sh")
+            .args(["-c", &format!("kill {shell}")])
+            .status()?
+            .success()
+    );
     backend.line(r#""acknowledged":true"#, SOON)?;
     nothing_left(n2)
 }
