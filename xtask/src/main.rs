@@ -5,6 +5,7 @@ mod bench;
 mod build;
 mod demo;
 mod ebpf;
+mod engines;
 mod fuzz;
 mod old_release;
 mod packages;
@@ -45,7 +46,11 @@ enum Verb {
         check: bool,
     },
     /// Install the Debian packages that the demo and the tests need.
-    Packages,
+    Packages {
+        /// Also unpack both Docker engines for the lab's hosts.
+        #[arg(long)]
+        docker: bool,
+    },
 }
 
 fn main() -> ExitCode {
@@ -56,7 +61,10 @@ fn main() -> ExitCode {
         Verb::Sim(args) => sim::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
-        Verb::Packages => packages::ensure(packages::ALL),
+        Verb::Packages { docker: false } => packages::ensure(packages::ALL),
+        Verb::Packages { docker: true } => {
+            packages::ensure(packages::ALL).and_then(|()| engines::ensure(&lab::Engine::ALL))
+        }
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -145,6 +145,12 @@ const TCPDUMP: Package = Package {
     purpose: "seeing a reply's way",
 };
 
+pub(crate) const PATCHELF: &[Package] = &[Package {
+    name: "patchelf",
+    program: "patchelf",
+    purpose: "running Docker from another release of Debian",
+}];
+
 /// Packages for a lab.
 pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages for the demo and the end-to-end tests.
@@ -248,10 +254,10 @@ impl Apt {
         &self.0
     }
 
-    /// Downloads a package into `dir` without installing it.
-    pub(crate) fn download(&self, name: &str, dir: &Path) -> anyhow::Result<()> {
-        self.run_with_lists("download", &[name], Some(dir))
-            .with_context(|| format!("fetching {name}"))
+    /// Downloads packages into `dir` without installing them.
+    pub(crate) fn download(&self, names: &[&str], dir: &Path) -> anyhow::Result<()> {
+        self.run_with_lists("download", names, Some(dir))
+            .with_context(|| format!("fetching {}", names.join(" ")))
     }
 
     /// Fetches the package lists.

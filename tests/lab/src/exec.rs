@@ -91,6 +91,11 @@ impl HostEntry {
         self.folder.join("bin")
     }
 
+    /// The settings and passwords of Docker's client.
+    pub(crate) fn docker_config(&self) -> PathBuf {
+        self.folder.join("docker-client")
+    }
+
     fn command(&self, argv: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command
@@ -106,10 +111,12 @@ impl HostEntry {
         );
         for (key, _) in std::env::vars_os() {
             // Settings of the person's shell must not reach the daemon under test.
-            if key.to_string_lossy().starts_with("NETD_") || key == "NOTIFY_SOCKET" {
+            let name = key.to_string_lossy();
+            if name.starts_with("NETD_") || name.starts_with("DOCKER_") || key == "NOTIFY_SOCKET" {
                 command.env_remove(key);
             }
         }
+        command.env("DOCKER_CONFIG", self.docker_config());
         // Shorten the default of five seconds per service, since labs create many.
         command.env("NETD_UPDATE_MONITOR", "500ms");
         command
@@ -359,6 +366,11 @@ impl Process {
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let pid = self.pid()?;
         kill(Pid::from_raw(i32::try_from(pid)?), signal).with_context(|| format!("sending {signal} to {}", self.shown))
+    }
+
+    /// Sends SIGCONT to its process group.
+    pub(crate) fn resume(&self) {
+        signal_group(&self.child, Signal::SIGCONT);
     }
 
     /// The program's own pid in the lab owner's namespace.

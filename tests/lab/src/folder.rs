@@ -17,6 +17,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::cgroups;
 use crate::proc::Identity;
 use crate::wait::{eventually, until};
 
@@ -63,9 +64,17 @@ impl RunFolder {
     }
 
     pub(crate) fn remove(&self) {
-        let _ = fs::remove_dir_all(&self.path);
+        let _ = remove_run(&self.path);
         remove_base_if_empty();
     }
+}
+
+/// Keeps the directory if a cgroup stays busy, so that the next sweep tries again.
+fn remove_run(folder: &Path) -> anyhow::Result<()> {
+    until("the cgroups to empty", Duration::from_secs(2), || {
+        Ok(cgroups::remove(folder).map(Some)?)
+    })?;
+    Ok(fs::remove_dir_all(folder)?)
 }
 
 fn base() -> PathBuf {
@@ -116,7 +125,7 @@ pub fn leave(folder: &Path) {
     let _ = fs::write(folder.join("anchors"), lines);
     let owners = identities(&folder.join("owner"));
     if !owners.iter().chain(&others).any(|p| p.alive()) {
-        let _ = fs::remove_dir_all(folder);
+        let _ = remove_run(folder);
         if let Some(base) = folder.parent() {
             let _ = fs::remove_dir(base);
         }
@@ -133,7 +142,7 @@ pub fn sweep() -> Vec<String> {
         if owners.is_empty() || owners.iter().chain(&anchors).any(|p| p.alive()) {
             continue;
         }
-        if fs::remove_dir_all(&folder).is_ok() {
+        if remove_run(&folder).is_ok() {
             swept.extend(folder.file_name().map(|n| n.to_string_lossy().into_owned()));
         }
     }
@@ -156,7 +165,7 @@ pub fn end_kept(lab: &Path) -> anyhow::Result<()> {
     eventually("the kept hosts to end", Duration::from_secs(10), || {
         Ok(anchors.iter().all(|a| !a.alive()))
     })?;
-    fs::remove_dir_all(lab).with_context(|| format!("removing {}", lab.display()))?;
+    remove_run(lab).with_context(|| format!("removing {}", lab.display()))?;
     remove_base_if_empty();
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! A host of a lab: its addresses, its commands and its cable.
 
 mod daemon;
+mod docker;
+mod images;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,11 +19,14 @@ use crate::exec::{HostEntry, Output, Process};
 use crate::fabric;
 pub use daemon::DaemonOptions;
 use daemon::Daemons;
+use docker::Docker;
+pub use images::{REGISTRY_PASSWORD, REGISTRY_USER};
 
 #[derive(Debug)]
 pub struct Host {
     pub(crate) entry: HostEntry,
     pub(crate) daemons: Mutex<Daemons>,
+    pub(crate) docker: Mutex<Docker>,
     pub(crate) daemon_options: DaemonOptions,
     pub(crate) more_config: Mutex<String>,
     pub(crate) data_path: Mutex<Option<String>>,
@@ -125,6 +130,11 @@ impl Host {
         }
     }
 
+    /// Runs a shell script with `arguments` as `$1` and so on. Fails at the first command that fails.
+    pub fn script(&self, script: &str, arguments: &[&str]) -> anyhow::Result<Output> {
+        self.run(&[&["sh", "-ec", script, "sh"], arguments].concat())?.ok()
+    }
+
     /// Runs `netctl` with the words of `line`.
     pub fn netctl(&self, line: &str) -> anyhow::Result<Output> {
         self.sh(&format!("netctl {line}"))
@@ -213,6 +223,9 @@ impl Host {
     pub(crate) fn stay(&mut self) -> anyhow::Result<()> {
         if let Ok(mut daemons) = self.daemons.lock() {
             daemons.detach();
+        }
+        if let Ok(mut docker) = self.docker.lock() {
+            docker.detach();
         }
         if let Ok(mut background) = self.background.lock() {
             background.iter_mut().for_each(Process::detach);

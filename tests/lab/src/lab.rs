@@ -138,6 +138,20 @@ impl Lab {
         &self.switch
     }
 
+    /// Runs [`Host::start_docker`] on all nodes at once.
+    pub fn start_docker(&self) -> anyhow::Result<()> {
+        std::thread::scope(|scope| {
+            let starts: Vec<_> = self
+                .nodes()
+                .iter()
+                .map(|node| scope.spawn(|| node.start_docker()))
+                .collect();
+            starts
+                .into_iter()
+                .try_for_each(|start| start.join().map_err(|_| anyhow::anyhow!("starting Docker panicked"))?)
+        })
+    }
+
     /// The folder with all logs.
     pub fn folder(&self) -> &Path {
         self.folder.path()
@@ -228,6 +242,7 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
                 folder: own,
             },
             daemons: Mutex::default(),
+            docker: Mutex::default(),
             daemon_options: options.daemon.clone(),
             more_config: Mutex::default(),
             data_path: Mutex::default(),

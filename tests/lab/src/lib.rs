@@ -4,7 +4,7 @@
 //! with its own `/proc`, `/sys`, `/run` and bpffs. The hosts hang on a bridge in one more host, the *switch*. Nothing
 //! is made in the namespaces of the machine itself, and every anchor ends when the process that made the lab ends,
 //! also by `kill -9`: the kernel then takes processes, links, mounts and BPF pins away, and the last anchor removes the
-//! folder of logs.
+//! folder of logs and the cgroups.
 //!
 //! ```no_run
 //! # fn main() -> anyhow::Result<()> {
@@ -25,7 +25,9 @@
 )]
 
 mod anchor;
+mod cgroups;
 mod cluster;
+mod engine;
 mod exec;
 mod fabric;
 mod folder;
@@ -39,10 +41,11 @@ pub mod traffic;
 mod wait;
 
 pub use cluster::Attached;
+pub use engine::Engine;
 pub use exec::{Output, Process};
 pub use fabric::{OUTSIDE_V4, OUTSIDE_V6, SWITCH_V4, SWITCH_V6};
 pub use folder::{end_kept, kept, leave, sweep};
-pub use host::{DaemonOptions, Host};
+pub use host::{DaemonOptions, Host, REGISTRY_PASSWORD, REGISTRY_USER};
 pub use host_kind::HostKind;
 pub use lab::{Lab, Options};
 pub use proc::resident;

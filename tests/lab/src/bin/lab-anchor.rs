@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand};
 use nix::errno::Errno;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
@@ -168,6 +168,8 @@ fn mounts(args: &HostArgs, _own: &OwnMounts) -> anyhow::Result<()> {
     let none: Option<&str> = None;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("making all mounts private")?;
     fresh("proc", Path::new("/proc"))?;
+    // Covered mounts stay in mountinfo, where runc would take them for the host's cgroups. A machine may have none.
+    let _ = umount2("/sys/fs/cgroup", MntFlags::MNT_DETACH);
     fresh("sysfs", Path::new("/sys"))?;
     fresh("bpf", Path::new("/sys/fs/bpf")).context("try: a kernel with CONFIG_BPF_SYSCALL")?;
 

@@ -87,7 +87,7 @@ fn fetch(new: &Path, stock: &Stock) -> anyhow::Result<()> {
         Some(suite) => Apt::of(suite, &new.join("apt"))?,
     };
     let package = package(&apt, stock)?;
-    during(&format!("fetching {package}"), || apt.download(&package, &download))?;
+    during(&format!("fetching {package}"), || apt.download(&[&package], &download))?;
     during(&format!("unpacking {package}"), || {
         let deb = one(&download, |_| true)?;
         let out = Command::new("dpkg-deb")

@@ -1,0 +1,54 @@
+//! The releases of Docker that a lab host can run, and where `cargo xtask` unpacks them.
+
+use std::path::PathBuf;
+
+use anyhow::{bail, ensure};
+
+/// Shared by all checkouts; `NETD_LAB_CACHE` chooses another place.
+const CACHE: &str = "/var/cache/netd-lab";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Engine {
+    /// 20.10, from Debian 12.
+    V20,
+    /// 28.5, from Debian unstable.
+    V28,
+}
+
+impl Engine {
+    pub const ALL: [Engine; 2] = [Engine::V20, Engine::V28];
+    /// The environment variable that holds an [`Engine::name`]. Default: 20.
+    pub const VARIABLE: &str = "NETD_LAB_DOCKER";
+
+    pub fn of_environment() -> anyhow::Result<Engine> {
+        match std::env::var(Engine::VARIABLE).as_deref() {
+            Err(_) | Ok("20") => Ok(Engine::V20),
+            Ok("28") => Ok(Engine::V28),
+            Ok(other) => bail!("{}={other} names no engine; try: 20 or 28", Engine::VARIABLE),
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Engine::V20 => "20",
+            Engine::V28 => "28",
+        }
+    }
+
+    /// Holds the unpacked packages in `root`, and links to their programs in `bin`.
+    pub fn folder(self) -> PathBuf {
+        let cache = std::env::var_os("NETD_LAB_CACHE").unwrap_or_else(|| CACHE.into());
+        PathBuf::from(cache).join("docker").join(self.name())
+    }
+
+    /// The folder of the programs. Fails unless the engine is completely unpacked.
+    pub fn programs(self) -> anyhow::Result<PathBuf> {
+        let bin = self.folder().join("bin");
+        ensure!(
+            bin.is_dir(),
+            "{} is missing; try: cargo xtask packages --docker",
+            bin.display()
+        );
+        Ok(bin)
+    }
+}
