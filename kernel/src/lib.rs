@@ -13,6 +13,7 @@ pub mod ipvs;
 mod netlink;
 pub mod netns;
 pub mod peer_groups;
+pub mod pty;
 pub mod rtnl;
 pub mod sockdiag;
 pub mod sysctl;

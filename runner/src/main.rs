@@ -14,6 +14,7 @@ mod netd;
 mod process;
 mod record;
 mod report;
+mod socket;
 mod supervisor;
 mod task;
 
@@ -87,6 +88,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
     let store = record::RecordStore::open(&cli.state_dir)?;
     let logs = logs::Logs::open(&cli.log_dir)?;
+    tokio::spawn(socket::serve(cli.socket.clone()));
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs)?;

@@ -27,6 +27,7 @@ pub mod own_rows;
 mod process_watch;
 mod reports;
 pub mod runner_presence;
+pub mod runner_socket;
 mod task_logs;
 
 use std::{

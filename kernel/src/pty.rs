@@ -1,0 +1,42 @@
+//! Pseudo-terminals (ioctl_tty(2)).
+
+use std::{
+    fs::File,
+    io,
+    os::{
+        fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
+        unix::fs::OpenOptionsExt,
+    },
+};
+
+use model::api::TerminalSize;
+use nix::errno::Errno;
+
+/// Returns master and slave. Unlike those of openpty(3), they are close-on-exec from the start.
+pub fn open() -> io::Result<(OwnedFd, OwnedFd)> {
+    let master = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NOCTTY)
+        .open("/dev/ptmx")?;
+    // SAFETY: unlockpt takes a descriptor and touches no memory of ours.
+    Errno::result(unsafe { libc::unlockpt(master.as_raw_fd()) })?;
+    let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
+    // SAFETY: TIOCGPTPEER takes a number and touches no memory of ours.
+    let slave = Errno::result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) })?;
+    // SAFETY: the call has just returned this descriptor, which nobody else owns.
+    Ok((master.into(), unsafe { OwnedFd::from_raw_fd(slave) }))
+}
+
+/// The kernel sends SIGWINCH to the terminal's foreground processes.
+pub fn resize(master: BorrowedFd<'_>, size: TerminalSize) -> io::Result<()> {
+    let size = libc::winsize {
+        ws_row: size.rows,
+        ws_col: size.columns,
+        ws_xpixel: 0,
+        ws_ypixel: 0,
+    };
+    // SAFETY: TIOCSWINSZ reads one `winsize`, which outlives the call.
+    Errno::result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) })?;
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! The socket on which netd sends requests to this runner.
+
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use model::{
+    ApiError, Code,
+    api::{MAX_RUNNER_LINE, RunnerAnswer, RunnerRequest, runner_socket},
+    spec::ServiceSpec,
+};
+use serde::Serialize;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{UnixListener, UnixStream},
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+
+/// More than netd opens. Further connections wait in the kernel's queue.
+const MAX_CONNECTIONS: usize = 1024;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Listens beside `netd_socket` until the task is dropped.
+pub(crate) async fn serve(netd_socket: PathBuf) {
+    let path = runner_socket(
+        netd_socket.parent().unwrap_or(&netd_socket),
+        ServiceSpec::DEFAULT_RUNNER,
+    );
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    loop {
+        let accept_all = async {
+            let listener = listen(&path)?;
+            while let Ok(permit) = room.clone().acquire_owned().await {
+                let (stream, _) = listener.accept().await?;
+                let answered = answer(BufReader::new(stream));
+                tokio::spawn(async move {
+                    if let Err(e) = answered.await {
+                        tracing::debug!("a request of netd ended: {e}");
+                    }
+                    drop(permit);
+                });
+            }
+            io::Result::Ok(())
+        };
+        if let Err(e) = accept_all.await {
+            tracing::warn!("cannot listen on {}, so netd cannot ask this runner: {e}", path.display());
+        }
+        sleep(RETRY).await;
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
+    }
+    // If the previous run's socket cannot be removed, `bind` fails.
+    let _ = fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+async fn answer(mut stream: BufReader<UnixStream>) -> io::Result<()> {
+    let mut line = Vec::new();
+    let mut limited = (&mut stream).take(MAX_RUNNER_LINE as u64);
+    timeout(REQUEST_TIMEOUT, limited.read_until(b'\n', &mut line)).await??;
+    let request = match serde_json::from_slice(&line) {
+        Ok(request) => request,
+        Err(e) => return reply::<()>(&mut stream, Err(unknown_request(e))).await,
+    };
+    match request {
+        RunnerRequest::Exec { .. } => reply::<()>(&mut stream, Err(unknown_request("exec"))).await,
+    }
+}
+
+fn unknown_request(why: impl std::fmt::Display) -> ApiError {
+    let message = format!("netd-run does not understand the request: {why}");
+    ApiError::new(Code::Unsupported, message, "upgrade netd-run on that node")
+}
+
+async fn reply<T: Serialize>(stream: &mut BufReader<UnixStream>, result: Result<T, ApiError>) -> io::Result<()> {
+    let mut line = serde_json::to_vec(&result.map_or_else(RunnerAnswer::Error, RunnerAnswer::Ok))?;
+    line.push(b'\n');
+    stream.write_all(&line).await
+}
