@@ -146,15 +146,6 @@ const SERVICE_FLAGS: &[(&str, Flag)] = &[
     ("--container-label-rm", Flag::Is("--label-rm")),
     ("--with-registry-auth", Flag::Drop(false)),
     ("--no-resolve-image", Flag::Drop(false)),
-    ("--init", Flag::Drop(false)),
-    (
-        "--mount",
-        Flag::None(true, "there are no mounts: tasks see the files of their host"),
-    ),
-    (
-        "--mount-add",
-        Flag::None(true, "there are no mounts: tasks see the files of their host"),
-    ),
     (
         "--secret",
         Flag::None(true, "there are no secrets: tasks see the files of their host"),
@@ -164,37 +155,8 @@ const SERVICE_FLAGS: &[(&str, Flag)] = &[
         Flag::None(true, "there are no configs: tasks see the files of their host"),
     ),
     (
-        "--limit-memory",
-        Flag::None(true, "memory is not limited; --reserve-memory counts it for placement"),
-    ),
-    (
-        "--limit-cpu",
-        Flag::None(true, "CPUs are not limited; --reserve-cpu counts them for placement"),
-    ),
-    (
-        "--user",
-        Flag::None(
-            true,
-            "tasks run as the user of netd-run; setpriv in front of the command changes it",
-        ),
-    ),
-    (
-        "--workdir",
-        Flag::None(
-            true,
-            "tasks run in the folder of netd-run; env --chdir=DIR in front of the command changes it",
-        ),
-    ),
-    (
         "--log-driver",
         Flag::None(true, "logs are files of each node, which netctl service logs reads"),
-    ),
-    (
-        "--dns",
-        Flag::None(
-            true,
-            "tasks resolve names through netd, which forwards to the host's resolvers",
-        ),
     ),
 ];
 const JOIN_FLAGS: &[(&str, Flag)] = &[("--token", Flag::Is(""))];
@@ -464,7 +426,7 @@ mod tests {
             ),
             ("service create web --mode dnsrr -- ./server", "taken"),
             (
-                "service create web --mount type=bind,src=/a,dst=/a -- ./server",
+                "service create web --log-driver syslog -- ./server",
                 "~ service create web -- ./server",
             ),
             (

@@ -59,6 +59,7 @@ fn hint(filter: Filter, ask: &PlacementRequest<'_>) -> String {
             None => "netctl service ls".into(),
         },
         Filter::Untold => "netctl node inspect NODE".into(),
+        Filter::Limits => "use larger nodes, or a smaller --limit-cpu or --limit-memory".into(),
         Filter::Cpu => "use more nodes, or a smaller --reserve-cpu; what is free shows netctl node inspect NODE".into(),
         Filter::Memory => {
             "use more nodes, or a smaller --reserve-memory; what is free shows netctl node inspect NODE".into()

@@ -38,6 +38,8 @@ pub enum Filter {
     Cpu,
     /// Too little memory is left.
     Memory,
+    /// The machine is smaller than a task's limits.
+    Limits,
 }
 
 impl Filter {
@@ -171,6 +173,9 @@ impl<'a> Filters<'a> {
             least(fit(all.cpu_milli, used.cpu_milli, each.cpu_milli), Filter::Cpu);
             least(fit(all.memory, used.memory, each.memory), Filter::Memory);
         }
+        if self.ask.limits.exceed(node.machine.capacity) {
+            least(0, Filter::Limits);
+        }
         NodeCapacity { keeps, cap, limit }
     }
 }
@@ -212,6 +217,7 @@ impl fmt::Display for FilterMessage<'_> {
             Filter::Untold => f.write_str("capacity not told"),
             Filter::Cpu => f.write_str("CPU"),
             Filter::Memory => f.write_str("memory"),
+            Filter::Limits => f.write_str("limits above the machine"),
         }
     }
 }

@@ -13,6 +13,7 @@
 //! 8. *after*: every named service is placed. New slots only.
 //! 9. *reservations*: the node has reported its capacity and has enough left, counting slots that are moving away. New
 //!    slots only.
+//! 10. *limits*: the machine is at least as large as the limits of one task. New slots only.
 //!
 //! Slots are first spread over the values of the labels in `spread`, in order. Nodes without a label form one more
 //! group. Then the **strategy** chooses:
@@ -40,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, NodeId,
     intent::{Node, Placed, PortKey, SlotSet},
-    spec::{Mode, PlacementSpec, Resources},
+    spec::{Limits, Mode, PlacementSpec, Resources},
 };
 
 pub use explanation::problem;
@@ -106,6 +107,8 @@ pub struct PlacementRequest<'a> {
     /// Slots, if it is replicated.
     pub replicas: u32,
     pub spec: &'a PlacementSpec,
+    /// Limits of each task.
+    pub limits: Limits,
     /// The services of `spec.near`.
     pub near: Vec<OtherService<'a>>,
     /// The services of `spec.apart`.
@@ -126,6 +129,7 @@ impl<'a> PlacementRequest<'a> {
             mode: Mode::Replicated,
             replicas,
             spec,
+            limits: Limits::default(),
             near: Vec::new(),
             apart: Vec::new(),
             after: Vec::new(),

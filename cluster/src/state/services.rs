@@ -101,7 +101,7 @@ impl State {
         };
         let previous = old.as_ref().map(|o| rollouts::previous(o, &spec));
         let old_spec = old.as_ref().map(|o| &o.spec);
-        let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.placement.clone());
+        let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.limits, s.placement.clone());
         let hosts_change = old.as_ref().is_some_and(|o| host_ports(&o.ports) != host_ports(&ports));
         let replan = rollout.is_some() || hosts_change || old_spec.is_none_or(|o| placing(o) != placing(&spec));
         let reserve = old_spec.map_or(spec.placement.reserve, |o| o.placement.reserve);
@@ -214,6 +214,7 @@ impl State {
         }
         super::traffic::check(name, &spec.traffic)?;
         super::task::check(name, spec)?;
+        super::run_check::check_run(spec)?;
         self.check_placement(name, &spec.placement)?;
         self.check_ports(name, spec)
     }

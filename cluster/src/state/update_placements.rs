@@ -62,6 +62,7 @@ impl State {
     pub(super) fn request<'a>(&'a self, name: &'a Name, service: &'a Service) -> PlacementRequest<'a> {
         let spec = &service.spec;
         let mut ask = PlacementRequest::new(name, &spec.placement, spec.replicas);
+        ask.limits = spec.limits;
         ask.mode = spec.mode;
         if !spec.has_tasks() {
             // There is nothing that netd could start: an orchestrator attaches the endpoints.

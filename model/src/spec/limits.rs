@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Resources;
+
 /// The most that one task may use. 0 means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -13,4 +15,11 @@ pub struct Limits {
     pub memory: u64,
     /// Number of processes and threads.
     pub pids: u64,
+}
+
+impl Limits {
+    /// Whether a limit is above all that a machine has. A capacity of 0 is unknown, and passes.
+    pub fn exceed(&self, capacity: Resources) -> bool {
+        (1..self.cpu_milli).contains(&capacity.cpu_milli) || (1..self.memory).contains(&capacity.memory)
+    }
 }

@@ -4,6 +4,7 @@ mod health;
 mod json;
 mod lb;
 mod limits;
+pub mod linux;
 mod mount;
 mod packed;
 mod placement;

@@ -167,6 +167,10 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
     if spec.limits != default.limits && had.limits == default.limits {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a service with limits")?;
     }
+    if spec.run() != default.run() && had.run() == default.run() {
+        let what = "a service with an image, a user, mounts or the like";
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
+    }
     for feature in spec.traffic.features_since(&had.traffic) {
         require(c, feature, &feature.to_string())?;
     }

@@ -74,7 +74,7 @@ pub(super) struct ListFlags {
     allow_from_rm: Vec<IpNet>,
 }
 
-fn missing(name: &Name, what: &str, value: &dyn Display, has: Vec<String>) -> ApiError {
+pub(super) fn missing(name: &Name, what: &str, value: &dyn Display, has: Vec<String>) -> ApiError {
     let has = match has.is_empty() {
         true => "none".to_owned(),
         false => has.join(", "),
@@ -87,7 +87,7 @@ fn missing(name: &Name, what: &str, value: &dyn Display, has: Vec<String>) -> Ap
 }
 
 /// Takes values out of a list, then adds those that it lacks.
-fn change<T: PartialEq + Clone + Display>(
+pub(super) fn change<T: PartialEq + Clone + Display>(
     name: &Name,
     what: &str,
     list: &mut Vec<T>,

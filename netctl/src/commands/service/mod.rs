@@ -7,6 +7,7 @@ mod list_flags;
 mod publish;
 mod rebalance;
 mod remove;
+mod run_lists;
 mod update;
 
 use std::str::FromStr;

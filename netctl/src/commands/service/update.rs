@@ -10,6 +10,7 @@ use super::{
     dry_run,
     flags::SpecFlags,
     list_flags::{self, ListFlags},
+    run_lists::RunListFlags,
 };
 use crate::{
     Run,
@@ -27,6 +28,8 @@ pub(crate) struct Update {
     flags: SpecFlags,
     #[command(flatten)]
     parts: ListFlags,
+    #[command(flatten)]
+    run_parts: RunListFlags,
     /// Replace the tasks even if their settings are unchanged.
     #[arg(long)]
     force: bool,
@@ -46,6 +49,7 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
     args.flags.apply(&mut spec)?;
     let gone = list_flags::gone(&before, &spec);
     args.parts.apply(&args.name, &mut spec)?;
+    args.run_parts.apply(&args.name, &mut spec)?;
     if !args.command.is_empty() {
         spec.command.clone_from(&args.command);
     }
@@ -240,6 +244,27 @@ mod tests {
         assert_eq!(s.publish[0].to_string(), "81:8080/tcp");
         assert_eq!(s.networks[0].as_str(), "db");
         assert_eq!((s.labels["x"].as_str(), s.command.join(" ").as_str()), ("y", "new -v"));
+    }
+
+    #[test]
+    fn each_run_list_can_be_emptied_again() {
+        for (flag, value, key) in [
+            ("group", "adm", "adm"),
+            ("mount", "dst=/a", "/a/"),
+            ("ulimit", "core=0", "core"),
+            ("sysctl", "net.a=1", "net.a"),
+            ("host", "db:::1", "db"),
+            ("host", "db:::1", "db:::1"),
+            ("dns", "::1", "::1"),
+            ("dns-search", "a", "a"),
+            ("dns-option", "rotate", "rotate"),
+        ] {
+            let run = |flags: String| apply(&format!("web {flags}")).map(|spec| spec.run);
+            let added = run(format!("--{flag}-add {value}")).unwrap().unwrap();
+            assert_eq!(run(format!("--{flag} {value}")), Ok(Some(added)));
+            assert_eq!(run(format!("--{flag} {value} --{flag}-rm {key}")), Ok(None));
+            assert!(run(format!("--{flag}-rm {key}")).unwrap_err().contains("has no"));
+        }
     }
 
     #[test]

@@ -1,14 +1,18 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 
+mod env_file;
 mod health;
 mod placement;
 mod publish;
 mod rolling;
+mod run;
+pub(super) mod run_values;
 mod task;
 mod traffic;
 
 pub(super) use placement::{constraint, key as spread_key};
 pub(super) use publish::{Ports, put};
+pub(super) use run::{add_hosts, add_mounts};
 pub(super) use task::Pair;
 
 use clap::Args;
@@ -24,6 +28,8 @@ pub(super) struct SpecFlags {
     #[command(flatten)]
     traffic: traffic::TrafficFlags,
     #[command(flatten)]
+    run: run::RunFlags,
+    #[command(flatten)]
     placement: placement::PlacementFlags,
     #[command(flatten)]
     rolling: rolling::RollingFlags,
@@ -34,6 +40,7 @@ impl SpecFlags {
         self.task.apply(spec)?;
         self.publish.apply(spec)?;
         self.traffic.apply(spec)?;
+        self.run.apply(spec);
         self.placement.apply(spec)?;
         self.rolling.apply(spec)
     }

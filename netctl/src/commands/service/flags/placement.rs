@@ -84,7 +84,7 @@ fn strategy(text: &str) -> Result<Strategy, String> {
 }
 
 /// Parses `2`, `0.5` or `.25` into thousandths of a CPU.
-fn cpus(text: &str) -> Result<u64, String> {
+pub(super) fn cpus(text: &str) -> Result<u64, String> {
     let bad = || format!("{text:?} is not a number of CPUs in thousandths; use 0.5");
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
     if part.len() > 3 || (whole.is_empty() && part.is_empty()) {
@@ -101,7 +101,7 @@ fn cpus(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a size into bytes.
-fn size(text: &str) -> Result<u64, String> {
+pub(super) fn size(text: &str) -> Result<u64, String> {
     units::parse_size(text).ok_or_else(|| format!("{text:?} is not a size; use {}", units::SIZE_EXAMPLES))
 }
 

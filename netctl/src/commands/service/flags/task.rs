@@ -1,11 +1,11 @@
 //! Flags for tasks: networks, environment, health checks, restarts and shutdown.
 
-use std::{collections::BTreeSet, str::FromStr, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, str::FromStr, time::Duration};
 
 use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
-use super::{health::HealthFlag, twice};
+use super::{env_file, health::HealthFlag, twice};
 use crate::context::duration;
 
 #[derive(Debug, Args)]
@@ -23,6 +23,9 @@ pub(super) struct TaskFlags {
     /// {{.Node}}.
     #[arg(short, long, value_name = "NAME=VALUE")]
     env: Vec<Pair>,
+    /// File with one NAME=VALUE on each line; may be repeated. Later files and --env take precedence.
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
     /// Host name inside the tasks; may use templates, e.g. '{{.Service}}-{{.Slot}}'; "" uses the node's host name.
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
@@ -48,7 +51,7 @@ pub(super) struct TaskFlags {
     /// Time window in which restarts are counted; default: 0s (unlimited).
     #[arg(long, value_parser = duration, value_name = "TIME")]
     restart_window: Option<Duration>,
-    /// Time between SIGTERM and SIGKILL when a task is stopped; default: 10s.
+    /// Time between the stop signal and SIGKILL when a task is stopped; default: 10s.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     stop_grace: Option<Duration>,
     /// How long established connections may continue before a task is stopped; default: 10s.
@@ -89,6 +92,9 @@ impl TaskFlags {
     }
 
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        for file in &self.env_file {
+            spec.env.extend(env_file::read(file)?);
+        }
         pairs("--env", &self.env, &mut spec.env)?;
         pairs("--label", &self.labels, &mut spec.labels)?;
         if !self.networks.is_empty() {

@@ -1,0 +1,329 @@
+//! Validates the form of a service's `run` and limits. Runners check the parts that depend on a node.
+
+use std::collections::BTreeSet;
+
+use model::{
+    ServiceSpec,
+    spec::{Limits, Mount, MountKind, RunSpec, linux, template},
+};
+
+use super::CommandRefusal;
+
+/// Most entries of each list.
+const MAX_ENTRIES: usize = 256;
+/// Bytes: `PATH_MAX` and `NAME_MAX` of linux/limits.h.
+const MAX_PATH: usize = 4096;
+const MAX_NAME: usize = 255;
+/// Docker's minimum, bytes.
+const MIN_MEMORY: u64 = 6 << 20;
+/// The kernel's smallest quota is 1 ms in a period of 100 ms.
+const MIN_CPU_MILLI: u64 = 10;
+/// `PID_MAX_LIMIT` of linux/threads.h.
+const MAX_PIDS: u64 = 4 << 20;
+
+type Checked = Result<(), CommandRefusal>;
+
+/// Refuses with a formatted message and a hint unless the condition holds.
+macro_rules! require {
+    ($holds:expr, $message:literal, $hint:expr) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(CommandRefusal::invalid(format!($message), $hint));
+        }
+    };
+}
+
+/// The API calls this too, so that it asks no node about a malformed specification.
+pub fn check_run(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    limits(spec)?;
+    let Some(run) = spec.run.as_deref() else {
+        return Ok(());
+    };
+    lengths(run)?;
+    command(run)?;
+    privileges(run)?;
+    kernel_settings(run)?;
+    names(run)?;
+    let mut targets = BTreeSet::new();
+    for one in &run.mounts {
+        mount(one)?;
+        let target = &one.target;
+        require!(
+            targets.insert(parts(target)),
+            "two mounts have the target {target}",
+            "give each --mount its own target"
+        );
+    }
+    match run.image.is_none() && spec.runner.is_none() {
+        true => process(run),
+        false => Ok(()),
+    }
+}
+
+fn limits(spec: &ServiceSpec) -> Checked {
+    let Limits {
+        cpu_milli,
+        memory,
+        pids,
+    } = spec.limits;
+    let reserve = spec.placement.reserve;
+    let reaches = |limit: u64, least: u64| limit == 0 || limit >= least;
+    require!(
+        reaches(memory, MIN_MEMORY),
+        "the memory limit of {memory} bytes is below the minimum, 6M",
+        "--limit-memory 512M"
+    );
+    require!(
+        reaches(cpu_milli, MIN_CPU_MILLI),
+        "the CPU limit 0.00{cpu_milli} is below the minimum, 0.01",
+        "--limit-cpu 0.5"
+    );
+    require!(
+        pids <= MAX_PIDS,
+        "the limit of {pids} processes is above the maximum, {MAX_PIDS}",
+        "--limit-pids 1000"
+    );
+    require!(
+        reaches(memory, reserve.memory),
+        "the memory limit of {memory} bytes is below the reservation",
+        "raise --limit-memory, or lower --reserve-memory"
+    );
+    Ok(())
+}
+
+fn lengths(run: &RunSpec) -> Checked {
+    for (flag, count) in [
+        ("--group", run.groups.len()),
+        ("--mount", run.mounts.len()),
+        ("--cap-add", run.cap_add.len()),
+        ("--cap-drop", run.cap_drop.len()),
+        ("--sysctl", run.sysctls.len()),
+        ("--host", run.hosts.values().map(Vec::len).sum()),
+        ("--dns", run.dns.len()),
+        ("--dns-search", run.dns_search.len()),
+        ("--dns-option", run.dns_options.len()),
+        ("--container-label", run.container_labels.len()),
+    ] {
+        require!(
+            count <= MAX_ENTRIES,
+            "{flag} has {count} values; the maximum is {MAX_ENTRIES}",
+            format!("use fewer {flag}")
+        );
+    }
+    Ok(())
+}
+
+/// Whether `text` has only letters, digits and characters of `also`.
+fn is_word(text: &str, also: &str) -> bool {
+    (1..=MAX_NAME).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || also.contains(c))
+}
+
+fn is_absolute(path: &str) -> bool {
+    path.starts_with('/') && path.len() < MAX_PATH && !path.contains('\0')
+}
+
+fn parts(path: &str) -> Vec<&str> {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect()
+}
+
+fn command(run: &RunSpec) -> Checked {
+    if let Some(image) = &run.image {
+        let sound = image.splitn(2, '@').all(|part| is_word(part, "._-/:[]")) && !image.contains("..");
+        require!(sound, "{image:?} is not the name of an image", "--image nginx:1.27");
+    }
+    for word in run.entrypoint.iter().flatten() {
+        require!(
+            !word.contains('\0'),
+            "the entry point {word:?} has a NUL character",
+            "remove that character"
+        );
+    }
+    if let Some(path) = &run.workdir {
+        require!(
+            is_absolute(path),
+            "the working directory {path:?} is not an absolute path",
+            "--workdir /srv"
+        );
+    }
+    if let Some(signal) = &run.stop_signal {
+        require!(
+            linux::signal_number(signal).is_some(),
+            "{signal:?} is not a signal",
+            "--stop-signal SIGQUIT"
+        );
+    }
+    Ok(())
+}
+
+fn privileges(run: &RunSpec) -> Checked {
+    // Docker's range. The kernel takes 2^32 - 1 for "unchanged", which would leave the task to root.
+    let account = |name: &str| match name.bytes().all(|b| b.is_ascii_digit()) {
+        true => name.parse::<i32>().is_ok(),
+        false => is_word(name, "._-@$\\ ") && !name.starts_with('-'),
+    };
+    if let Some(user) = &run.user {
+        require!(
+            user.splitn(2, ':').all(account),
+            "{user:?} is not USER or USER:GROUP, by name or by a number below 2^31",
+            "--user 1000:1000"
+        );
+    }
+    for group in &run.groups {
+        require!(
+            account(group),
+            "{group:?} is not a group's name or a number below 2^31",
+            "--group 1000"
+        );
+    }
+    for name in run.cap_add.iter().chain(&run.cap_drop) {
+        let known = name.eq_ignore_ascii_case("ALL") || linux::capability_number(name).is_some();
+        require!(
+            known,
+            "{name:?} is not a capability",
+            "use ALL or a name of capabilities(7), such as NET_ADMIN"
+        );
+    }
+    Ok(())
+}
+
+fn kernel_settings(run: &RunSpec) -> Checked {
+    for (name, limit) in &run.ulimits {
+        require!(
+            linux::ulimit_number(name).is_some(),
+            "{name:?} is not a ulimit",
+            format!("use one of: {}", linux::ULIMITS)
+        );
+        let (soft, hard) = (limit.soft, limit.hard);
+        require!(
+            soft.min(hard) >= -1 && soft.cast_unsigned() <= hard.cast_unsigned(),
+            "the ulimit {name}={soft}:{hard} is below -1, or its soft limit is above the hard one",
+            format!("--ulimit {name}=1024:4096")
+        );
+    }
+    for (key, value) in &run.sysctls {
+        require!(
+            linux::sysctl_namespace(key).is_some(),
+            "the sysctl {key:?} does not belong to a task's own namespaces",
+            "set it on the hosts; tasks have net.*, fs.mqueue.*, kernel.msg*, kernel.sem, kernel.shm* and kernel.domainname"
+        );
+        let sound = (1..MAX_PATH).contains(&value.len()) && !value.contains(['\0', '\n']);
+        require!(
+            sound,
+            "the value {value:?} of the sysctl {key} is not one line of text",
+            format!("--sysctl {key}=1")
+        );
+    }
+    Ok(())
+}
+
+fn names(run: &RunSpec) -> Checked {
+    for (name, addresses) in &run.hosts {
+        require!(
+            is_word(name, "._-") && !addresses.is_empty(),
+            "the hosts entry {name:?} is not a host name with an address",
+            "--host db:192.0.2.7"
+        );
+    }
+    for domain in &run.dns_search {
+        require!(
+            is_word(domain, "._-"),
+            "{domain:?} is not a search domain",
+            "--dns-search corp.example"
+        );
+    }
+    for option in &run.dns_options {
+        require!(
+            is_word(option, ":_-"),
+            "{option:?} is not an option of resolv.conf",
+            "--dns-option ndots:2"
+        );
+    }
+    Ok(())
+}
+
+fn mount(mount: &Mount) -> Checked {
+    let Mount { source, target, .. } = mount;
+    let below_root = is_absolute(target) && !parts(target).is_empty() && !parts(target).contains(&"..");
+    require!(
+        below_root,
+        "the mount target {target:?} is not an absolute path below /",
+        "write it as target=/data"
+    );
+    require!(
+        template::check(source).is_ok(),
+        "the mount source {source:?} has a bad template",
+        "write it as source=data-{{.Slot}}"
+    );
+    let (sound, wanted) = match mount.kind {
+        MountKind::Bind => (is_absolute(source), "an absolute path"),
+        MountKind::Volume => (source.is_empty() || is_volume_name(source), "the name of a volume"),
+        MountKind::Tmpfs => (source.is_empty(), "empty"),
+    };
+    require!(
+        sound,
+        "the source {source:?} of the mount at {target} must be {wanted}",
+        "use type=bind for a path of the host, and type=volume for a name"
+    );
+    mount_options(mount)
+}
+
+fn is_volume_name(source: &str) -> bool {
+    let literal = source
+        .split("{{")
+        .enumerate()
+        .map(|(at, part)| match part.split_once("}}") {
+            Some((_, rest)) if at > 0 => rest,
+            _ => part,
+        });
+    let name = literal.collect::<Vec<_>>().join("x");
+    is_word(&name, "._-") && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+fn mount_options(mount: &Mount) -> Checked {
+    let target = &mount.target;
+    let of_volume = mount.no_copy || mount.driver.is_some() || mount.driver_options.len() + mount.labels.len() > 0;
+    for (kind, name, used) in [
+        (MountKind::Bind, "bind", mount.propagation.is_some()),
+        (MountKind::Volume, "volume", of_volume),
+        (MountKind::Tmpfs, "tmpfs", mount.size > 0 || mount.mode.is_some()),
+    ] {
+        require!(
+            !used || mount.kind == kind,
+            "the mount at {target} has an option that needs type={name}",
+            "remove the option, or change the type"
+        );
+    }
+    if let Some(text) = &mount.propagation {
+        let known = matches!(text.strip_prefix('r').unwrap_or(text), "private" | "slave" | "shared");
+        require!(
+            known,
+            "{text:?} is not a mount propagation",
+            "use rprivate, rslave or rshared"
+        );
+    }
+    let mode = mount.mode.unwrap_or_default();
+    require!(
+        mode <= 0o7777,
+        "the mode {mode:o} of the tmpfs at {target} is above 7777",
+        "write it as tmpfs-mode=1770"
+    );
+    Ok(())
+}
+
+/// Refuses the settings that only containers have.
+fn process(run: &RunSpec) -> Checked {
+    let shared = |m: &Mount| m.propagation.as_ref().is_some_and(|p| p.ends_with("shared"));
+    let driver = |m: &Mount| m.driver.as_ref().is_some_and(|d| d != "local") || !m.driver_options.is_empty();
+    for (what, used) in [
+        ("an entry point", run.entrypoint.is_some()),
+        ("shared mount propagation", run.mounts.iter().any(shared)),
+        ("a volume driver", run.mounts.iter().any(driver)),
+    ] {
+        require!(
+            !used,
+            "{what} needs an image",
+            "leave it out, or give the service an image"
+        );
+    }
+    Ok(())
+}

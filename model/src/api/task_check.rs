@@ -1,0 +1,34 @@
+//! The question whether a node could start a service's tasks, and its runner's answer.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::spec::{Limits, RunSpec};
+
+/// The parts of a specification that depend on the node. Templates are not expanded.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskCheck {
+    pub command: Vec<String>,
+    /// Only `PATH`, since the node may never get a task.
+    pub env: BTreeMap<String, String>,
+    pub run: Box<RunSpec>,
+    pub limits: Limits,
+}
+
+/// A runner's answer to a [`TaskCheck`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "verdict", rename_all = "snake_case")]
+pub enum CheckVerdict {
+    Fits {
+        /// The image with its digest, to store in place of the given one.
+        image: Option<String>,
+    },
+    Refused {
+        /// May end with a hint, as [`crate::hint::inline`] writes it.
+        why: String,
+    },
+    /// The runner cannot tell now. This refuses nothing.
+    Unknown,
+}

@@ -1,0 +1,72 @@
+//! Reads the files of `--env-file`, by Docker's rules.
+
+use std::{fs::File, io::Read, path::Path};
+
+use model::{ApiError, Code, text};
+
+/// Bytes. A larger file would not fit in a request.
+const MAX: u64 = 1 << 20;
+
+pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
+    let variables = load(path).and_then(|text| parse(&text, |name| std::env::var(name).ok()));
+    variables.map_err(|why| {
+        let message = format!("cannot read --env-file {}: {why}", path.display());
+        ApiError::new(
+            Code::Invalid,
+            message,
+            "give a text file with one NAME=VALUE on each line",
+        )
+    })
+}
+
+fn load(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|e| e.to_string())? as u64 > MAX {
+        return Err("it is larger than 1 MiB".into());
+    }
+    text::decode(&bytes).map_err(|e| e.to_string())
+}
+
+/// Values are literal, with their quotes and blanks. Errors quote no line, since it may hold a password.
+fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
+    let mut variables = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        // Concatenated files have a byte order mark in the middle.
+        let line = line.trim_start_matches('\u{feff}').trim_start();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (name, value) = match line.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (line.trim_end(), inherited(line.trim_end())),
+        };
+        if name.starts_with("export ") {
+            return Err(format!(
+                "line {number} starts with export, but no shell reads this file"
+            ));
+        }
+        if name.is_empty() || name.contains(char::is_whitespace) {
+            return Err(format!("the name in line {number} is empty or has a blank"));
+        }
+        variables.extend(value.map(|value| (name.to_owned(), value)));
+    }
+    Ok(variables)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_mean_what_they_mean_to_docker() {
+        let text = "# note\n\n  A=\"x\" # y\nB=\nSET\nUNSET\nC=a=b";
+        let found = parse(text, |name| (name == "SET").then(|| "1".into())).unwrap();
+        let found: Vec<String> = found.iter().map(|(k, v)| format!("{k}:{v}")).collect();
+        assert_eq!(found, ["A:\"x\" # y", "B:", "SET:1", "C:a=b"]);
+        for line in ["=hidden", "A = hidden", "export A=hidden", "A: hidden"] {
+            let why = parse(&format!("B=1\n{line}"), |_| None).unwrap_err();
+            assert!(why.contains("line 2") && !why.contains("hidden"), "{why}");
+        }
+    }
+}

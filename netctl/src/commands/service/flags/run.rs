@@ -1,0 +1,157 @@
+//! Flags for how a task runs, as a process or a container. They have Docker's names.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use model::{
+    ServiceSpec,
+    spec::{Mount, RunSpec, Ulimit, linux},
+};
+
+use super::{
+    placement::{cpus, size},
+    run_values,
+    task::Pair,
+};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Running a task")]
+pub(super) struct RunFlags {
+    /// User of the tasks, by name or number; default: the image's, else root.
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Supplementary group, by name or number; may be repeated.
+    #[arg(long, value_name = "GROUP")]
+    group: Vec<String>,
+    /// Working directory; default: the image's, else /.
+    #[arg(short, long, value_name = "PATH")]
+    workdir: Option<String>,
+    /// CPUs that each task may use, e.g. 0.5; 0: no limit.
+    #[arg(long, value_name = "CPUS", value_parser = cpus)]
+    limit_cpu: Option<u64>,
+    /// Memory that each task may use, e.g. 512M; 0: no limit.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    limit_memory: Option<u64>,
+    /// Processes and threads that each task may have; 0: no limit.
+    #[arg(long, value_name = "N")]
+    limit_pids: Option<u64>,
+    /// Bind mount, volume or tmpfs, e.g. type=bind,source=/srv,target=/data,readonly; may be repeated.
+    #[arg(long, value_name = "MOUNT", value_parser = run_values::mount)]
+    mount: Vec<Mount>,
+    /// Forbid writes outside of the mounts.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
+    /// Capability to add, e.g. NET_ADMIN, or ALL; may be repeated; RESET clears the list.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    cap_add: Vec<String>,
+    /// Capability to remove, or ALL; may be repeated; RESET clears the list.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    cap_drop: Vec<String>,
+    /// Keep setuid programs from gaining privileges.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    no_new_privileges: Option<bool>,
+    /// Resource limit, e.g. nofile=1024:4096; -1: no limit; may be repeated.
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::ulimit)]
+    ulimit: Vec<(String, Ulimit)>,
+    /// Kernel parameter of the task's namespaces, e.g. net.core.somaxconn=1024; may be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    sysctl: Vec<Pair>,
+    /// Signal that asks a task to stop; default: the image's, else SIGTERM.
+    #[arg(long, value_name = "SIGNAL")]
+    stop_signal: Option<String>,
+    /// Run the command below an init process that forwards signals and reaps orphans.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    init: Option<bool>,
+    /// Give each task a terminal.
+    #[arg(short, long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    tty: Option<bool>,
+    /// Entry for the tasks' /etc/hosts; may be repeated.
+    #[arg(long = "host", value_name = "NAME:ADDRESS", value_parser = run_values::host)]
+    hosts: Vec<(String, IpAddr)>,
+    /// DNS server for names outside the cluster; may be repeated; default: the host's.
+    #[arg(long, value_name = "ADDRESS")]
+    dns: Vec<IpAddr>,
+    /// DNS search domain; may be repeated; default: the host's.
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search: Vec<String>,
+    /// Option for the tasks' /etc/resolv.conf, e.g. ndots:2; may be repeated.
+    #[arg(long, value_name = "OPTION")]
+    dns_option: Vec<String>,
+}
+
+impl RunFlags {
+    pub(super) fn apply(&self, spec: &mut ServiceSpec) {
+        let limits = &mut spec.limits;
+        limits.cpu_milli = self.limit_cpu.unwrap_or(limits.cpu_milli);
+        limits.memory = self.limit_memory.unwrap_or(limits.memory);
+        limits.pids = self.limit_pids.unwrap_or(limits.pids);
+        let run = spec.run_mut();
+        self.set_values(run);
+        self.extend_lists(run);
+        self.change_capabilities(run);
+        spec.run.take_if(|run| **run == RunSpec::default());
+    }
+
+    fn set_values(&self, run: &mut RunSpec) {
+        for (given, kept) in [
+            (&self.user, &mut run.user),
+            (&self.workdir, &mut run.workdir),
+            (&self.stop_signal, &mut run.stop_signal),
+        ] {
+            if given.is_some() {
+                *kept = given.clone().filter(|text| !text.is_empty());
+            }
+        }
+        run.read_only = self.read_only.unwrap_or(run.read_only);
+        run.no_new_privileges = self.no_new_privileges.unwrap_or(run.no_new_privileges);
+        run.init = self.init.unwrap_or(run.init);
+        run.tty = self.tty.unwrap_or(run.tty);
+    }
+
+    fn extend_lists(&self, run: &mut RunSpec) {
+        add(&mut run.groups, &self.group);
+        add(&mut run.dns, &self.dns);
+        add(&mut run.dns_search, &self.dns_search);
+        add(&mut run.dns_options, &self.dns_option);
+        add_mounts(run, &self.mount);
+        add_hosts(run, &self.hosts);
+        run.ulimits.extend(self.ulimit.iter().cloned());
+        run.sysctls.extend(self.sysctl.iter().cloned().map(|Pair(k, v)| (k, v)));
+    }
+
+    /// A capability leaves the opposite list. If both flags name it, it is added.
+    fn change_capabilities(&self, run: &mut RunSpec) {
+        let change = |given: &[String], list: &mut Vec<String>, opposite: &mut Vec<String>| {
+            for name in given.iter().map(|name| linux::capability_name(name)) {
+                opposite.retain(|other| linux::capability_name(other) != name);
+                match name.as_str() {
+                    "CAP_RESET" => list.clear(),
+                    _ => add(list, &[name]),
+                }
+            }
+        };
+        change(&self.cap_drop, &mut run.cap_drop, &mut run.cap_add);
+        change(&self.cap_add, &mut run.cap_add, &mut run.cap_drop);
+    }
+}
+
+fn add<T: PartialEq + Clone>(list: &mut Vec<T>, values: &[T]) {
+    for value in values {
+        if !list.contains(value) {
+            list.push(value.clone());
+        }
+    }
+}
+
+/// Replaces older mounts of the same targets. An equal one keeps its place, so that no task restarts.
+pub(crate) fn add_mounts(run: &mut RunSpec, mounts: &[Mount]) {
+    run.mounts
+        .retain(|old| mounts.iter().all(|new| new == old || new.target != old.target));
+    add(&mut run.mounts, mounts);
+}
+
+pub(crate) fn add_hosts(run: &mut RunSpec, hosts: &[(String, IpAddr)]) {
+    for (name, address) in hosts {
+        add(run.hosts.entry(name.clone()).or_default(), &[*address]);
+    }
+}

@@ -1,0 +1,140 @@
+//! Parses the values of `--mount`, `--ulimit` and `--host`, in Docker's syntax.
+
+use std::net::IpAddr;
+
+use model::spec::{Mount, MountKind, Ulimit};
+
+use super::placement::size;
+
+const MOUNT_KEYS: &str = "type, source, target, readonly, bind-propagation, tmpfs-size, tmpfs-mode, volume-nocopy, \
+    volume-driver, volume-opt or volume-label";
+
+pub(crate) fn mount(text: &str) -> Result<Mount, String> {
+    if let Some((source, rest)) = text.split_once(':').filter(|_| !text.contains('=')) {
+        let kind = if source.contains('/') { "bind" } else { "volume" };
+        return Err(format!(
+            "write it as type={kind},source={source},target={}",
+            rest.replace(':', ",")
+        ));
+    }
+    let mut mount = Mount::default();
+    for field in fields(text)? {
+        let (key, value) = field.split_once('=').unwrap_or((&field, ""));
+        set(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
+    }
+    match mount.target.is_empty() {
+        true => Err("it has no target; add target=/data".into()),
+        false => Ok(mount),
+    }
+}
+
+/// Splits at the commas outside of double quotes (RFC 4180).
+fn fields(text: &str) -> Result<Vec<String>, String> {
+    let (mut all, mut field, mut quoted) = (Vec::new(), String::new(), false);
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        match c {
+            '"' if quoted && chars.next_if_eq(&'"').is_some() => field.push(c),
+            '"' => quoted = !quoted,
+            ',' if !quoted => all.push(std::mem::take(&mut field)),
+            _ => field.push(c),
+        }
+    }
+    all.push(field);
+    if quoted {
+        Err("a quote is not closed".into())
+    } else {
+        Ok(all)
+    }
+}
+
+fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
+    let lower = value.to_ascii_lowercase();
+    let switch = || match lower.as_str() {
+        "" | "1" | "true" => Ok(true),
+        "0" | "false" => Ok(false),
+        _ => Err(format!("{key} is true or false, not {value:?}")),
+    };
+    let (name, setting) = value.split_once('=').unwrap_or((value, ""));
+    match key {
+        "type" => mount.kind = kind(&lower)?,
+        "source" | "src" => mount.source = value.into(),
+        "target" | "dst" | "destination" => mount.target = value.into(),
+        "readonly" | "ro" => mount.read_only = switch()?,
+        "bind-propagation" => mount.propagation = Some(lower),
+        "tmpfs-size" => mount.size = size(value)?,
+        "tmpfs-mode" => {
+            let mode = u32::from_str_radix(value, 8);
+            mount.mode = Some(mode.map_err(|_| format!("{value:?} is not an octal mode; use 1770"))?);
+        }
+        "volume-nocopy" => mount.no_copy = switch()?,
+        "volume-driver" => mount.driver = Some(value.into()),
+        "volume-opt" => drop(mount.driver_options.insert(name.into(), setting.into())),
+        "volume-label" => drop(mount.labels.insert(name.into(), setting.into())),
+        // Docker ignores it on Linux too.
+        "consistency" => {}
+        _ => return Err(format!("{key:?} is not {MOUNT_KEYS}")),
+    }
+    Ok(())
+}
+
+fn kind(text: &str) -> Result<MountKind, String> {
+    match text {
+        "bind" => Ok(MountKind::Bind),
+        "volume" => Ok(MountKind::Volume),
+        "tmpfs" => Ok(MountKind::Tmpfs),
+        _ => Err(format!("the type {text:?} is not bind, volume or tmpfs")),
+    }
+}
+
+pub(crate) fn ulimit(text: &str) -> Result<(String, Ulimit), String> {
+    let number = |text: &str| {
+        if text == "unlimited" {
+            Some(-1)
+        } else {
+            text.parse().ok()
+        }
+    };
+    let parsed = text.split_once('=').and_then(|(name, values)| {
+        let (soft, hard) = values.split_once(':').unwrap_or((values, values));
+        let (soft, hard) = (number(soft)?, number(hard)?);
+        Some((name.to_owned(), Ulimit { soft, hard }))
+    });
+    parsed.ok_or_else(|| format!("{text:?} is not NAME=SOFT[:HARD]; use nofile=1024:4096"))
+}
+
+pub(crate) fn host(text: &str) -> Result<(String, IpAddr), String> {
+    let parsed = text
+        .split_once([':', '='])
+        .and_then(|(name, address)| Some((name.to_owned(), address.trim_matches(['[', ']']).parse().ok()?)));
+    parsed.ok_or_else(|| format!("{text:?} is not NAME:ADDRESS; use db:192.0.2.7"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dockers_forms_are_read() {
+        let nfs = mount(r#"src=a,DST=/b,ro,"volume-opt=o=addr=192.0.2.1,rw""#).unwrap();
+        assert_eq!((nfs.kind, nfs.read_only), (MountKind::Volume, true));
+        assert_eq!(nfs.driver_options["o"], "addr=192.0.2.1,rw");
+        assert!(
+            mount("/a:/b:ro")
+                .unwrap_err()
+                .ends_with("type=bind,source=/a,target=/b,ro")
+        );
+        for bad in [
+            "",
+            "src=a",
+            "dst=/a,ro=no",
+            "dst=/a,type=npipe",
+            "\"dst=/a",
+            "dst=/a,size=1",
+        ] {
+            assert!(mount(bad).is_err(), "{bad}");
+        }
+        assert_eq!(host("db=[2001:db8::1]").unwrap(), host("db:2001:db8::1").unwrap());
+        assert_eq!(ulimit("core=-1").unwrap().1, Ulimit { soft: -1, hard: -1 });
+    }
+}

@@ -1,0 +1,134 @@
+//! The `--*-add` and `--*-rm` flags for how a task runs.
+
+use std::{collections::BTreeMap, net::IpAddr, path::Path};
+
+use clap::Args;
+use model::{
+    ApiError, Name, ServiceSpec,
+    spec::{Mount, RunSpec, Ulimit},
+};
+
+use super::{
+    flags::{Pair, add_hosts, add_mounts, run_values},
+    list_flags::{change, missing},
+};
+
+#[derive(Debug, Args)]
+pub(super) struct RunListFlags {
+    /// Add a supplementary group.
+    #[arg(long, value_name = "GROUP")]
+    group_add: Vec<String>,
+    /// Remove a supplementary group.
+    #[arg(long, value_name = "GROUP")]
+    group_rm: Vec<String>,
+    /// Add or replace a mount.
+    #[arg(long, value_name = "MOUNT", value_parser = run_values::mount)]
+    mount_add: Vec<Mount>,
+    /// Remove a mount.
+    #[arg(long, value_name = "TARGET")]
+    mount_rm: Vec<String>,
+    /// Add or replace a ulimit.
+    #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::ulimit)]
+    ulimit_add: Vec<(String, Ulimit)>,
+    /// Remove a ulimit.
+    #[arg(long, value_name = "NAME")]
+    ulimit_rm: Vec<String>,
+    /// Add or replace a sysctl.
+    #[arg(long, value_name = "KEY=VALUE")]
+    sysctl_add: Vec<Pair>,
+    /// Remove a sysctl.
+    #[arg(long, value_name = "KEY")]
+    sysctl_rm: Vec<String>,
+    /// Add an entry of /etc/hosts.
+    #[arg(long, value_name = "NAME:ADDRESS", value_parser = run_values::host)]
+    host_add: Vec<(String, IpAddr)>,
+    /// Remove an entry of /etc/hosts.
+    #[arg(long, value_name = "NAME[:ADDRESS]")]
+    host_rm: Vec<String>,
+    /// Add a DNS server.
+    #[arg(long, value_name = "ADDRESS")]
+    dns_add: Vec<IpAddr>,
+    /// Remove a DNS server.
+    #[arg(long, value_name = "ADDRESS")]
+    dns_rm: Vec<IpAddr>,
+    /// Add a DNS search domain.
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search_add: Vec<String>,
+    /// Remove a DNS search domain.
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search_rm: Vec<String>,
+    /// Add a DNS option.
+    #[arg(long, value_name = "OPTION")]
+    dns_option_add: Vec<String>,
+    /// Remove a DNS option.
+    #[arg(long, value_name = "OPTION")]
+    dns_option_rm: Vec<String>,
+}
+
+impl RunListFlags {
+    pub(super) fn apply(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        let run = spec.run_mut();
+        for (what, list, out, add) in [
+            ("group", &mut run.groups, &self.group_rm, &self.group_add),
+            (
+                "search domain",
+                &mut run.dns_search,
+                &self.dns_search_rm,
+                &self.dns_search_add,
+            ),
+            (
+                "DNS option",
+                &mut run.dns_options,
+                &self.dns_option_rm,
+                &self.dns_option_add,
+            ),
+        ] {
+            change(name, what, list, out, add)?;
+        }
+        change(name, "DNS server", &mut run.dns, &self.dns_rm, &self.dns_add)?;
+        self.ulimit_rm
+            .iter()
+            .try_for_each(|key| remove(name, "ulimit", &mut run.ulimits, key))?;
+        self.sysctl_rm
+            .iter()
+            .try_for_each(|key| remove(name, "sysctl", &mut run.sysctls, key))?;
+        self.mount_rm
+            .iter()
+            .try_for_each(|target| remove_mount(name, run, target))?;
+        self.host_rm
+            .iter()
+            .try_for_each(|entry| remove_host(name, run, entry))?;
+        run.ulimits.extend(self.ulimit_add.iter().cloned());
+        run.sysctls
+            .extend(self.sysctl_add.iter().cloned().map(|Pair(k, v)| (k, v)));
+        add_mounts(run, &self.mount_add);
+        add_hosts(run, &self.host_add);
+        spec.run.take_if(|run| **run == RunSpec::default());
+        Ok(())
+    }
+}
+
+/// Takes `KEY` or `KEY=VALUE`, as Docker does.
+fn remove<T>(name: &Name, what: &str, map: &mut BTreeMap<String, T>, text: &str) -> Result<(), ApiError> {
+    let key = text.split_once('=').map_or(text, |(key, _)| key);
+    let removed = map.remove(key).map(drop);
+    removed.ok_or_else(|| missing(name, what, &key, map.keys().cloned().collect()))
+}
+
+fn remove_mount(name: &Name, run: &mut RunSpec, target: &str) -> Result<(), ApiError> {
+    let targets: Vec<String> = run.mounts.iter().map(|mount| mount.target.clone()).collect();
+    let at = targets.iter().position(|has| Path::new(has) == Path::new(target));
+    run.mounts
+        .remove(at.ok_or_else(|| missing(name, "mount at", &target, targets))?);
+    Ok(())
+}
+
+fn remove_host(name: &Name, run: &mut RunSpec, entry: &str) -> Result<(), ApiError> {
+    let Ok((host, address)) = run_values::host(entry) else {
+        return remove(name, "hosts entry", &mut run.hosts, entry);
+    };
+    let what = format!("hosts entry {host} with");
+    change(name, &what, run.hosts.entry(host).or_default(), &[address], &[])?;
+    run.hosts.retain(|_, addresses| !addresses.is_empty());
+    Ok(())
+}
