@@ -12,6 +12,7 @@ mod packages;
 mod sim;
 mod stories;
 mod test;
+mod test_docker;
 mod test_kernels;
 mod test_programs;
 mod ui;

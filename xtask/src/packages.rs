@@ -100,7 +100,7 @@ const ETCD_SERVER: Package = Package {
 const ETCD_CLIENT: Package = Package {
     name: "etcd-client",
     program: "etcdctl",
-    purpose: "asking the contender of bench raft how it is",
+    purpose: "asking etcd in a story and in bench raft",
 };
 
 /// The contender of `bench raft`.
@@ -153,6 +153,8 @@ pub(crate) const PATCHELF: &[Package] = &[Package {
 
 /// Packages for a lab.
 pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
+/// Packages that dockerd needs in a lab.
+pub(crate) const DOCKER: &[Package] = &[IPTABLES];
 /// Packages for the demo and the end-to-end tests.
 pub(crate) const ALL: &[Package] = &[
     IPROUTE2,
@@ -162,6 +164,7 @@ pub(crate) const ALL: &[Package] = &[
     PING,
     STRACE,
     ETCD_SERVER,
+    ETCD_CLIENT,
     ZOOKEEPER,
     JAVA,
     NFTABLES,
@@ -220,16 +223,12 @@ impl Apt {
     /// Fetches the package lists of another suite, such as `bullseye-security`, into `dir`. Uses this machine's mirror
     /// for the same kind of suite (`-security`). The machine's own sources stay unchanged.
     pub(crate) fn of(suite: &str, dir: &Path) -> anyhow::Result<Apt> {
-        let out = Command::new("apt-get")
-            .args([
-                "indextargets",
-                "--format",
-                "$(REPO_URI) $(CODENAME)",
-                "Identifier: Packages",
-            ])
-            .output()
-            .context("running apt-get\n  try: the lane on Debian")?;
-        let text = String::from_utf8_lossy(&out.stdout);
+        let mut text = mirrors()?;
+        // A fresh machine has no lists, and apt names only the mirrors that it has lists of.
+        if mirror(&text, suite).is_none() {
+            Apt::default().update()?;
+            text = mirrors()?;
+        }
         let from = mirror(&text, suite).with_context(|| format!("apt-get indextargets names no mirror for {suite}"))?;
         // apt keeps nothing in it but its lists.
         let lists = dir.join("lists");
@@ -295,6 +294,19 @@ impl Apt {
         }
         Ok(())
     }
+}
+
+fn mirrors() -> anyhow::Result<String> {
+    let out = Command::new("apt-get")
+        .args([
+            "indextargets",
+            "--format",
+            "$(REPO_URI) $(CODENAME)",
+            "Identifier: Packages",
+        ])
+        .output()
+        .context("running apt-get\n  try: the lane on Debian")?;
+    Ok(String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
 /// Picks the mirror for `suite` from lines that each hold a mirror and a release name.

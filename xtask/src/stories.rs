@@ -73,7 +73,7 @@ impl Run<'_> {
     }
 
     fn one(&self, story: &TestProgram) -> anyhow::Result<()> {
-        let name = &story.name;
+        let name = story.title();
         println!("... {name}");
         let (start, mut lines) = (Instant::now(), Vec::new());
         let show = &mut |line: &str| lines.push(line.to_owned());

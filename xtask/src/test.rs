@@ -3,15 +3,47 @@
 use std::time::Instant;
 
 use anyhow::bail;
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+use lab::Engine;
 
 use crate::build;
+use crate::engines;
 use crate::old_release;
 use crate::packages;
 use crate::stories;
+use crate::test_docker;
 use crate::test_kernels::ipvs::Selection;
-use crate::test_kernels::{self, Lane};
+use crate::test_kernels::{
+    self,
+    Lane::{Ipvs, Kernel61, Kernel510},
+};
 use crate::test_programs::{self, Sums, TestProgram};
 use crate::ui::table;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Kernel(test_kernels::Lane),
+    Docker,
+}
+
+impl ValueEnum for Lane {
+    fn value_variants<'a>() -> &'a [Lane] {
+        &[
+            Lane::Kernel(Kernel61),
+            Lane::Kernel(Kernel510),
+            Lane::Kernel(Ipvs),
+            Lane::Docker,
+        ]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        match self {
+            Lane::Kernel(kernel) => kernel.to_possible_value(),
+            Lane::Docker => Some(PossibleValue::new("docker").help("All stories with containers, on Docker 20 and 28")),
+        }
+    }
+}
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -21,7 +53,7 @@ pub(crate) struct Args {
     /// Only unit and property tests (some of them need root too) and the simulation.
     #[arg(long)]
     unit: bool,
-    /// Run a lane's tests on another kernel instead.
+    /// Run a lane's tests instead: on another kernel, or with Docker.
     #[arg(long, value_enum)]
     lane: Option<Lane>,
     /// Lane ipvs: guests at once; default: as many as there are CPUs.
@@ -35,7 +67,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    if let Some(lane) = args.lane {
+    if let Some(Lane::Kernel(lane)) = args.lane {
         let what = Selection {
             unit: !args.e2e,
             short: false,
@@ -55,13 +87,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     }
     let start = Instant::now();
     let filter = args.filter.as_deref();
+    let (mut parts, mut broken) = (Vec::new(), Vec::new());
+    if args.lane == Some(Lane::Docker) {
+        broken.extend((!test_docker::run(filter, &mut parts)?).then_some("the lane with Docker"));
+        return summarize(&parts, &broken, start);
+    }
     let (tests, programs) = (test_programs::everything()?, build::target_dir()?.join("debug"));
     let (stories, units): (Vec<_>, Vec<_>) = TestProgram::chosen(tests, filter)?
         .into_iter()
         .partition(|t| t.folder.ends_with("tests"));
+    if !args.unit && stories.iter().any(TestProgram::needs_docker) {
+        // The registry comes with 20.
+        engines::ensure(&[Engine::V20, Engine::of_environment()?])?;
+    }
     lab::sweep();
-    let mut parts = Vec::new();
-    let mut broken = Vec::new();
     for unit in units.iter().filter(|_| !args.e2e) {
         println!("... {}", unit.title());
         let (well, sums) = unit.run(filter, &[], &programs, &mut |line| println!("{line}"))?;
@@ -100,12 +139,17 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             short: true,
             e2e: false,
         };
-        if let Err(e) = test_kernels::run(Lane::Ipvs, short, None, args.guests.map(usize::from)) {
+        if let Err(e) = test_kernels::run(Ipvs, short, None, args.guests.map(usize::from)) {
             eprintln!("{e:#}");
             broken.push("the lane with IPVS");
         }
     }
     lab::sweep();
+    summarize(&parts, &broken, start)
+}
+
+/// Prints the totals. Fails if a part is `broken` or no test ran.
+fn summarize(parts: &[Sums], broken: &[&str], start: Instant) -> anyhow::Result<()> {
     let mut rows = vec![["tests", "passed", "failed", "ignored"].map(str::to_owned).to_vec()];
     for part in parts.iter().filter(|p| p.passed + p.failed > 0) {
         rows.push(vec![

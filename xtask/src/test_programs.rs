@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use lab::Engine;
 
 use crate::build;
 
@@ -18,6 +19,8 @@ pub(crate) struct TestProgram {
     /// Its target's name: of a crate, or of a file in `tests/`.
     pub(crate) name: String,
     pub(crate) path: PathBuf,
+    /// Set in the lane `docker`, which also runs the ignored tests and shows their output.
+    pub(crate) engine: Option<Engine>,
 }
 
 /// A test program's totals.
@@ -36,7 +39,14 @@ impl TestProgram {
         if self.name == package {
             return self.name.clone();
         }
-        format!("{package}: {}", self.name)
+        match self.engine {
+            Some(engine) => format!("{} on Docker {}", self.name, engine.name()),
+            None => format!("{package}: {}", self.name),
+        }
+    }
+
+    pub(crate) fn needs_docker(&self) -> bool {
+        self.folder.ends_with("tests") && self.name.starts_with("docker_")
     }
 
     /// The programs that have a test whose full name, `program::test`, contains the filter.
@@ -71,6 +81,11 @@ impl TestProgram {
             // One stream keeps both in order.
             .stdout(write.try_clone().context("sharing a pipe")?)
             .stderr(write);
+        if let Some(engine) = self.engine {
+            command
+                .args(["--include-ignored", "--show-output"])
+                .env(Engine::VARIABLE, engine.name());
+        }
         let mut child = command
             .spawn()
             .with_context(|| format!("running {}", self.path.display()))?;
@@ -117,6 +132,13 @@ impl TestProgram {
 /// Builds the test programs that the `cargo test` arguments `what` select. Fails if there are none.
 pub(crate) fn build(what: &[&str]) -> anyhow::Result<Vec<TestProgram>> {
     built("test", &[&["--no-run"], what].concat())
+}
+
+/// Builds the stories that run on another kernel.
+pub(crate) fn stories_for_guests() -> anyhow::Result<Vec<TestProgram>> {
+    let mut stories = build(&["-p", "tests", "--tests"])?;
+    stories.retain(|story| !story.needs_docker());
+    Ok(stories)
 }
 
 /// Builds every test program of the workspace, and the binaries under test.
@@ -171,6 +193,7 @@ fn executables(messages: &str) -> Vec<TestProgram> {
                 folder: Path::new(m["manifest_path"].as_str()?).parent()?.to_owned(),
                 name: m["target"]["name"].as_str()?.to_owned(),
                 path: Path::new(m["executable"].as_str()?).to_owned(),
+                engine: None,
             })
         })
         .collect();
@@ -210,6 +233,7 @@ mod tests {
             folder: build::root().join("xtask"),
             name: "own".to_owned(),
             path: std::env::current_exe().unwrap(),
+            engine: None,
         }
     }
 

@@ -1,5 +1,6 @@
 //! `cargo xtask bench`: figures are ratios to something else that was measured in the same run, in turns.
 
+mod containers;
 mod delivery;
 mod direct;
 mod figure;
@@ -43,6 +44,8 @@ enum Name {
     Services,
     /// Short requests under 500 watches of 5,000 services; 20 restarts of netd under both.
     Socket,
+    /// The start of one container task beside `docker run`, and of 30 beside Docker Swarm; memory per task.
+    Containers,
 }
 
 #[derive(clap::Args)]
@@ -171,6 +174,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             figures.extend(growth::run(&programs, effort)?);
             figures
         }
+        Name::Containers => containers::run(&programs, effort)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
         Name::Joins => joins::run(&programs, effort, args.extra.joiners)?,

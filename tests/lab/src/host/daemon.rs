@@ -202,6 +202,13 @@ impl Host {
             .pid()
     }
 
+    /// netd-run's pid in the lab owner's namespace.
+    pub fn runner_pid(&self) -> anyhow::Result<u32> {
+        let daemons = self.daemons()?;
+        let runner = daemons.runner.as_ref();
+        runner.with_context(|| format!("no netd-run on {}", self.name()))?.pid()
+    }
+
     /// The other programs that netd has executed; normally none. Needs [`DaemonOptions::strace`].
     pub fn executed_by_netd(&self) -> anyhow::Result<Vec<String>> {
         let path = self.folder().join("netd.strace");

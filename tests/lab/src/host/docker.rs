@@ -28,9 +28,8 @@ for folder in /etc /usr/local/bin; do
     mount -t overlay -o lowerdir=$folder,upperdir=$own/upper,workdir=$own/work overlay $folder
 done
 mount --bind "$1/resolv.conf" /etc/resolv.conf
-mkdir -p /etc/docker /etc/containerd /run/docker-data /run/hierarchy
+mkdir -p /etc/docker /etc/containerd /run/docker-data
 mount -t tmpfs -o mode=711 tmpfs /run/docker-data
-mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
 echo '{"data-root": "/run/docker-data", "storage-driver": "overlay2", "insecure-registries": ["198.18.0.0/24"]}' \
     > /etc/docker/daemon.json
 echo 'version = 2
@@ -41,8 +40,8 @@ disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"
 
 /// Mounts the cgroup `$4` at `$3`, where the machine has the root of the hierarchy.
 const OWN_CGROUP: &str = r#"
+mkdir -p /run/hierarchy $3
 mount -t $1 -o $2 $1 /run/hierarchy
-mkdir -p $3
 mount --bind "/run/hierarchy/$4" $3
 umount /run/hierarchy
 "#;
@@ -85,17 +84,27 @@ impl Host {
     }
 
     fn mount_for_docker(&self) -> anyhow::Result<()> {
-        let run = self.folder().parent().context("the host is in no run's directory")?;
-        self.script(OWN_FOLDERS, &[&run.to_string_lossy()])?;
+        self.script(OWN_FOLDERS, &[&self.run_folder()?.to_string_lossy()])?;
+        self.mount_cgroups()?;
+        // As systemd does. The anchor made all mounts private, so nothing propagates to the machine.
+        self.sh("mount --make-rshared /")?.ok().map(drop)
+    }
+
+    /// Mounts a subtree of the machine's cgroups as the host's `/sys/fs/cgroup`. It is removed with the lab.
+    pub fn mount_cgroups(&self) -> anyhow::Result<()> {
+        self.sh("mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup")?.ok()?;
         for hierarchy in cgroups::hierarchies() {
-            let own = hierarchy.create(run, self.name())?.display().to_string();
+            let own = hierarchy.create(self.run_folder()?, self.name())?.display().to_string();
             self.script(
                 OWN_CGROUP,
                 &[&hierarchy.filesystem, &hierarchy.options, &hierarchy.path, &own],
             )?;
         }
-        // As systemd does. The anchor made all mounts private, so nothing propagates to the machine.
-        self.sh("mount --make-rshared /")?.ok().map(drop)
+        Ok(())
+    }
+
+    fn run_folder(&self) -> anyhow::Result<&Path> {
+        self.folder().parent().context("the host is in no run's directory")
     }
 
     fn ensure_docker_installed(&self) -> anyhow::Result<()> {

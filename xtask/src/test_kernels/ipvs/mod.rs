@@ -97,7 +97,7 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
     if what.e2e {
         // Use a release build: a debug build is too slow for the guest's single CPU.
         let built = build::programs(Profile::Release, build::ALL)?;
-        let programs = test_programs::build(&["-p", "tests", "--tests"])?;
+        let programs = test_programs::stories_for_guests()?;
         // One lab at a time in a guest, as elsewhere.
         let mut all = chosen(programs, "", filter, " --test-threads=1")?;
         for one in &mut all {

@@ -99,7 +99,7 @@ fn stories(filter: Option<&str>) -> anyhow::Result<Vec<Work>> {
             let names = SMOKE.iter().chain(&BOTH).flat_map(|name| ["--test", name]);
             test_programs::build(&["-p", "tests"].into_iter().chain(names).collect::<Vec<_>>())?
         }
-        Some(_) => test_programs::build(&["-p", "tests", "--tests"])?,
+        Some(_) => test_programs::stories_for_guests()?,
     };
     let mut all = Vec::new();
     for program in programs {
