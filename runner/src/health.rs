@@ -26,6 +26,8 @@ use tokio::{
 };
 
 use crate::{
+    container,
+    docker::Docker,
     process::{environment, why},
     task::TaskOrder,
 };
@@ -52,6 +54,8 @@ pub(crate) struct CheckedTask {
     pub(crate) leader: Option<(u32, u64)>,
     /// Provides the command's environment.
     pub(crate) order: Option<TaskOrder>,
+    /// The engine and the name of its container.
+    pub(crate) container: Option<(Docker, String)>,
     /// Path of the FIFO for a command's output.
     pub(crate) output: PathBuf,
 }
@@ -84,6 +88,9 @@ impl Checker {
                 .await
                 .unwrap_or_else(|_| Err(late())),
             Probe::Command(words) => {
+                if let Some((docker, name)) = &at.container {
+                    return Box::pin(container::probe(docker, name, words, limit)).await;
+                }
                 let permit = self.commands.clone().acquire_owned().await;
                 let words = words.clone();
                 let ran = tokio::task::spawn_blocking(move || {

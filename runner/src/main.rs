@@ -6,11 +6,14 @@
 //! Tasks outlive both netd-run and netd, which adopt them after a restart.
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
+mod container;
+mod docker;
 mod files;
 mod health;
 mod logs;
 mod messages;
 mod netd;
+mod pidfd;
 mod process;
 mod record;
 mod report;
@@ -18,7 +21,7 @@ mod socket;
 mod supervisor;
 mod task;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::Parser;
@@ -28,7 +31,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Run the tasks that the netd cluster places on this node.
 ///
-/// Each task is a process in its own network namespace, which netd creates and attaches. Tasks keep running when
+/// Each task is a process or a Docker container in a network namespace that netd creates. Tasks keep running when
 /// netd-run or netd stops, and a restarted netd-run adopts them.
 #[derive(Debug, Parser)]
 #[command(
@@ -59,6 +62,32 @@ struct Cli {
     /// On SIGTERM, drain and stop the tasks instead of leaving them running.
     #[arg(long)]
     stop_tasks: bool,
+    /// Path of the Docker engine's Unix socket.
+    #[arg(
+        long,
+        global = true,
+        env = "NETD_RUN_DOCKER_SOCKET",
+        default_value = "/run/docker.sock",
+        value_name = "PATH"
+    )]
+    docker_socket: PathBuf,
+    /// Give up the pull of an image after this long without progress.
+    #[arg(long, env = "NETD_RUN_PULL_TIMEOUT", default_value = "2m", value_parser = duration, value_name = "TIME")]
+    pull_timeout: Duration,
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Let this host's Docker engine run netd's tasks. Restarts nothing.
+    SetupDocker(container::Setup),
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    let ms = model::units::parse_time(text).filter(|ms| *ms > 0);
+    ms.map(Duration::from_millis)
+        .ok_or_else(|| format!("{text:?} is not a time; use {}", model::units::TIME_EXAMPLES))
 }
 
 fn main() -> ExitCode {
@@ -83,15 +112,19 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
+    if let Some(Verb::SetupDocker(setup)) = &cli.verb {
+        return setup.run(&cli.docker_socket).await;
+    }
     if let Err(e) = kernel::netns::open_many() {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
     let store = record::RecordStore::open(&cli.state_dir)?;
+    let engine = container::Engine::new(docker::Docker::new(cli.docker_socket), &cli.state_dir, cli.pull_timeout)?;
     let logs = logs::Logs::open(&cli.log_dir)?;
     tokio::spawn(socket::serve(cli.socket.clone()));
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs)?;
+    let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs, engine)?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

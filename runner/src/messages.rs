@@ -1,22 +1,18 @@
 //! The supervisor's messages, and the watchers that report assignments and process exits.
 
-use std::{
-    io,
-    os::fd::{AsFd, OwnedFd},
-};
-
 use kernel::netns::{Process, ProcessError};
 use model::{
     EndpointId, NodeId,
     api::{Assignments, EndpointView},
 };
 use netd_client::{Client, WatchEvent};
-use tokio::{
-    io::{Interest, unix::AsyncFd},
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 
-use crate::task::TaskEvent;
+use crate::{
+    container::Launched,
+    pidfd,
+    task::{ProcessEnd, TaskEvent},
+};
 
 pub(crate) enum SupervisorMessage {
     /// The full set of assignments from netd.
@@ -29,6 +25,9 @@ pub(crate) enum SupervisorMessage {
     Started(EndpointId, Result<Process, ProcessError>),
     /// A task's main process has exited.
     Ended(EndpointId),
+    /// Answer to the start of a container.
+    Launched(EndpointId, Result<Box<Launched>, String>),
+    ContainerEnded(EndpointId, ProcessEnd),
     /// An event that goes straight to the task's state machine.
     Task(EndpointId, TaskEvent),
 }
@@ -38,33 +37,14 @@ pub(crate) async fn send(sender: &mpsc::Sender<SupervisorMessage>, message: Supe
     let _ = sender.send(message).await;
 }
 
-/// Registers a descriptor with tokio for read readiness.
-#[expect(
-    deprecated,
-    reason = "its replacement is unsafe and requires what OwnedFd already guarantees: the descriptor stays open"
-)]
-fn readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(fd, Interest::READABLE)
-}
-
 /// Tells the loop when a process ends.
 pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sender<SupervisorMessage>) {
-    let fd = process.as_fd().try_clone_to_owned().and_then(readable);
+    let exit = pidfd::exit(process);
     tokio::spawn(async move {
-        match fd {
-            // A pidfd is readable once its process has ended (pidfd_open(2)).
-            Ok(fd) => {
-                if let Err(e) = fd.readable().await {
-                    tracing::error!("{id}: cannot be watched: {e}");
-                    return;
-                }
-            }
-            Err(e) => {
-                tracing::error!("{id}: cannot be watched: {e}");
-                return;
-            }
+        match exit.await {
+            Ok(()) => send(&sender, SupervisorMessage::Ended(id)).await,
+            Err(e) => tracing::error!("{id}: cannot be watched: {e}"),
         }
-        send(&sender, SupervisorMessage::Ended(id)).await;
     });
 }
 

@@ -37,13 +37,8 @@ pub(crate) struct ProcessMarks {
 
 /// A task's environment, as its command and its health checks have it.
 pub(crate) fn environment(order: &TaskOrder) -> Vec<(OsString, OsString)> {
-    let task = &order.task;
-    let mut env = task.env.clone();
+    let mut env = order.environment();
     env.entry("PATH".into()).or_insert_with(|| PATH.into());
-    env.insert("NETD_SERVICE".into(), task.service.to_string());
-    env.insert("NETD_SLOT".into(), task.slot.to_string());
-    env.insert("NETD_NODE".into(), order.node.plain());
-    env.insert("NETD_TASK".into(), task.id.to_string());
     env.into_iter().map(|(k, v)| (k.into(), v.into())).collect()
 }
 

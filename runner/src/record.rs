@@ -14,6 +14,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    container::ContainerRecord,
     files::{self, Files},
     process::ProcessMarks,
     task::TaskOrder,
@@ -36,6 +37,9 @@ pub(crate) struct TaskRecord {
     pub(crate) resolv_conf: String,
     /// `None` if the process was about to start.
     pub(crate) process: Option<ProcessMarks>,
+    /// Its container, from before the creation until the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) container: Option<ContainerRecord>,
     /// Restarts so far.
     pub(crate) restarts: u32,
     /// Restarts that count towards the restart policy.
@@ -92,7 +96,8 @@ impl RecordStore {
             )
         })?;
         Ok(RecordStore {
-            folder: folder.to_owned(),
+            // Docker mounts only absolute paths.
+            folder: std::path::absolute(folder)?,
             _lock: std::sync::Arc::new(lock),
         })
     }

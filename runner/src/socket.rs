@@ -49,7 +49,10 @@ pub(crate) async fn serve(netd_socket: PathBuf) {
             io::Result::Ok(())
         };
         if let Err(e) = accept_all.await {
-            tracing::warn!("cannot listen on {}, so netd cannot ask this runner: {e}", path.display());
+            tracing::warn!(
+                "cannot listen on {}, so netd cannot ask this runner: {e}",
+                path.display()
+            );
         }
         sleep(RETRY).await;
     }

@@ -1,5 +1,7 @@
 //! The events and actions of a task's state machine.
 
+use std::collections::BTreeMap;
+
 use model::{
     NodeId,
     api::{Assignment, EndpointCreate, TaskStatus},
@@ -16,6 +18,16 @@ pub(crate) struct TaskOrder {
 }
 
 impl TaskOrder {
+    /// The service's variables, and those that name the task.
+    pub(crate) fn environment(&self) -> BTreeMap<String, String> {
+        let mut env = self.task.env.clone();
+        env.insert("NETD_SERVICE".into(), self.task.service.to_string());
+        env.insert("NETD_SLOT".into(), self.task.slot.to_string());
+        env.insert("NETD_NODE".into(), self.node.plain());
+        env.insert("NETD_TASK".into(), self.task.id.to_string());
+        env
+    }
+
     /// Whether a task that runs for `self` also serves `new`.
     pub(super) fn serves(&self, new: &TaskOrder) -> bool {
         let key = |o: &TaskOrder| (o.node, o.task.generation);
@@ -37,11 +49,22 @@ pub(crate) enum TaskEvent {
     },
     /// Attaching failed, with the reason.
     NotAttached(String),
+    /// The start takes long.
+    Delayed {
+        why: String,
+        /// Another node should take the task if one can.
+        move_away: bool,
+    },
+    /// The health check of the task's image. Comes before `Started`.
+    ImageCheck(Option<Box<Health>>),
     Started {
+        /// 0 if the process has exited already.
         pid: u32,
     },
     /// Starting failed, with the reason.
     NotStarted(String),
+    /// The main process has exited, and `Exited` follows once its status is known.
+    Exiting,
     /// The main process has exited. Its children may live on.
     Exited(ProcessEnd),
     /// The result of a probe.
@@ -85,6 +108,8 @@ pub(crate) struct Leftover {
     pub(crate) attached: bool,
     /// The last reported health.
     pub(crate) health: Option<bool>,
+    /// The health check of its image.
+    pub(crate) image_check: Option<Health>,
     /// The final status, if the task must not restart here.
     pub(crate) done: Option<TaskStatus>,
 }
@@ -117,7 +142,7 @@ pub(crate) enum TaskAction {
         /// How long established flows may go on, ms.
         timeout_ms: u64,
     },
-    /// SIGTERM to its process group.
+    /// Send its stop signal.
     Terminate,
     /// SIGKILL to all that is left of it.
     Kill,

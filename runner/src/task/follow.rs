@@ -46,7 +46,7 @@ impl Task {
         let Phase::Running { pid, checks, trial, .. } = &mut self.phase else {
             return;
         };
-        let (pid, has) = (*pid, &wanted.task.health);
+        let (pid, has) = (*pid, &wanted.task.health.clone().or(self.image_check.clone()));
         let bound = checks.as_ref().map(Checks::rules) == has.as_ref();
         let same = current.serves(wanted);
         if same && bound && trial.is_none() {

@@ -13,6 +13,7 @@ mod checks;
 mod events;
 mod follow;
 mod policy;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use std::time::Duration;
 use model::{
     EndpointId,
     api::{EndpointCreate, TaskState, TaskStatus},
+    spec::Health,
 };
 
 pub(crate) use backoff::Backoff;
@@ -52,6 +54,10 @@ enum Phase {
         checks: Option<Checks>,
         /// A new check, until it has judged the task.
         trial: Option<Box<Trial>>,
+    },
+    /// The main process exited, with a status that is not known yet.
+    Exiting {
+        since: Duration,
     },
     /// The main process exited; the remaining ones are being killed.
     Ending {
@@ -92,6 +98,8 @@ pub(crate) struct Task {
     /// The last task started has not ended.
     open: bool,
     health: Option<bool>,
+    /// Applies if the service has no health check.
+    image_check: Option<Health>,
     /// The final status, once the task will not restart here.
     finished: Option<TaskStatus>,
     /// The namespace is known and believed to be usable.
@@ -114,6 +122,7 @@ impl Task {
             begun_before: false,
             open: false,
             health: None,
+            image_check: None,
             finished: None,
             attached: false,
             asking: false,
@@ -125,7 +134,8 @@ impl Task {
     pub(crate) fn found(now: Duration, found: Leftover) -> Self {
         let Leftover { order, pid, .. } = found;
         let mut task = Task::new(order.task.id.clone());
-        let checks = order.task.health.clone();
+        let checks = order.task.health.clone().or(found.image_check.clone());
+        task.image_check = found.image_check;
         task.wanted = Some(order.clone());
         task.current = Some(order);
         task.restarts = found.restarts;
@@ -174,13 +184,26 @@ impl Task {
                 let asked = both.into_iter().flatten().filter_map(Checks::due);
                 asked.chain(attach_at).min()
             }
-            Phase::Void | Phase::Attaching | Phase::Starting | Phase::Draining | Phase::Detaching | Phase::Done => None,
+            Phase::Void
+            | Phase::Attaching
+            | Phase::Starting
+            | Phase::Exiting { .. }
+            | Phase::Draining
+            | Phase::Detaching
+            | Phase::Done => None,
         }
     }
 
     /// Whether no process runs or will start. Only requests to netd may remain.
     pub(crate) fn is_stopped(&self) -> bool {
         self.wanted.is_none() && matches!(self.phase, Phase::Void | Phase::DetachPause { .. })
+    }
+
+    /// Whether it waits for a start or an exit status that nobody needs any more.
+    pub(crate) fn waits_in_vain(&self) -> bool {
+        let both = self.current.as_ref().zip(self.wanted.as_ref());
+        matches!(self.phase, Phase::Starting | Phase::Exiting { .. })
+            && !both.is_some_and(|(current, wanted)| current.serves(wanted) || current.can_become(wanted))
     }
 
     /// Handles an event. Returns the actions to execute, in order.
@@ -244,6 +267,7 @@ impl Task {
             // These phases check again when their pending action completes.
             Phase::Attaching
             | Phase::Starting
+            | Phase::Exiting { .. }
             | Phase::Ending { .. }
             | Phase::Draining
             | Phase::Stopping { .. }
@@ -343,26 +367,20 @@ impl Task {
             (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
                 self.attach_pause = Backoff::default();
             }
-            (Phase::Starting, TaskEvent::Started { pid }) => {
-                let rules = self.current.as_ref().and_then(|o| o.task.health.clone());
-                self.phase = Phase::Running {
-                    pid,
-                    since: now,
-                    attach_at: None,
-                    checks: rules.map(|r| Checks::new(r, now, false)),
-                    trial: None,
-                };
-                self.report(TaskState::Running, "", Some(pid), out);
-                self.follow(now, out);
-                self.wish_changed(now, out);
-            }
+            (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
+            (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
+            (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
             (Phase::Starting, TaskEvent::NotStarted(why)) => {
                 // The namespace may be gone, so attach again before the next start.
                 self.attached = false;
                 let end = ProcessEnd { how: why, well: false };
                 self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
             }
-            (Phase::Running { since, .. }, TaskEvent::Exited(end)) => {
+            (Phase::Running { since, .. }, TaskEvent::Exiting) => {
+                self.phase = Phase::Exiting { since: *since };
+                self.report_exiting(out);
+            }
+            (Phase::Running { since, .. } | Phase::Exiting { since }, TaskEvent::Exited(end)) => {
                 let ran = now.saturating_sub(*since);
                 self.health = None;
                 self.phase = Phase::Ending {
@@ -466,6 +484,7 @@ impl Task {
         };
         self.open();
         self.phase = Phase::Starting;
+        self.image_check = None;
         self.report(TaskState::Starting, "", None, out);
         out.push(TaskAction::Start {
             order: Box::new(order),
@@ -473,7 +492,26 @@ impl Task {
         });
     }
 
-    /// SIGTERM, and SIGKILL after the grace.
+    fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
+        let rules = self.current.as_ref().and_then(|o| o.task.health.clone());
+        if rules.is_none() && self.image_check.is_some() {
+            // netd knows of no check, so it would take a missing result for a good one.
+            self.health = Some(false);
+        }
+        let rules = rules.or(self.image_check.clone());
+        self.phase = Phase::Running {
+            pid,
+            since: now,
+            attach_at: None,
+            checks: rules.map(|r| Checks::new(r, now, false)),
+            trial: None,
+        };
+        self.report(TaskState::Running, "", Some(pid), out);
+        self.follow(now, out);
+        self.wish_changed(now, out);
+    }
+
+    /// The stop signal, and SIGKILL after the grace.
     fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
         let grace = self.current.as_ref().map_or(0, |o| o.task.stop_grace_ms);
         // A grace of centuries must not overflow the clock.
@@ -552,39 +590,6 @@ impl Task {
     fn detach(&mut self, out: &mut Vec<TaskAction>) {
         self.phase = Phase::Detaching;
         out.push(TaskAction::Detach);
-    }
-
-    fn report(&mut self, state: TaskState, message: &str, pid: Option<u32>, out: &mut Vec<TaskAction>) {
-        let message = match &self.phase {
-            Phase::Running { trial: Some(trial), .. } if message.is_empty() => trial.told.clone(),
-            _ => message.to_owned(),
-        };
-        let status = self.status(state, &message, pid);
-        self.tell(status, out);
-    }
-
-    fn status(&self, state: TaskState, message: &str, pid: Option<u32>) -> TaskStatus {
-        TaskStatus {
-            message: message.to_owned(),
-            pid,
-            restarts: self.restarts,
-            generation: self.generation(),
-            health: self.health,
-            ..TaskStatus::of(state)
-        }
-    }
-
-    fn tell(&mut self, status: TaskStatus, out: &mut Vec<TaskAction>) {
-        if self.last.as_ref() != Some(&status) {
-            self.last = Some(status.clone());
-            out.push(TaskAction::Report(status));
-        }
-    }
-
-    /// The current generation, or the desired one if nothing runs.
-    fn generation(&self) -> u64 {
-        let order = self.current.as_ref().or(self.wanted.as_ref());
-        order.map_or(0, |o| o.task.generation)
     }
 
     pub(crate) fn id(&self) -> &EndpointId {

@@ -1,6 +1,7 @@
 //! Scripted tests of the task state machine, and shared helpers.
 
 mod any;
+mod containers;
 mod health;
 mod restart;
 
@@ -45,6 +46,7 @@ fn found(pid: Option<u32>, attached: bool) -> Task {
         recent: 0,
         attached,
         health: None,
+        image_check: None,
         done: None,
     };
     Task::found(ms(0), found)

@@ -31,6 +31,7 @@ fn a_job_that_ended_well_stays_ended() {
     // The task stays ended after netd-run restarts.
     let done = t.finished.clone();
     let again = Leftover {
+        image_check: None,
         order: order(1),
         pid: None,
         restarts: 0,

@@ -2,6 +2,7 @@
 
 mod env_file;
 mod health;
+mod image;
 mod placement;
 mod publish;
 mod rolling;
@@ -22,6 +23,8 @@ use model::{ApiError, Code, ServiceSpec};
 #[derive(Debug, Args)]
 pub(super) struct SpecFlags {
     #[command(flatten)]
+    image: image::ImageFlags,
+    #[command(flatten)]
     task: task::TaskFlags,
     #[command(flatten)]
     publish: publish::PublishFlags,
@@ -37,6 +40,7 @@ pub(super) struct SpecFlags {
 
 impl SpecFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        self.image.apply(spec)?;
         self.task.apply(spec)?;
         self.publish.apply(spec)?;
         self.traffic.apply(spec)?;

@@ -130,7 +130,11 @@ impl TaskFlags {
     }
 }
 
-fn pairs(flag: &str, given: &[Pair], into: &mut std::collections::BTreeMap<String, String>) -> Result<(), ApiError> {
+pub(super) fn pairs(
+    flag: &str,
+    given: &[Pair],
+    into: &mut std::collections::BTreeMap<String, String>,
+) -> Result<(), ApiError> {
     let mut seen = BTreeSet::new();
     for Pair(k, v) in given {
         if !seen.insert(k) {

@@ -1,0 +1,251 @@
+//! Checks an image before its service is stored: that it exists, and has the command and the user.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use model::spec::RunSpec;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{
+    engine::{Engine, OWNER_LABEL},
+    image::{Image, ImageConfig},
+    launch::NO_DOCKER,
+};
+use crate::docker::{DockerError, Method, escape, within};
+
+/// Time for each half of a check: finding the image, and looking into it.
+const STEP: Duration = Duration::from_secs(4);
+/// Docker's search path for an image that sets none.
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Most passed checks to remember.
+const REMEMBERED: usize = 256;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ImageCheck {
+    /// `pinned` is the reference with its digest, if a registry has the image.
+    Fits {
+        pinned: Option<String>,
+    },
+    Refused(String),
+    /// Docker or the registry is away or slow.
+    Unknown,
+}
+
+/// The files and accounts that an image must hold.
+#[derive(Debug, PartialEq, Eq)]
+struct Needs {
+    program: String,
+    /// The program must be at one of these paths. Empty if a mount may supply it.
+    paths: Vec<PathBuf>,
+    /// Each with its kind and the file that lists it.
+    accounts: Vec<(&'static str, &'static str, String)>,
+}
+
+impl Needs {
+    /// Returns `None` if neither the image nor the service has a command.
+    fn of(image: &ImageConfig, run: &RunSpec, command: &[String], env: &BTreeMap<String, String>) -> Option<Needs> {
+        let entrypoint = run.entrypoint.as_ref().or(image.entrypoint.as_ref());
+        let default = image.cmd.as_ref().filter(|_| run.entrypoint.is_none());
+        let mut words = entrypoint
+            .into_iter()
+            .flatten()
+            .chain(command)
+            .chain(default.into_iter().flatten());
+        let program = words.find(|word| !word.is_empty())?.clone();
+
+        let images_path = image.env.iter().flatten().find_map(|v| v.strip_prefix("PATH="));
+        let search = env.get("PATH").map(String::as_str).or(images_path).unwrap_or(PATH);
+        let search = if program.contains('/') { "" } else { search };
+        let workdir = Path::new("/").join(run.workdir.as_ref().unwrap_or(&image.working_dir));
+        // Backwards, because most programs are in the last folders.
+        let mut paths: Vec<_> = search.rsplit(':').map(|f| workdir.join(f).join(&program)).collect();
+        if search.contains("{{") || paths.iter().any(|path| is_mounted(run, path)) {
+            paths.clear();
+        }
+
+        let user = run.user.as_ref().unwrap_or(&image.user);
+        let (user, group) = user.split_once(':').unwrap_or((user, ""));
+        let groups = run.groups.iter().map(String::as_str).chain([group]);
+        let accounts = [("user", "/etc/passwd", user)]
+            .into_iter()
+            .chain(groups.map(|group| ("group", "/etc/group", group)))
+            .filter(|(_, file, name)| !name.bytes().all(|b| b.is_ascii_digit()) && !is_mounted(run, Path::new(file)))
+            .map(|(kind, file, name)| (kind, file, name.to_owned()))
+            .collect();
+        Some(Needs {
+            program,
+            paths,
+            accounts,
+        })
+    }
+}
+
+fn is_mounted(run: &RunSpec, path: &Path) -> bool {
+    let files = [("/run/secrets", &run.secrets), ("/", &run.configs)];
+    let is_file = files.iter().any(|(base, files)| {
+        files
+            .iter()
+            .any(|file| path == Path::new(base).join(file.target.as_ref().unwrap_or(&file.source)))
+    });
+    is_file || run.mounts.iter().any(|mount| path.starts_with(&mount.target))
+}
+
+impl Engine {
+    /// Checks `run.image` on this node. An image whose pull takes long passes unseen.
+    pub(crate) async fn check(
+        &self,
+        run: &RunSpec,
+        command: &[String],
+        env: &BTreeMap<String, String>,
+        auth: Option<&[u8]>,
+    ) -> ImageCheck {
+        let reference = run.image.as_deref().unwrap_or_default();
+        let found = match within(STEP, self.find(reference, auth)).await {
+            Ok(found) => found,
+            Err(_) if self.is_absent() => ImageCheck::Refused(NO_DOCKER.into()),
+            Err(DockerError::Away(_)) => ImageCheck::Unknown,
+            Err(e) => ImageCheck::Refused(format!(
+                "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth"
+            )),
+        };
+        let ImageCheck::Fits { pinned } = &found else {
+            return found;
+        };
+        let flaw = async {
+            let image = match self.image(pinned.as_deref().unwrap_or(reference), auth, drop).await {
+                Err(DockerError::Refused { message, .. }) => return Some(message),
+                image => image.ok()?,
+            };
+            let lack = self.lack(image, run, command, env).await.ok()??;
+            Some(format!("the image {reference} has no {lack}"))
+        };
+        let flaw = timeout(STEP, flaw).await.ok().flatten();
+        flaw.map_or(found, ImageCheck::Refused)
+    }
+
+    async fn find(&self, reference: &str, auth: Option<&[u8]>) -> Result<ImageCheck, DockerError> {
+        if let Err(why) = self.info().await?.runtime() {
+            return Ok(ImageCheck::Refused(why.into()));
+        }
+        let pinned = match self.local_image(reference).await? {
+            _ if reference.contains('@') => None,
+            // It was built or imported here, and never pushed.
+            Some(image) if image.repo_digests.as_ref().is_none_or(Vec::is_empty) => None,
+            Some(_) => self.pin(reference, auth).await.ok(),
+            None => Some(self.pin(reference, auth).await?),
+        };
+        Ok(ImageCheck::Fits { pinned })
+    }
+
+    /// Names something that the task needs and the image lacks.
+    async fn lack(
+        &self,
+        image: Image,
+        run: &RunSpec,
+        command: &[String],
+        env: &BTreeMap<String, String>,
+    ) -> Result<Option<String>, DockerError> {
+        let Some(needs) = Needs::of(&image.config.unwrap_or_default(), run, command, env) else {
+            return Ok(Some("command; hint: give one after --".into()));
+        };
+        let key = format!("{} {needs:?}", image.id);
+        if self.state().checked.contains(&key) {
+            return Ok(None);
+        }
+        // Docker shows an image's files only through a container. This one never starts.
+        let claim = self.claim_new("check");
+        let labels = json!({OWNER_LABEL: self.shared.owner});
+        let config = json!({"Image": image.id, "Cmd": ["none"], "Labels": labels, "NetworkDisabled": true});
+        let path = format!("/containers/create?name={}", claim.name);
+        self.docker.post::<IgnoredAny>(&path, &config).await?;
+        if !self.has_program(&claim.name, &needs.paths).await? {
+            return Ok(Some(format!("command {}", needs.program)));
+        }
+        for (kind, file, account) in &needs.accounts {
+            let archive = self.archive(Method::GET, &claim.name, file).await?;
+            if !archive.is_some_and(|tar| may_list(&tar, account)) {
+                return Ok(Some(format!(
+                    "{kind} {account}; hint: use a number, or a name from its {file}"
+                )));
+            }
+        }
+        let checked = &mut self.state().checked;
+        if checked.len() == REMEMBERED {
+            checked.clear();
+        }
+        checked.insert(key);
+        Ok(None)
+    }
+
+    async fn has_program(&self, name: &str, paths: &[PathBuf]) -> Result<bool, DockerError> {
+        for path in paths {
+            if self
+                .archive(Method::HEAD, name, &path.to_string_lossy())
+                .await?
+                .is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(paths.is_empty())
+    }
+
+    /// A container's file as a tar archive; `None` if there is no such file.
+    async fn archive(&self, method: Method, name: &str, file: &str) -> Result<Option<Vec<u8>>, DockerError> {
+        let path = format!("/containers/{name}/archive?path={}", escape(file));
+        match self.docker.stream(method, &path, &[]).await {
+            Err(e) if e.is(404) => Ok(None),
+            answer => answer?.bytes().await.map(Some),
+        }
+    }
+}
+
+/// Whether the archived passwd(5) or group(5) may list `account`. Anything but a regular file passes.
+fn may_list(tar: &[u8], account: &str) -> bool {
+    // A tar header has 512 bytes, with the file's type at offset 156.
+    let (Some(b'0'), Some(text)) = (tar.get(156), tar.get(512..)) else {
+        return true;
+    };
+    String::from_utf8_lossy(text)
+        .lines()
+        .any(|line| line.trim().split(':').next() == Some(account))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn needs(run: &str, command: &[String]) -> Option<Needs> {
+        let image = r#"{"Cmd":["serve"],"Env":["PATH=/a:/b"],"WorkingDir":"/app","User":"www"}"#;
+        let (image, run) = (serde_json::from_str(image).unwrap(), serde_json::from_str(run).unwrap());
+        Needs::of(&image, &run, command, &BTreeMap::new())
+    }
+
+    #[test]
+    fn the_program_is_sought_where_the_runtime_would() {
+        assert_eq!(needs("{}", &[]).unwrap().paths, ["/b/serve", "/a/serve"].map(Path::new));
+        assert_eq!(needs("{}", &["./x".into()]).unwrap().paths, [Path::new("/app/x")]);
+        assert_eq!(
+            needs(r#"{"entrypoint":["/e"]}"#, &["x".into()]).unwrap().paths,
+            [Path::new("/e")]
+        );
+        assert_eq!(needs(r#"{"entrypoint":[]}"#, &[]), None);
+    }
+
+    #[test]
+    fn mounted_files_and_numbers_are_not_sought() {
+        let mounted = needs(
+            r#"{"mounts":[{"target":"/etc"}],"configs":[{"source":"x"}]}"#,
+            &["/x".into()],
+        )
+        .unwrap();
+        assert!(mounted.paths.is_empty() && mounted.accounts.is_empty());
+        let accounts = needs(r#"{"user":"7:staff","groups":["8"]}"#, &[]).unwrap().accounts;
+        assert_eq!(accounts, [("group", "/etc/group", "staff".to_owned())]);
+    }
+}

@@ -1,0 +1,142 @@
+//! Translates a task into the body of `POST /containers/create`.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use model::spec::{Mount, MountKind};
+use serde_json::{Value, json};
+
+use super::{engine::OWNER_LABEL, runtime::EngineInfo};
+use crate::task::TaskOrder;
+
+/// Everything that a container is made from. It has no `Debug`, because it holds credentials.
+pub(crate) struct ContainerStart {
+    pub(crate) order: TaskOrder,
+    pub(crate) netns: PathBuf,
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) resolv_conf: PathBuf,
+    pub(crate) log: PathBuf,
+    /// Docker's `AuthConfig` for the image's registry, as JSON.
+    pub(crate) auth: Option<Vec<u8>>,
+}
+
+/// Whether a sysctl belongs to one network device. Docker drops those when it does not manage the network.
+pub(super) fn is_device_sysctl(key: &str) -> bool {
+    key.starts_with("net.") && key.split('.').nth(3).is_some_and(|device| device.starts_with("eth"))
+}
+
+impl ContainerStart {
+    fn hostname(&self) -> String {
+        let task = &self.order.task;
+        let default = || format!("{:.52}-{}", task.service.as_str(), task.slot);
+        task.hostname.clone().unwrap_or_else(default)
+    }
+
+    /// The text of its `/etc/hosts`.
+    pub(super) fn hosts(&self) -> String {
+        let hostname = self.hostname();
+        let own = match hostname.split_once('.') {
+            Some((short, _)) => format!("{hostname} {short}"),
+            None => hostname,
+        };
+        let mut text = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".to_owned();
+        for (name, addresses) in self.order.task.run.hosts.iter().chain([(&own, &self.addresses)]) {
+            text.extend(addresses.iter().map(|address| format!("{address}\t{name}\n")));
+        }
+        text
+    }
+
+    pub(super) fn config(&self, info: &EngineInfo, owner: &str, hosts: &Path) -> Value {
+        let (task, run) = (&self.order.task, &self.order.task.run);
+        let mut env = self.order.environment();
+        // netd-runc reads and removes it.
+        env.insert("NETD_NETNS".into(), self.netns.display().to_string());
+        let mut labels = run.container_labels.clone();
+        labels.insert(OWNER_LABEL.into(), owner.into());
+        labels.insert("netd.service".into(), task.service.to_string());
+        labels.insert("netd.task".into(), task.id.to_string());
+        // One empty word clears the image's entry point.
+        let cleared = vec![String::new()];
+        json!({
+            "Image": run.image,
+            "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
+            "Cmd": (!task.command.is_empty()).then_some(&task.command),
+            "Env": env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
+            "Hostname": self.hostname(),
+            "Labels": labels,
+            "User": run.user,
+            "WorkingDir": run.workdir,
+            "Tty": run.tty,
+            "StopSignal": run.stop_signal,
+            "StopTimeout": task.stop_grace_ms.div_ceil(1000),
+            // netd-run probes by itself. Docker would wait a whole interval before its first probe.
+            "Healthcheck": {"Test": ["NONE"]},
+            // Spares Docker the setup of a network sandbox.
+            "NetworkDisabled": true,
+            "HostConfig": self.host_config(info, hosts),
+        })
+    }
+
+    fn host_config(&self, info: &EngineInfo, hosts: &Path) -> Value {
+        let (limits, run) = (self.order.task.limits, &self.order.task.run);
+        let ulimits = run.ulimits.iter();
+        let ulimits = ulimits.map(|(name, limit)| json!({"Name": name, "Soft": limit.soft, "Hard": limit.hard}));
+        let sysctls: BTreeMap<_, _> = run.sysctls.iter().filter(|(key, _)| !is_device_sysctl(key)).collect();
+        // By default json-file grows without bound. Drivers that send the output elsewhere keep a readable copy.
+        let log = matches!(info.logging_driver.as_str(), "json-file" | "none")
+            .then(|| json!({"Type": "json-file", "Config": {"max-size": "16m", "max-file": "2"}}));
+        json!({
+            "NetworkMode": "none",
+            "Runtime": info.runtime().ok(),
+            "RestartPolicy": {"Name": "no"},
+            "LogConfig": log,
+            "Mounts": self.mounts(hosts),
+            "ReadonlyRootfs": run.read_only,
+            "GroupAdd": run.groups,
+            "CapAdd": run.cap_add,
+            "CapDrop": run.cap_drop,
+            "SecurityOpt": run.no_new_privileges.then_some(["no-new-privileges"]),
+            "Init": run.init.then_some(true),
+            "Ulimits": ulimits.collect::<Vec<_>>(),
+            "Sysctls": sysctls,
+            "NanoCpus": limits.cpu_milli.saturating_mul(1_000_000),
+            "Memory": limits.memory,
+            "MemorySwap": limits.memory,
+            "PidsLimit": (limits.pids > 0).then_some(limits.pids),
+        })
+    }
+
+    fn mounts(&self, hosts: &Path) -> Vec<Value> {
+        let run = &self.order.task.run;
+        let mut mounts: Vec<Value> = run.mounts.iter().map(mount).collect();
+        let files = [
+            (&*self.resolv_conf, "/etc/resolv.conf", true),
+            (hosts, "/etc/hosts", run.read_only),
+        ];
+        for (source, target, read_only) in files {
+            if !run.mounts.iter().any(|m| m.target == target) {
+                let source = source.to_string_lossy();
+                mounts.push(json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": read_only}));
+            }
+        }
+        mounts
+    }
+}
+
+fn mount(m: &Mount) -> Value {
+    let (key, options) = match m.kind {
+        MountKind::Bind => ("BindOptions", json!({"Propagation": m.propagation})),
+        MountKind::Tmpfs => ("TmpfsOptions", json!({"SizeBytes": m.size, "Mode": m.mode})),
+        MountKind::Volume => {
+            let driver = json!({"Name": m.driver, "Options": m.driver_options});
+            (
+                "VolumeOptions",
+                json!({"NoCopy": m.no_copy, "Labels": m.labels, "DriverConfig": driver}),
+            )
+        }
+    };
+    json!({"Type": m.kind, "Source": m.source, "Target": m.target, "ReadOnly": m.read_only, key: options})
+}

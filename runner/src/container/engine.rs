@@ -1,0 +1,140 @@
+//! The state that all containers of this node share.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    hash::{BuildHasher, RandomState},
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
+
+use super::runtime::EngineInfo;
+use crate::docker::{Docker, DockerError};
+
+/// The label that marks this netd-run's containers. Its value is the state folder.
+pub(super) const OWNER_LABEL: &str = "netd.runner";
+/// Pause before a call is repeated.
+pub(super) const RETRY: Duration = Duration::from_millis(500);
+/// How long Docker may be away before other nodes take the tasks that wait for it. Covers a boot or an upgrade.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// Most containers that start at once.
+const STARTS: usize = 16;
+
+/// The host's Docker engine, which may be absent.
+#[derive(Debug, Clone)]
+pub(crate) struct Engine {
+    pub(super) docker: Docker,
+    pub(super) shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// The value of [`OWNER_LABEL`].
+    pub(super) owner: String,
+    /// Holds a folder for each container.
+    pub(super) folder: PathBuf,
+    /// A pull fails after this long without progress.
+    pub(super) pull_timeout: Duration,
+    pub(super) starts: Semaphore,
+    pub(super) released: Notify,
+    state: Mutex<EngineState>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EngineState {
+    pub(super) info: Option<EngineInfo>,
+    pub(super) has_answered: bool,
+    pub(super) away_since: Option<Instant>,
+    /// Names of the containers in use, each with the reason why its output is not being copied.
+    pub(super) claimed: BTreeMap<String, Option<String>>,
+    /// One lock for each image that is being pulled.
+    pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// Combinations of image, command and user that have passed their check.
+    pub(super) checked: BTreeSet<String>,
+}
+
+/// Keeps a container. Once this is dropped, the sweep removes it.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    engine: Engine,
+    pub(crate) name: String,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.engine.state().claimed.remove(&self.name);
+        self.engine.shared.released.notify_one();
+    }
+}
+
+impl Engine {
+    pub(crate) fn new(docker: Docker, state_dir: &Path, pull_timeout: Duration) -> io::Result<Engine> {
+        let state_dir = fs::canonicalize(state_dir)?;
+        let shared = Arc::new(Shared {
+            owner: state_dir.display().to_string(),
+            folder: state_dir.join("containers"),
+            pull_timeout,
+            starts: Semaphore::new(STARTS),
+            released: Notify::new(),
+            state: Mutex::default(),
+        });
+        Ok(Engine { docker, shared })
+    }
+
+    pub(crate) fn docker(&self) -> &Docker {
+        &self.docker
+    }
+
+    pub(crate) fn claim(&self, name: String) -> Claim {
+        self.state().claimed.insert(name.clone(), None);
+        let engine = self.clone();
+        Claim { engine, name }
+    }
+
+    /// Claims a name that no earlier container had.
+    pub(crate) fn claim_new(&self, purpose: &str) -> Claim {
+        let random = RandomState::new().hash_one(purpose) >> 32;
+        self.claim(format!("netd-{purpose}-{random:08x}"))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, EngineState> {
+        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The folder of a container's files.
+    pub(super) fn folder(&self, name: &str) -> PathBuf {
+        self.shared.folder.join(name)
+    }
+
+    /// Cached while the engine can run tasks, because it executes several programs for each answer.
+    pub(super) async fn info(&self) -> Result<EngineInfo, DockerError> {
+        if let Some(info) = self.state().info.clone() {
+            return Ok(info);
+        }
+        let info: EngineInfo = self.docker.get("/info").await?;
+        let mut state = self.state();
+        state.has_answered = true;
+        state.info = info.runtime().is_ok().then(|| info.clone());
+        Ok(info)
+    }
+
+    /// Whether this host has no Docker at all.
+    pub(super) fn is_absent(&self) -> bool {
+        !self.state().has_answered && !self.docker.is_installed()
+    }
+
+    /// Removes a container with its unnamed volumes. A missing one is no error.
+    pub(super) async fn remove(&self, name: &str) -> Result<(), DockerError> {
+        match self.docker.delete(&format!("/containers/{name}?force=1&v=1")).await {
+            Err(e) if e.is(404) => Ok(()),
+            removed => removed,
+        }
+    }
+}

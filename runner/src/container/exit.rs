@@ -1,0 +1,131 @@
+//! Stops a container, and learns how it ended.
+
+use std::time::Duration;
+
+use kernel::netns::Process;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{sync::watch, time::sleep};
+
+use super::engine::{Engine, PATIENCE, RETRY};
+use crate::{
+    docker::{DockerError, escape},
+    task::ProcessEnd,
+};
+
+/// How long a task that was stopped waits for Docker to notice.
+const STOPPED: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct ContainerState {
+    pub(super) status: String,
+    /// 0 unless it runs.
+    pub(super) pid: u32,
+    #[serde(rename = "OOMKilled")]
+    oom_killed: bool,
+}
+
+pub(super) async fn stop_requested(stop: &watch::Receiver<bool>) {
+    // A dropped sender means the same.
+    let _ = stop.clone().wait_for(|stop| *stop).await;
+}
+
+fn failure(how: &str) -> ProcessEnd {
+    let how = how.to_owned();
+    ProcessEnd { how, well: false }
+}
+
+impl Engine {
+    pub(super) async fn container_state(&self, name: &str) -> Result<ContainerState, DockerError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Container {
+            state: ContainerState,
+        }
+        let container: Container = self.docker.get(&format!("/containers/{name}/json")).await?;
+        Ok(container.state)
+    }
+
+    /// Signals a container's first process. Only real-time signals need Docker.
+    pub(crate) fn signal(&self, name: &str, process: &Process, signal: &str) {
+        if process.ended(Duration::ZERO).unwrap_or(false) {
+            return;
+        }
+        if let Some(signal) = parse_signal(signal) {
+            // It may have exited just now.
+            let _ = kill(Pid::from_raw(process.pid().cast_signed()), signal);
+            return;
+        }
+        let (docker, path) = (
+            self.docker.clone(),
+            format!("/containers/{name}/kill?signal={}", escape(signal)),
+        );
+        tokio::spawn(async move {
+            if let Err(e) = docker.post::<()>(&path, &()).await {
+                tracing::warn!("{path} failed, so SIGKILL follows after the grace period: {e}");
+            }
+        });
+    }
+
+    /// Describes the end of a container whose first process has exited.
+    pub(crate) async fn ending(&self, name: &str, stop: &watch::Receiver<bool>) -> ProcessEnd {
+        let known = async {
+            loop {
+                match self.exit_status(name).await {
+                    Ok(end) => return end,
+                    Err(e) if e.is(404) => return failure("its container was removed"),
+                    Err(_) => sleep(RETRY).await,
+                }
+            }
+        };
+        let stopped = async {
+            stop_requested(stop).await;
+            sleep(STOPPED).await;
+        };
+        tokio::select! {
+            end = known => end,
+            () = stopped => failure("stopped"),
+            () = sleep(PATIENCE) => failure("ended (Docker does not answer, so its exit status is not known)"),
+        }
+    }
+
+    async fn exit_status(&self, name: &str) -> Result<ProcessEnd, DockerError> {
+        let exit: Value = self.docker.post(&format!("/containers/{name}/wait"), &()).await?;
+        let code = &exit["StatusCode"];
+        let how = format!("exit status {code}");
+        if *code == 0 {
+            return Ok(ProcessEnd { how, well: true });
+        }
+        let state = self.container_state(name).await?;
+        Ok(match state.status.as_str() {
+            "removing" | "dead" => failure("its container was removed"),
+            _ if state.oom_killed => failure(&format!("out of memory ({how})")),
+            _ => failure(&how),
+        })
+    }
+}
+
+fn parse_signal(text: &str) -> Option<Signal> {
+    match text.parse::<i32>() {
+        Ok(number) => Signal::try_from(number).ok(),
+        Err(_) => format!("SIG{}", text.to_uppercase().trim_start_matches("SIG"))
+            .parse()
+            .ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_spell_signals_in_several_ways() {
+        assert_eq!(["SIGQUIT", "quit", "3"].map(parse_signal), [Some(Signal::SIGQUIT); 3]);
+        assert_eq!(parse_signal("SIGRTMIN+3"), None);
+    }
+}

@@ -1,0 +1,203 @@
+//! Starts a container. Every step may be repeated, because the container's name is fixed beforehand.
+
+use std::{fs, io, time::Duration};
+
+use kernel::netns::{self, Netns, Process};
+use model::spec::Health;
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::{
+    config::{ContainerStart, is_device_sysctl},
+    engine::{Engine, PATIENCE, RETRY},
+    exit::stop_requested,
+    image::Image,
+    runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
+};
+use crate::{docker::DockerError, files, process};
+
+pub(super) const NO_DOCKER: &str =
+    "Docker is not installed on this node; hint: install it, or keep the service off this node with --constraint";
+const CANCELLED: &str = "the start was cancelled";
+/// Pause between two tries on a node that cannot run containers.
+const UNFIT_RETRY: Duration = Duration::from_secs(2);
+
+/// A task's container, as its record holds it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ContainerRecord {
+    pub(crate) name: String,
+    /// The service's or else the image's.
+    pub(crate) stop_signal: Option<String>,
+    /// The image's health check, unless the service ignores it.
+    pub(crate) health: Option<Health>,
+}
+
+pub(crate) struct Launched {
+    pub(crate) record: ContainerRecord,
+    /// The container's first process; `None` if it has exited already.
+    pub(crate) process: Option<Process>,
+}
+
+/// The reason why a start takes long.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Delay {
+    pub(crate) why: String,
+    /// Another node should take the task if one can.
+    pub(crate) move_away: bool,
+}
+
+enum StartError {
+    /// dockerd or containerd may be back soon.
+    Away(String),
+    /// This node runs no containers until somebody changes it.
+    Unfit(&'static str),
+    /// Counts towards the restart policy.
+    Failed(String),
+}
+
+impl From<DockerError> for StartError {
+    fn from(error: DockerError) -> StartError {
+        let text = error.to_string();
+        match error {
+            DockerError::Away(_) => StartError::Away(format!("{text}; try: systemctl status docker")),
+            _ if lacks_wrapper(&text) => StartError::Unfit(NO_WRAPPER),
+            _ if lacks_containerd(&text) => StartError::Away(format!("containerd does not answer: {text}")),
+            _ => StartError::Failed(cause(&text).to_owned()),
+        }
+    }
+}
+
+/// Strips the context that each layer between Docker and runc adds.
+fn cause(message: &str) -> &str {
+    let layers = [
+        "OCI runtime create failed: ",
+        "unable to start container process: ",
+        "during container init: ",
+    ];
+    let message = message.trim_end_matches(": unknown");
+    layers.iter().fold(message, |rest, layer| {
+        rest.split_once(layer).map_or(rest, |(_, cause)| cause)
+    })
+}
+
+impl Engine {
+    /// Starts the container `name`, or finds it started. Waits for Docker until `stop` is set.
+    pub(crate) async fn launch(
+        &self,
+        name: &str,
+        start: &ContainerStart,
+        stop: &watch::Receiver<bool>,
+        delay: &watch::Sender<Delay>,
+    ) -> Result<Launched, String> {
+        self.write_files(name, start)
+            .map_err(|e| format!("cannot write to {}: {e}", self.folder(name).display()))?;
+        set_device_sysctls(start).map_err(|e| process::why(e.as_ref()))?;
+        let mut away_since = self.state().away_since;
+        loop {
+            let (why, move_away) = match self.try_launch(name, start, stop, delay).await {
+                Ok(launched) => return Ok(launched),
+                Err(StartError::Failed(why)) => return Err(why),
+                Err(StartError::Away(_)) if self.is_absent() => (NO_DOCKER.to_owned(), true),
+                Err(StartError::Away(why)) => (why, away_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE),
+                Err(StartError::Unfit(why)) => {
+                    // The next try may need another runtime. If this fails, that try ends here again.
+                    let _ = self.remove(name).await;
+                    (why.to_owned(), true)
+                }
+            };
+            self.state().info = None;
+            delay.send_replace(Delay { why, move_away });
+            tokio::select! {
+                () = sleep(if move_away { UNFIT_RETRY } else { RETRY }) => {}
+                () = stop_requested(stop) => return Err(CANCELLED.into()),
+            }
+        }
+    }
+
+    fn write_files(&self, name: &str, start: &ContainerStart) -> io::Result<()> {
+        fs::create_dir_all(self.folder(name))?;
+        files::put(&self.folder(name).join("hosts"), &start.hosts())?;
+        self.begin_log(name, &start.log, start.order.task.run.tty)
+    }
+
+    async fn try_launch(
+        &self,
+        name: &str,
+        start: &ContainerStart,
+        stop: &watch::Receiver<bool>,
+        delay: &watch::Sender<Delay>,
+    ) -> Result<Launched, StartError> {
+        let prepared = async { (self.prepare(start, delay).await, self.shared.starts.acquire().await) };
+        let (prepared, _turn) = tokio::select! {
+            prepared = prepared => prepared,
+            () = stop_requested(stop) => return Err(StartError::Failed(CANCELLED.into())),
+        };
+        let (info, image) = prepared?;
+        // No cancelling from here on: Docker would go on, and run the container beside its successor.
+        if self.create(name, start, &info).await? {
+            self.docker
+                .post::<()>(&format!("/containers/{name}/start"), &())
+                .await?;
+        }
+        let pid = self.container_state(name).await?.pid;
+        if process::lives_elsewhere(pid, &start.netns) {
+            let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
+            return Err(StartError::Failed(why.into()));
+        }
+        let (run, image) = (&start.order.task.run, image.config.unwrap_or_default());
+        Ok(Launched {
+            process: Process::open(pid).map_err(|e| StartError::Failed(process::why(&e)))?,
+            record: ContainerRecord {
+                name: name.to_owned(),
+                health: image.health().filter(|_| !run.no_healthcheck),
+                stop_signal: run.stop_signal.clone().or(image.stop_signal),
+            },
+        })
+    }
+
+    async fn prepare(
+        &self,
+        start: &ContainerStart,
+        delay: &watch::Sender<Delay>,
+    ) -> Result<(EngineInfo, Image), StartError> {
+        let info = self.info().await?;
+        info.runtime().map_err(StartError::Unfit)?;
+        let reference = start.order.task.run.image.as_deref().unwrap_or_default();
+        let progress = |why| drop(delay.send_replace(Delay { why, move_away: false }));
+        Ok((info, self.image(reference, start.auth.as_deref(), progress).await?))
+    }
+
+    /// Returns whether the container has yet to be started.
+    async fn create(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<bool, StartError> {
+        let config = start.config(info, &self.shared.owner, &self.folder(name).join("hosts"));
+        let path = format!("/containers/create?name={name}");
+        match self.docker.post::<IgnoredAny>(&path, &config).await {
+            Ok(_) => Ok(true),
+            Err(e) if e.is(409) => match self.container_state(name).await {
+                Err(e) if e.is(404) => Err(StartError::Away("Docker is still creating the container".into())),
+                state => Ok(state?.status == "created"),
+            },
+            Err(e) => Err(e.into()),
+        }
+    }
+}
+
+fn set_device_sysctls(start: &ContainerStart) -> anyhow::Result<()> {
+    for (key, value) in start
+        .order
+        .task
+        .run
+        .sysctls
+        .iter()
+        .filter(|(key, _)| is_device_sysctl(key))
+    {
+        netns::run_in(&Netns::open(&start.netns)?, || {
+            kernel::sysctl::set(&key.replace('.', "/"), value)
+        })??;
+    }
+    Ok(())
+}

@@ -1,0 +1,132 @@
+//! Copies a container's output from Docker to its task's log, each message once.
+
+use std::{
+    convert::Infallible,
+    fs::{self, File},
+    io::{self, Write},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    engine::{Engine, RETRY},
+    log_position::{LogDecoder, LogPosition},
+};
+use crate::docker::{DockerError, Method};
+
+/// Time for the last output of a container that has ended.
+const LAST_OUTPUT: Duration = Duration::from_secs(5);
+
+/// The progress of the copy, as a file in the container's folder.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Cursor {
+    log: PathBuf,
+    tty: bool,
+    position: LogPosition,
+    /// During an append: the log's length before it, and the position after it.
+    appending: Option<(u64, LogPosition)>,
+}
+
+impl Cursor {
+    fn load(path: &Path) -> Option<Cursor> {
+        let mut cursor: Cursor = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+        if let Some((length, position)) = cursor.appending.take()
+            && fs::metadata(&cursor.log).is_ok_and(|log| log.len() > length)
+        {
+            cursor.position = position;
+        }
+        Some(cursor)
+    }
+
+    /// One write of a fixed size: it survives kill -9, and needs no new space.
+    fn save(&self, path: &Path) -> io::Result<()> {
+        let mut text = serde_json::to_vec(self)?;
+        text.resize(text.len().next_multiple_of(4096), b' ');
+        let file = File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all_at(&text, 0)
+    }
+
+    fn append(&mut self, path: &Path, output: &[u8], position: LogPosition) -> io::Result<()> {
+        let mut log = File::options().append(true).create(true).open(&self.log)?;
+        let length = log.metadata()?.len();
+        self.appending = Some((length, position));
+        self.save(path)?;
+        let written = log.write_all(output);
+        match written {
+            Ok(()) => self.position = position,
+            // A full disk may have taken a part.
+            Err(_) => log.set_len(length.min(log.metadata()?.len()))?,
+        }
+        self.appending = None;
+        self.save(path).and(written)
+    }
+}
+
+impl Engine {
+    fn cursor_path(&self, name: &str) -> PathBuf {
+        self.folder(name).join("log-cursor")
+    }
+
+    pub(super) fn begin_log(&self, name: &str, log: &Path, tty: bool) -> io::Result<()> {
+        let path = self.cursor_path(name);
+        let new = || Cursor {
+            log: log.to_owned(),
+            tty,
+            ..Cursor::default()
+        };
+        Cursor::load(&path).unwrap_or_else(new).save(&path)
+    }
+
+    /// Copies the output until it is dropped.
+    pub(crate) async fn follow_log(&self, name: &str) -> Infallible {
+        loop {
+            if let Err(e) = self.copy_log(name, true).await
+                && !e.is::<DockerError>()
+            {
+                self.set_log_problem(name, Some(format!("{e:#}")));
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Copies the rest of the output. After a success, further calls do nothing.
+    pub(crate) async fn finish_log(&self, name: &str) {
+        if let Ok(Ok(())) = timeout(LAST_OUTPUT, self.copy_log(name, false)).await {
+            let _ = fs::remove_file(self.cursor_path(name));
+        }
+    }
+
+    fn set_log_problem(&self, name: &str, problem: Option<String>) {
+        if let Some(known) = self.state().claimed.get_mut(name) {
+            *known = problem;
+        }
+    }
+
+    async fn copy_log(&self, name: &str, follow: bool) -> anyhow::Result<()> {
+        let path = self.cursor_path(name);
+        let Some(mut cursor) = Cursor::load(&path) else {
+            return Ok(());
+        };
+        let since = cursor.position.since();
+        let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
+        let mut stream = self.docker.stream(Method::GET, &query, &[]).await?;
+        let mut decoder = LogDecoder::new(cursor.position, cursor.tty);
+        loop {
+            let chunk = stream.chunk().await?;
+            let output = decoder.decode(chunk.as_deref());
+            if !output.is_empty() {
+                let appended = cursor.append(&path, &output, decoder.position);
+                appended.with_context(|| format!("cannot write {}", cursor.log.display()))?;
+                self.set_log_problem(name, None);
+            }
+            if chunk.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

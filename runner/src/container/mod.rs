@@ -1,0 +1,24 @@
+//! Runs tasks as containers of the host's Docker engine.
+//!
+//! Docker creates containers, stores their output and knows their exit status. netd-run watches and signals their first
+//! process itself, so neither traffic nor a stop depends on dockerd.
+
+mod check;
+mod config;
+mod engine;
+mod exit;
+mod image;
+mod launch;
+mod log_copy;
+mod log_position;
+mod probe;
+mod runtime;
+mod setup;
+mod sweep;
+
+pub(crate) use check::ImageCheck;
+pub(crate) use config::ContainerStart;
+pub(crate) use engine::{Claim, Engine};
+pub(crate) use launch::{ContainerRecord, Delay, Launched};
+pub(crate) use probe::probe;
+pub(crate) use setup::Setup;

@@ -1,0 +1,88 @@
+//! The engine's properties, and the name under which it finds netd-runc.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, de::IgnoredAny};
+
+/// netd-runc's key among the `runtimes` of daemon.json.
+pub(super) const RUNTIME: &str = "netd";
+/// containerd looks for this runtime in its PATH, as [`SHIM_PROGRAM`].
+pub(super) const SHIM: &str = "io.containerd.netd.v2";
+pub(super) const SHIM_PROGRAM: &str = "containerd-shim-netd-v2";
+pub(super) const NO_WRAPPER: &str = "Docker lacks netd's runtime on this node; try: netd-run setup-docker";
+
+/// The answer to `GET /info`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct EngineInfo {
+    server_version: String,
+    runtimes: BTreeMap<String, IgnoredAny>,
+    security_options: Option<Vec<String>>,
+    pub(super) logging_driver: String,
+    pub(super) live_restore_enabled: bool,
+}
+
+impl EngineInfo {
+    /// From release 23 on, Docker takes a shim that daemon.json does not list.
+    pub(super) fn finds_shims(&self) -> bool {
+        let major = self.server_version.split('.').next().unwrap_or_default();
+        major.parse::<u32>().is_ok_and(|major| major >= 23)
+    }
+
+    pub(super) fn lists_runtime(&self) -> bool {
+        self.runtimes.contains_key(RUNTIME)
+    }
+
+    /// The runtime to ask for, or the reason why this engine cannot run tasks.
+    pub(super) fn runtime(&self) -> Result<&'static str, &'static str> {
+        let mut options = self.security_options.iter().flatten();
+        if options.any(|o| o == "name=userns" || o == "name=rootless") {
+            Err("Docker runs rootless or with userns-remap on this node, so containers cannot join netd's networks")
+        } else if self.lists_runtime() {
+            Ok(RUNTIME)
+        } else if self.finds_shims() {
+            Ok(SHIM)
+        } else {
+            Err(NO_WRAPPER)
+        }
+    }
+}
+
+/// Whether the engine's refusal means that netd-runc is not installed.
+pub(super) fn lacks_wrapper(message: &str) -> bool {
+    let signs = [
+        SHIM_PROGRAM,
+        "Unknown runtime",
+        "invalid runtime name",
+        "netd-runc: no such file",
+    ];
+    signs.iter().any(|sign| message.contains(sign))
+}
+
+/// Whether the engine's refusal means that it has lost containerd.
+pub(super) fn lacks_containerd(message: &str) -> bool {
+    let signs = ["containerd.sock", "transport is closing", "error reading from server"];
+    message.ends_with(": unavailable") || signs.iter().any(|sign| message.contains(sign))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runtime_follows_the_engine() {
+        for (info, runtime) in [
+            (r#"{"ServerVersion":"20.10.24+dfsg1"}"#, None),
+            (r#"{"ServerVersion":"20.10.24","Runtimes":{"netd":{}}}"#, Some(RUNTIME)),
+            (r#"{"ServerVersion":"28.5.2","SecurityOptions":null}"#, Some(SHIM)),
+            (r#"{"ServerVersion":"28.5.2","Runtimes":{"netd":{}}}"#, Some(RUNTIME)),
+            (r#"{"ServerVersion":"28.5.2","SecurityOptions":["name=userns"]}"#, None),
+        ] {
+            assert_eq!(
+                serde_json::from_str::<EngineInfo>(info).unwrap().runtime().ok(),
+                runtime,
+                "{info}"
+            );
+        }
+    }
+}

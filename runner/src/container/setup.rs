@@ -1,0 +1,186 @@
+//! `netd-run setup-docker`: makes netd-runc known to the engine, without restarting it.
+
+use std::{
+    fs,
+    io::{self, Write},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde_json::{Map, Value, json};
+use tokio::{
+    net::UnixStream,
+    time::{Instant, sleep},
+};
+
+use super::runtime::{EngineInfo, RUNTIME, SHIM_PROGRAM};
+use crate::docker::Docker;
+
+/// Time for dockerd to reload its configuration.
+const RELOAD: Duration = Duration::from_secs(15);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Setup {
+    /// Directory in containerd's PATH that gets a link to netd-runc.
+    #[arg(long, default_value = "/usr/local/bin", value_name = "DIR")]
+    bin_dir: PathBuf,
+    /// Docker's configuration file. A running engine of release 23 or newer needs no entry there.
+    #[arg(long, default_value = "/etc/docker/daemon.json", value_name = "FILE")]
+    daemon_json: PathBuf,
+    /// Also set live-restore, so that containers keep running while dockerd restarts.
+    #[arg(long)]
+    live_restore: bool,
+}
+
+impl Setup {
+    pub(crate) async fn run(&self, socket: &Path) -> anyhow::Result<()> {
+        let wrapper = std::env::current_exe()?.with_file_name("netd-runc");
+        ensure!(
+            wrapper.exists(),
+            "{} is missing; hint: install it beside netd-run",
+            wrapper.display()
+        );
+        let docker = Docker::new(socket.to_owned());
+        let running = docker.get::<EngineInfo>("/info").await.ok();
+        let info = running.clone().unwrap_or_default();
+        // dockerd refuses to start with a setting both in a flag and in the file, so only missing ones are added.
+        let register = !info.finds_shims() && !info.lists_runtime();
+        let live_restore = self.live_restore && !info.live_restore_enabled;
+        let pid = dockerd_pid(socket).await;
+        if let Some(pid) = pid {
+            check_flags(pid, &[("--add-runtime", register), ("--live-restore", live_restore)])?;
+        }
+        self.link(&wrapper)
+            .with_context(|| format!("cannot link netd-runc into {}", self.bin_dir.display()))?;
+        if register || live_restore {
+            let edited = self.edit(register.then_some(&*wrapper), live_restore);
+            edited.with_context(|| format!("{} is left unchanged", self.daemon_json.display()))?;
+        }
+        if running.is_none() {
+            println!(
+                "Docker does not answer at {}; it can run netd's tasks once it starts",
+                socket.display()
+            );
+            return Ok(());
+        }
+        if register || live_restore {
+            kill(
+                pid.context("cannot find dockerd's process; try: systemctl reload docker")?,
+                Signal::SIGHUP,
+            )?;
+        }
+        self.confirm(&docker).await
+    }
+
+    fn link(&self, wrapper: &Path) -> io::Result<()> {
+        let link = self.bin_dir.join(SHIM_PROGRAM);
+        let new = link.with_extension(std::process::id().to_string());
+        fs::create_dir_all(&self.bin_dir)?;
+        symlink(wrapper, &new)?;
+        fs::rename(new, link)
+    }
+
+    /// Replaces daemon.json atomically. Keeps its permissions, and a symbolic link to it.
+    fn edit(&self, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<()> {
+        let path = fs::canonicalize(&self.daemon_json).unwrap_or_else(|_| self.daemon_json.clone());
+        let old = match fs::read_to_string(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
+            text => text?,
+        };
+        let Some(text) = merge(&old, wrapper, live_restore)? else {
+            return Ok(());
+        };
+        path.parent().map(fs::create_dir_all).transpose()?;
+        let new = path.with_extension("netd-new");
+        let mut file = fs::File::create(&new)?;
+        if let Ok(old) = fs::metadata(&path) {
+            file.set_permissions(old.permissions())?;
+        }
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(new, &path)?;
+        println!("updated {}", path.display());
+        Ok(())
+    }
+
+    async fn confirm(&self, docker: &Docker) -> anyhow::Result<()> {
+        let deadline = Instant::now() + RELOAD;
+        while Instant::now() < deadline {
+            let info: EngineInfo = docker.get("/info").await?;
+            if (info.finds_shims() || info.lists_runtime()) && (info.live_restore_enabled || !self.live_restore) {
+                info.runtime().map_err(anyhow::Error::msg)?;
+                println!("Docker can run netd's tasks");
+                if !info.live_restore_enabled {
+                    println!("note: a restart of dockerd stops them; try: netd-run setup-docker --live-restore");
+                }
+                return Ok(());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        bail!(
+            "dockerd has not applied {}; hint: read its log, or name its file with --daemon-json",
+            self.daemon_json.display()
+        )
+    }
+}
+
+/// The process behind the socket. With socket activation that is systemd, so the pid file comes next.
+async fn dockerd_pid(socket: &Path) -> Option<Pid> {
+    let peer = UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid();
+    let filed = fs::read_to_string(socket.with_extension("pid")).ok();
+    let mut pids = peer.into_iter().chain(filed.and_then(|text| text.trim().parse().ok()));
+    let is_dockerd = |pid: &i32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"dockerd\n");
+    pids.find(is_dockerd).map(Pid::from_raw)
+}
+
+fn check_flags(dockerd: Pid, settings: &[(&str, bool)]) -> anyhow::Result<()> {
+    let line = fs::read_to_string(format!("/proc/{dockerd}/cmdline")).unwrap_or_default();
+    match settings.iter().find(|(flag, needed)| *needed && line.contains(flag)) {
+        Some((flag, _)) => {
+            bail!("dockerd runs with {flag}, which excludes that setting from daemon.json; hint: move it there")
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the new text of daemon.json, or `None` if it has the settings already.
+fn merge(text: &str, wrapper: Option<&Path>, live_restore: bool) -> anyhow::Result<Option<String>> {
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    let old: Map<String, Value> = serde_json::from_str(text).context("it is not a JSON object")?;
+    let mut new = old.clone();
+    if let Some(wrapper) = wrapper {
+        let runtimes = new.entry("runtimes").or_insert_with(|| json!({})).as_object_mut();
+        let runtimes = runtimes.context("its runtimes are not a JSON object")?;
+        runtimes.insert(RUNTIME.into(), json!({"path": wrapper.to_string_lossy()}));
+    }
+    if live_restore {
+        new.insert("live-restore".into(), true.into());
+    }
+    Ok((new != old).then(|| format!("{:#}\n", Value::Object(new))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_settings_stay_and_a_broken_file_is_refused() {
+        let add = |text: &str| merge(text, Some(Path::new("/w")), false);
+        let text = add(r#"{"mtu":1400,"runtimes":{"gpu":{"path":"/g"}}}"#)
+            .unwrap()
+            .unwrap();
+        let expected = json!({"mtu": 1400, "runtimes": {"gpu": {"path": "/g"}, "netd": {"path": "/w"}}});
+        assert_eq!(text.parse::<Value>().unwrap(), expected);
+        assert_eq!(add(&text).unwrap(), None);
+        assert!(add("\n").unwrap().is_some());
+        for broken in ["{", "[]", r#"{"runtimes":3}"#] {
+            assert!(add(broken).is_err(), "{broken}");
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! A client of the Docker engine's API. Each call has its own connection, so dropping a call cancels it.
+
+mod stream;
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use http_body_util::Full;
+pub(crate) use hyper::Method;
+use hyper::{
+    Request, Response,
+    body::{Bytes, Incoming},
+    upgrade::Upgraded,
+};
+use hyper_util::rt::TokioIo;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+pub(crate) use stream::{Stream, read_frame, split_frame};
+use tokio::{net::UnixStream, time::timeout};
+
+/// The newest API of engine 20.10.
+const API: &str = "/v1.41";
+/// Engine 29 refuses older APIs than this one.
+const NEWER_API: &str = "/v1.44";
+/// Longest duration of a call that is no stream.
+const CALL: Duration = Duration::from_secs(120);
+
+/// A connection that carries the input and output of a process.
+pub(crate) type Hijacked = TokioIo<Upgraded>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum DockerError {
+    /// No complete answer came. The call may or may not have taken effect.
+    Away(String),
+    Refused {
+        status: u16,
+        message: String,
+    },
+}
+
+impl DockerError {
+    pub(crate) fn is(&self, code: u16) -> bool {
+        matches!(self, DockerError::Refused { status, .. } if *status == code)
+    }
+}
+
+impl fmt::Display for DockerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            DockerError::Away(why) => write!(f, "Docker does not answer ({why})"),
+            DockerError::Refused { message, .. } => f.write_str(message),
+        }
+    }
+}
+
+impl std::error::Error for DockerError {}
+
+fn away(why: impl fmt::Display) -> DockerError {
+    DockerError::Away(why.to_string())
+}
+
+/// Gives up on `call` after `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, DockerError>>,
+) -> Result<T, DockerError> {
+    let late = |_| away(format!("silent for {} s", limit.as_secs()));
+    timeout(limit, call).await.map_err(late)?
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Docker {
+    socket: Arc<Path>,
+}
+
+impl Docker {
+    pub(crate) fn new(socket: PathBuf) -> Docker {
+        Docker { socket: socket.into() }
+    }
+
+    /// Whether this host has an engine, running or not.
+    pub(crate) fn is_installed(&self) -> bool {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        self.socket.exists() || std::env::split_paths(&path).any(|folder| folder.join("dockerd").exists())
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, DockerError> {
+        self.call(Method::GET, path, Bytes::new()).await
+    }
+
+    /// `()` stands for an empty body, in both directions.
+    pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, DockerError> {
+        self.call(Method::POST, path, encode(body)?).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), DockerError> {
+        self.call(Method::DELETE, path, Bytes::new()).await
+    }
+
+    /// Posts `body`, and takes over the connection.
+    pub(crate) async fn hijack(&self, path: &str, body: &impl Serialize) -> Result<Hijacked, DockerError> {
+        let headers = [("connection", "Upgrade"), ("upgrade", "tcp")];
+        let response = within(CALL, self.send(Method::POST, path, &headers, encode(body)?)).await?;
+        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(away)
+    }
+
+    /// Makes a call without a time limit.
+    pub(crate) async fn stream(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<Stream, DockerError> {
+        self.send(method, path, headers, Bytes::new()).await.map(Stream::new)
+    }
+
+    async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, DockerError> {
+        let call = async { Stream::new(self.send(method, path, &[], body).await?).json().await };
+        within(CALL, call).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Response<Incoming>, DockerError> {
+        let request = |api| {
+            let head = Request::builder().method(&method).uri(format!("{api}{path}"));
+            let common = [("host", "docker"), ("content-type", "application/json")];
+            let head = common.iter().chain(headers).fold(head, |h, (k, v)| h.header(*k, *v));
+            head.body(Full::new(body.clone())).map_err(bad_request)
+        };
+        match Box::pin(self.exchange(request(API)?)).await {
+            // The answer to HEAD has no message.
+            Err(e) if e.is(400) && (method == Method::HEAD || e.to_string().contains("is too old")) => {
+                Box::pin(self.exchange(request(NEWER_API)?)).await
+            }
+            answer => answer,
+        }
+    }
+
+    async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, DockerError> {
+        #[derive(Deserialize)]
+        struct Refusal {
+            message: String,
+        }
+        let socket = UnixStream::connect(&self.socket).await;
+        let socket = socket.map_err(|e| away(format!("{}: {}", self.socket.display(), e.kind())))?;
+        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
+        let (mut sender, connection) = handshake.await.map_err(away)?;
+        tokio::spawn(connection.with_upgrades());
+        let response = sender.send_request(request).await.map_err(away)?;
+        let status = response.status().as_u16();
+        // 304: the container is in the requested state already.
+        if status < 300 || status == 304 {
+            return Ok(response);
+        }
+        let body = Stream::new(response).bytes().await?;
+        let message = match serde_json::from_slice::<Refusal>(&body) {
+            Ok(refusal) => refusal.message,
+            Err(_) => format!("Docker answers {status} {}", String::from_utf8_lossy(&body)),
+        };
+        let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+        Err(DockerError::Refused { status, message })
+    }
+}
+
+fn bad_request(why: impl fmt::Display) -> DockerError {
+    DockerError::Refused {
+        status: 400,
+        message: format!("cannot form a request to Docker: {why}"),
+    }
+}
+
+fn encode(body: &impl Serialize) -> Result<Bytes, DockerError> {
+    let json = serde_json::to_vec(body).map_err(bad_request)?;
+    Ok(if json == b"null" { Bytes::new() } else { json.into() })
+}
+
+/// Percent-encodes a part of a path or a query (RFC 3986 2.1).
+pub(crate) fn escape(text: &str) -> String {
+    let encode = |b: u8| match b.is_ascii_alphanumeric() || b"-._/:@".contains(&b) {
+        true => char::from(b).to_string(),
+        false => format!("%{b:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}

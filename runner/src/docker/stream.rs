@@ -1,0 +1,101 @@
+//! Bodies of the engine's answers, and the frames in which it sends a process's output.
+
+use std::io;
+
+use http_body_util::BodyExt;
+use hyper::{Response, body::Incoming};
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use super::{DockerError, away};
+
+/// Most bytes of an answer, a line or a frame.
+const MAX: usize = 32 << 20;
+
+/// The body of an answer.
+pub(crate) struct Stream {
+    body: Incoming,
+    unread: Vec<u8>,
+}
+
+impl Stream {
+    pub(super) fn new(response: Response<Incoming>) -> Stream {
+        Stream {
+            body: response.into_body(),
+            unread: Vec::new(),
+        }
+    }
+
+    /// The next bytes, or `None` at the end.
+    pub(crate) async fn chunk(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
+        let more = !self.unread.is_empty() || self.fill().await?;
+        Ok(more.then(|| std::mem::take(&mut self.unread)))
+    }
+
+    /// The next complete line, or `None` at the end.
+    pub(crate) async fn line(&mut self) -> Result<Option<Vec<u8>>, DockerError> {
+        loop {
+            if let Some(end) = self.unread.iter().position(|b| *b == b'\n') {
+                return Ok(Some(self.unread.drain(..=end).collect()));
+            }
+            if !self.fill().await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    pub(crate) async fn bytes(mut self) -> Result<Vec<u8>, DockerError> {
+        while self.fill().await? {}
+        Ok(self.unread)
+    }
+
+    /// An empty body counts as `null`.
+    pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, DockerError> {
+        let bytes = self.bytes().await?;
+        let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
+        serde_json::from_slice(json).map_err(|e| away(format!("unreadable answer: {e}")))
+    }
+
+    async fn fill(&mut self) -> Result<bool, DockerError> {
+        if self.unread.len() > MAX {
+            return Err(away(format!("an answer exceeds {MAX} bytes")));
+        }
+        let Some(frame) = self.body.frame().await else {
+            return Ok(false);
+        };
+        if let Some(data) = frame.map_err(away)?.data_ref() {
+            self.unread.extend_from_slice(data);
+        }
+        Ok(true)
+    }
+}
+
+/// The stream (1: stdout, 2: stderr) and the length. See `pkg/stdcopy` of moby.
+fn frame_header([stream, _, _, _, length @ ..]: [u8; 8]) -> (u8, usize) {
+    (stream, u32::from_be_bytes(length) as usize)
+}
+
+/// Takes a frame off the front of `bytes`, if it is complete.
+pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+    let (header, rest) = bytes.split_first_chunk()?;
+    let (stream, length) = frame_header(*header);
+    let (data, rest) = rest.split_at_checked(length)?;
+    *bytes = rest;
+    Some((stream, data))
+}
+
+/// Reads a frame of a process without a terminal. Returns `None` at the end.
+pub(crate) async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(u8, Vec<u8>)>> {
+    let mut header = [0; 8];
+    match from.read_exact(&mut header).await {
+        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    };
+    let (stream, length) = frame_header(header);
+    if length > MAX {
+        return Err(io::Error::other(format!("Docker sent a frame of {length} bytes")));
+    }
+    let mut data = vec![0; length];
+    from.read_exact(&mut data).await?;
+    Ok(Some((stream, data)))
+}

@@ -1,0 +1,132 @@
+//! Executes one action of a task's state machine.
+
+use kernel::netns::Netns;
+use model::{EndpointId, api::TaskStatus, spec::Health};
+
+use super::Supervisor;
+use crate::{
+    health::CheckedTask,
+    messages::{SupervisorMessage, send},
+    task::{TaskAction, TaskEvent, TaskOrder},
+};
+
+impl Supervisor {
+    pub(super) fn act(&mut self, id: &EndpointId, action: TaskAction) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        let sender = self.sender.clone();
+        let netd = self.netd.clone();
+        let (id, turn) = (id.clone(), slot.turn.clone());
+        match action {
+            TaskAction::Attach(body) => {
+                tokio::spawn(async move {
+                    let answer = netd.attach(turn, &id, &body).await;
+                    let answer = answer.map(Box::new).map_err(|e| e.message);
+                    send(&sender, SupervisorMessage::Attached(id, answer)).await;
+                });
+            }
+            TaskAction::Start { order, restarts } => self.start(id, *order, restarts),
+            TaskAction::Drain { timeout_ms } => {
+                slot.drain = Some(tokio::spawn(async move {
+                    netd.drain(turn, &id, timeout_ms).await;
+                    send(&sender, SupervisorMessage::Task(id, TaskEvent::Drained)).await;
+                }));
+            }
+            TaskAction::Terminate if slot.container.is_some() => slot.signal_container(&self.engine, None),
+            TaskAction::Kill if slot.container.is_some() => slot.signal_container(&self.engine, Some("SIGKILL")),
+            TaskAction::Terminate => slot.terminate_processes(),
+            TaskAction::Kill => slot.kill_processes(),
+            TaskAction::Detach => {
+                slot.container = None;
+                if let Some(drain) = slot.drain.take() {
+                    drain.abort();
+                }
+                tokio::spawn(async move {
+                    let event = match netd.detach(turn, &id).await {
+                        Ok(()) => TaskEvent::Detached,
+                        Err(e) => {
+                            tracing::warn!("{id}: not detached: {e}");
+                            TaskEvent::NotDetached(e.message)
+                        }
+                    };
+                    send(&sender, SupervisorMessage::Task(id, event)).await;
+                });
+            }
+            TaskAction::Report(mut status) => {
+                status.log = Some(self.logs.path(&id).display().to_string());
+                if status.at == 0 {
+                    status.at = slot.since(status.state, status.restarts);
+                }
+                let changed = slot.health != status.health;
+                slot.health = status.health;
+                self.reports.push(id.clone(), status);
+                let process = self.slots.get(&id).and_then(|s| s.process.as_ref());
+                if changed && let Some(marks) = process.map(|p| self.marks(p)) {
+                    self.save(&id, Some(marks));
+                }
+            }
+            TaskAction::Probe { number, health } => self.probe(id, number, *health),
+            TaskAction::Remember { recent, done } => {
+                slot.recent = recent;
+                slot.done = done.map(|done| TaskStatus {
+                    at: slot.since(done.state, done.restarts),
+                    ..done
+                });
+                self.save(&id, None);
+            }
+            TaskAction::Forget => {
+                self.store.forget(&id);
+                self.logs.end(&id);
+                self.slots.remove(&id);
+            }
+        }
+    }
+
+    fn probe(&mut self, id: EndpointId, number: u32, health: Health) {
+        let Some(slot) = self.slots.get_mut(&id) else {
+            return;
+        };
+        let at = CheckedTask {
+            netns: slot.netns.clone(),
+            addresses: slot.addresses.clone(),
+            leader: slot.process.as_ref().map(|p| (p.pid(), p.start())),
+            order: slot.order.clone(),
+            container: slot
+                .container
+                .as_ref()
+                .map(|c| (self.engine.docker().clone(), c.record.name.clone())),
+            output: self.store.health_output(&id),
+        };
+        let (checker, sender) = (self.checker.clone(), self.sender.clone());
+        slot.probe = Some(tokio::spawn(async move {
+            let answer = checker.ask(&health, at).await;
+            send(
+                &sender,
+                SupervisorMessage::Task(id, TaskEvent::Probed { number, answer }),
+            )
+            .await;
+        }));
+    }
+
+    fn start(&mut self, id: EndpointId, order: TaskOrder, restarts: u32) {
+        let Some(slot) = self.slots.get_mut(&id) else {
+            return;
+        };
+        if let Some(sweep) = slot.sweep.take() {
+            sweep.abort();
+        }
+        slot.name_container(&self.engine, &order);
+        slot.order = Some(order.clone());
+        slot.restarts = restarts;
+        slot.done = None;
+        slot.netns_id = Netns::open(&slot.netns).ok().map(|n| n.id());
+        slot.session = None;
+        // Save first, so that after a crash the next run searches for the process or container.
+        self.save(&id, None);
+        match order.task.run.image {
+            Some(_) => self.start_container(id, order),
+            None => self.start_process(id, order),
+        }
+    }
+}

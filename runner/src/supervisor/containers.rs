@@ -1,0 +1,179 @@
+//! The supervisor's steps for tasks that are containers.
+
+use std::{convert::Infallible, time::Duration};
+
+use kernel::netns::Process;
+use model::{EndpointId, api::TaskState};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
+
+use super::{
+    Supervisor,
+    slot::{Container, TaskSlot},
+};
+use crate::{
+    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched},
+    messages::{SupervisorMessage, send},
+    pidfd,
+    task::{ProcessEnd, TaskEvent, TaskOrder},
+};
+
+/// Least time between two reports of a slow start, since each travels to the managers.
+const DELAYS_APART: Duration = Duration::from_secs(1);
+
+impl TaskSlot {
+    /// Chooses the container for a start. A start that the previous run began keeps its container.
+    pub(super) fn name_container(&mut self, engine: &Engine, order: &TaskOrder) {
+        let same = self
+            .order
+            .as_ref()
+            .is_some_and(|o| o.task.generation == order.task.generation);
+        if self.container.is_none() || !same {
+            let new = |_| Container::new(engine.claim_new(&order.task.id.to_string()), ContainerRecord::default());
+            self.container = order.task.run.image.as_ref().map(new);
+        }
+    }
+
+    /// Sends `signal`, by default the container's stop signal.
+    pub(super) fn signal_container(&self, engine: &Engine, signal: Option<&str>) {
+        let Some(Container { record, stop, .. }) = &self.container else {
+            return;
+        };
+        stop.send_replace(true);
+        if let Some(process) = &self.process {
+            let signal = signal.or(record.stop_signal.as_deref());
+            engine.signal(&record.name, process, signal.unwrap_or("SIGTERM"));
+        }
+    }
+}
+
+impl Supervisor {
+    pub(super) fn start_container(&self, id: EndpointId, order: TaskOrder) {
+        let Some(
+            slot @ TaskSlot {
+                container: Some(container),
+                ..
+            },
+        ) = self.slots.get(&id)
+        else {
+            return;
+        };
+        let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
+        let (logs, task, identity) = (self.logs.clone(), id.clone(), order.task.identity.clone());
+        let start = ContainerStart {
+            order,
+            netns: slot.netns.clone(),
+            addresses: slot.addresses.clone(),
+            resolv_conf: self.store.files(&id).resolv_conf,
+            log: self.logs.path(&id),
+            auth: None,
+        };
+        let (engine, sender) = (self.engine.clone(), self.sender.clone());
+        tokio::spawn(async move {
+            let _ = tokio::task::spawn_blocking(move || logs.begin_for(&task, &identity)).await;
+            let (delay, delays) = watch::channel(Delay::default());
+            let launched = tokio::select! {
+                launched = engine.launch(&name, &start, &stop, &delay) => launched,
+                never = report_delays(&id, delays, &sender) => match never {},
+            };
+            send(&sender, SupervisorMessage::Launched(id, launched.map(Box::new))).await;
+        });
+    }
+
+    pub(super) fn container_launched(&mut self, id: &EndpointId, launched: Result<Box<Launched>, String>) {
+        let marks = launched
+            .as_ref()
+            .ok()
+            .and_then(|l| l.process.as_ref())
+            .map(|p| self.marks(p));
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        let Launched { record, process } = match launched {
+            Ok(launched) => *launched,
+            Err(why) => {
+                tracing::warn!("{id}: {why}");
+                slot.container = None;
+                return self.feed(id, TaskEvent::NotStarted(why));
+            }
+        };
+        let (pid, check) = (process.as_ref().map_or(0, Process::pid), record.health.clone());
+        tracing::info!(pid, container = record.name, "{id}: started");
+        if let Some(container) = &mut slot.container {
+            container.record = record;
+        }
+        slot.process = process;
+        slot.since(TaskState::Running, slot.restarts);
+        self.save(id, marks);
+        self.feed(id, TaskEvent::ImageCheck(check.map(Box::new)));
+        self.feed(id, TaskEvent::Started { pid });
+        self.follow_container(id);
+    }
+
+    /// Copies a started container's output until it ends, and then reports how it ended.
+    pub(super) fn follow_container(&self, id: &EndpointId) {
+        let Some(
+            slot @ TaskSlot {
+                container: Some(container),
+                ..
+            },
+        ) = self.slots.get(id)
+        else {
+            return;
+        };
+        let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
+        let exit = slot.process.as_ref().map(pidfd::exit);
+        let (id, engine, sender) = (id.clone(), self.engine.clone(), self.sender.clone());
+        tokio::spawn(async move {
+            let ended = async {
+                if let Some(exit) = exit
+                    && let Err(e) = exit.await
+                {
+                    tracing::error!("{id}: cannot be watched, so it is replaced: {e}");
+                }
+                send(&sender, SupervisorMessage::Task(id.clone(), TaskEvent::Exiting)).await;
+                Box::pin(engine.ending(&name, &stop)).await
+            };
+            let end = tokio::select! {
+                end = ended => end,
+                never = engine.follow_log(&name) => match never {},
+            };
+            engine.finish_log(&name).await;
+            send(&sender, SupervisorMessage::ContainerEnded(id, end)).await;
+        });
+    }
+
+    pub(super) fn container_ended(&mut self, id: &EndpointId, end: ProcessEnd) {
+        tracing::info!("{id}: {}", end.how);
+        self.feed(id, TaskEvent::Exited(end));
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        (slot.process, slot.container) = (None, None);
+        if let Some(probe) = slot.probe.take() {
+            probe.abort();
+        }
+        // The kernel ends a PID namespace's other processes before its first one.
+        self.feed(id, TaskEvent::Empty);
+    }
+}
+
+async fn report_delays(
+    id: &EndpointId,
+    mut delays: watch::Receiver<Delay>,
+    sender: &mpsc::Sender<SupervisorMessage>,
+) -> Infallible {
+    loop {
+        if delays.changed().await.is_ok() {
+            let Delay { why, move_away } = delays.borrow_and_update().clone();
+            send(
+                sender,
+                SupervisorMessage::Task(id.clone(), TaskEvent::Delayed { why, move_away }),
+            )
+            .await;
+        }
+        sleep(DELAYS_APART).await;
+    }
+}

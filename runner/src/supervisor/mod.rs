@@ -1,0 +1,276 @@
+//! Executes the actions of the tasks' state machines, and feeds the results back as events.
+
+mod actions;
+mod adopt;
+mod containers;
+mod processes;
+mod slot;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use kernel::netns::Process;
+use model::{
+    EndpointId, NodeId,
+    api::{Assignments, EndpointView},
+};
+use netd_client::Client;
+use slot::TaskSlot;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout},
+};
+
+use crate::{
+    container::Engine,
+    health::Checker,
+    logs::Logs,
+    messages::{SupervisorMessage, watch},
+    netd::Netd,
+    process,
+    record::RecordStore,
+    report::Reports,
+    task::{Task, TaskEvent, TaskOrder},
+};
+
+/// Capacity of the message queue. Senders wait when it is full.
+const QUEUE: usize = 1024;
+
+/// Interval of log rotation, log sweeping and `/etc/hosts` updates.
+const TEND: Duration = Duration::from_secs(30);
+
+/// Timeout for the final reports after stopping the tasks.
+const FLUSH: Duration = Duration::from_secs(2);
+
+/// Runs the tasks of a node.
+pub(crate) struct Supervisor {
+    netd: Netd,
+    client: Client,
+    store: RecordStore,
+    logs: Logs,
+    engine: Engine,
+    boot: String,
+    slots: BTreeMap<EndpointId, TaskSlot>,
+    reports: Reports,
+    checker: Checker,
+    sender: mpsc::Sender<SupervisorMessage>,
+    inbox: mpsc::Receiver<SupervisorMessage>,
+    started: Instant,
+    /// netd was unreachable, so resend all reports when it returns.
+    away: bool,
+}
+
+impl Supervisor {
+    /// Creates a supervisor and adopts the tasks of the previous run.
+    pub(crate) fn new(client: Client, store: RecordStore, logs: Logs, engine: Engine) -> anyhow::Result<Self> {
+        let (sender, inbox) = mpsc::channel(QUEUE);
+        let boot = kernel::netns::boot_id().context("cannot read the machine's boot id from /proc")?;
+        let mut supervisor = Supervisor {
+            netd: Netd::new(client.clone()),
+            client,
+            store,
+            logs,
+            engine,
+            boot,
+            slots: BTreeMap::new(),
+            reports: Reports::default(),
+            checker: Checker::default(),
+            sender,
+            inbox,
+            started: Instant::now(),
+            away: true,
+        };
+        for record in supervisor.store.load()? {
+            supervisor.adopt(record);
+        }
+        Ok(supervisor)
+    }
+
+    /// Runs for ever.
+    pub(crate) async fn run(&mut self) {
+        tokio::spawn(watch(self.client.clone(), self.sender.clone()));
+        tokio::spawn(self.reports.clone().run(self.client.clone()));
+        tokio::spawn(self.engine.clone().tend(tokio::sync::watch::Sender::default()));
+        let mut tend = tokio::time::interval(TEND);
+        loop {
+            tokio::select! {
+                _ = tend.tick() => {
+                    self.tend_logs();
+                    self.tend_files();
+                }
+                () = self.step() => {}
+            }
+        }
+    }
+
+    /// Drains and stops every task; returns when no process of them is left.
+    pub(crate) async fn stop_tasks(&mut self) {
+        let ids: Vec<EndpointId> = self.slots.keys().cloned().collect();
+        for id in ids {
+            self.feed(&id, TaskEvent::Unwanted);
+        }
+        while !self.slots.values().all(|s| s.task.is_stopped()) {
+            let Some(message) = self.next().await else {
+                self.tick();
+                continue;
+            };
+            // Ignore new assignments during shutdown.
+            if !matches!(message, SupervisorMessage::Assignments(_)) {
+                self.take(message);
+            }
+        }
+        let _ = timeout(FLUSH, self.reports.flushed()).await;
+        // The next run removes any container that is left.
+        let _ = timeout(FLUSH, self.engine.sweep()).await;
+    }
+
+    async fn step(&mut self) {
+        match self.next().await {
+            Some(message) => self.take(message),
+            None => self.tick(),
+        }
+    }
+
+    /// Returns the next message, or `None` when a timer fires. Cancel-safe.
+    async fn next(&mut self) -> Option<SupervisorMessage> {
+        let timer = self
+            .slots
+            .values()
+            .filter_map(|s| s.task.next_timer())
+            .min()
+            .map(|at| self.started + at);
+        tokio::select! {
+            biased;
+            message = self.inbox.recv() => message,
+            () = sleep_until(timer.unwrap_or(self.started)), if timer.is_some() => None,
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn tick(&mut self) {
+        let now = self.now();
+        let due: Vec<EndpointId> = self
+            .slots
+            .values()
+            .filter(|s| s.task.next_timer().is_some_and(|at| at <= now))
+            .map(|s| s.task.id().clone())
+            .collect();
+        for id in due {
+            self.feed(&id, TaskEvent::Tick);
+        }
+    }
+
+    fn tend_logs(&self) {
+        let logs = self.logs.clone();
+        let living: BTreeSet<EndpointId> = self.slots.keys().cloned().collect();
+        tokio::task::spawn_blocking(move || logs.tend(&living));
+    }
+
+    /// Updates the tasks' copies of host files.
+    fn tend_files(&self) {
+        let running = self
+            .slots
+            .iter()
+            .filter(|(_, s)| s.process.is_some() && s.container.is_none());
+        let all: Vec<_> = running.map(|(id, s)| (self.store.files(id), s.own())).collect();
+        tokio::task::spawn_blocking(move || all.iter().for_each(|(files, own)| files.follow(own)));
+    }
+
+    fn take(&mut self, message: SupervisorMessage) {
+        match message {
+            SupervisorMessage::Assignments(a) => self.assigned(*a),
+            SupervisorMessage::Away(why) => {
+                self.away = true;
+                tracing::warn!("the tasks keep running without netd: {why}");
+            }
+            SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
+            SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
+            SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),
+            SupervisorMessage::Started(id, Err(e)) => {
+                let why = process::why(&e);
+                tracing::warn!("{id}: {why}");
+                self.feed(&id, TaskEvent::NotStarted(why));
+            }
+            SupervisorMessage::Ended(id) => self.ended(&id),
+            SupervisorMessage::Launched(id, launched) => self.container_launched(&id, launched),
+            SupervisorMessage::ContainerEnded(id, end) => self.container_ended(&id, end),
+            SupervisorMessage::Task(id, event) => self.feed(&id, event),
+        }
+    }
+
+    /// Applies the full set of assignments.
+    fn assigned(&mut self, a: Assignments) {
+        tracing::info!(revision = a.revision, node = %a.node, tasks = a.tasks.len(), "assignments");
+        let node: NodeId = a.node;
+        let wanted: BTreeMap<EndpointId, TaskOrder> = a
+            .tasks
+            .into_iter()
+            // Without a command or an image the tasks belong to another orchestrator.
+            .filter(|t| !t.command.is_empty() || t.run.image.is_some())
+            .map(|task| (task.id.clone(), TaskOrder { node, task }))
+            .collect();
+        let gone: Vec<EndpointId> = self
+            .slots
+            .keys()
+            .filter(|id| !wanted.contains_key(*id))
+            .cloned()
+            .collect();
+        // New tasks have no reports to resend.
+        let told: Vec<EndpointId> = match std::mem::replace(&mut self.away, false) {
+            true => self.slots.keys().cloned().collect(),
+            false => Vec::new(),
+        };
+        for id in gone {
+            self.feed(&id, TaskEvent::Unwanted);
+        }
+        for (id, order) in wanted {
+            if !self.slots.contains_key(&id) {
+                let task = Task::new(id.clone());
+                self.slots.insert(id.clone(), TaskSlot::new(task));
+            }
+            self.feed(&id, TaskEvent::Wanted(Box::new(order)));
+        }
+        for id in told {
+            self.feed(&id, TaskEvent::Reconnected);
+        }
+    }
+
+    fn attached(&mut self, id: &EndpointId, view: &EndpointView) {
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        slot.netns = PathBuf::from(&view.netns);
+        slot.resolv_conf.clone_from(&view.resolv_conf);
+        let (v4, v6) = (view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6));
+        slot.addresses = v4.into_iter().chain(v6).collect();
+        let elsewhere = |p: &Process| process::lives_elsewhere(p.pid(), &slot.netns);
+        let same = !slot.process.as_ref().is_some_and(elsewhere);
+        if let Err(e) = self.store.save_resolv_conf(id, &view.resolv_conf) {
+            return self.feed(id, TaskEvent::NotAttached(format!("its resolv.conf: {e}")));
+        }
+        self.feed(id, TaskEvent::Attached { same });
+    }
+
+    /// Feeds an event to a task's state machine and executes its actions.
+    fn feed(&mut self, id: &EndpointId, event: TaskEvent) {
+        let now = self.now();
+        let Some(slot) = self.slots.get_mut(id) else {
+            return;
+        };
+        let actions = slot.task.handle(now, event);
+        if let Some(container) = slot.container.as_ref().filter(|_| slot.task.waits_in_vain()) {
+            container.stop.send_replace(true);
+        }
+        for action in actions {
+            self.act(id, action);
+        }
+    }
+}

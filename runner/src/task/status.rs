@@ -1,0 +1,59 @@
+//! Builds a task's reports, and drops those that repeat the last one.
+
+use model::api::{TaskState, TaskStatus};
+
+use super::{Phase, Task, TaskAction};
+
+impl Task {
+    /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
+    pub(super) fn report_delay(&mut self, why: &str, move_away: bool, out: &mut Vec<TaskAction>) {
+        let mut status = self.status(TaskState::Starting, why, None);
+        status.exhausted = move_away;
+        self.tell(status, out);
+    }
+
+    /// Takes the task out of the balancer before it is known whether it failed.
+    pub(super) fn report_exiting(&mut self, out: &mut Vec<TaskAction>) {
+        self.health = Some(false);
+        let pid = self.last.as_ref().and_then(|last| last.pid);
+        self.report(
+            TaskState::Running,
+            "exited, waiting for Docker to give the status",
+            pid,
+            out,
+        );
+    }
+
+    pub(super) fn report(&mut self, state: TaskState, message: &str, pid: Option<u32>, out: &mut Vec<TaskAction>) {
+        let message = match &self.phase {
+            Phase::Running { trial: Some(trial), .. } if message.is_empty() => trial.told.clone(),
+            _ => message.to_owned(),
+        };
+        let status = self.status(state, &message, pid);
+        self.tell(status, out);
+    }
+
+    pub(super) fn status(&self, state: TaskState, message: &str, pid: Option<u32>) -> TaskStatus {
+        TaskStatus {
+            message: message.to_owned(),
+            pid: pid.filter(|pid| *pid != 0),
+            restarts: self.restarts,
+            generation: self.generation(),
+            health: self.health,
+            ..TaskStatus::of(state)
+        }
+    }
+
+    pub(super) fn tell(&mut self, status: TaskStatus, out: &mut Vec<TaskAction>) {
+        if self.last.as_ref() != Some(&status) {
+            self.last = Some(status.clone());
+            out.push(TaskAction::Report(status));
+        }
+    }
+
+    /// The current generation, or the desired one if nothing runs.
+    fn generation(&self) -> u64 {
+        let order = self.current.as_ref().or(self.wanted.as_ref());
+        order.map_or(0, |o| o.task.generation)
+    }
+}
