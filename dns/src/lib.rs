@@ -7,6 +7,7 @@
 //! These queries are never forwarded:
 //!
 //! - `X`, `tasks.X`, `<slot>.X` and `_port._proto.X` of a service X, also with one of its networks as a suffix;
+//! - aliases of endpoints in the view;
 //! - A, AAAA and SRV for any other single-label name;
 //! - reverse names of addresses in our subnets.
 //!

@@ -7,7 +7,7 @@ use model::{Proto, Vni};
 
 use crate::{
     ports,
-    table::{Addresses, Form, NameTable, Pointer, ServiceNetworkNames, View},
+    table::{Addresses, Form, Label, NameTable, Pointer, ServiceNetworkNames, View},
     wire::{QName, rtype},
 };
 
@@ -68,7 +68,7 @@ impl<'n> ServicePart<'n> {
     }
 }
 
-/// Looks a name up in a view. Only names of existing services belong to the cluster. A network's name claims nothing,
+/// Looks a name up in a view. Only services and aliases belong to the cluster. A network's name claims nothing,
 /// since it may also be a top-level domain (`app`, `dev`). A service outside the view gets NXDOMAIN without forwarding,
 /// so its name leaks neither to the client nor upstream.
 pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
@@ -84,7 +84,37 @@ pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u
     if matches!(qtype, rtype::DS | rtype::DNSKEY) && table.forwards(view) {
         return LookupResult::Foreign;
     }
-    if let Some(part) = ServicePart::parse(&all).filter(|part| table.services.contains_key(part.service())) {
+    match of_services(table, view, &all, qtype) {
+        missed @ (LookupResult::Foreign | LookupResult::Nothing | LookupResult::Empty) => {
+            alias(table, view, &all).map_or(missed, LookupResult::Addresses)
+        }
+        found => found,
+    }
+}
+
+/// Looks up `ALIAS` or `ALIAS.NETWORK`. A service in the view keeps all its names, even those of absent slots.
+fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<&'t Addresses> {
+    if table.aliases.is_empty() {
+        return None;
+    }
+    let (last, rest) = labels.split_last()?;
+    let named = table.networks.get(*last).filter(|vni| view.networks.contains(vni));
+    let mut readings = view
+        .networks
+        .iter()
+        .map(|vni| (*vni, labels))
+        .chain(named.map(|vni| (*vni, rest)));
+    let mut services = readings
+        .clone()
+        .filter_map(|(vni, labels)| on_network(table, vni, &ServicePart::parse(labels)?));
+    if services.next().is_some() {
+        return None;
+    }
+    readings.find_map(|(vni, labels)| table.aliases.get(&(vni, Label::from(labels.join(&b'.')))))
+}
+
+fn of_services<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {
+    if let Some(part) = ServicePart::parse(all).filter(|part| table.services.contains_key(part.service())) {
         let found = view.networks.iter().find_map(|vni| on_network(table, *vni, &part));
         return found.unwrap_or(LookupResult::Nothing);
     }
@@ -116,6 +146,7 @@ fn on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Opt
         ServicePart::Service(_, Form::Slot(n)) => {
             on.slots.get(n).map_or(LookupResult::Nothing, LookupResult::Addresses)
         }
+        ServicePart::Service(_, Form::Alias) => LookupResult::Nothing,
         ServicePart::Port(label, proto, _) => ports::port(label)
             .filter(|port| names.ports.iter().any(|p| p.published == *port && p.proto == *proto))
             .map_or(LookupResult::Nothing, |port| LookupResult::Port {

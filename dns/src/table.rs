@@ -46,6 +46,8 @@ pub struct NameTable {
     pub(crate) networks: BTreeMap<Label, Vni>,
     pub(crate) by_vni: BTreeMap<Vni, NetworkNames>,
     pub(crate) services: Map<Label, ServiceNames>,
+    /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
+    pub(crate) aliases: Map<(Vni, Label), Addresses>,
     /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
     pub(crate) subnets: Vec<IpNet>,
@@ -117,10 +119,34 @@ pub(crate) enum Form {
     Tasks,
     /// `<slot>.web`
     Slot(u32),
+    /// An endpoint's alias, in place of the service.
+    Alias,
 }
 
 fn label(name: &Name) -> Label {
     name.as_str().as_bytes().into()
+}
+
+/// Only a ready endpoint has aliases.
+fn alias_keys(row: &EndpointRow) -> impl Iterator<Item = (Vni, Label)> {
+    let names = row.extras.aliases.names().iter();
+    names
+        .filter(|_| row.state == EndpointState::Ready)
+        .map(|name| (row.vni, name.as_bytes().into()))
+}
+
+fn alias_pointers(row: &EndpointRow) -> impl Iterator<Item = (IpAddr, Pointer)> {
+    let both = [row.v4.map(IpAddr::V4), row.v6.map(IpAddr::V6)];
+    both.into_iter().filter_map(|ip| {
+        let ((vni, service), form) = (alias_keys(row).next()?, Form::Alias);
+        Some((ip?, Pointer { form, vni, service }))
+    })
+}
+
+fn remove_one<T: PartialEq>(all: &mut Vec<T>, item: Option<&T>) {
+    if let Some(at) = all.iter().position(|other| Some(other) == item) {
+        all.remove(at);
+    }
 }
 
 impl NameTable {
@@ -144,8 +170,44 @@ impl NameTable {
         for (name, service) in &intent.services {
             out.add_service(intent, label(name), service);
         }
+        let endpoints: Vec<&EndpointRow> = endpoints.into_iter().collect();
+        endpoints.iter().for_each(|row| out.add_aliases(row));
         out.add_endpoints(endpoints);
         out
+    }
+
+    /// Adds the aliases of an endpoint on a live node.
+    pub fn add_aliases(&mut self, row: &EndpointRow) {
+        for key in alias_keys(row) {
+            let addresses = self.aliases.or_default(key);
+            addresses.add(row.v4, row.v6);
+            addresses.v4.sort_unstable();
+            addresses.v6.sort_unstable();
+        }
+        for (ip, to) in alias_pointers(row) {
+            let claims = self.reverse.or_default(ip);
+            claims.push(to);
+            claims.sort_unstable();
+        }
+    }
+
+    /// Undoes [`NameTable::add_aliases`] for the same row.
+    pub fn remove_aliases(&mut self, row: &EndpointRow) {
+        for key in alias_keys(row) {
+            let addresses = self.aliases.or_default(key.clone());
+            remove_one(&mut addresses.v4, row.v4.as_ref());
+            remove_one(&mut addresses.v6, row.v6.as_ref());
+            if *addresses == Addresses::default() {
+                self.aliases.remove(&key);
+            }
+        }
+        for (ip, to) in alias_pointers(row) {
+            let claims = self.reverse.or_default(ip);
+            remove_one(claims, Some(&to));
+            if claims.is_empty() {
+                self.reverse.remove(&ip);
+            }
+        }
     }
 
     /// Updates the names of some services. The networks must be unchanged since the table was built. `endpoints` must
@@ -173,7 +235,7 @@ impl NameTable {
         };
         for ip in &names.claims {
             if let Some(claims) = self.reverse.get_mut(ip) {
-                claims.retain(|to| to.service != *name);
+                claims.retain(|to| to.service != *name || to.form == Form::Alias);
                 if claims.is_empty() {
                     self.reverse.remove(ip);
                 }
@@ -296,16 +358,16 @@ impl NameTable {
 pub(crate) fn wire(service: &[u8], form: Form, network: Option<&[u8]>) -> Vec<u8> {
     let mut out = Vec::with_capacity(32);
     let mut push = |label: &[u8]| {
-        // Labels come from `Name`, which has 1 to 63 octets, or are short numbers.
+        // Labels come from `Name` or `Aliases` and have 1 to 63 octets, or are short numbers.
         out.push(label.len() as u8);
         out.extend(label);
     };
     match form {
-        Form::Vip => {}
+        Form::Vip | Form::Alias => {}
         Form::Tasks => push(b"tasks"),
         Form::Slot(n) => push(n.to_string().as_bytes()),
     }
-    push(service);
+    service.split(|b| *b == b'.').for_each(&mut push);
     network.into_iter().for_each(&mut push);
     out.push(0);
     out

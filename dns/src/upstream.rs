@@ -104,6 +104,13 @@ impl UpstreamQuery {
         Self::parse(&query, Transport::Tcp)
     }
 
+    /// Separates the cache key from those of queries to other servers.
+    pub fn scope_to(&mut self, servers: &[std::net::IpAddr]) {
+        for server in servers {
+            self.key.0.extend(format!(" {server}").bytes());
+        }
+    }
+
     /// The cache key.
     pub fn key(&self) -> &UpstreamKey {
         &self.key

@@ -1,6 +1,7 @@
 //! Facts: rows that one node owns, versions and signs, and that gossip spreads (docs/design/contracts.md, Joining,
 //! identity, rows).
 
+mod aliases;
 mod extras;
 
 use std::{
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{EndpointId, Mac, Name, NodeId, Proto, Vni};
 use extras::TaggedField;
 
+pub use aliases::Aliases;
 pub use extras::{EndpointExtras, Weight};
 
 /// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one
@@ -193,11 +195,15 @@ mod tests {
             weight: "7".parse().unwrap(),
             healthy: Some(false),
             ephemeral: true,
+            aliases: Aliases::decode(b"a b").unwrap(),
         };
         for (body, bytes) in [
             (body(EndpointExtras::default()), bytes(1, &[])),
             (RowBody::Tombstone, vec![2]),
-            (body(all), bytes(3, &[3, 0, 1, 7, 1, 1, 0, 2, 0])),
+            (
+                body(all),
+                bytes(3, &[4, 0, 1, 7, 1, 1, 0, 2, 0, 3, 3, b'a', b' ', b'b']),
+            ),
         ] {
             assert_eq!(postcard::to_allocvec(&body).unwrap(), bytes);
             assert_eq!(read(&bytes), Some(body));

@@ -104,6 +104,8 @@ pub struct OverlayEndpoint {
     pub extra: BTreeSet<IpAddr>,
     /// May be a backend: replies are looked up for translation.
     pub backend: bool,
+    /// Another program adds interfaces and routes to the namespace too. Its default route wins.
+    pub shared: bool,
 }
 
 impl OverlayEndpoint {

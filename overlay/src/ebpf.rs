@@ -90,7 +90,8 @@ pub(crate) fn tasks(
         }
     }
     for (path, mut endpoints) in by_task {
-        endpoints.sort_by_key(|(_, ep, _)| (ep.interface.len(), &ep.interface));
+        // Docker attaches networks in any order, so an internal one must not take the default route by chance.
+        endpoints.sort_by_key(|(_, ep, network)| (ep.shared && network.internal, ep.interface.len(), &ep.interface));
         let first = |v4: bool| {
             let mut able = endpoints.iter().map(|(_, ep, _)| *ep);
             able.find(|ep| ep.addresses().any(|a| a.is_ipv4() == v4))
@@ -264,6 +265,9 @@ fn task_side(
     if ep.v6.is_some() {
         // Container engines switch it off in namespaces without an IPv6 network of theirs.
         set(space, "ipv6", name, "disable_ipv6", Sysctl::is("0"));
+        if ep.shared {
+            set(space, "ipv6", "lo", "disable_ipv6", Sysctl::is("0"));
+        }
         space
             .addresses
             .extend(IpNet::new(ep.link_local().into(), 64).map(|net| (name.clone(), net)));
@@ -277,18 +281,22 @@ fn task_side(
         let gateway = names::gateway(address);
         space.neighbours.insert((name.clone(), gateway), node.mac);
         let mut route = |table, to| {
-            let route = Route::unicast(name, Some(gateway), Some(address));
+            let route = Route {
+                fallback: ep.shared,
+                ..Route::unicast(name, Some(gateway), Some(address))
+            };
             space.routes.insert(RouteKey { table, to }, route);
         };
         let everything = default_of(address);
         let default = if address.is_ipv4() { ways.v4 } else { ways.v6 };
         if default == Some(ep.vni) {
             route(MAIN, everything);
-        } else {
+        }
+        if default != Some(ep.vni) || ep.shared {
             // Own requests to this network leave by this device.
             subnet.into_iter().for_each(|s| route(MAIN, s.trunc()));
         }
-        if ways.several {
+        if ways.several || ep.shared {
             // Answers leave by the device of their source, also to an address of another network of the task.
             let table = names::table(ep.vni);
             route(table, everything);

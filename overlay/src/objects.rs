@@ -106,6 +106,8 @@ pub struct Route {
     pub via: Option<IpAddr>,
     /// Preferred source.
     pub source: Option<IpAddr>,
+    /// Has [`names::FALLBACK_METRIC`](crate::names::FALLBACK_METRIC).
+    pub fallback: bool,
 }
 
 impl Route {
@@ -116,6 +118,7 @@ impl Route {
             link: link.to_owned(),
             via,
             source,
+            fallback: false,
         }
     }
 
@@ -126,6 +129,7 @@ impl Route {
             link: "lo".to_owned(),
             via: None,
             source: None,
+            fallback: false,
         }
     }
 }

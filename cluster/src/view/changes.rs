@@ -77,7 +77,7 @@ pub fn service_of(row: &Row) -> Option<&Name> {
 }
 
 /// Visits every differing row of the nodes present in both.
-fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>)) {
+pub fn each_row(a: &Facts, b: &Facts, mut show: impl FnMut(NodeId, &RowKey, Option<&Row>, Option<&Row>)) {
     for (node, now) in &b.rows {
         if let Some(was) = a.rows.get(node).filter(|was| !Arc::ptr_eq(was, now)) {
             each_difference(was, now, |key, a, b| show(*node, key, a, b));

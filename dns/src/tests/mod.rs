@@ -1,5 +1,6 @@
 //! Fixtures of the DNS tests. hickory-proto checks every message independently.
 
+mod aliases;
 mod answers;
 mod follow;
 mod foreign;

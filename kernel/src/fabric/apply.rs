@@ -427,7 +427,11 @@ impl NamespaceWorker {
             source: route.source,
             onlink: route.via.is_some(),
             protocol: PROTOCOL,
-            metric: 0,
+            metric: if route.fallback {
+                overlay::names::FALLBACK_METRIC
+            } else {
+                0
+            },
             mtu: None,
         })
     }

@@ -135,6 +135,7 @@ pub(super) fn space(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
                 link,
                 via: r.via,
                 source: r.source,
+                fallback: r.metric == names::FALLBACK_METRIC,
             };
             (key, route)
         }));

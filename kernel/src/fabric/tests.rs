@@ -157,6 +157,7 @@ impl World {
                 v6: Some(format!("fd00:{}::10{n:02x}", 77 + 2 * (net - 4096)).parse().unwrap()),
                 extra: Default::default(),
                 backend: true,
+                shared: false,
             };
             d.endpoints.insert(id.parse().unwrap(), ep);
         }

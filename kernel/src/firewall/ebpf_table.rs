@@ -23,16 +23,17 @@ use std::{
 
 use mesh::lower::ipvs::rules::{
     Hook, TableName, Transport,
-    nft::{
-        Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
-        change,
-    },
+    nft::{Change, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict, change},
 };
 use overlay::{Filter, Range, names::VETH_PREFIX};
 
 use super::{
     FirewallError,
-    nft::{Nft, read::Unmarked},
+    nft::{
+        Nft,
+        clause::{DESTINATION_V4, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
+        read::Unmarked,
+    },
 };
 
 /// How the kernel's table compares with the wanted one.
@@ -65,10 +66,6 @@ const ACCEPT: Expression = Expression::Verdict(Verdict::Accept);
 const DROP: Expression = Expression::Verdict(Verdict::Drop);
 /// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
 const REPLY_STATES: u32 = 2 | 4;
-/// Offsets of the addresses in the IP headers.
-const SOURCE_V4: u32 = 12;
-const DESTINATION_V4: u32 = 16;
-const SOURCE_V6: u32 = 8;
 
 fn table(filter: &Filter) -> NftTable {
     let from_task = meta_is(MetaKey::In, VETH_PREFIX.as_bytes());
@@ -162,26 +159,4 @@ fn source_in(key: Field, set: &str) -> [Expression; 4] {
             value: None,
         },
     ]
-}
-
-fn rule(text: &str, clauses: &[&[Expression]]) -> NftRule {
-    NftRule::new(text, clauses.concat())
-}
-
-/// Compares only the first `bytes.len()` bytes, so a device name without padding is a prefix.
-fn meta_is(key: MetaKey, bytes: &[u8]) -> [Expression; 2] {
-    [Expression::Meta(key, 0), equal(bytes)]
-}
-
-fn load(header: Header, offset: u32, length: u32) -> Expression {
-    Expression::Payload {
-        header,
-        offset,
-        length,
-        to: 0,
-    }
-}
-
-fn equal(bytes: &[u8]) -> Expression {
-    Expression::Compare(0, Comparison::Is, bytes.to_vec())
 }

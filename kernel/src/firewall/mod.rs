@@ -14,6 +14,7 @@ pub(crate) mod ebpf_table;
 mod error;
 pub mod foreign_chains;
 mod iptables;
+mod nat_bypass;
 mod nft;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use mesh::lower::ipvs::rules::{Rules, nft::table};
 
 pub use self::{
     error::FirewallError,
+    nat_bypass::NatBypass,
     watch::{ChangedRules, NftEvents},
 };
 use self::{nft::read::Unmarked, watch::FirewallWatch};

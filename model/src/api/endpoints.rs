@@ -10,7 +10,7 @@ use crate::ids::Mac;
 use crate::ids::Name;
 use crate::ids::NodeId;
 use crate::ids::Vni;
-use crate::row::{EndpointExtras, EndpointState, Weight};
+use crate::row::{Aliases, EndpointExtras, EndpointState, Weight};
 
 /// `PUT /v1/endpoints/ID`: attaches a network namespace to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +44,36 @@ pub struct EndpointCreate {
     /// Whether netd removes the endpoint when the process `pid` ends.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub ephemeral: bool,
+    /// IPv4 address from a reservation on `network`. It decides the IPv6 address too.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub address: Option<Ipv4Addr>,
+    /// Whether Docker also configures this namespace. Interfaces are then named `netd0`, `netd1`, ..., Docker's default
+    /// route wins, and Docker's resolver gets the names that netd does not know.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub docker: bool,
+}
+
+/// Answer to `POST /v1/networks/NAME/reservations`: addresses that this node holds for a coming endpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Reservation {
+    /// IPv4 address. Give it as the endpoint's `address`.
+    pub v4: Ipv4Addr,
+    /// IPv6 address.
+    pub v6: Option<Ipv6Addr>,
+    /// MAC address.
+    pub mac: Mac,
+    /// Time until netd may give the addresses to another endpoint, in milliseconds.
+    pub expires_in_ms: u64,
+}
+
+/// `PUT /v1/endpoints/ID/aliases`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EndpointAliases {
+    /// Replaces the endpoint's DNS names.
+    pub aliases: Aliases,
 }
 
 /// `PUT /v1/endpoints/ID/health`.
@@ -99,7 +129,7 @@ pub struct EndpointView {
     pub resolv_conf: String,
     /// Current problem, for example a namespace that vanished.
     pub problem: Option<String>,
-    /// Weight, health and lifetime.
+    /// Weight, health, lifetime and aliases.
     #[serde(flatten)]
     pub extras: EndpointExtras,
 }
@@ -145,7 +175,7 @@ pub struct EndpointInfo {
     pub service: Option<Name>,
     /// State as the load balancer sees it.
     pub state: EndpointState,
-    /// Weight, health and lifetime.
+    /// Weight, health, lifetime and aliases.
     #[serde(flatten)]
     pub extras: EndpointExtras,
 }

@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::aliases::Aliases;
 use crate::ids::BadValue;
 
 /// An endpoint's share of its service's new flows, 0 to 100. With 0 it keeps its established flows only.
@@ -61,6 +62,9 @@ pub struct EndpointExtras {
     /// Whether netd removes the endpoint when its process ends.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub ephemeral: bool,
+    /// Its own DNS names on its network.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub aliases: Aliases,
 }
 
 /// A tag and its value. Readers skip unknown tags, so a new field breaks no node from release 0.2 on.
@@ -69,6 +73,7 @@ pub(super) type TaggedField = (u16, Vec<u8>);
 const WEIGHT: u16 = 0;
 const HEALTHY: u16 = 1;
 const EPHEMERAL: u16 = 2;
+const ALIASES: u16 = 3;
 
 impl EndpointExtras {
     pub fn is_empty(&self) -> bool {
@@ -80,11 +85,13 @@ impl EndpointExtras {
             weight,
             healthy,
             ephemeral,
+            aliases,
         } = self;
         let fields = [
             (*weight != Weight::default()).then(|| (WEIGHT, vec![weight.0])),
             healthy.map(|healthy| (HEALTHY, vec![healthy.into()])),
             ephemeral.then(|| (EPHEMERAL, Vec::new())),
+            aliases.encode().map(|names| (ALIASES, names)),
         ];
         fields.into_iter().flatten().collect()
     }
@@ -96,6 +103,7 @@ impl EndpointExtras {
                 (WEIGHT, &[weight @ 0..=Weight::MAX]) => extras.weight = Weight(weight),
                 (HEALTHY, &[healthy @ 0..=1]) => extras.healthy = Some(healthy == 1),
                 (EPHEMERAL, []) => extras.ephemeral = true,
+                (ALIASES, names) => extras.aliases = Aliases::decode(names).ok_or("an alias is invalid")?,
                 (WEIGHT | HEALTHY | EPHEMERAL, _) => return Err("a field of an endpoint has an invalid value"),
                 _ => {}
             }

@@ -212,6 +212,8 @@ fn request(args: Add) -> Result<(EndpointId, EndpointCreate), ApiError> {
         weight: args.settings.weight,
         healthy: args.settings.healthy,
         ephemeral: args.ephemeral,
+        address: None,
+        docker: false,
     };
     Ok((id, body))
 }

@@ -8,7 +8,6 @@ use tokio::sync::watch;
 
 use crate::{
     Agent,
-    dns_server::EndpointNs,
     name_table::{self, NodeNames},
 };
 
@@ -20,12 +19,7 @@ impl Agent {
     pub(crate) async fn names_follow(&self) {
         // Keep an older snapshot from being applied after a newer one.
         let _turn = self.naming.lock().await;
-        let address = self.config.dns.address;
-        let views = name_table::views(self.endpoints().all());
-        let wanted = views
-            .into_iter()
-            .map(|(path, view)| (EndpointNs { path, address }, view))
-            .collect();
+        let wanted = name_table::views(self.endpoints().all(), self.config.dns.address);
         // Failures appear in the status of the endpoint and of the node.
         let _ = self.names.sync(wanted).await;
     }

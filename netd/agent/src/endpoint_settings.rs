@@ -1,4 +1,4 @@
-//! Shows attached endpoints, and changes their health and weight.
+//! Shows attached endpoints, and changes their health, weight and aliases.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use cluster::view::{Release, known_to_all};
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,
-    row::{EndpointExtras, Weight},
+    row::{Aliases, EndpointExtras, Weight},
 };
 
 use crate::{
@@ -93,6 +93,13 @@ impl Agent {
             self.check_weight(weight)?;
         }
         self.change_endpoint(id, |e| e.extras.weight = weight)
+    }
+
+    pub fn set_aliases(&self, id: &EndpointId, aliases: &Aliases) -> Result<EndpointView, ApiError> {
+        if self.primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
+            known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
+        }
+        self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())
     }
 
     /// Refuses a weight that some node would not honour.

@@ -1,14 +1,17 @@
 //! Builds this node's DNS name table from the view.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
 use cluster::{
     rows::Facts,
     view::{self, EndpointIndex, endpoints, endpoints_at, forwards},
 };
-use model::{EndpointId, Intent};
+use model::{EndpointId, EndpointRow, Intent, Row, RowBody};
 
-use crate::endpoints::Endpoint;
+use crate::{
+    dns_server::{ADDRESS, EndpointNs},
+    endpoints::Endpoint,
+};
 
 /// The name table and its inputs, so that an update touches only the changed services.
 pub struct NodeNames {
@@ -46,7 +49,25 @@ impl NodeNames {
             let alive = endpoints_at(&intent, &facts, &some.rows).filter(|e| forwards(&facts, e.node));
             Arc::make_mut(&mut self.table).follow(&intent, &some.services, alive.map(|e| e.row));
         }
+        view::each_row(&self.facts, &facts, |node, _, before, now| {
+            if !intent.nodes.contains_key(&node) || !forwards(&facts, node) {
+                return;
+            }
+            if let Some(row) = before.and_then(with_aliases) {
+                Arc::make_mut(&mut self.table).remove_aliases(row);
+            }
+            if let Some(row) = now.and_then(with_aliases) {
+                Arc::make_mut(&mut self.table).add_aliases(row);
+            }
+        });
         (self.intent, self.facts) = (intent, facts);
+    }
+}
+
+fn with_aliases(row: &Row) -> Option<&EndpointRow> {
+    match &row.body {
+        RowBody::Endpoint(row) if !row.extras.aliases.names().is_empty() => Some(row),
+        _ => None,
     }
 }
 
@@ -61,12 +82,19 @@ pub fn names(intent: &Intent, facts: &Facts) -> dns::NameTable {
 }
 
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
-pub fn views(endpoints: &BTreeMap<EndpointId, Endpoint>) -> BTreeMap<PathBuf, dns::View> {
+pub fn views(endpoints: &BTreeMap<EndpointId, Endpoint>, address: Ipv4Addr) -> BTreeMap<EndpointNs, dns::View> {
     let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached).collect();
     sorted.sort_by_key(|e| (e.interface.len(), &e.interface));
-    let mut out: BTreeMap<PathBuf, dns::View> = BTreeMap::new();
+    let mut out = BTreeMap::new();
     for e in sorted {
-        out.entry(e.netns.clone()).or_default().networks.push(e.vni);
+        let namespace = EndpointNs {
+            path: e.netns.clone(),
+            address: if e.docker { ADDRESS } else { address },
+            servers: e.dns.clone(),
+            docker: e.docker,
+        };
+        let (_, view) = out.entry(&e.netns).or_insert((namespace, dns::View::default()));
+        view.networks.push(e.vni);
     }
-    out
+    out.into_values().collect()
 }

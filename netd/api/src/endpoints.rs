@@ -2,9 +2,10 @@
 
 use axum::extract::{Path, State};
 use model::{
-    Code, EndpointId,
+    Code, EndpointId, Name,
     api::{
-        EndpointCreate, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved, EndpointView, EndpointWeight,
+        EndpointAliases, EndpointCreate, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved, EndpointView,
+        EndpointWeight, Reservation,
     },
 };
 
@@ -86,4 +87,18 @@ pub(crate) async fn weight(
 ) -> Result<Answer<EndpointView>, Fail> {
     let id: EndpointId = segment(path)?;
     Ok(Answer(d.cluster()?.set_weight(&id, req.weight)?))
+}
+
+pub(crate) async fn aliases(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointAliases>,
+) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.set_aliases(&id, &req.aliases)?))
+}
+
+pub(crate) async fn reserve(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Reservation>, Fail> {
+    let network: Name = segment(path)?;
+    Ok(Answer(d.cluster()?.reserve(&network).await?))
 }

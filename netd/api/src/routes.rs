@@ -100,6 +100,8 @@ fn on_socket() -> Vec<Route> {
         route("DELETE /v1/endpoints/{id}/drain", Here, Operate, endpoints::undrain, "Take a drain back"),
         route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::health, "Report its health"),
         route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::weight, "Set its share of new flows"),
+        route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
+        route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
     ]
 }
 

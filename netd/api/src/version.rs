@@ -25,6 +25,9 @@ const FEATURES: &[&str] = &[
     "runners",
     "endpoint-health",
     "endpoint-weights",
+    "endpoint-aliases",
+    "reservations",
+    "docker-endpoints",
     "ephemeral-endpoints",
     "undrain",
 ];

@@ -88,14 +88,10 @@ impl Locked {
                 loop {
                     let views = {
                         let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
-                        name_table::views(endpoints.all())
+                        name_table::views(endpoints.all(), address)
                     };
-                    let wanted = views
-                        .into_iter()
-                        .map(|(path, view)| (EndpointNs { path, address }, view))
-                        .collect();
                     // `sync` logs its own failures.
-                    let _ = names.sync(wanted).await;
+                    let _ = names.sync(views).await;
                     if reconciled.changed().await.is_err() {
                         return;
                     }

@@ -77,5 +77,6 @@ pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> Overlay
         v6: (net == 4096).then(|| format!("fd00:77::10{n:02x}").parse().unwrap()),
         extra: Default::default(),
         backend: true,
+        shared: false,
     }
 }

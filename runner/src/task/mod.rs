@@ -456,6 +456,8 @@ impl Task {
             weight: None,
             healthy: None,
             ephemeral: false,
+            address: None,
+            docker: false,
         }));
         true
     }

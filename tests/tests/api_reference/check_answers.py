@@ -103,6 +103,8 @@ def run_service():
     call("PUT /v1/tasks/web.1/status", {"state": "running", "log": __file__})
     call("PUT /v1/endpoints/web.1/health", {"healthy": True})
     call("PUT /v1/endpoints/web.1/weight", {"weight": 2})
+    call("PUT /v1/endpoints/web.1/aliases", {"aliases": ["first"]})
+    call("POST /v1/networks/app/reservations")
     call("POST /v1/endpoints/web.1/drain", {"timeout_ms": 1})
     call("DELETE /v1/endpoints/web.1/drain")
     wait("GET /v1/tasks/web.1", lambda tasks: tasks[0]["state"] == "running")

@@ -50,6 +50,18 @@ pub(super) fn rebuild(table: &NftTable) -> Vec<Part> {
     out
 }
 
+/// Creates a table with one chain. The kernel removes it when the sending socket closes.
+pub(in crate::firewall) fn owned_table(table: &str, name: &str, chain: &NftChain) -> Vec<Part> {
+    let mut first = part(kind::NEW_TABLE, NLM_F_CREATE, format!("table {table}"), |w| {
+        // NFTA_TABLE_FLAGS 2, NFT_TABLE_F_OWNER 2.
+        w.string(1, table).be32(2, 2);
+    });
+    first.option = "CONFIG_NF_TABLES_INET of Linux 5.12 or newer";
+    let mut out = vec![first, new_chain(table, name, chain)];
+    out.extend(chain.rules.iter().map(|r| new_rule(table, name, r)));
+    out
+}
+
 /// Changes only set elements.
 pub(super) fn elements(changes: &[SetChange], table: &NftTable) -> Vec<Part> {
     let mut out = Vec::new();

@@ -3,6 +3,7 @@
 //! netd encodes the messages itself: netlink-bindings needs 21,000 generated lines for them and brings its own socket.
 
 pub(super) mod batch;
+pub(super) mod clause;
 pub(super) mod encode;
 pub(super) mod expression;
 pub(super) mod message;

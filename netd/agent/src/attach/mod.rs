@@ -1,5 +1,6 @@
 //! Attaches and detaches endpoints of this node.
 
+mod address;
 mod request;
 
 use std::{
@@ -10,21 +11,19 @@ use std::{
 
 use kernel::netns::{self, Netns};
 use model::{
-    ApiError, Code, EndpointId, Vni,
+    ApiError, Code, EndpointId,
     api::{EndpointCreate, EndpointView},
     row::EndpointExtras,
 };
 
 use crate::{
     Agent,
-    endpoints::{Endpoint, EndpointProcess, NoAddress, TaskOrigin},
+    endpoints::{Endpoint, EndpointProcess, TaskOrigin},
 };
 use request::RequestedEndpoint;
 
 /// Longest wait for the kernel to hold a new endpoint.
 const ATTACH: Duration = Duration::from_secs(10);
-/// Longest wait for a manager to give a block.
-const BLOCK: Duration = Duration::from_secs(5);
 
 impl Agent {
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
@@ -35,7 +34,7 @@ impl Agent {
         self.forget_if_ended(&id).await?;
         let known = self.endpoints().group(&id);
         if let Some(e) = known.get(&id) {
-            request::check_repeated((&id, e), &known, &req, &wanted)?;
+            request::check_repeated((&id, e), &known, &req, &wanted, &self.intent())?;
             if let Some(weight) = req.weight {
                 self.set_weight(&id, weight)?;
             }
@@ -57,28 +56,37 @@ impl Agent {
             weight: req.weight.unwrap_or_default(),
             healthy: req.healthy,
             ephemeral: req.ephemeral,
+            ..EndpointExtras::default()
         };
         self.check_weight(extras.weight)?;
         let task = req.service.as_ref().zip(req.slot);
         let runner = task.and_then(|(service, slot)| self.acting_runner(&EndpointId::task(service, slot)));
         let (path, ours) = self.namespace(&req, &id).await?;
         let added = async {
-            let interfaces = self.interfaces(&path, wanted.len()).await?;
+            let interfaces = self
+                .interfaces(&path, if req.docker { "netd" } else { "eth" }, wanted.len())
+                .await?;
             let mut group = BTreeMap::new();
             for (w, interface) in wanted.iter().zip(interfaces) {
+                let offset = match req.address {
+                    Some(address) if w.id == id => self.claim(&w.network, address)?,
+                    _ => self.offset(w.vni).await?,
+                };
                 let endpoint = Endpoint {
                     vni: w.vni,
                     network: w.network.clone(),
                     netns: path.clone(),
                     ours,
                     interface,
-                    offset: self.offset(w.vni).await?,
+                    offset,
                     service: req.service.clone(),
                     slot: req.slot,
                     of: (w.id != id).then(|| id.clone()),
                     extras: extras.clone(),
                     runner: runner.clone(),
                     process: process.clone(),
+                    docker: req.docker,
+                    dns: request::dns_servers(&self.intent(), &req).unwrap_or_default(),
                     ended: false,
                     draining: false,
                     cancelled_drains: 0,
@@ -158,8 +166,8 @@ impl Agent {
         }
     }
 
-    /// `eth0`, or the next ones that are free in the namespace.
-    async fn interfaces(&self, path: &Path, count: usize) -> Result<Vec<String>, ApiError> {
+    /// The first free interface names in the namespace, such as `eth0`.
+    async fn interfaces(&self, path: &Path, prefix: &str, count: usize) -> Result<Vec<String>, ApiError> {
         let there = {
             let path = path.to_owned();
             tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {
@@ -186,7 +194,7 @@ impl Agent {
                 .map(|e| e.interface.clone()),
         );
         let free: Vec<String> = (0..1_000)
-            .map(|i| format!("eth{i}"))
+            .map(|i| format!("{prefix}{i}"))
             .filter(|n| !taken.contains(n))
             .take(count)
             .collect();
@@ -198,38 +206,6 @@ impl Agent {
                 "another namespace",
             )),
         }
-    }
-
-    /// A free address, with a new block from a manager when needed.
-    async fn offset(&self, vni: Vni) -> Result<u32, ApiError> {
-        let mut intent = self.intent_changes();
-        for _ in 0..3 {
-            let now = intent.borrow_and_update().clone();
-            match self.endpoints().free_offset(&now, self.me, vni) {
-                Ok(o) => return Ok(o),
-                Err(NoAddress::NeedBlock) => {}
-            }
-            let got = tokio::time::timeout(BLOCK, async {
-                self.need_block(vni).await?;
-                let blocks = |i: &model::Intent| {
-                    i.blocks
-                        .get(&vni)
-                        .map_or(0, |b| b.values().filter(|n| **n == self.me).count())
-                };
-                let had = blocks(&now);
-                let _ = intent.wait_for(|i| blocks(i) > had).await;
-                Ok::<_, ApiError>(())
-            });
-            match got.await {
-                Ok(r) => r?,
-                Err(_) => break,
-            }
-        }
-        Err(ApiError::new(
-            Code::Unavailable,
-            "this node's address blocks are full, and no manager gave another one",
-            "netctl cluster members\nnetctl network ls",
-        ))
     }
 
     /// Waits until an endpoint is programmed in the kernel.

@@ -1,8 +1,8 @@
 //! Validates a request to attach a namespace.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
-use model::{ApiError, Code, EndpointId, Intent, Name, Vni, api::EndpointCreate};
+use model::{ApiError, Code, EndpointId, Intent, Name, Vni, api::EndpointCreate, intent::Network};
 
 use crate::{
     Agent,
@@ -57,10 +57,7 @@ impl Agent {
         service: Option<&Name>,
         slot: Option<u32>,
     ) -> Result<Vni, ApiError> {
-        let network = intent.networks.get(on).ok_or_else(|| {
-            let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
-            unknown(&format!("network {on}"), have, "netctl network ls")
-        })?;
+        let network = network(intent, on)?;
         if let Some(name) = service {
             let service = intent.services.get(name).ok_or_else(|| {
                 let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
@@ -100,6 +97,19 @@ impl Agent {
     }
 }
 
+pub(super) fn network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {
+    intent.networks.get(name).ok_or_else(|| {
+        let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
+        unknown(&format!("network {name}"), have, "netctl network ls")
+    })
+}
+
+/// The `run.dns` of the task that a request is for.
+pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<IpAddr>> {
+    let (spec, _) = intent.services.get(req.service.as_ref()?)?.template(req.slot?);
+    Some(spec.run.as_ref()?.dns.clone())
+}
+
 /// Identifies the process that a request names.
 pub(super) fn process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
     if !req.ephemeral {
@@ -125,6 +135,7 @@ pub(super) fn check_repeated(
     known: &BTreeMap<EndpointId, Endpoint>,
     req: &EndpointCreate,
     wanted: &[RequestedEndpoint],
+    intent: &Intent,
 ) -> Result<(), ApiError> {
     let primary = e.of.as_ref().unwrap_or(id);
     if e.draining {
@@ -132,9 +143,12 @@ pub(super) fn check_repeated(
         let refusal = ApiError::new(Code::Conflict, format!("endpoint {id} is draining"), hint);
         return Err(refusal.because("draining").about("endpoint", id));
     }
+    let address = intent.network_by_vni(e.vni).map(|(_, n)| n.v4(e.offset));
     let same = e.of.is_none()
         && e.service == req.service
         && e.slot == req.slot
+        && e.docker == req.docker
+        && (req.address.is_none() || req.address == address)
         && e.ours == (req.netns.is_none() && req.pid.is_none())
         && e.extras.ephemeral == req.ephemeral
         && (!req.ephemeral || e.process.as_ref().map(|p| p.pid) == req.pid)

@@ -25,8 +25,8 @@ use tokio::{
 
 use super::{
     cache::Cache,
+    framing::{read, write},
     resolvers::{ResolvConf, Resolvers},
-    serve::{read, write},
     stats::Counters,
 };
 
@@ -150,19 +150,27 @@ impl DnsForwarder {
         let Some(query) = UpstreamQuery::top_level(name) else {
             return false;
         };
-        let answer = timeout(TOP_LEVEL, self.ask_once(&query, stats)).await;
+        let answer = timeout(TOP_LEVEL, self.ask_once(&query, &[], stats)).await;
         answer.ok().flatten().is_some_and(|a| a.has_ns())
     }
 
     /// Writes the reply to a foreign query: from the cache, from a resolver, or SERVFAIL.
-    pub(super) async fn resolve(&self, query: &UpstreamQuery, stats: &Counters, out: &mut Vec<u8>) {
+    /// `servers`, if any, replace the host's resolvers.
+    pub(super) async fn resolve(
+        &self,
+        mut query: UpstreamQuery,
+        servers: &[IpAddr],
+        stats: &Counters,
+        out: &mut Vec<u8>,
+    ) {
+        query.scope_to(servers);
         let now = Instant::now();
         let cached = lock(&self.cache).get(query.key(), now);
         if let Some((answer, age)) = cached {
             Counters::add(&stats.cached);
             return query.reply(&answer, age, out);
         }
-        match self.ask_once(query, stats).await {
+        match self.ask_once(&query, servers, stats).await {
             Some(answer) => query.reply(&answer, 0, out),
             None => {
                 Counters::add(&stats.failed);
@@ -171,11 +179,16 @@ impl DnsForwarder {
         }
     }
 
-    async fn ask_once(&self, query: &UpstreamQuery, stats: &Counters) -> Option<Arc<UpstreamAnswer>> {
+    async fn ask_once(
+        &self,
+        query: &UpstreamQuery,
+        servers: &[IpAddr],
+        stats: &Counters,
+    ) -> Option<Arc<UpstreamAnswer>> {
         let _permit = self.permits.try_acquire().ok()?;
         let waiting = Waiting::new(&self.pending, query.key());
         let answer = waiting.question.get_or_init(|| async {
-            let answer = Arc::new(self.ask(query, stats).await?);
+            let answer = Arc::new(self.ask(query, servers, stats).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
             Some(answer)
         });
@@ -183,9 +196,12 @@ impl DnsForwarder {
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
-    async fn ask(&self, query: &UpstreamQuery, stats: &Counters) -> Option<UpstreamAnswer> {
+    async fn ask(&self, query: &UpstreamQuery, servers: &[IpAddr], stats: &Counters) -> Option<UpstreamAnswer> {
         let conf = self.resolvers.get(Instant::now());
-        let mut servers = conf.servers.clone();
+        let mut servers = match servers {
+            [] => conf.servers.clone(),
+            own => own.iter().map(|ip| SocketAddr::new(*ip, 53)).collect(),
+        };
         if conf.has("rotate") && !servers.is_empty() {
             let turn = self.turn.fetch_add(1, Relaxed) % servers.len();
             servers.rotate_left(turn);

@@ -2,7 +2,9 @@
 //! names to the host's resolvers, from the host's namespace.
 
 mod cache;
+mod docker;
 mod forward;
+mod framing;
 mod resolvers;
 mod serve;
 mod stats;
@@ -13,15 +15,16 @@ use dns::{NameTable, View};
 use std::{
     collections::BTreeMap,
     io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use arc_swap::ArcSwap;
+use docker::DockerResolver;
 use forward::DnsForwarder;
 use kernel::netns::{Netns, NetnsError, NetnsId, loopback_up, run_in};
-use serve::{Context, Serving, Sockets};
+use serve::{Context, Serving, Sockets, Upstreams};
 use stats::Stats;
 use tokio::sync::{Mutex, watch};
 
@@ -35,8 +38,6 @@ pub fn host_conf(file: &Path) -> Arc<ResolvConf> {
 
 /// The DNS server's address inside a task's namespace.
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// For Docker's containers, where Docker occupies [`ADDRESS`] (docs/design/contracts.md, "Names").
-pub const DOCKER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
 /// A namespace to be served.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +46,10 @@ pub struct EndpointNs {
     pub path: PathBuf,
     /// Address to listen on.
     pub address: Ipv4Addr,
+    /// Servers for foreign names. Empty means the host's.
+    pub servers: Vec<IpAddr>,
+    /// Docker's resolver claims `address` too.
+    pub docker: bool,
 }
 
 impl EndpointNs {
@@ -53,6 +58,8 @@ impl EndpointNs {
         EndpointNs {
             path: path.into(),
             address: ADDRESS,
+            servers: Vec::new(),
+            docker: false,
         }
     }
 }
@@ -77,6 +84,8 @@ pub enum DnsProblem {
         path: PathBuf,
         why: io::Error,
     },
+    #[error("cannot take queries over from Docker's resolver: {}", model::error::chain(.0))]
+    Bypass(Box<kernel::firewall::FirewallError>),
     /// The work was cut short, because netd is stopping.
     #[error("netd is stopping")]
     Stopping,
@@ -124,8 +133,11 @@ impl DnsServer {
             }
         }
 
+        let fits = |s: &Serving, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
         let gone: Vec<_> = serving
-            .extract_if(.., |key, s| !targets.contains_key(key) || s.is_dead())
+            .extract_if(.., |key, s| {
+                !targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead()
+            })
             .collect();
         for (_, old) in gone {
             old.close().await;
@@ -135,16 +147,18 @@ impl DnsServer {
                 s.see(target.view);
                 continue;
             }
-            let path = target.path.clone();
-            let opened = blocking(move || open(&target.netns, key.1, &target.path).map(|s| (s, target.view))).await;
-            let started = opened.unwrap_or(Err(DnsProblem::Stopping)).and_then(|(sockets, view)| {
-                let view = Arc::new(ArcSwap::from_pointee(view));
-                Serving::start(self.context.clone(), view, sockets).map_err(|why| DnsProblem::Listen {
-                    address: key.1,
-                    path: path.clone(),
-                    why,
-                })
-            });
+            let path = target.wanted.path.clone();
+            let opened = blocking(move || open(target.netns, target.wanted).map(|s| (s, target.view))).await;
+            let started = opened
+                .unwrap_or(Err(DnsProblem::Stopping))
+                .and_then(|((sockets, upstreams), view)| {
+                    let view = Arc::new(ArcSwap::from_pointee(view));
+                    Serving::start(self.context.clone(), view, sockets, upstreams).map_err(|why| DnsProblem::Listen {
+                        address: key.1,
+                        path: path.clone(),
+                        why,
+                    })
+                });
             match started {
                 Ok(s) => drop(serving.insert(key, s)),
                 Err(e) => problems.push((path, e)),
@@ -196,7 +210,7 @@ impl DnsServer {
 
 /// A namespace to serve, resolved from its path.
 struct ServedNamespace {
-    path: PathBuf,
+    wanted: EndpointNs,
     netns: Netns,
     view: View,
 }
@@ -222,7 +236,7 @@ fn merge(
         None => drop(targets.insert(
             key,
             ServedNamespace {
-                path: endpoint_ns.path,
+                wanted: endpoint_ns,
                 netns,
                 view,
             },
@@ -238,19 +252,27 @@ fn merge(
     }
 }
 
-fn open(netns: &Netns, address: Ipv4Addr, path: &Path) -> Result<Sockets, DnsProblem> {
-    let opened = run_in(netns, || {
+fn open(netns: Netns, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
+    let EndpointNs {
+        path,
+        address,
+        servers,
+        docker,
+    } = wanted;
+    let opened = run_in(&netns, || {
         // `ip netns add` leaves `lo` down. If this fails, binding reports the problem.
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
         }
         Sockets::open(address)
     });
-    opened?.map_err(|why| DnsProblem::Listen {
-        address,
-        path: path.to_owned(),
-        why,
-    })
+    let mut sockets = opened?.map_err(|why| DnsProblem::Listen { address, path, why })?;
+    if docker {
+        let bypass = run_in(&netns, || docker::bypass(address))?;
+        sockets.bypass = Some(bypass.map_err(|e| DnsProblem::Bypass(Box::new(e)))?);
+    }
+    let docker = docker.then(|| DockerResolver::new(netns, address));
+    Ok((sockets, Upstreams { servers, docker }))
 }
 
 /// None: the runtime is stopping.

@@ -3,7 +3,7 @@
 use dns::{NameTable, QueryAction, Transport, View, rcode, upstream::UpstreamQuery};
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -12,15 +12,20 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use kernel::firewall::NatBypass;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
 
-use super::{forward::DnsForwarder, stats::Counters};
+use super::{
+    docker::{DockerResolver, is_relayed, rcode_of},
+    forward::DnsForwarder,
+    framing::{read, write},
+    stats::Counters,
+};
 
 /// In bytes. A longer UDP query is truncated and thus malformed. Real ones have a few hundred at most.
 const QUERY_MAX: usize = 4096;
@@ -32,6 +37,36 @@ const CONNECTIONS_MAX: usize = 32;
 const IDLE: Duration = Duration::from_secs(10);
 /// Pause after an unexpected socket error, to avoid a busy loop.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Wait for Docker's resolver if only another container can have the name. Docker knows those at once.
+const DOCKER_LOCAL: Duration = Duration::from_secs(1);
+/// The same for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
+const DOCKER_FOREIGN: Duration = Duration::from_millis(4500);
+
+/// Where a namespace's queries go if the table lacks the name.
+pub(super) struct Upstreams {
+    /// Empty means the host's resolvers.
+    pub(super) servers: Vec<IpAddr>,
+    pub(super) docker: Option<DockerResolver>,
+}
+
+impl Upstreams {
+    /// Returns the remaining work, if the table's verdict and `reply` do not settle a query.
+    fn lookup(&self, source: IpAddr, verdict: QueryAction, reply: &[u8]) -> Option<Lookup> {
+        let docker = self.docker.as_ref().filter(|_| !is_relayed(source));
+        let foreign = verdict == QueryAction::Forward;
+        (foreign || docker.is_some() && rcode_of(reply) == Some(rcode::NXDOMAIN)).then(|| Lookup {
+            docker: docker.cloned(),
+            servers: foreign.then(|| self.servers.clone()),
+        })
+    }
+}
+
+/// The resolvers to ask for one query, in order.
+struct Lookup {
+    docker: Option<DockerResolver>,
+    /// `None` if netd must not forward the name.
+    servers: Option<Vec<IpAddr>>,
+}
 
 /// State shared by all namespaces.
 pub(super) struct Context {
@@ -66,9 +101,20 @@ impl Context {
         verdict
     }
 
-    async fn forward(&self, query: &UpstreamQuery, out: &mut Vec<u8>) {
-        self.forwarder.resolve(query, &self.stats, out).await;
-        self.stats.reply(out);
+    /// Replaces the table's reply in `out` if a resolver has a better one.
+    async fn forward(&self, lookup: Lookup, query: &[u8], transport: Transport, out: &mut Vec<u8>) {
+        let foreign = lookup.servers.is_some();
+        let limit = if foreign { DOCKER_FOREIGN } else { DOCKER_LOCAL };
+        if let Some(docker) = &lookup.docker
+            && let Some(reply) = docker.ask(query, transport, limit).await
+        {
+            *out = reply;
+        } else if let Some((servers, query)) = lookup.servers.zip(UpstreamQuery::parse(query, transport)) {
+            self.forwarder.resolve(query, &servers, &self.stats, out).await;
+        }
+        if foreign {
+            self.stats.reply(out);
+        }
     }
 }
 
@@ -76,6 +122,7 @@ impl Context {
 pub(super) struct Sockets {
     udp: std::net::UdpSocket,
     tcp: std::net::TcpListener,
+    pub(super) bypass: Option<NatBypass>,
 }
 
 impl Sockets {
@@ -86,7 +133,7 @@ impl Sockets {
         let tcp = std::net::TcpListener::bind(at)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
-        Ok(Sockets { udp, tcp })
+        Ok(Sockets { udp, tcp, bypass: None })
     }
 }
 
@@ -94,17 +141,34 @@ impl Sockets {
 pub(super) struct Serving {
     view: Arc<ArcSwap<View>>,
     tasks: [JoinHandle<()>; 2],
+    upstreams: Arc<Upstreams>,
+    _bypass: Option<NatBypass>,
 }
 
 impl Serving {
-    pub(super) fn start(context: Arc<Context>, view: Arc<ArcSwap<View>>, sockets: Sockets) -> io::Result<Self> {
+    pub(super) fn start(
+        context: Arc<Context>,
+        view: Arc<ArcSwap<View>>,
+        sockets: Sockets,
+        upstreams: Upstreams,
+    ) -> io::Result<Self> {
+        let upstreams = Arc::new(upstreams);
         let udp = Arc::new(UdpSocket::from_std(sockets.udp)?);
         let tcp = TcpListener::from_std(sockets.tcp)?;
         let tasks = [
-            tokio::spawn(datagrams(context.clone(), view.clone(), udp)),
-            tokio::spawn(connections(context, view.clone(), tcp)),
+            tokio::spawn(datagrams(context.clone(), view.clone(), upstreams.clone(), udp)),
+            tokio::spawn(connections(context, view.clone(), upstreams.clone(), tcp)),
         ];
-        Ok(Serving { view, tasks })
+        Ok(Serving {
+            view,
+            tasks,
+            upstreams,
+            _bypass: sockets.bypass,
+        })
+    }
+
+    pub(super) fn forwards_to(&self, servers: &[IpAddr], docker: bool) -> bool {
+        self.upstreams.servers == servers && self.upstreams.docker.is_some() == docker
     }
 
     /// Sets the view for subsequent queries.
@@ -134,7 +198,7 @@ impl Drop for Serving {
     }
 }
 
-async fn datagrams(context: Arc<Context>, view: Arc<ArcSwap<View>>, socket: Arc<UdpSocket>) {
+async fn datagrams(context: Arc<Context>, view: Arc<ArcSwap<View>>, upstreams: Arc<Upstreams>, socket: Arc<UdpSocket>) {
     let mut under_way = JoinSet::new();
     let mut query = vec![0; QUERY_MAX];
     let mut reply = Vec::with_capacity(QUERY_MAX);
@@ -148,25 +212,25 @@ async fn datagrams(context: Arc<Context>, view: Arc<ArcSwap<View>>, socket: Arc<
             }
         };
         Counters::add(&context.stats.udp);
-        match context.answer(&view.load(), query, Transport::Udp, &mut reply) {
-            QueryAction::Reply => send(&socket, &reply, from).await,
-            QueryAction::Drop => {}
-            QueryAction::Forward => {
-                while under_way.try_join_next().is_some() {}
+        let verdict = context.answer(&view.load(), query, Transport::Udp, &mut reply);
+        while under_way.try_join_next().is_some() {}
+        match upstreams.lookup(from.ip(), verdict, &reply) {
+            None if verdict == QueryAction::Drop => {}
+            None => send(&socket, &reply, from).await,
+            Some(_) if under_way.len() >= FOREIGN_MAX => {
                 let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) else {
                     continue;
                 };
-                if under_way.len() >= FOREIGN_MAX {
-                    Counters::add(&context.stats.failed);
-                    foreign.fail(rcode::SERVFAIL, &mut reply);
-                    context.stats.reply(&reply);
-                    send(&socket, &reply, from).await;
-                    continue;
-                }
+                Counters::add(&context.stats.failed);
+                foreign.fail(rcode::SERVFAIL, &mut reply);
+                context.stats.reply(&reply);
+                send(&socket, &reply, from).await;
+            }
+            Some(lookup) => {
                 let (context, socket) = (context.clone(), socket.clone());
+                let (query, mut reply) = (query.to_vec(), reply.clone());
                 under_way.spawn(async move {
-                    let mut reply = Vec::new();
-                    context.forward(&foreign, &mut reply).await;
+                    context.forward(lookup, &query, Transport::Udp, &mut reply).await;
                     send(&socket, &reply, from).await;
                 });
             }
@@ -181,7 +245,12 @@ async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     }
 }
 
-async fn connections(context: Arc<Context>, view: Arc<ArcSwap<View>>, listener: TcpListener) {
+async fn connections(
+    context: Arc<Context>,
+    view: Arc<ArcSwap<View>>,
+    upstreams: Arc<Upstreams>,
+    listener: TcpListener,
+) {
     let mut open = JoinSet::new();
     loop {
         let stream = match listener.accept().await {
@@ -194,38 +263,25 @@ async fn connections(context: Arc<Context>, view: Arc<ArcSwap<View>>, listener: 
         };
         while open.try_join_next().is_some() {}
         if open.len() < CONNECTIONS_MAX {
-            open.spawn(connection(context.clone(), view.clone(), stream));
+            open.spawn(connection(context.clone(), view.clone(), upstreams.clone(), stream));
         }
     }
 }
 
 /// Serves length-prefixed messages (RFC 1035 4.2.2), one at a time.
-async fn connection(context: Arc<Context>, view: Arc<ArcSwap<View>>, mut stream: TcpStream) {
+async fn connection(context: Arc<Context>, view: Arc<ArcSwap<View>>, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
+    let Ok(from) = stream.peer_addr() else { return };
     let mut reply = Vec::new();
     while let Ok(Ok(query)) = timeout(IDLE, read(&mut stream)).await {
         Counters::add(&context.stats.tcp);
         let verdict = context.answer(&view.load(), &query, Transport::Tcp, &mut reply);
-        match (verdict, UpstreamQuery::parse(&query, Transport::Tcp)) {
-            (QueryAction::Reply, _) => {}
-            (QueryAction::Forward, Some(foreign)) => context.forward(&foreign, &mut reply).await,
-            (QueryAction::Forward | QueryAction::Drop, _) => return,
+        match upstreams.lookup(from.ip(), verdict, &reply) {
+            Some(lookup) => context.forward(lookup, &query, Transport::Tcp, &mut reply).await,
+            None if verdict == QueryAction::Drop => return,
+            None => {}
         }
         if !matches!(timeout(IDLE, write(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }
     }
-}
-
-pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let len = stream.read_u16().await?;
-    let mut message = vec![0; len.into()];
-    stream.read_exact(&mut message).await?;
-    Ok(message)
-}
-
-pub(super) async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let len = u16::try_from(message.len()).map_err(io::Error::other)?;
-    // One write, one segment: some clients read the length and the message in one go.
-    let framed = [&len.to_be_bytes(), message].concat();
-    stream.write_all(&framed).await
 }

@@ -566,14 +566,15 @@ fn exactly_the_wanted_namespaces_are_served() {
         assert!(server.problems().borrow().is_empty());
         assert_eq!(udp(&two, "web.").await, "10.77.0.2");
 
-        // Docker's containers: the other address.
-        let docker = EndpointNs {
-            path: two.clone(),
-            address: DOCKER_ADDRESS,
+        // Another `dns.address`.
+        const OTHER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 12);
+        let other = EndpointNs {
+            address: OTHER,
+            ..EndpointNs::new(two.clone())
         };
-        assert!(server.sync(BTreeMap::from([(docker, view(&[APP]))])).await.is_empty());
+        assert!(server.sync(BTreeMap::from([(other, view(&[APP]))])).await.is_empty());
         let reply = inside(&two, || {
-            exchange(&question("web.", 7, 1232), (DOCKER_ADDRESS, 53).into()).unwrap()
+            exchange(&question("web.", 7, 1232), (OTHER, 53).into()).unwrap()
         })
         .await;
         assert_eq!(short(&reply), "10.77.0.2");

@@ -2,12 +2,14 @@
 //! as long as a block has room.
 
 mod process;
+mod reservations;
 #[cfg(test)]
 mod tests;
 mod unused_blocks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -21,6 +23,7 @@ use model::{
 use serde::{Deserialize, Serialize};
 
 pub use process::EndpointProcess;
+pub(crate) use reservations::RESERVATION;
 pub(crate) use unused_blocks::UnusedBlocks;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
@@ -53,6 +56,12 @@ pub struct Endpoint {
     /// Set if it was attached by process id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<EndpointProcess>,
+    /// Whether Docker configures the namespace too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub docker: bool,
+    /// Its task's servers for foreign names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns: Vec<IpAddr>,
     /// Whether `process` has ended. Checked anew when the table is opened.
     #[serde(skip)]
     pub ended: bool,
@@ -130,6 +139,9 @@ struct EndpointsFile {
     endpoints: BTreeMap<EndpointId, Endpoint>,
     /// Quarantined addresses: network, offset, and end time in seconds since 1970.
     resting: Vec<(Vni, u32, u64)>,
+    /// The entries of `resting` that are held for a coming endpoint.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    reserved: BTreeSet<(Vni, u32, u64)>,
     /// Blocks being returned to the log. No addresses are allocated from them.
     #[serde(default)]
     released: BTreeSet<(Vni, u32)>,

@@ -38,6 +38,8 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         extras: Default::default(),
         runner: None,
         process: None,
+        docker: false,
+        dns: Vec::new(),
         ended: false,
         cancelled_drains: 0,
     }

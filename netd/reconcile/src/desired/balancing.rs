@@ -289,6 +289,8 @@ mod tests {
             extras: Default::default(),
             runner: None,
             process: None,
+            docker: false,
+            dns: Vec::new(),
             ended: false,
             cancelled_drains: 0,
         };

@@ -86,6 +86,7 @@ pub fn overlay_desired(
             v6: network.v6(e.offset),
             extra: BTreeSet::new(),
             backend: e.service.is_some(),
+            shared: e.docker,
         };
         Some((id.clone(), wanted))
     });

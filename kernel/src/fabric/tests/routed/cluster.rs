@@ -159,6 +159,7 @@ impl Cluster {
                 v6: (*net == 4096).then(|| format!("fd00:77::10{n:02x}").parse().unwrap()),
                 extra: Default::default(),
                 backend: true,
+                shared: false,
             };
             (format!("{task}.{net}").parse().unwrap(), ep)
         });

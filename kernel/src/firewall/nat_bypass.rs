@@ -1,0 +1,50 @@
+//! Exempts local traffic to one port from another program's NAT rules, without changing them.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use mesh::lower::ipvs::rules::{
+    Hook, TableName,
+    nft::{Comparison, Expression, Header, MetaKey, NftChain},
+};
+
+use super::{
+    FirewallError,
+    nft::{
+        batch,
+        clause::{DESTINATION_V4, SOURCE_V4, equal, load, meta_is, rule},
+        encode,
+    },
+};
+use crate::netlink::Socket;
+
+/// Table `inet netd-bypass`. The kernel removes it when this is dropped or the process dies.
+pub struct NatBypass {
+    _owner: Socket,
+}
+
+impl NatBypass {
+    /// Exempts packets to `to` in the calling thread's namespace, unless their source is `except`.
+    pub fn open(to: SocketAddrV4, except: Ipv4Addr) -> Result<NatBypass, FirewallError> {
+        let other_source = Expression::Compare(0, Comparison::IsNot, except.octets().to_vec());
+        let untracked = rule(
+            &format!(
+                "ip saddr != {except} ip daddr {} th dport {} notrack",
+                to.ip(),
+                to.port()
+            ),
+            &[
+                &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
+                &[load(Header::Network, SOURCE_V4, 4), other_source],
+                &[load(Header::Network, DESTINATION_V4, 4), equal(&to.ip().octets())],
+                &[load(Header::Transport, 2, 2), equal(&to.port().to_be_bytes())],
+                &[Expression::NoTrack],
+            ],
+        );
+        let chain = NftChain::new(TableName::Raw, Hook::Output, vec![untracked]);
+        let mut socket = batch::open()?;
+        batch::transact::<FirewallError>(&mut socket, |_, _| {
+            Ok(encode::owned_table("netd-bypass", "output", &chain))
+        })?;
+        Ok(NatBypass { _owner: socket })
+    }
+}

@@ -1,0 +1,80 @@
+//! DNS names of a single endpoint.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::BadValue;
+
+/// Leaves room for a network's name within the 253 characters of a DNS name.
+const MAX_NAME: usize = 189;
+/// Characters of all names with a separator each. The largest row must still fit into one datagram.
+const MAX_TOTAL: usize = 480;
+
+/// DNS names of an endpoint, in lower case: labels of letters, digits, `-` and `_`, joined by dots. Each has at most 189
+/// characters, and all together 480, counting a separator for each. Reverse queries get the first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(try_from = "Vec<String>")]
+pub struct Aliases(Vec<String>);
+
+impl Aliases {
+    pub fn names(&self) -> &[String] {
+        &self.0
+    }
+
+    /// Appends a name unless it is present.
+    pub fn add(&mut self, name: &str) -> Result<(), BadValue> {
+        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
+        let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_allowed);
+        if name.len() > MAX_NAME || !name.split('.').all(is_label) {
+            return Err(BadValue::new(
+                "alias",
+                name,
+                "is not a DNS name of at most 189 characters",
+                "db-1",
+            ));
+        }
+        let name = name.to_ascii_lowercase();
+        if self.0.contains(&name) {
+            return Ok(());
+        }
+        if self.0.iter().chain([&name]).map(|n| n.len() + 1).sum::<usize>() > MAX_TOTAL {
+            let why = "exceeds the 480 characters of an endpoint's aliases";
+            return Err(BadValue::new("alias", &name, why, "fewer or shorter aliases"));
+        }
+        self.0.push(name);
+        Ok(())
+    }
+
+    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+        (!self.0.is_empty()).then(|| self.0.join(" ").into_bytes())
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Aliases> {
+        let names: Vec<String> = str::from_utf8(bytes).ok()?.split(' ').map(str::to_owned).collect();
+        names.try_into().ok()
+    }
+}
+
+impl TryFrom<Vec<String>> for Aliases {
+    type Error = BadValue;
+    fn try_from(names: Vec<String>) -> Result<Aliases, BadValue> {
+        let mut aliases = Aliases::default();
+        names.iter().try_for_each(|name| aliases.add(name))?;
+        Ok(aliases)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_checked_and_bounded() {
+        let mut aliases = Aliases::decode(b"Shop_db.1 shop_DB.1").unwrap();
+        assert_eq!(aliases.names(), ["shop_db.1"]);
+        for bad in ["", "a b", "a..b", "a.", &"a".repeat(64), &["a"; 96].join(".")] {
+            assert!(aliases.add(bad).is_err(), "{bad}");
+        }
+        assert_eq!((0..100).filter(|n| aliases.add(&format!("{n:09}")).is_ok()).count(), 47);
+    }
+}

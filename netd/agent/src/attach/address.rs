@@ -1,0 +1,77 @@
+//! Chooses and reserves the addresses of new endpoints.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use model::{ApiError, Code, Name, Vni, api::Reservation};
+
+use crate::{
+    Agent,
+    endpoints::{NoAddress, RESERVATION, endpoint_mac},
+};
+
+/// Longest wait for a manager to give a block.
+const BLOCK: Duration = Duration::from_secs(5);
+
+impl Agent {
+    /// Holds a free address of this node for a coming endpoint.
+    pub async fn reserve(&self, name: &Name) -> Result<Reservation, ApiError> {
+        let _turn = self.attaching.lock().await;
+        let intent = self.intent();
+        let network = super::request::network(&intent, name)?;
+        let offset = self.offset(network.vni).await?;
+        self.endpoints()
+            .reserve(network.vni, offset)
+            .map_err(|e| ApiError::internal("cannot save the reservation to disk", e))?;
+        Ok(Reservation {
+            v4: network.v4(offset),
+            v6: network.v6(offset),
+            mac: endpoint_mac(network, offset),
+            expires_in_ms: RESERVATION.as_secs() * 1000,
+        })
+    }
+
+    /// The offset of a requested address, if it is available.
+    pub(super) fn claim(&self, name: &Name, address: Ipv4Addr) -> Result<u32, ApiError> {
+        let intent = self.intent();
+        let network = super::request::network(&intent, name)?;
+        let offset = address.to_bits().wrapping_sub(network.v4(0).to_bits());
+        if self.endpoints().may_claim(&intent, self.me, network.vni, offset) {
+            return Ok(offset);
+        }
+        let message = format!("{address} is neither reserved nor free in this node's blocks of network {name}");
+        let refusal = ApiError::new(Code::Conflict, message, "reserve another address");
+        Err(refusal.because("in_use").about("address", address))
+    }
+
+    /// A free address, with a new block from a manager when needed.
+    pub(super) async fn offset(&self, vni: Vni) -> Result<u32, ApiError> {
+        let mut intent = self.intent_changes();
+        for _ in 0..3 {
+            let now = intent.borrow_and_update().clone();
+            match self.endpoints().free_offset(&now, self.me, vni) {
+                Ok(o) => return Ok(o),
+                Err(NoAddress::NeedBlock) => {}
+            }
+            let got = tokio::time::timeout(BLOCK, async {
+                self.need_block(vni).await?;
+                let blocks = |i: &model::Intent| {
+                    i.blocks
+                        .get(&vni)
+                        .map_or(0, |b| b.values().filter(|n| **n == self.me).count())
+                };
+                let had = blocks(&now);
+                let _ = intent.wait_for(|i| blocks(i) > had).await;
+                Ok::<_, ApiError>(())
+            });
+            match got.await {
+                Ok(r) => r?,
+                Err(_) => break,
+            }
+        }
+        Err(ApiError::new(
+            Code::Unavailable,
+            "this node's address blocks are full, and no manager gave another one",
+            "netctl cluster members\nnetctl network ls",
+        ))
+    }
+}

@@ -1,0 +1,94 @@
+//! Shares a container's DNS address with Docker's resolver.
+//!
+//! Docker listens on a random port and redirects port 53 to it by NAT. netd exempts the container's queries from that
+//! rule. It relays unknown names to Docker, which knows the container's other networks, links and `--dns`.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
+    sync::Arc,
+    time::Duration,
+};
+
+use dns::{Transport, rcode};
+use kernel::{
+    firewall::{FirewallError, NatBypass},
+    netns::{Netns, run_in},
+};
+use tokio::{
+    net::{TcpSocket, UdpSocket},
+    time::timeout,
+};
+
+use super::framing::{read, write};
+
+/// Source of relayed queries. Docker's rule still applies to them.
+const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 13);
+/// Receive buffer in bytes: the largest size that clients commonly advertise.
+const DATAGRAM_MAX: usize = 4096;
+
+/// Leads the queries of the calling thread's namespace to netd, until the result is dropped.
+pub(super) fn bypass(address: Ipv4Addr) -> Result<NatBypass, FirewallError> {
+    NatBypass::open(SocketAddrV4::new(address, 53), RELAY)
+}
+
+/// Without Docker's rule, a relayed query comes back to netd.
+pub(super) fn is_relayed(source: IpAddr) -> bool {
+    source == RELAY
+}
+
+pub(super) fn rcode_of(message: &[u8]) -> Option<u8> {
+    message.get(3).map(|flags| flags & 0x0f)
+}
+
+#[derive(Clone)]
+pub(super) struct DockerResolver {
+    netns: Arc<Netns>,
+    address: SocketAddr,
+}
+
+impl DockerResolver {
+    pub(super) fn new(netns: Netns, address: Ipv4Addr) -> Self {
+        DockerResolver {
+            netns: Arc::new(netns),
+            address: (address, 53).into(),
+        }
+    }
+
+    /// Returns Docker's reply, unless Docker is away, slow or fails.
+    pub(super) async fn ask(&self, query: &[u8], transport: Transport, limit: Duration) -> Option<Vec<u8>> {
+        let reply = match transport {
+            Transport::Udp => timeout(limit, self.ask_udp(query)).await,
+            Transport::Tcp => timeout(limit, self.ask_tcp(query)).await,
+        };
+        reply
+            .ok()?
+            .ok()
+            .filter(|reply| matches!(rcode_of(reply), Some(rcode::NOERROR | rcode::NXDOMAIN)))
+    }
+
+    async fn ask_udp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        let socket = self.inside(|| std::net::UdpSocket::bind((RELAY, 0))).await?;
+        socket.set_nonblocking(true)?;
+        let socket = UdpSocket::from_std(socket)?;
+        socket.connect(self.address).await?;
+        socket.send(query).await?;
+        let mut reply = vec![0; DATAGRAM_MAX];
+        let length = socket.recv(&mut reply).await?;
+        reply.truncate(length);
+        Ok(reply)
+    }
+
+    async fn ask_tcp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        let socket = self.inside(TcpSocket::new_v4).await?;
+        socket.bind((RELAY, 0).into())?;
+        let mut stream = socket.connect(self.address).await?;
+        write(&mut stream, query).await?;
+        read(&mut stream).await
+    }
+
+    async fn inside<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
+        let netns = self.netns.clone();
+        tokio::task::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
+    }
+}

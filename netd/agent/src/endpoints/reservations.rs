@@ -1,0 +1,61 @@
+//! Holds addresses for endpoints whose namespaces do not exist yet.
+//!
+//! A reservation is a quarantine that an endpoint may end. So it expires by itself, and release 0.1 honours it.
+
+use std::time::Duration;
+
+use model::{Intent, NodeId, Vni, intent::BLOCK};
+
+use super::{Endpoints, now_s};
+
+/// Longer than a container takes to start.
+pub(crate) const RESERVATION: Duration = Duration::from_secs(120);
+
+impl Endpoints {
+    pub(crate) fn reserve(&mut self, vni: Vni, offset: u32) -> std::io::Result<()> {
+        let now = now_s();
+        self.kept.resting.retain(|(_, _, until)| *until > now);
+        self.kept.reserved.retain(|(_, _, until)| *until > now);
+        let entry = (vni, offset, now + RESERVATION.as_secs());
+        self.kept.resting.push(entry);
+        self.kept.reserved.insert(entry);
+        self.save()
+    }
+
+    /// Whether a new endpoint may take this address. After its reservation has expired, it must be free.
+    pub(crate) fn may_claim(&self, intent: &Intent, me: NodeId, vni: Vni, offset: u32) -> bool {
+        let (now, block, kept) = (now_s(), offset / BLOCK, &self.kept);
+        let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
+        intent.blocks.get(&vni).and_then(|blocks| blocks.get(&block)) == Some(&me)
+            && intent.network_by_vni(vni).is_some_and(|(_, n)| offset < n.size() - 1)
+            && !kept.released.contains(&(vni, block))
+            && !kept.endpoints.values().any(|e| (e.vni, e.offset) == (vni, offset))
+            && (kept.reserved.iter().any(holds) || !kept.resting.iter().any(holds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::endpoints::tests::{endpoint, intent};
+
+    #[test]
+    fn a_reservation_survives_a_restart_and_serves_one_endpoint() {
+        let dir = std::env::temp_dir().join(format!("netd-reserved-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let ((intent, vni), me) = (intent(), NodeId(1));
+        Endpoints::open(&dir).unwrap().reserve(vni, 32).unwrap();
+        let mut t = Endpoints::open(&dir).unwrap();
+        assert_eq!(t.free_offset(&intent, me, vni), Ok(33));
+        assert!(t.may_claim(&intent, me, vni, 32));
+        for (id, offset) in [("a", 32), ("b", 33)] {
+            t.put([(id.parse().unwrap(), endpoint(vni, offset))].into()).unwrap();
+        }
+        t.remove(&"b".parse().unwrap()).unwrap();
+        // In use, quarantined, a VIP, outside the subnet.
+        for offset in [32, 33, 1, u32::MAX] {
+            assert!(!t.may_claim(&intent, me, vni, offset), "{offset}");
+        }
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}
