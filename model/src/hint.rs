@@ -9,6 +9,7 @@ const PROGRAMS: &[&str] = &[
     "date",
     "df",
     "dmesg",
+    "docker",
     "fuser",
     "ip",
     "ipvsadm",

@@ -95,6 +95,7 @@ fn build() -> anyhow::Result<PathBuf> {
         .args([
             "build", "--quiet", "-p", "netd", "-p", "netctl", "-p", "runner", "-p", "lab",
         ])
+        .args(["-p", "netd-docker-driver"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .status()
         .context("running cargo build")?;

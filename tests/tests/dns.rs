@@ -69,6 +69,7 @@ fn services_tasks_unknown_and_foreign_names() {
 
         public_names_below_a_networks(n1)?;
         a_namespace_made_by_hand(n1)?;
+        servers_of_a_service(lab.switch(), n1)?;
         the_hosts_search_and_the_tasks_own_name(n1)?;
 
         // Without the upstream resolver, cluster names still resolve and external ones fail in time.
@@ -153,6 +154,43 @@ fn the_hosts_search_and_the_tasks_own_name(n1: &Host) -> anyhow::Result<()> {
         Ok(said.contains("192.0.2.53") && said.contains("10.77.") && said.contains("own-1.lab"))
     })?;
     n1.netctl("service rm own")?.ok()?;
+    Ok(())
+}
+
+/// The host's answer for `www.example.org` is in the cache by now.
+fn servers_of_a_service(switch: &Host, n1: &Host) -> anyhow::Result<()> {
+    let listen = switch.at_v6(53);
+    switch.serve(
+        "other-names",
+        &["lab-tool", "names", "--listen", &listen, "--v4", "192.0.2.99"],
+    )?;
+    n1.netctl("network create closed --internal")?.ok()?;
+    for (name, network, foreign) in [("open", "app", "192.0.2.99"), ("shut", "closed", "")] {
+        let flags = format!(
+            "--network {network} --dns {} --constraint node.hostname==n1",
+            switch.v6()
+        );
+        n1.netctl(&format!("service create {name} {flags} -- sleep 1000"))?
+            .ok()?;
+        let vip = vip_of(n1, name)?.v4.to_string();
+        for (query, expected) in [
+            ("www.example.org", foreign),
+            ("+tcp a.example.org", foreign),
+            (name, &vip),
+        ] {
+            let seen = n1
+                .sh(&format!(
+                    "nsenter --net=/run/netd/netns/{name}.1 dig @127.0.0.11 +short {query}"
+                ))?
+                .ok()?
+                .stdout;
+            ensure!(seen.trim() == expected, "{query} in {name}: {seen}");
+        }
+    }
+    ensure!(
+        resolve(n1, "t1", "a.example.org A")? == set(["192.0.2.53"]),
+        "separate caches"
+    );
     Ok(())
 }
 

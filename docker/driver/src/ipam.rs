@@ -1,0 +1,154 @@
+//! The IPAM driver. A pool's id is `NETWORK/SUBNET`, so pools need no records.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, SystemTime},
+};
+
+use ipnet::IpNet;
+use model::{
+    ApiError, Name,
+    api::{NetworkView, Reservation},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    driver::{Driver, interrupted, invalid, patiently},
+    store::{Offer, age},
+};
+
+pub(crate) const ADDRESS_SPACE: &str = "netd";
+pub(crate) const CREATE: &str = "docker network create -d netd --ipam-driver netd --ipam-opt network=NAME NAME";
+/// How long an offer keeps the next one waiting. Docker takes it up within milliseconds, unless dockerd dies.
+const OFFER_TURN: Duration = Duration::from_secs(3);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct PoolRequest {
+    pool: String,
+    sub_pool: String,
+    options: Option<BTreeMap<String, String>>,
+    v6: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct AddressRequest {
+    #[serde(rename = "PoolID")]
+    pool_id: String,
+    address: String,
+}
+
+pub(crate) async fn networks(driver: &Driver) -> Result<Vec<NetworkView>, ApiError> {
+    patiently(|| driver.netd.get("/v1/networks")).await
+}
+
+pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Result<Value, ApiError> {
+    let name = request.options.as_ref().and_then(|options| options.get("network"));
+    let name: Name = name
+        .ok_or_else(|| invalid("no --ipam-opt names netd's network", CREATE))?
+        .parse()?;
+    let Some(view) = networks(driver).await?.into_iter().find(|view| view.name == name) else {
+        return Err(invalid(
+            format!("netd has no network {name}"),
+            format!("netctl network create {name}"),
+        ));
+    };
+    let subnet = match (request.v6, view.network.subnet6) {
+        (false, _) => IpNet::V4(view.network.subnet),
+        (true, Some(subnet)) => IpNet::V6(subnet),
+        (true, None) => {
+            return Err(invalid(
+                format!("netd's network {name} has no IPv6"),
+                "leave out --ipv6",
+            ));
+        }
+    };
+    if !request.sub_pool.is_empty() || !request.pool.is_empty() && request.pool.parse().ok() != Some(subnet) {
+        return Err(invalid(
+            format!("netd's network {name} uses all of {subnet}"),
+            "leave out --subnet and --ip-range",
+        ));
+    }
+    // The host routes the subnet or parts of it. Docker would ask for another one for ever, unless the user chose it.
+    let pool = match request.v6 || !request.pool.is_empty() {
+        true => subnet.to_string(),
+        false => "0.0.0.0/0".to_owned(),
+    };
+    // Without a gateway, Docker would request an address for one.
+    let data = json!({"com.docker.network.gateway": IpNet::from(subnet.network())});
+    Ok(json!({"PoolID": format!("{name}/{subnet}"), "Pool": pool, "Data": data}))
+}
+
+pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) -> Result<Value, ApiError> {
+    if !request.address.is_empty() {
+        return Err(invalid(
+            format!(
+                "cannot assign {}: netd chooses addresses from this node's blocks",
+                request.address
+            ),
+            "leave out --ip, --ip6, --gateway and --aux-address; --network-alias gives a stable name",
+        ));
+    }
+    let unknown = || invalid(format!("{:?} is no pool of netd", request.pool_id), CREATE);
+    let (network, subnet) = request.pool_id.split_once('/').ok_or_else(unknown)?;
+    let (network, subnet): (Name, IpNet) = (network.parse()?, subnet.parse().map_err(|_| unknown())?);
+    let address = match subnet {
+        IpNet::V4(_) => Some(IpAddr::V4(offer(driver, &network).await?.v4)),
+        IpNet::V6(_) => {
+            let offer = last_offer(driver, &network).ok_or_else(|| interrupted("the container's IPv4 address"))?;
+            offer.reservation.v6.map(IpAddr::V6)
+        }
+    };
+    match address.filter(|address| subnet.contains(address)) {
+        Some(address) => Ok(json!({"Address": format!("{address}/{}", subnet.prefix_len())})),
+        None => Err(invalid(
+            format!("netd's network {network} no longer has the subnet {subnet}"),
+            "remove Docker's network and create it again",
+        )),
+    }
+}
+
+/// Reserves both addresses of an endpoint. Nothing links Docker's request for IPv6 to that for IPv4, so a network has
+/// one open offer at a time.
+async fn offer(driver: &Driver, network: &Name) -> Result<Reservation, ApiError> {
+    let (path, body) = (format!("/v1/networks/{network}/reservations"), json!({}));
+    let reservation: Reservation = patiently(|| driver.netd.post(&path, &body)).await?;
+    let _turn = driver.offering.lock().await;
+    while last_offer(driver, network).is_some_and(|o| o.reservation.v6.is_some() && age(o.since) < OFFER_TURN) {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    driver.store.change(|state| {
+        state
+            .offers
+            .retain(|o| age(o.since) < Duration::from_millis(o.reservation.expires_in_ms));
+        state.offers.push(Offer {
+            network: network.clone(),
+            reservation: reservation.clone(),
+            since: SystemTime::now(),
+        });
+    })?;
+    Ok(reservation)
+}
+
+fn last_offer(driver: &Driver, network: &Name) -> Option<Offer> {
+    driver
+        .store
+        .read(|state| state.offers.iter().rfind(|o| o.network == *network).cloned())
+}
+
+pub(crate) fn take_offer(driver: &Driver, address: IpAddr) -> Result<Option<Offer>, ApiError> {
+    driver
+        .store
+        .change(|state| state.offers.extract_if(.., |o| address == o.reservation.v4).last())
+}
+
+/// netd frees an address with its endpoint, or when the reservation expires.
+pub(crate) fn release_address(driver: &Driver, request: AddressRequest) -> Result<Value, ApiError> {
+    if let Ok(address) = request.address.parse() {
+        take_offer(driver, address)?;
+    }
+    Ok(json!({}))
+}

@@ -1,0 +1,80 @@
+//! netd-docker-driver: Docker's remote network and IPAM driver, as a client of netd's socket.
+//!
+//! Docker gets addresses but no device. netd attaches the container's namespace like any other, and so also repairs it.
+//! No answer to dockerd waits for Docker's API, which is closed while dockerd starts containers at boot.
+#![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
+
+mod attach;
+mod docker_sync;
+mod driver;
+mod ipam;
+mod netd_sync;
+mod network;
+mod plugin;
+mod sandbox;
+mod store;
+
+use std::{
+    fs,
+    io::{self, IsTerminal},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::Context;
+use clap::Parser;
+use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
+use nix::sys::stat::{Mode, umask};
+use tokio::net::UnixListener;
+
+use crate::{driver::Driver, store::Store};
+
+/// Connects Docker's containers to netd's networks
+#[derive(Parser)]
+#[command(version)]
+struct Cli {
+    /// netd's socket
+    #[arg(long, env = SOCKET_ENV, default_value = DEFAULT_SOCKET)]
+    socket: PathBuf,
+    /// Docker's socket, for the names of containers
+    #[arg(long, default_value = "/run/docker.sock")]
+    docker_socket: PathBuf,
+    /// Where dockerd finds the driver
+    #[arg(long, default_value = "/run/docker/plugins/netd.sock")]
+    listen: PathBuf,
+    /// Folder for records that must survive the driver, but no reboot
+    #[arg(long, default_value = "/run/netd-docker-driver")]
+    state_dir: PathBuf,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    let cli = Cli::parse();
+    tracing_subscriber::fmt()
+        .with_writer(io::stderr)
+        .with_ansi(io::stderr().is_terminal())
+        .init();
+    // Only root may connect: a caller can attach any namespace.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let driver = Arc::new(Driver::new(Client::new(cli.socket), Store::open(&cli.state_dir)?));
+    let listener = listen(&cli.listen).with_context(|| format!("cannot listen on {}", cli.listen.display()))?;
+    tracing::info!("ready on {}", cli.listen.display());
+    attach::resume(&driver);
+    tokio::select! {
+        served = axum::serve(listener, plugin::router(driver.clone())) => served.context("cannot serve dockerd"),
+        () = netd_sync::run(&driver) => Ok(()),
+        () = docker_sync::run(&driver, cli.docker_socket) => Ok(()),
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    use std::os::unix::{fs::FileTypeExt, net::UnixStream};
+
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder)?;
+    }
+    if fs::metadata(path).is_ok_and(|m| m.file_type().is_socket()) && UnixStream::connect(path).is_err() {
+        fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
+}

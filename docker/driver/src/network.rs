@@ -1,0 +1,198 @@
+//! The network driver. A network of Docker only refers to one of netd, so creating and deleting it change nothing.
+
+use std::{path::PathBuf, sync::Arc, time::SystemTime};
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use model::{ApiError, Name, api::ServiceView, row::Aliases};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    attach,
+    driver::{Driver, describe, interrupted, invalid, patiently},
+    ipam::{self, ADDRESS_SPACE, CREATE},
+    store::{Endpoint, Stage, endpoint_id},
+};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CreateNetwork {
+    options: Value,
+    #[serde(rename = "IPv4Data")]
+    pools: Option<Vec<Pool>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Pool {
+    address_space: String,
+    gateway: Option<Ipv4Net>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CreateEndpoint {
+    #[serde(rename = "NetworkID")]
+    network: String,
+    #[serde(rename = "EndpointID")]
+    id: String,
+    interface: Interface,
+    options: Value,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Interface {
+    address: Ipv4Net,
+    #[serde(rename = "AddressIPv6")]
+    address_v6: String,
+    mac_address: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Join {
+    #[serde(rename = "EndpointID")]
+    id: String,
+    sandbox_key: PathBuf,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct DeleteEndpoint {
+    #[serde(rename = "EndpointID")]
+    id: String,
+}
+
+pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Value, ApiError> {
+    let Some(pool) = request
+        .pools
+        .iter()
+        .flatten()
+        .find(|pool| pool.address_space == ADDRESS_SPACE)
+    else {
+        return Err(invalid("the network needs IPv4 addresses from netd", CREATE));
+    };
+    let options = request.options["com.docker.network.generic"].as_object();
+    if let Some(option) = options.and_then(|options| options.keys().next()) {
+        return Err(invalid(
+            format!("the driver has no option {option}"),
+            "netctl network create --help",
+        ));
+    }
+    if request.options["com.docker.network.internal"] == true {
+        let mut open = ipam::networks(driver)
+            .await?
+            .into_iter()
+            .filter(|view| !view.network.internal);
+        if let Some(view) = open.find(|view| pool.gateway.is_some_and(|g| view.network.subnet.contains(&g))) {
+            let message = format!("netd's network {} is not internal", view.name);
+            return Err(invalid(message, "netctl network create other --internal"));
+        }
+    }
+    Ok(json!({}))
+}
+
+pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) -> Result<Value, ApiError> {
+    let address = request.interface.address.addr();
+    let v6 = request
+        .interface
+        .address_v6
+        .parse::<Ipv6Net>()
+        .ok()
+        .map(|net| net.addr());
+    let offer = ipam::take_offer(driver, address.into())?
+        .filter(|offer| v6.is_none() || v6 == offer.reservation.v6)
+        .ok_or_else(|| interrupted(&format!("the address {address}")))?;
+    check_options(&request, &offer.network)?;
+    let service: Option<Name> = request.options["netd.service"].as_str().map(str::parse).transpose()?;
+    if let Some(service) = &service {
+        check_service(driver, service, &offer.network).await?;
+    }
+    let endpoint = Endpoint {
+        stage: Stage::Created,
+        since: SystemTime::now(),
+        network: offer.network,
+        docker_network: request.network,
+        address,
+        service,
+        sandbox: PathBuf::new(),
+        container: None,
+        aliases: Aliases::default(),
+    };
+    driver
+        .store
+        .change(|state| state.endpoints.insert(endpoint_id(&request.id), endpoint))?;
+    Ok(json!({"Interface": {"MacAddress": offer.reservation.mac}}))
+}
+
+fn check_options(request: &CreateEndpoint, network: &Name) -> Result<(), ApiError> {
+    if !request.interface.mac_address.is_empty() {
+        return Err(invalid(
+            "netd derives the MAC from the IP address",
+            "leave out --mac-address",
+        ));
+    }
+    let mut keys = request
+        .options
+        .as_object()
+        .into_iter()
+        .flat_map(|options| options.keys());
+    if let Some(key) = keys.find(|key| {
+        key.strip_prefix("netd.")
+            .is_some_and(|k| k != "service" && k != "ports")
+    }) {
+        return Err(invalid(
+            format!("the driver has no option {key}"),
+            "netd.service=NAME or netd.ports=ignore",
+        ));
+    }
+    let port = &request.options["com.docker.network.portmap"][0];
+    let Some(target) = port["Port"]
+        .as_u64()
+        .filter(|_| request.options["netd.ports"] != "ignore")
+    else {
+        return Ok(());
+    };
+    let published = port["HostPort"].as_u64().filter(|port| *port > 0).unwrap_or(target);
+    let proto = match port["Proto"].as_u64() {
+        Some(17) => "/udp",
+        Some(132) => "/sctp",
+        _ => "",
+    };
+    let hint = format!(
+        "netctl service create NAME --network {network} -p {published}:{target}{proto}\n\
+         then --network name={network},driver-opt=netd.service=NAME in place of -p. \
+         If a bridge network publishes the port, use driver-opt=netd.ports=ignore"
+    );
+    Err(invalid("-p cannot publish a port on a network of netd", hint))
+}
+
+/// netd checks this too, but on Docker 20.10 only after the last call that can fail.
+async fn check_service(driver: &Driver, name: &Name, network: &Name) -> Result<(), ApiError> {
+    let path = format!("/v1/services/{name}");
+    let view: ServiceView = patiently(|| driver.netd.get(&path)).await?;
+    if view.service.spec.attachable && view.service.networks().any(|n| n == network) {
+        return Ok(());
+    }
+    Err(invalid(
+        format!("service {name} accepts no containers on network {network}"),
+        format!("netctl service inspect {name}"),
+    ))
+}
+
+pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {
+    attach::begin(driver, endpoint_id(&request.id), request.sandbox_key).await?;
+    // Without `SrcName` Docker moves no device. Its live-restore finds ours by address, and expects this prefix.
+    Ok(json!({"InterfaceName": {"SrcName": "", "DstPrefix": "netd"}, "DisableGatewayService": true}))
+}
+
+/// Succeeds while netd is away: the removal is then repeated.
+pub(crate) async fn delete_endpoint(driver: &Driver, request: DeleteEndpoint) -> Result<Value, ApiError> {
+    let id = endpoint_id(&request.id);
+    let saved = driver.store.update(&id, |e| e.stage = Stage::Deleted);
+    if let Err(e) = attach::detach(driver, &id).await {
+        tracing::info!("endpoint {id} will be removed later: {}", describe(&e));
+    }
+    driver.sync_netd.notify_one();
+    saved.map(|()| json!({}))
+}
