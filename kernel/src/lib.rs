@@ -6,10 +6,12 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 pub mod bpf;
+pub mod cgroup;
 pub mod fabric;
 pub mod firewall;
 pub mod heap;
 pub mod ipvs;
+pub mod isolation;
 mod netlink;
 pub mod netns;
 pub mod peer_groups;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use kernel::netns::ProcessError;
+use model::spec::RunSpec;
 
 const HOSTS: &str = "/etc/hosts";
 
@@ -20,18 +21,19 @@ pub(crate) struct Files {
     pub(crate) hosts: Option<PathBuf>,
 }
 
-/// A task's host name and addresses.
+/// A task's host name, addresses and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Own {
     /// Its own host name, if it has one.
     pub(crate) hostname: Option<String>,
     pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) run: Box<RunSpec>,
 }
 
 impl Files {
-    /// Writes both. A task that has no host name of its own sees the host's `/etc/hosts`.
-    pub(crate) fn write(self, resolv_conf: &str, own: &Own) -> Result<Files, ProcessError> {
-        put(&self.resolv_conf, resolv_conf).map_err(|source| ProcessError::Cover {
+    /// Writes both. A task that has no host name or entries of its own sees the host's `/etc/hosts`.
+    pub(crate) fn write(self, from_netd: &str, own: &Own) -> Result<Files, ProcessError> {
+        put(&self.resolv_conf, &resolv_conf(from_netd, &own.run)).map_err(|source| ProcessError::Cover {
             path: self.resolv_conf.clone(),
             over: "/etc/resolv.conf",
             source,
@@ -54,12 +56,52 @@ impl Files {
 
     /// Writes the hosts file. Returns whether the task has its own.
     fn put_hosts(&self, own: &Own) -> io::Result<bool> {
-        let (Some(path), Some(name), Ok(host)) = (&self.hosts, &own.hostname, fs::read(HOSTS)) else {
+        let differs = own.hostname.is_some() || !own.run.hosts.is_empty();
+        let (Some(path), true, Ok(host)) = (&self.hosts, differs, fs::read(HOSTS)) else {
             return Ok(false);
         };
-        put(path, &hosts(name, &own.addresses, &String::from_utf8_lossy(&host)))?;
+        let mut text = String::new();
+        for (name, addresses) in &own.run.hosts {
+            text.extend(addresses.iter().map(|address| format!("{address}\t{name}\n")));
+        }
+        text += &String::from_utf8_lossy(&host);
+        if let Some(name) = &own.hostname {
+            text = hosts(name, &own.addresses, &text);
+        }
+        put(path, &text)?;
         Ok(true)
     }
+}
+
+/// Applies a task's settings to netd's text. Search domains replace the host's, and `.` stands for none. An option
+/// replaces the one of the same name.
+pub(crate) fn resolv_conf(from_netd: &str, run: &RunSpec) -> String {
+    if run.dns_search.is_empty() && run.dns_options.is_empty() {
+        return from_netd.to_owned();
+    }
+    let (mut text, mut options) = (String::new(), Vec::new());
+    for line in from_netd.lines() {
+        match line.split_once(' ') {
+            Some(("options", words)) => options.extend(words.split(' ')),
+            Some(("search", _)) if !run.dns_search.is_empty() => {}
+            _ => text.extend([line, "\n"]),
+        }
+    }
+    for own in &run.dns_options {
+        options.retain(|option| option.split(':').next() != own.split(':').next());
+        options.push(own);
+    }
+    let search = run
+        .dns_search
+        .iter()
+        .map(String::as_str)
+        .filter(|domain| *domain != ".");
+    for (key, words) in [("search", search.collect()), ("options", options)] {
+        if !words.is_empty() {
+            text += &format!("{key} {}\n", words.join(" "));
+        }
+    }
+    text
 }
 
 /// Writes in place, because running tasks see the file through a bind mount. Any user may read it.

@@ -1,7 +1,6 @@
 //! Runs health probes: HTTP or TCP inside the task's network namespace, or a command in all its namespaces.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
     io::{self, Read},
     net::{IpAddr, SocketAddr},
@@ -11,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kernel::netns::{self, Netns, Process, Spawn};
+use kernel::netns::{self, Netns, Process};
 use model::spec::{Health, Probe};
 use nix::{
     fcntl::OFlag,
@@ -28,7 +27,7 @@ use tokio::{
 use crate::{
     container,
     docker::Docker,
-    process::{environment, why},
+    process::{command_beside, why},
     task::TaskOrder,
 };
 
@@ -178,23 +177,11 @@ fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), St
     };
     let leader = Process::find(pid, start).map_err(|e| why(&e))?;
     let leader = leader.ok_or("its process has ended")?;
-    let mut words = words.iter().map(OsString::from);
-    let program = words.next().unwrap_or_default();
-    let args: Vec<OsString> = words.collect();
-    let env = environment(order);
-    let mut said = CommandOutput::open(&at.output).map_err(|e| format!("{}: {e}", at.output.display()))?;
-    let spawn = Spawn {
-        program: &program,
-        args: &args,
-        env: &env,
-        folder: None,
-        stdout: &at.output,
-        stderr: &at.output,
-        resolv_conf: None,
-        hosts: None,
-        hostname: None,
-    };
-    let mut process = spawn.start_beside(&leader).map_err(|e| why(&e))?;
+    let no_output = |e| format!("{}: {e}", at.output.display());
+    let mut said = CommandOutput::open(&at.output).map_err(no_output)?;
+    let output = || File::options().write(true).open(&at.output).map_err(no_output);
+    let mut command = command_beside(order, &leader, words).map_err(|e| why(e.as_ref()))?;
+    let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| why(&e))?;
     let end = Instant::now() + limit;
     let in_time = loop {
         said.listen();

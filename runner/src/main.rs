@@ -6,6 +6,7 @@
 //! Tasks outlive both netd-run and netd, which adopt them after a restart.
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
+mod check;
 mod container;
 mod docker;
 mod files;
@@ -62,6 +63,8 @@ struct Cli {
     /// On SIGTERM, drain and stop the tasks instead of leaving them running.
     #[arg(long)]
     stop_tasks: bool,
+    #[command(flatten)]
+    processes: process::ProcessFlags,
     /// Path of the Docker engine's Unix socket.
     #[arg(
         long,
@@ -91,6 +94,9 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = process::run_as_init() {
+        return code;
+    }
     let cli = Cli::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
@@ -121,10 +127,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let store = record::RecordStore::open(&cli.state_dir)?;
     let engine = container::Engine::new(docker::Docker::new(cli.docker_socket), &cli.state_dir, cli.pull_timeout)?;
     let logs = logs::Logs::open(&cli.log_dir)?;
-    tokio::spawn(socket::serve(cli.socket.clone()));
+    let processes = process::Processes::new(cli.processes, &cli.state_dir, cli.state_dir.join("secrets"))?;
+    let checker = check::TaskChecker {
+        processes: processes.clone(),
+        engine: engine.clone(),
+    };
+    tokio::spawn(socket::serve(cli.socket.clone(), checker));
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs, engine)?;
+    let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs, engine, processes)?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

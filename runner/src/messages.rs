@@ -1,6 +1,6 @@
 //! The supervisor's messages, and the watchers that report assignments and process exits.
 
-use kernel::netns::{Process, ProcessError};
+use kernel::netns::Process;
 use model::{
     EndpointId, NodeId,
     api::{Assignments, EndpointView},
@@ -22,7 +22,7 @@ pub(crate) enum SupervisorMessage {
     /// Answer to an attach.
     Attached(EndpointId, Result<Box<EndpointView>, String>),
     /// Answer to a start.
-    Started(EndpointId, Result<Process, ProcessError>),
+    Started(EndpointId, anyhow::Result<Process>),
     /// A task's main process has exited.
     Ended(EndpointId),
     /// Answer to the start of a container.

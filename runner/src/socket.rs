@@ -21,13 +21,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use crate::check::TaskChecker;
+
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Listens beside `netd_socket` until the task is dropped.
-pub(crate) async fn serve(netd_socket: PathBuf) {
+pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker) {
     let path = runner_socket(
         netd_socket.parent().unwrap_or(&netd_socket),
         ServiceSpec::DEFAULT_RUNNER,
@@ -38,7 +40,7 @@ pub(crate) async fn serve(netd_socket: PathBuf) {
             let listener = listen(&path)?;
             while let Ok(permit) = room.clone().acquire_owned().await {
                 let (stream, _) = listener.accept().await?;
-                let answered = answer(BufReader::new(stream));
+                let answered = answer(BufReader::new(stream), checker.clone());
                 tokio::spawn(async move {
                     if let Err(e) = answered.await {
                         tracing::debug!("a request of netd ended: {e}");
@@ -70,7 +72,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(mut stream: BufReader<UnixStream>) -> io::Result<()> {
+async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker) -> io::Result<()> {
     let mut line = Vec::new();
     let mut limited = (&mut stream).take(MAX_RUNNER_LINE as u64);
     timeout(REQUEST_TIMEOUT, limited.read_until(b'\n', &mut line)).await??;
@@ -79,6 +81,7 @@ async fn answer(mut stream: BufReader<UnixStream>) -> io::Result<()> {
         Err(e) => return reply::<()>(&mut stream, Err(unknown_request(e))).await,
     };
     match request {
+        RunnerRequest::Check(task) => reply(&mut stream, Ok(checker.check(*task).await)).await,
         RunnerRequest::Exec { .. } => reply::<()>(&mut stream, Err(unknown_request("exec"))).await,
     }
 }

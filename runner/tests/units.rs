@@ -31,7 +31,13 @@ fn a_stopped_netd_run_or_a_killed_task_stops_no_other_task() {
 fn systemd_finds_no_fault_with_them() {
     let folder = std::env::temp_dir().join(format!("netd-units-{}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();
-    let files = ["netd.service", "netd-run.service", "netd-docker-driver.service"].map(|name| {
+    let files = [
+        "netd.service",
+        "netd-run.service",
+        "netd-docker-driver.service",
+        "netd-tasks.service",
+    ]
+    .map(|name| {
         // The programs need not be installed here.
         let text = unit(name);
         let lines = text.lines().map(|l| match l.strip_prefix("ExecStart=") {

@@ -23,6 +23,7 @@ fn orchestrators_run_tasks_and_steer_endpoints() {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n1.start_netd()?;
         n1.init_cluster()?;
+        n1.mount_cgroups()?;
         n1.start_runner()?;
         create_app_network(n1)?;
         create_web(lab, "app", 1)?;

@@ -1,12 +1,12 @@
 //! Starts a command in a network namespace, and finds it again after its parent restarts.
 
 use std::{
-    ffi::{CString, OsStr, OsString},
+    ffi::{OsStr, OsString},
     fs::{self, File},
     io,
     os::{
         fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd},
-        unix::{ffi::OsStrExt, process::CommandExt},
+        unix::process::CommandExt,
     },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -15,17 +15,17 @@ use std::{
 };
 
 use nix::{
-    mount::{MsFlags, mount},
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sched::{CloneFlags, setns, unshare},
+    sched::{CloneFlags, setns},
     sys::{
         resource::{Resource, getrlimit, setrlimit},
-        signal::{Signal, killpg},
+        signal::Signal,
     },
-    unistd::{Pid, sethostname, setsid},
+    unistd::{Uid, fchown, sethostname, setsid},
 };
 
-use super::{Netns, NetnsError};
+use super::{Netns, NetnsError, run_in};
+use crate::isolation::{Isolation, Mount, MountSource};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
@@ -51,6 +51,15 @@ pub enum ProcessError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot start {program}; hint: check that this node allows its ulimits, user and capabilities")]
+    Privileges {
+        program: String,
+        #[source]
+        source: io::Error,
+    },
+    /// A mount, a sysctl or a cgroup failed.
+    #[error(transparent)]
+    Isolate(io::Error),
     #[error("cannot watch process {pid}; hint: a kernel with pidfd_open (Linux 5.3 and newer)")]
     Watch {
         pid: u32,
@@ -89,8 +98,7 @@ pub struct Spawn<'a> {
     pub args: &'a [OsString],
     /// Environment, in full: nothing is inherited.
     pub env: &'a [(OsString, OsString)],
-    /// Working folder; `None`: `/`.
-    pub folder: Option<&'a Path>,
+    pub isolation: &'a Isolation,
     /// File that takes its standard output, appended.
     pub stdout: &'a Path,
     /// File that takes its standard error, appended; may be the same.
@@ -106,63 +114,74 @@ pub struct Spawn<'a> {
 impl Spawn<'_> {
     /// Starts the command in a namespace, with host name and mounts of its own.
     pub fn start(&self, netns: &Netns) -> Result<Process, ProcessError> {
-        let netns = netns.as_fd().try_clone_to_owned().map_err(NetnsError::Enter)?;
-        let covers = [
-            self.resolv_conf.map(|file| Cover::new(file, "/etc/resolv.conf")),
-            self.hosts.map(|file| Cover::new(file, "/etc/hosts")),
-        ];
-        let covers: Vec<Cover> = covers.into_iter().flatten().collect::<Result<_, _>>()?;
-        let hostname = self.hostname.map(OsStr::to_owned);
-        self.run(move || enter(&netns, &covers, hostname.as_deref()))
-    }
-
-    /// Starts the command in the network, mount and UTS namespaces of `other`. Ignores `resolv_conf`, `hosts` and
-    /// `hostname`.
-    pub fn start_beside(&self, other: &Process) -> Result<Process, ProcessError> {
-        let other = other.fd.try_clone().map_err(NetnsError::Enter)?;
-        self.run(move || {
-            setsid()?;
-            // With a pidfd, setns(2) enters several namespaces at once (Linux 5.8).
-            let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
-            Ok(setns(&other, all)?)
-        })
-    }
-
-    /// `enter` runs between fork and exec, so it may only make system calls.
-    fn run(&self, enter: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Result<Process, ProcessError> {
-        let output = |path: &Path| {
-            let open = fs::OpenOptions::new().append(true).create(true).open(path);
-            open.map_err(|source| ProcessError::Output {
-                path: path.to_owned(),
-                source,
-            })
-        };
-        let mut command = Command::new(self.program);
+        let covers = [(self.resolv_conf, "/etc/resolv.conf"), (self.hosts, "/etc/hosts")];
+        let mut isolation = self.isolation.clone();
+        for (file, over) in covers {
+            if let Some(file) = file {
+                isolation.mounts.list.insert(0, cover(file, over)?);
+            }
+        }
+        let mut command = command(self.program, &isolation, None)?;
         command
             .args(self.args)
-            .env_clear()
             .envs(self.env.iter().map(|(k, v)| (k, v)))
-            .current_dir(self.folder.unwrap_or(Path::new("/")))
-            .stdin(Stdio::null())
-            .stdout(Stdio::from(output(self.stdout)?))
-            .stderr(Stdio::from(output(self.stderr)?));
-        let files = FILES.get().copied();
-        let prepare = move || {
-            enter()?;
-            if let Some((soft, hard)) = files {
-                setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?;
-            }
-            close_others()
-        };
-        // SAFETY: between fork and exec the closure makes system calls alone (setsid, setns, unshare, mount,
-        // sethostname, setrlimit, close_range); it allocates nothing and takes no lock: its strings were made before.
-        unsafe { command.pre_exec(prepare) };
-        let child = command.spawn().map_err(|source| ProcessError::Start {
-            program: self.program.to_string_lossy().into_owned(),
-            source,
-        })?;
+            .stdout(self.output(self.stdout)?)
+            .stderr(self.output(self.stderr)?);
+        // A thread builds the namespaces. Unlike a forked child, it may allocate, and can describe a failure.
+        let child = run_in(netns, || {
+            isolation.unshare().map_err(ProcessError::Isolate)?;
+            self.hostname
+                .map_or(Ok(()), sethostname)
+                .map_err(|e| ProcessError::Isolate(e.into()))?;
+            spawn(&mut command)
+        })??;
         Process::of_child(child)
     }
+
+    fn output(&self, path: &Path) -> Result<File, ProcessError> {
+        let open = fs::OpenOptions::new().append(true).create(true).open(path);
+        let file = open.map_err(|source| ProcessError::Output {
+            path: path.to_owned(),
+            source,
+        })?;
+        let owner = self.isolation.privileges.credentials.as_ref();
+        // Only programs that open /dev/stdout need this.
+        let _ = fchown(&file, Some(owner.map_or_else(Uid::effective, |owner| owner.uid)), None);
+        Ok(file)
+    }
+}
+
+/// A command with its own session, without environment and input. It enters the namespaces of the pidfd `beside`.
+fn command(program: &OsStr, isolation: &Isolation, beside: Option<OwnedFd>) -> Result<Command, ProcessError> {
+    let mut command = Command::new(program);
+    command.env_clear().stdin(Stdio::null());
+    let files = FILES.get().copied();
+    let prepare = move || {
+        setsid()?;
+        if let Some(other) = &beside {
+            // With a pidfd, setns(2) enters several namespaces at once (Linux 5.8).
+            let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
+            setns(other, all | CloneFlags::CLONE_NEWIPC)?;
+        }
+        if let Some((soft, hard)) = files {
+            setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?;
+        }
+        close_others()
+    };
+    // SAFETY: the closure only makes system calls. It allocates nothing and takes no lock.
+    unsafe { command.pre_exec(prepare) };
+    isolation.confine(&mut command).map_err(ProcessError::Isolate)?;
+    Ok(command)
+}
+
+fn spawn(command: &mut Command) -> Result<Child, ProcessError> {
+    command.spawn().map_err(|source| {
+        let program = command.get_program().display().to_string();
+        match source.raw_os_error() {
+            Some(libc::EPERM) => ProcessError::Privileges { program, source },
+            _ => ProcessError::Start { program, source },
+        }
+    })
 }
 
 /// Sets close-on-exec on all descriptors above 2, since inherited ones may lack it.
@@ -179,53 +198,17 @@ fn close_others() -> io::Result<()> {
     }
 }
 
-/// A file that is bind-mounted over one of the host's.
-struct Cover {
-    file: CString,
-    over: CString,
-}
-
-impl Cover {
-    /// Checks the paths up front, because a failing `mount` would not name the cause.
-    fn new(file: &Path, over: &'static str) -> Result<Self, ProcessError> {
-        let failed = |source| ProcessError::Cover {
-            path: file.to_owned(),
-            over,
-            source,
-        };
-        fs::metadata(file).and_then(|_| fs::metadata(over)).map_err(failed)?;
-        let text = |s: &OsStr| CString::new(s.as_bytes()).map_err(|e| failed(e.into()));
-        Ok(Cover {
-            file: text(file.as_os_str())?,
-            over: text(over.as_ref())?,
-        })
+/// Mounts a file over one of the host's.
+fn cover(file: &Path, over: &'static str) -> Result<Mount, ProcessError> {
+    let path = file.to_owned();
+    match fs::metadata(file).and_then(|_| fs::metadata(over)) {
+        Ok(_) => Ok(Mount {
+            source: MountSource::Bind { path, slave: false },
+            target: over.into(),
+            read_only: false,
+        }),
+        Err(source) => Err(ProcessError::Cover { path, over, source }),
     }
-}
-
-fn enter(netns: &OwnedFd, covers: &[Cover], hostname: Option<&OsStr>) -> io::Result<()> {
-    setsid()?;
-    setns(netns, CloneFlags::CLONE_NEWNET)?;
-    unshare(CloneFlags::CLONE_NEWUTS)?;
-    if let Some(name) = hostname {
-        sethostname(name)?;
-    }
-    if covers.is_empty() {
-        return Ok(());
-    }
-    unshare(CloneFlags::CLONE_NEWNS)?;
-    let none = None::<&std::ffi::CStr>;
-    // Slave, not private: what the host unmounts later is unmounted here too.
-    mount(none, c"/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-    for cover in covers {
-        mount(
-            Some(cover.file.as_c_str()),
-            cover.over.as_c_str(),
-            none,
-            MsFlags::MS_BIND,
-            none,
-        )?;
-    }
-    Ok(())
 }
 
 /// A process, known by pid and start time: together they name it for as long as the machine runs.
@@ -238,6 +221,20 @@ pub struct Process {
 }
 
 impl Process {
+    /// A command that runs in this process's namespaces. Ignores the mounts and sysctls of `isolation`.
+    pub fn command_beside(&self, program: &OsStr, isolation: &Isolation) -> Result<Command, ProcessError> {
+        command(
+            program,
+            isolation,
+            Some(self.fd.try_clone().map_err(NetnsError::Enter)?),
+        )
+    }
+
+    /// Starts a command from [`Process::command_beside`].
+    pub fn spawn(command: &mut Command) -> Result<Self, ProcessError> {
+        Process::of_child(spawn(command)?)
+    }
+
     fn of_child(child: Child) -> Result<Self, ProcessError> {
         let pid = child.id();
         let watch = |source| ProcessError::Watch { pid, source };
@@ -317,6 +314,11 @@ impl Process {
 
     /// Signals the process group. Returns `Ok(false)` if it is empty.
     pub fn signal(&self, signal: Signal) -> Result<bool, ProcessError> {
+        self.signal_by_number(signal as i32)
+    }
+
+    /// Also takes real-time signals.
+    pub fn signal_by_number(&self, signal: i32) -> Result<bool, ProcessError> {
         // The kernel reuses a pid only after both the leader and its group have ended.
         if self.child.is_none() && start_time(self.pid).ok() != Some(self.start) && self.ended(Duration::ZERO)? {
             return Ok(false);
@@ -324,11 +326,12 @@ impl Process {
         let Ok(pid) = i32::try_from(self.pid) else {
             return Ok(false);
         };
-        match killpg(Pid::from_raw(pid), signal) {
-            Ok(()) => Ok(true),
+        // SAFETY: killpg takes two numbers and touches no memory of ours.
+        match nix::Error::result(unsafe { libc::killpg(pid, signal) }) {
+            Ok(_) => Ok(true),
             Err(nix::Error::ESRCH) => Ok(false),
             Err(e) => Err(ProcessError::Signal {
-                signal: signal.as_str(),
+                signal: Signal::try_from(signal).map_or("a real-time signal", Signal::as_str),
                 pid: self.pid,
                 source: e.into(),
             }),

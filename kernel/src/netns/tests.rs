@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 
 use super::*;
 use crate::{
+    isolation::Isolation,
     rtnl::request::{VethEnd, create_veth},
     testing::Folder,
 };
@@ -18,7 +19,7 @@ fn sh(folder: &Folder, script: &str, resolv: Option<&Path>, netns: &Netns) -> Pr
         program: "sh".as_ref(),
         args: &args,
         env: &[("PATH".into(), "/usr/bin:/bin:/usr/sbin:/sbin".into())],
-        folder: None,
+        isolation: &Isolation::default(),
         stdout: &out,
         stderr: &out,
         resolv_conf: resolv,
@@ -142,7 +143,7 @@ fn a_missing_program_or_resolv_conf_is_an_error_that_names_it() {
         program: "no-such-program".as_ref(),
         args: &[],
         env: &[],
-        folder: None,
+        isolation: &Isolation::default(),
         stdout: &out,
         stderr: &out,
         resolv_conf: None,
@@ -218,7 +219,7 @@ fn a_command_beside_another_sees_what_that_one_sees() {
         program: "sh".as_ref(),
         args: &args,
         env: &env,
-        folder: None,
+        isolation: &Isolation::default(),
         stdout: &first,
         stderr: &first,
         resolv_conf: Some(&resolv),
@@ -230,14 +231,11 @@ fn a_command_beside_another_sees_what_that_one_sees() {
         OsString::from("-c"),
         OsString::from("readlink /proc/self/ns/net; cat /etc/resolv.conf /etc/hosts; uname -n"),
     ];
-    let mut beside = Spawn {
-        args: &args,
-        stdout: &out,
-        stderr: &out,
-        ..spawn.clone()
-    }
-    .start_beside(&task)
-    .unwrap();
+    let start_beside = |other: &Process| {
+        let mut command = other.command_beside(spawn.program, spawn.isolation)?;
+        Process::spawn(command.args(&args).stdout(fs::File::create(&out).unwrap()))
+    };
+    let mut beside = start_beside(&task).unwrap();
     assert!(beside.ended(Duration::from_secs(10)).unwrap());
     assert!(beside.reap().unwrap().success());
     task.signal(Signal::SIGKILL).unwrap();
@@ -253,6 +251,6 @@ fn a_command_beside_another_sees_what_that_one_sees() {
     );
     assert_eq!(fs::read_to_string(&first).unwrap(), "web-1\n");
     assert_eq!(nix::unistd::gethostname().unwrap(), host, "the host's name stays");
-    let gone = Spawn { args: &args, ..spawn }.start_beside(&beside);
+    let gone = start_beside(&beside);
     assert!(gone.is_err(), "what has ended has no namespaces");
 }

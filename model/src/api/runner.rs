@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::Exec;
+use super::{Exec, TaskCheck};
 use crate::{ApiError, EndpointId};
 
 /// Longest request or answer on a runner's socket, in bytes.
@@ -21,6 +21,8 @@ pub fn runner_socket(run_dir: &Path, runner: &str) -> PathBuf {
 pub enum RunnerRequest {
     /// Runs a command in a task. The answer is [`super::Done`]; then both sides send [`super::ExecFrame`]s.
     Exec { task: EndpointId, exec: Exec },
+    /// Asks whether this node could start such a task. The answer is a [`super::CheckVerdict`].
+    Check(Box<TaskCheck>),
 }
 
 /// The runner's first line.

@@ -28,6 +28,7 @@ mod process_watch;
 mod reports;
 pub mod runner_presence;
 pub mod runner_socket;
+mod task_check;
 mod task_logs;
 
 use std::{

@@ -16,7 +16,7 @@ use netd_rpc::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    Agent, address, host,
+    Agent, address, host, task_check,
     task_logs::{self, ReadLimits},
 };
 
@@ -48,11 +48,15 @@ impl Agent {
                 tokio::spawn(read_logs(self.log_paths(from), limits, tell));
                 continue;
             }
+            if let NodeQuery::CanRun(task) = ask {
+                tokio::spawn(task_check::answer(self.clone(), task, tell));
+                continue;
+            }
             let found = tokio::task::spawn_blocking(move || match ask {
                 NodeQuery::PortFree(port) => address::port_use(&port),
                 NodeQuery::PortsInUse => address::auto_ports_in_use(),
                 NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
-                NodeQuery::ManagerAddress | NodeQuery::Logs { .. } => NodeAnswer::Failed {
+                NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
                     why: "another handler answers this query".into(),
                 },
             });

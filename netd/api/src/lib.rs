@@ -42,6 +42,7 @@ mod signature;
 mod socket;
 mod status;
 mod stream_query;
+mod task_check;
 mod tasks;
 mod version;
 mod watch;

@@ -26,6 +26,7 @@ use crate::{
     change::commit,
     condition::IfMatch,
     services::{can_serve, unknown},
+    task_check,
 };
 
 /// Most tries of a patch that other changes overtake. A request has 256 command ids.
@@ -117,6 +118,7 @@ async fn newest(c: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fa
 
 async fn command(c: &ClusterMember, name: &Name, had: &Service, mut spec: ServiceSpec) -> Result<Command, Fail> {
     can_serve(c, &spec, Some(&had.spec))?;
+    task_check::before_update(c, &mut spec, &had.spec).await?;
     spec.mark(&had.spec, had.changed);
     for port in &spec.publish {
         if !had.spec.publish.contains(port) {

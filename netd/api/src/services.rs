@@ -29,6 +29,7 @@ use crate::{
     page::{ListQuery, Page},
     parameters::Query,
     stream_query::{STUCK, TROUBLE, from_leader},
+    task_check,
 };
 
 /// Why rollouts or moves of these services are stalled. Only the leader knows.
@@ -222,13 +223,21 @@ pub(crate) async fn create(
     State(d): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
-    Body(spec): Body<ServiceSpec>,
+    Body(mut spec): Body<ServiceSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let m = c.manager()?;
     let prepare = async {
-        can_serve(&c, &spec, c.intent().services.get(&name).map(|had| &had.spec))?;
+        let had = m
+            .store
+            .intent()
+            .borrow()
+            .services
+            .get(&name)
+            .map(|had| had.spec.clone());
+        can_serve(&c, &spec, had.as_ref())?;
+        task_check::before_create(&c, &mut spec, had.as_ref()).await?;
         for port in &spec.publish {
             m.port_free(*port).await?;
         }

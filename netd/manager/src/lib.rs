@@ -22,6 +22,7 @@ mod read_index;
 mod request_id;
 mod rollouts;
 pub mod store;
+mod task_check;
 mod task_pages;
 mod task_trouble;
 mod worker_access;

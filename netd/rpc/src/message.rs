@@ -7,7 +7,7 @@ use std::{
 
 use cluster::seal::GossipKey;
 use model::{
-    api::TaskStatus,
+    api::{CheckVerdict, TaskCheck, TaskStatus},
     error::ApiError,
     ids::{EndpointId, NodeId, Vni},
     intent::{Availability, IntentDelta, Machine},
@@ -196,6 +196,8 @@ pub enum NodeQuery {
     HostRoutes,
     /// Where it would serve the managers' RPC, if it were a manager.
     ManagerAddress,
+    /// Whether its netd-run could start such a task.
+    CanRun(Box<TaskCheck>),
     /// Reads task logs.
     Logs {
         /// The start position for each task.
@@ -219,7 +221,7 @@ pub enum NodeAnswer {
         /// The holder, e.g. `nginx (pid 812)`.
         owner: String,
     },
-    /// The node has no such address or device.
+    /// The node has no such address, device or runner.
     NotHere,
     /// Answers `NodeQuery::PortsInUse`.
     Ports {
@@ -243,6 +245,8 @@ pub enum NodeAnswer {
         /// Unreadable logs, with the reason.
         problems: BTreeMap<EndpointId, String>,
     },
+    /// Answers `NodeQuery::CanRun`.
+    Verdict(CheckVerdict),
     /// The query failed.
     Failed { why: String },
 }

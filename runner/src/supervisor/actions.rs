@@ -5,6 +5,7 @@ use model::{EndpointId, api::TaskStatus, spec::Health};
 
 use super::Supervisor;
 use crate::{
+    files,
     health::CheckedTask,
     messages::{SupervisorMessage, send},
     task::{TaskAction, TaskEvent, TaskOrder},
@@ -76,6 +77,7 @@ impl Supervisor {
                 self.save(&id, None);
             }
             TaskAction::Forget => {
+                self.processes.release(id.as_str());
                 self.store.forget(&id);
                 self.logs.end(&id);
                 self.slots.remove(&id);
@@ -122,6 +124,13 @@ impl Supervisor {
         slot.done = None;
         slot.netns_id = Netns::open(&slot.netns).ok().map(|n| n.id());
         slot.session = None;
+        let text = files::resolv_conf(&slot.resolv_conf, &order.task.run);
+        if let Err(e) = self.store.save_resolv_conf(&id, &text) {
+            let sender = self.sender.clone();
+            let event = TaskEvent::NotStarted(format!("cannot write its resolv.conf: {e}"));
+            tokio::spawn(async move { send(&sender, SupervisorMessage::Task(id, event)).await });
+            return;
+        }
         // Save first, so that after a crash the next run searches for the process or container.
         self.save(&id, None);
         match order.task.run.image {

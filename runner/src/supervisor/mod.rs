@@ -28,11 +28,12 @@ use tokio::{
 
 use crate::{
     container::Engine,
+    files,
     health::Checker,
     logs::Logs,
     messages::{SupervisorMessage, watch},
     netd::Netd,
-    process,
+    process::{self, Processes},
     record::RecordStore,
     report::Reports,
     task::{Task, TaskEvent, TaskOrder},
@@ -54,6 +55,7 @@ pub(crate) struct Supervisor {
     store: RecordStore,
     logs: Logs,
     engine: Engine,
+    processes: Processes,
     boot: String,
     slots: BTreeMap<EndpointId, TaskSlot>,
     reports: Reports,
@@ -67,7 +69,13 @@ pub(crate) struct Supervisor {
 
 impl Supervisor {
     /// Creates a supervisor and adopts the tasks of the previous run.
-    pub(crate) fn new(client: Client, store: RecordStore, logs: Logs, engine: Engine) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        client: Client,
+        store: RecordStore,
+        logs: Logs,
+        engine: Engine,
+        processes: Processes,
+    ) -> anyhow::Result<Self> {
         let (sender, inbox) = mpsc::channel(QUEUE);
         let boot = kernel::netns::boot_id().context("cannot read the machine's boot id from /proc")?;
         let mut supervisor = Supervisor {
@@ -76,6 +84,7 @@ impl Supervisor {
             store,
             logs,
             engine,
+            processes,
             boot,
             slots: BTreeMap::new(),
             reports: Reports::default(),
@@ -88,6 +97,7 @@ impl Supervisor {
         for record in supervisor.store.load()? {
             supervisor.adopt(record);
         }
+        supervisor.processes.sweep(supervisor.slots.keys());
         Ok(supervisor)
     }
 
@@ -195,7 +205,7 @@ impl Supervisor {
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),
             SupervisorMessage::Started(id, Err(e)) => {
-                let why = process::why(&e);
+                let why = process::why(e.as_ref());
                 tracing::warn!("{id}: {why}");
                 self.feed(&id, TaskEvent::NotStarted(why));
             }
@@ -253,7 +263,8 @@ impl Supervisor {
         slot.addresses = v4.into_iter().chain(v6).collect();
         let elsewhere = |p: &Process| process::lives_elsewhere(p.pid(), &slot.netns);
         let same = !slot.process.as_ref().is_some_and(elsewhere);
-        if let Err(e) = self.store.save_resolv_conf(id, &view.resolv_conf) {
+        let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
+        if let Err(e) = self.store.save_resolv_conf(id, &text) {
             return self.feed(id, TaskEvent::NotAttached(format!("its resolv.conf: {e}")));
         }
         self.feed(id, TaskEvent::Attached { same });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kernel::netns::{NetnsId, Process};
-use model::{EndpointId, api::TaskState};
+use model::{EndpointId, api::TaskState, spec::linux};
 use nix::sys::signal::Signal;
 use tokio::time::sleep;
 
@@ -19,18 +19,20 @@ const LOOK: Duration = Duration::from_millis(50);
 
 impl TaskSlot {
     pub(super) fn terminate_processes(&self) {
-        self.signal_group(Signal::SIGTERM);
+        let name = self.order.as_ref().and_then(|o| o.task.run.stop_signal.as_deref());
+        let number = name.and_then(linux::signal_number);
+        self.signal_group(number.map_or(Signal::SIGTERM as i32, i32::from));
     }
 
     pub(super) fn kill_processes(&self) {
-        self.signal_group(Signal::SIGKILL);
+        self.signal_group(Signal::SIGKILL as i32);
         if let Some(netns) = self.netns_id {
             process::kill_all(&process::members(netns, self.task.id(), self.session));
         }
     }
 
-    fn signal_group(&self, signal: Signal) {
-        if let Some(Err(e)) = self.process.as_ref().map(|p| p.signal(signal)) {
+    fn signal_group(&self, signal: i32) {
+        if let Some(Err(e)) = self.process.as_ref().map(|p| p.signal_by_number(signal)) {
             tracing::warn!("{}: {}", self.task.id(), process::why(&e));
         }
     }
@@ -43,13 +45,14 @@ impl Supervisor {
         };
         let (netns, text, own) = (slot.netns.clone(), slot.resolv_conf.clone(), slot.own());
         let (store, logs, sender) = (self.store.clone(), self.logs.clone(), self.sender.clone());
+        let processes = self.processes.clone();
         tokio::spawn(async move {
             let (name, log) = (id.clone(), logs.path(&id));
             let started = tokio::task::spawn_blocking(move || {
                 logs.begin_for(&name, &order.task.identity);
                 logs.trim(&name);
                 let files = store.files(&name).write(&text, &own)?;
-                process::start(&order, &netns, &files, &log)
+                processes.start(&order, &netns, &files, &log)
             });
             let answer = match started.await {
                 Ok(answer) => SupervisorMessage::Started(id, answer),
@@ -81,6 +84,7 @@ impl Supervisor {
             return;
         };
         let end = process::ending(slot.process.take().and_then(|mut p| p.reap()));
+        let end = self.processes.explain(id, end);
         tracing::info!("{id}: {}", end.how);
         if let Some(probe) = slot.probe.take() {
             probe.abort();

@@ -99,6 +99,7 @@ impl TaskSlot {
         Own {
             hostname: self.order.as_ref().and_then(|o| o.task.hostname.clone()),
             addresses: self.addresses.clone(),
+            run: self.order.as_ref().map(|o| o.task.run.clone()).unwrap_or_default(),
         }
     }
 }

@@ -151,6 +151,7 @@ impl Node {
             .arg(folder.join("log"))
             .arg("--state-dir")
             .arg(folder.join("state"))
+            .env("NETD_RUN_VOLUME_DIR", folder.join("volumes"))
             .args(flags)
             .stdin(Stdio::null())
             .spawn()

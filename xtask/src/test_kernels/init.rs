@@ -71,6 +71,9 @@ mount -t devtmpfs devtmpfs /dev
 
 const MOUNTS: &str = r#"must mount -t sysfs sysfs /sys
 must mount -t cgroup2 cgroup2 /sys/fs/cgroup
+echo +cpu +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
+must mkdir -p /dev/pts
+must mount -t devpts devpts /dev/pts
 "#;
 
 /// Installs the modprobe wrapper that the kernel and iptables call. It is in /dev, because a lab's hosts have their own

@@ -134,6 +134,19 @@ fn release(s: &str, node: u64, slots: (u32, u32)) -> Command {
 }
 
 #[test]
+fn limits_exclude_smaller_machines_and_reserve_nothing() {
+    let mut log = Log::new(1);
+    log.ok(machine(1, 1000));
+    log.ok(machine(2, 2000));
+    log.ok(with("web", 3, |s| s.limits.cpu_milli = 2000));
+    assert_eq!(log.placed("web"), "n2=[(1, 3)]");
+    log.ok(with("big", 1, |s| s.limits.cpu_milli = 3000));
+    assert!(log.problem("big").contains("limits above the machine excluded 2"));
+    log.ok(machine(1, 3000));
+    assert_eq!(log.placed("big"), "n1=[(1, 1)]");
+}
+
+#[test]
 fn what_goes_on_reserves_until_it_ends() {
     let mut log = Log::new(1);
     for node in [1, 2] {

@@ -108,9 +108,11 @@ impl Host {
 
     /// Starts netd-run.
     pub fn start_runner(&self) -> anyhow::Result<()> {
-        // Hosts share this machine's files: each has its own logs.
+        // Hosts share this machine's files: each has its own logs and volumes.
         let logs = self.folder().join("log").display().to_string();
-        let runner = self.entry.spawn("netd-run", &["netd-run", "--log-dir", &logs], &[])?;
+        let volumes = self.folder().join("volumes").display().to_string();
+        let env = [("NETD_RUN_VOLUME_DIR", &*volumes)];
+        let runner = self.entry.spawn("netd-run", &["netd-run", "--log-dir", &logs], &env)?;
         self.daemons()?.runner = Some(runner);
         Ok(())
     }

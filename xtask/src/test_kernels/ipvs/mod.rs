@@ -29,8 +29,9 @@ use crate::test_programs::{self, TestProgram};
 pub(crate) use own::own;
 pub(super) use own::{host, visible};
 
-/// Name prefixes of this lane's tests in `kernel`: IPVS, its rules and its overlay. Each part gets its own guest.
-const KERNEL: [(&str, &str); 3] = [
+/// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules and its overlay. Each part gets its own guest.
+const KERNEL: [(&str, &str); 4] = [
+    ("cgroup", "cgroup::"),
     ("ipvs", "ipvs::"),
     ("firewall", "firewall::"),
     ("overlay", "fabric::tests::routed::"),

@@ -1,14 +1,18 @@
 //! Starts, finds and kills the processes of tasks.
 
+mod init;
+mod privileges;
+mod start;
+mod volumes;
+
 use std::{
-    ffi::{OsStr, OsString},
     fs, io,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
     path::Path,
     process::ExitStatus,
 };
 
-use kernel::netns::{Netns, NetnsId, Process, ProcessError, Spawn, boot_id};
+use kernel::netns::{Netns, NetnsId, Process, boot_id};
 use model::EndpointId;
 use nix::{
     sys::signal::{Signal, kill},
@@ -16,13 +20,10 @@ use nix::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    files::Files,
-    task::{ProcessEnd, TaskOrder},
-};
+pub(crate) use init::run_as_init;
+pub(crate) use start::{ProcessFlags, Processes, command_beside};
 
-/// Where commands are looked for when the service's environment has no PATH.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+use crate::task::ProcessEnd;
 
 /// Identifies a process despite pid reuse and reboots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,34 +34,6 @@ pub(crate) struct ProcessMarks {
     pub(crate) start: u64,
     /// `/proc/sys/kernel/random/boot_id`.
     pub(crate) boot: String,
-}
-
-/// A task's environment, as its command and its health checks have it.
-pub(crate) fn environment(order: &TaskOrder) -> Vec<(OsString, OsString)> {
-    let mut env = order.environment();
-    env.entry("PATH".into()).or_insert_with(|| PATH.into());
-    env.into_iter().map(|(k, v)| (k.into(), v.into())).collect()
-}
-
-/// Starts a task's command in a namespace.
-pub(crate) fn start(order: &TaskOrder, netns: &Path, files: &Files, log: &Path) -> Result<Process, ProcessError> {
-    let (task, env) = (&order.task, environment(order));
-    let mut words = task.command.iter().map(OsString::from);
-    let program = words.next().unwrap_or_default();
-    let args: Vec<OsString> = words.collect();
-    let netns = Netns::open(netns)?;
-    let spawn = Spawn {
-        program: &program,
-        args: &args,
-        env: &env,
-        folder: None,
-        stdout: log,
-        stderr: log,
-        resolv_conf: Some(&files.resolv_conf),
-        hosts: files.hosts.as_deref(),
-        hostname: task.hostname.as_deref().map(OsStr::new),
-    };
-    spawn.start(&netns)
 }
 
 /// Formats an error and its causes on one line, with the hint last.
@@ -202,6 +175,8 @@ pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
 
 #[cfg(test)]
 mod tests {
+    use kernel::netns::ProcessError;
+
     use super::*;
 
     #[test]

@@ -1,0 +1,73 @@
+//! Sets a process apart from its host: mounts, sysctls, cgroup, user and capabilities.
+
+pub mod init;
+mod mount_points;
+mod mount_tree;
+mod mounts;
+mod privileges;
+
+use std::{ffi::CString, io, os::unix::process::CommandExt, path::PathBuf, process::Command};
+
+use nix::{
+    sched::{CloneFlags, unshare},
+    unistd::{chdir, write},
+};
+
+pub use mounts::{Mount, MountSource, Mounts};
+pub use privileges::{Capabilities, Credentials, Privileges, own_capabilities};
+
+use crate::{cgroup::Cgroup, sysctl};
+
+/// The default leaves a process like its parent.
+#[derive(Debug, Clone, Default)]
+pub struct Isolation {
+    pub mounts: Mounts,
+    /// Whether it gets an IPC namespace.
+    pub own_ipc: bool,
+    /// Keys with slashes. Each must belong to a namespace of the process.
+    pub sysctls: Vec<(String, String)>,
+    pub cgroup: Cgroup,
+    pub privileges: Privileges,
+    /// `None`: `/`.
+    pub workdir: Option<PathBuf>,
+}
+
+impl Isolation {
+    /// Moves the calling thread to new namespaces, which its children inherit. The thread must end afterwards.
+    pub(crate) fn unshare(&self) -> io::Result<()> {
+        let mut flags = CloneFlags::CLONE_NEWUTS;
+        flags.set(CloneFlags::CLONE_NEWIPC, self.own_ipc);
+        unshare(flags)?;
+        for (key, value) in &self.sysctls {
+            sysctl::set(key, value).map_err(io::Error::other)?;
+        }
+        self.mounts.unshare()?;
+        // Between fork and exec, a missing folder would look like a missing program.
+        match self.workdir.as_ref().filter(|path| !path.is_dir()) {
+            Some(path) => Err(io::Error::other(format!(
+                "the working directory {} does not exist",
+                path.display()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the command join the cgroup, enter the working directory and give up privileges. Call it in the host's
+    /// mount namespace.
+    pub(crate) fn confine(&self, command: &mut Command) -> io::Result<()> {
+        let (lists, privileges) = (self.cgroup.process_lists()?, self.privileges.clone());
+        let workdir = self.workdir.clone().unwrap_or_else(|| "/".into());
+        let workdir = CString::new(workdir.into_os_string().into_encoded_bytes())?;
+        let confine = move || {
+            for list in &lists {
+                // 0 stands for the writer.
+                write(list, b"0")?;
+            }
+            chdir(workdir.as_c_str())?;
+            privileges.apply()
+        };
+        // SAFETY: the closure only makes system calls. It allocates nothing and takes no lock.
+        unsafe { command.pre_exec(confine) };
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Builds the mount namespace of a process.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use nix::{
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+};
+
+use super::{mount_points::MountPoints, mount_tree::MountTree};
+
+/// These stay writable below a read-only root.
+const WRITABLE: [&str; 2] = ["/dev", "/proc"];
+
+/// How a process's view of the files differs from the host's.
+#[derive(Debug, Clone, Default)]
+pub struct Mounts {
+    /// Parents are mounted first. Of two mounts with one target, the later one is visible.
+    pub list: Vec<Mount>,
+    /// Forbids writes to the host's file systems, except through `list`.
+    pub read_only: bool,
+    /// A folder that appears empty, also in a bind mount of a parent. Sources may lie below it.
+    pub hidden: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Mount {
+    pub source: MountSource,
+    /// It need not exist.
+    pub target: PathBuf,
+    pub read_only: bool,
+}
+
+#[derive(Debug, Clone)]
+pub enum MountSource {
+    /// A file or folder of the host. A slave also gets the host's later mounts.
+    Bind { path: PathBuf, slave: bool },
+    /// A folder in which mount points may be created.
+    Volume(PathBuf),
+    /// A size of 0 means half the memory.
+    Tmpfs { size: u64, mode: u32 },
+}
+
+impl Mounts {
+    /// Moves the calling thread to a new mount namespace with these mounts.
+    pub(super) fn unshare(&self) -> io::Result<()> {
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        let none = None::<&str>;
+        // Nothing propagates to the host. Slave, not private: what the host unmounts later is unmounted here too.
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+        let mut sources = self.copy_sources_and_hide()?;
+        if self.read_only {
+            forbid_writes()?;
+        }
+        sources.sort_by_key(|(mount, _)| mount.target.components().count());
+        let mut points = MountPoints::default();
+        for (mount, tree) in sources {
+            mount.attach(tree, &mut points).map_err(|e| mount.failed(&e))?;
+        }
+        points.seal()
+    }
+
+    fn copy_sources_and_hide(&self) -> io::Result<Vec<(&Mount, Option<MountTree>)>> {
+        let mut sources: Vec<_> = self.list.iter().map(|mount| (mount, None)).collect();
+        let mut copy_below = |folder: &Path| {
+            for (mount, tree) in sources.iter_mut().filter(|(_, tree)| tree.is_none()) {
+                if let Some(path) = mount.path().filter(|path| path.starts_with(folder)) {
+                    *tree = Some(MountTree::copy(path).map_err(|e| mount.failed(&e))?);
+                }
+            }
+            io::Result::Ok(())
+        };
+        if let Some(hidden) = &self.hidden {
+            copy_below(hidden)?;
+            MountTree::tmpfs(hidden, MsFlags::MS_RDONLY, "mode=700")?;
+        }
+        copy_below(Path::new(""))?;
+        Ok(sources)
+    }
+}
+
+fn forbid_writes() -> io::Result<()> {
+    let kept = WRITABLE.map(Path::new).map(|path| (path, MountTree::copy(path)));
+    MountTree(File::open("/")?).forbid_writes()?;
+    kept.into_iter().try_for_each(|(path, tree)| tree?.attach(path))
+}
+
+impl Mount {
+    fn path(&self) -> Option<&Path> {
+        match &self.source {
+            MountSource::Bind { path, .. } | MountSource::Volume(path) => Some(path),
+            MountSource::Tmpfs { .. } => None,
+        }
+    }
+
+    fn attach(&self, tree: Option<MountTree>, points: &mut MountPoints) -> io::Result<()> {
+        let target = points.ensure(&self.target, tree.as_ref().is_none_or(|tree| tree.path().is_dir()))?;
+        if let MountSource::Tmpfs { size, mode } = self.source {
+            let size = if size == 0 { "50%".to_owned() } else { size.to_string() };
+            let tmpfs = MountTree::tmpfs(&target, MsFlags::MS_NOEXEC, &format!("mode={mode:o},size={size}"))?;
+            points.add_tmpfs(tmpfs, self.read_only)?;
+        }
+        if let Some(tree) = tree {
+            tree.attach(&target)?;
+            if self.read_only {
+                tree.forbid_writes()?;
+            }
+            if !matches!(self.source, MountSource::Bind { slave: true, .. }) {
+                tree.make_private()?;
+            }
+            let is_volume = matches!(self.source, MountSource::Volume(_));
+            points.binds.push((target, is_volume && !self.read_only));
+        }
+        Ok(())
+    }
+
+    fn failed(&self, e: &io::Error) -> io::Error {
+        let source = self.path().unwrap_or(Path::new("a tmpfs")).display();
+        io::Error::new(
+            e.kind(),
+            format!("cannot mount {source} at {}: {e}", self.target.display()),
+        )
+    }
+}

@@ -1,0 +1,55 @@
+//! Checks how a service's tasks run before it enters the log, and pins its image.
+
+use model::{ApiError, ServiceSpec, api::TaskCheck};
+use netd_lifecycle::ClusterMember;
+
+use crate::answer::Fail;
+
+/// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.
+pub(crate) async fn before_create(
+    c: &ClusterMember,
+    spec: &mut ServiceSpec,
+    had: Option<&ServiceSpec>,
+) -> Result<(), Fail> {
+    let Some(had) = had else {
+        return before_update(c, spec, &ServiceSpec::default()).await;
+    };
+    if let Some(pinned) = had.run().image.as_ref().filter(|image| pins(image, spec)) {
+        spec.run_mut().image = Some(pinned.clone());
+    }
+    Ok(())
+}
+
+pub(crate) async fn before_update(c: &ClusterMember, spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), Fail> {
+    let task = question(spec);
+    if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
+        return Ok(());
+    }
+    cluster::state::check_run(spec).map_err(ApiError::from)?;
+    let image = c.manager()?.check_task(spec, task).await?;
+    // A worker may add a digest, but not name another image.
+    if let Some(pinned) = image.filter(|image| pins(image, spec)) {
+        spec.run_mut().image = Some(pinned);
+    }
+    Ok(())
+}
+
+fn question(spec: &ServiceSpec) -> TaskCheck {
+    let mut task = TaskCheck {
+        run: Box::new(spec.run().clone()),
+        limits: spec.limits,
+        ..TaskCheck::default()
+    };
+    if task.run.image.is_some() {
+        task.command.clone_from(&spec.command);
+        task.env
+            .extend(spec.env.get("PATH").map(|path| ("PATH".to_owned(), path.clone())));
+    }
+    task
+}
+
+/// Whether `pinned` is the image of `spec` with a digest.
+fn pins(pinned: &str, spec: &ServiceSpec) -> bool {
+    let rest = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
+    rest.is_some_and(|rest| rest.starts_with('@') || rest.starts_with(":latest@"))
+}

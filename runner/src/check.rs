@@ -1,0 +1,85 @@
+//! Answers whether this node could start a service's tasks, before the leader accepts the service.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use model::{
+    api::{CheckVerdict, TaskCheck},
+    spec::{MountKind, RunSpec},
+};
+use tokio::sync::Semaphore;
+
+use crate::{
+    container::{Engine, ImageCheck},
+    process::{Processes, why},
+};
+
+/// Bounds the threads that a hung file system or user database can hold.
+static THREADS: Semaphore = Semaphore::const_new(16);
+
+#[derive(Clone)]
+pub(crate) struct TaskChecker {
+    pub(crate) processes: Processes,
+    pub(crate) engine: Engine,
+}
+
+impl TaskChecker {
+    pub(crate) async fn check(self, task: TaskCheck) -> CheckVerdict {
+        let permit = THREADS.acquire().await;
+        let checked = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            host(&self.processes, &task).map(|()| task)
+        });
+        match checked.await {
+            Ok(Ok(task)) if task.run.image.is_some() => image(&self.engine, &task).await,
+            Ok(Ok(_)) => CheckVerdict::Fits { image: None },
+            Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) },
+            Err(_) => CheckVerdict::Unknown,
+        }
+    }
+}
+
+async fn image(engine: &Engine, task: &TaskCheck) -> CheckVerdict {
+    match engine.check(&task.run, &task.command, &task.env, None).await {
+        ImageCheck::Fits { pinned } => CheckVerdict::Fits { image: pinned },
+        ImageCheck::Refused(why) => CheckVerdict::Refused { why },
+        ImageCheck::Unknown => CheckVerdict::Unknown,
+    }
+}
+
+fn host(processes: &Processes, task: &TaskCheck) -> anyhow::Result<()> {
+    let binds = task.run.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
+    // A template has its value only after placement.
+    for source in binds.map(|mount| &mount.source).filter(|source| !source.contains("{{")) {
+        std::fs::metadata(source)
+            .with_context(|| format!("cannot mount {source}; hint: create it on the node, or use type=volume"))?;
+    }
+    if task.run.image.is_some() {
+        return Ok(());
+    }
+    workdir(&task.run)?;
+    processes.check(task)
+}
+
+fn workdir(run: &RunSpec) -> anyhow::Result<()> {
+    let Some(workdir) = run.workdir.as_deref().map(Path::new) else {
+        return Ok(());
+    };
+    let mounts = run.mounts.iter().map(|mount| Path::new(&mount.target).to_owned());
+    let files = [("/run/secrets", &run.secrets), ("/", &run.configs)]
+        .into_iter()
+        .flat_map(|(folder, files)| {
+            files
+                .iter()
+                .map(move |file| Path::new(folder).join(file.target.as_ref().unwrap_or(&file.source)))
+        });
+    let mounted = mounts
+        .chain(files)
+        .any(|target| workdir.starts_with(&target) || target.starts_with(workdir));
+    ensure!(
+        mounted || workdir.is_dir(),
+        "the working directory {} does not exist; hint: create it on the node, or mount a volume there",
+        workdir.display()
+    );
+    Ok(())
+}

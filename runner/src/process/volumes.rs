@@ -1,0 +1,74 @@
+//! The volumes of process tasks: a folder for each name, and for each task with anonymous ones.
+
+use std::{
+    fs, io,
+    os::unix::fs::{DirBuilderExt, chown},
+    path::PathBuf,
+    time::UNIX_EPOCH,
+};
+
+use anyhow::{Context, ensure};
+use kernel::isolation::Credentials;
+use model::EndpointId;
+
+/// No volume's name starts with a dot.
+const ANONYMOUS: &str = ".tasks";
+
+#[derive(Debug, Clone)]
+pub(super) struct Volumes(pub(super) PathBuf);
+
+impl Volumes {
+    /// The folder of a task's mount number `at`. A new one belongs to `owner`.
+    pub(super) fn ensure(
+        &self,
+        name: &str,
+        task: &EndpointId,
+        at: usize,
+        owner: Option<&Credentials>,
+    ) -> anyhow::Result<PathBuf> {
+        // A template may have put anything into the name.
+        ensure!(
+            !name.contains('/') && !name.starts_with('.'),
+            "{name:?} is not the name of a volume"
+        );
+        let folder = match name {
+            "" => self.0.join(format!("{ANONYMOUS}/{task}/{at}")),
+            _ => self.0.join(name),
+        };
+        let create = || {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            fs::create_dir_all(&folder)?;
+            chown(&folder, owner.map(|o| o.uid.as_raw()), owner.map(|o| o.gid.as_raw()))
+        };
+        // An empty volume counts as new, as with Docker. That also completes an interrupted creation.
+        if !fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some()) {
+            create().with_context(|| format!("cannot create {}; hint: use another --volume-dir", folder.display()))?;
+        }
+        Ok(folder)
+    }
+
+    /// The tasks that have anonymous volumes, and the remains of interrupted removals.
+    pub(super) fn owners(&self) -> impl Iterator<Item = String> {
+        let entries = fs::read_dir(self.0.join(ANONYMOUS)).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok())
+    }
+
+    /// Removes a task's anonymous volumes. Their names are free at once; deleting the files may take long.
+    pub(super) fn remove(&self, task: &str) -> io::Result<()> {
+        let folder = self.0.join(ANONYMOUS).join(task);
+        if !folder.exists() {
+            return Ok(());
+        }
+        let removed = folder.with_file_name(format!(".{}", UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()));
+        fs::rename(folder, &removed)?;
+        tokio::task::spawn_blocking(move || {
+            if let Err(e) = fs::remove_dir_all(&removed) {
+                tracing::warn!(
+                    "cannot remove {}; the next netd-run tries again: {e}",
+                    removed.display()
+                );
+            }
+        });
+        Ok(())
+    }
+}
