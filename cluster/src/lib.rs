@@ -5,8 +5,10 @@
 //! bytes go out. netd and the simulator drive it.
 
 pub mod fault_injection;
+pub mod files;
 pub mod gossip;
 pub mod ipam;
+pub mod job;
 pub mod key_rotation;
 pub mod log;
 pub mod membership;

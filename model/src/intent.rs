@@ -2,6 +2,7 @@
 //! log's state machine. Workers receive it as a stream of [`IntentDelta`]. Both keep the last version on disk.
 
 mod delta;
+mod job;
 mod service;
 mod slots;
 
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     delta::IntentDelta,
+    job::JobProgress,
     service::{Pending, PublishedPort, Rollout, RolloutState, Service, Vip},
     slots::SlotSet,
 };
@@ -55,6 +57,10 @@ pub struct Intent {
     pub trust: Trust,
     #[serde(default)]
     pub settings: ClusterSettings,
+    /// Jobs with a slot that has ended.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    #[serde(serialize_with = "job::to_json_only", deserialize_with = "job::from_json_only")]
+    pub jobs: Map<Name, JobProgress>,
 }
 
 /// Public part of the managers' secrets: the keys and certificates that nodes accept. Empty until managers have sent

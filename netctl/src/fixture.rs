@@ -194,6 +194,7 @@ pub(crate) fn service() -> ServiceView {
         ],
         stuck: None,
         complete: 0,
+        failed: 0,
         failing: None,
     }
 }

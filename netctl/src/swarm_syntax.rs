@@ -115,16 +115,6 @@ const ABSENT: &[(&str, &str, &str)] = &[
     ("pull", NO_FILES, "netctl service create NAME -- COMMAND"),
     ("build", NO_FILES, "netctl service create NAME -- COMMAND"),
     ("volume", NO_FILES, "netctl service create NAME -- COMMAND"),
-    (
-        "secret",
-        NO_FILES,
-        "netctl service create NAME --env FILE=/path -- COMMAND",
-    ),
-    (
-        "config",
-        NO_FILES,
-        "netctl service create NAME --env FILE=/path -- COMMAND",
-    ),
 ];
 
 /// The translation of a flag of `docker service create | update` or `docker swarm`.
@@ -146,14 +136,6 @@ const SERVICE_FLAGS: &[(&str, Flag)] = &[
     ("--container-label-rm", Flag::Is("--label-rm")),
     ("--with-registry-auth", Flag::Drop(false)),
     ("--no-resolve-image", Flag::Drop(false)),
-    (
-        "--secret",
-        Flag::None(true, "there are no secrets: tasks see the files of their host"),
-    ),
-    (
-        "--config",
-        Flag::None(true, "there are no configs: tasks see the files of their host"),
-    ),
     (
         "--log-driver",
         Flag::None(true, "logs are files of each node, which netctl service logs reads"),
@@ -304,11 +286,6 @@ fn service_flag(words: &[String]) -> Option<Step> {
         next.insert(2, found.2);
         return Some(Step::To(next, None));
     }
-    if let Some(found) = value("--mode").filter(|(.., v)| v == "global" || v == "replicated") {
-        let global = found.2 == "global";
-        let flags: Vec<String> = global.then(|| "--global".to_owned()).into_iter().collect();
-        return Some(Step::To(put(&found, &flags), None));
-    }
     for flag in ["--placement-pref", "--placement-pref-add"] {
         if let Some(found) = value(flag) {
             let label = found.2.trim_start_matches("spread=").trim_start_matches("node.labels.");
@@ -420,10 +397,7 @@ mod tests {
                 "service create --name web --replicas 2 nginx",
                 "~ service create web --replicas 2 -- nginx",
             ),
-            (
-                "service create web --mode global -- ./server",
-                "= service create web --global -- ./server",
-            ),
+            ("service create web --mode global -- ./server", "taken"),
             ("service create web --mode dnsrr -- ./server", "taken"),
             (
                 "service create web --log-driver syslog -- ./server",

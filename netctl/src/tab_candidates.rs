@@ -23,6 +23,8 @@ const NOUNS: &[(&str, &str, &str)] = &[
     ("network", "/v1/networks", "name"),
     ("endpoint", "/v1/endpoints", "id"),
     ("task", "/v1/tasks", "id"),
+    ("secret", "/v1/secrets", "name"),
+    ("config", "/v1/configs", "name"),
 ];
 /// Verbs that take a new name.
 const NEW: &[&str] = &["create", "add"];

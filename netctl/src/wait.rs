@@ -3,6 +3,8 @@
 //! [`judge`] and [`judge_service`] evaluate responses without I/O. [`everywhere`] and [`service_ready`] poll until done
 //! or timed out.
 
+mod job;
+
 use std::time::Duration;
 
 use model::{
@@ -77,10 +79,15 @@ pub(crate) struct ServiceProgress {
     pub(crate) lag: Vec<String>,
     /// Only a listener is missing, and it is too late to expect one.
     pub(crate) hopeless: bool,
+    /// The service is a job, and `ready` counts its completed tasks.
+    pub(crate) job: bool,
 }
 
 /// If there are no tasks, the endpoints alone determine readiness.
 pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
+    if service.service.spec.job.is_some() {
+        return job::progress(service, tasks);
+    }
     let unit = |b: &BackendView| b.unit(&service.name);
     let mut endpoints: Vec<_> = service.backends.iter().map(unit).collect();
     endpoints.sort_unstable();
@@ -147,6 +154,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
     ServiceProgress {
         done: ready >= wanted && (!managed || (running >= wanted && !leftover)) && service.silence().is_none(),
         hopeless,
+        job: false,
         ready: ready.min(wanted),
         wanted,
         lag,
@@ -312,6 +320,7 @@ async fn ready(
             (service_progress(&service, &tasks), lasts.unwrap_or(Stability::Stable))
         });
         let late = match seen {
+            Ok((v, _)) if v.job => return job::completed(cx, args, name, progress).await,
             Ok((_, Stability::Crashing(why))) => {
                 // A task that exits with 0 restarts too, unless its restart condition says otherwise.
                 let hint = match why.contains("exit status 0,") {

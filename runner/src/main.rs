@@ -18,6 +18,7 @@ mod pidfd;
 mod process;
 mod record;
 mod report;
+mod secret_files;
 mod socket;
 mod supervisor;
 mod task;

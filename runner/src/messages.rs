@@ -11,10 +11,13 @@ use tokio::sync::mpsc;
 use crate::{
     container::Launched,
     pidfd,
+    secret_files::PreparedFiles,
     task::{ProcessEnd, TaskEvent},
 };
 
 pub(crate) enum SupervisorMessage {
+    /// A starting task's secrets and configs are on the tmpfs.
+    Prepared(EndpointId, Box<PreparedFiles>),
     /// The full set of assignments from netd.
     Assignments(Box<Assignments>),
     /// netd is unreachable.

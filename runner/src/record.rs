@@ -102,6 +102,10 @@ impl RecordStore {
         })
     }
 
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     fn path(&self, id: &EndpointId) -> PathBuf {
         self.folder.join(format!("{id}.json"))
     }

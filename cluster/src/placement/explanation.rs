@@ -8,7 +8,7 @@ use model::spec::Mode;
 
 /// Describes how many nodes each filter excluded, with a hint. Returns `None` if the plan is complete.
 pub fn problem(plan: &PlacementPlan, ask: &PlacementRequest<'_>) -> Option<String> {
-    let nobody = ask.mode == Mode::Global && plan.wanted == 0;
+    let nobody = ask.mode == Mode::Global && plan.wanted == 0 && ask.ended.is_empty();
     if plan.unplaced == 0 && !nobody {
         return None;
     }

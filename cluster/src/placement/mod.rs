@@ -106,6 +106,8 @@ pub struct PlacementRequest<'a> {
     pub mode: Mode,
     /// Slots, if it is replicated.
     pub replicas: u32,
+    /// Slots of a job that must not be placed again.
+    pub ended: SlotSet,
     pub spec: &'a PlacementSpec,
     /// Limits of each task.
     pub limits: Limits,
@@ -128,6 +130,7 @@ impl<'a> PlacementRequest<'a> {
             service,
             mode: Mode::Replicated,
             replicas,
+            ended: SlotSet::default(),
             spec,
             limits: Limits::default(),
             near: Vec::new(),
@@ -214,7 +217,7 @@ struct FilledNode<'a> {
 pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>) -> PlacementPlan {
     let filters = filter::Filters::new(ask);
     if ask.mode == Mode::Global {
-        return global(before, hosts, &filters);
+        return global(before, hosts, &filters, &ask.ended);
     }
     let replicas = ask.replicas;
     let (mut placed, mut lost) = (Placed::new(), Vec::new());
@@ -273,6 +276,7 @@ pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementReques
     if new > 0 {
         let mut used: Vec<(u32, u32)> = placed.values().flat_map(|s| s.0.iter().copied()).collect();
         used.extend_from_slice(&moving.0);
+        used.extend_from_slice(&ask.ended.0);
         used.sort_unstable();
         moving = slots::union(&moving, &slots::lowest_free(&slots::normal(used), new));
     }
@@ -300,12 +304,20 @@ pub fn may_have(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32, 
 }
 
 /// Places one slot on each eligible node, numbered by the node's id.
-fn global(before: &Placed, hosts: &[CandidateNode<'_>], filters: &filter::Filters<'_>) -> PlacementPlan {
+fn global(
+    before: &Placed,
+    hosts: &[CandidateNode<'_>],
+    filters: &filter::Filters<'_>,
+    ended: &SlotSet,
+) -> PlacementPlan {
     let mut plan = PlacementPlan::default();
     let mut limits = Vec::new();
     for host in hosts {
         let number = Some(host.id.0).filter(|n| *n <= MAX_GLOBAL);
-        let Some(slot) = number.and_then(|n| u32::try_from(n).ok()) else {
+        let Some(slot) = number
+            .and_then(|n| u32::try_from(n).ok())
+            .filter(|slot| !ended.contains(*slot))
+        else {
             continue;
         };
         let had = before.get(&host.id).is_some_and(|s| s.contains(slot));

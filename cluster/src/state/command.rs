@@ -3,7 +3,8 @@ use std::{cell::Cell, collections::BTreeMap, fmt};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
     ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
-    intent::{Availability, Machine, Role, SlotSet, Trust},
+    api::{FileKind, FileSpec},
+    intent::{Availability, Machine, Placed, Role, SlotSet, Trust},
     settings::Change,
 };
 use serde::{Deserialize, Deserializer, Serialize};
@@ -215,6 +216,50 @@ pub enum Command {
         #[serde(deserialize_with = "inner_command")]
         command: Box<Command>,
     },
+    /// Stores a secret or config under a new name. Since release 0.2.
+    CreateFile {
+        kind: FileKind,
+        name: String,
+        spec: FileSpec,
+    },
+    /// Sets (`Some`) or removes (`None`) labels of a secret or config. Since release 0.2.
+    LabelFile {
+        kind: FileKind,
+        name: String,
+        labels: BTreeMap<String, Option<String>>,
+    },
+    /// Refused while a service uses it. Since release 0.2.
+    RemoveFile { kind: FileKind, name: String },
+    /// Takes slots of a job out of the placement for good. Has no effect on another generation. Since release 0.2.
+    EndJobTasks {
+        service: Name,
+        generation: u64,
+        ends: JobEnds,
+    },
+}
+
+impl Command {
+    /// Whether a manager of release 0.1 stops at this command.
+    pub(super) fn is_newer(&self) -> bool {
+        match self {
+            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => {
+                spec.job.is_some() || spec.run.is_some()
+            }
+            Command::IfMatch { .. }
+            | Command::CreateFile { .. }
+            | Command::LabelFile { .. }
+            | Command::RemoveFile { .. }
+            | Command::EndJobTasks { .. } => true,
+            _ => false,
+        }
+    }
+}
+
+/// Slots by the node that reported their end. Those that are not placed there are ignored.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct JobEnds {
+    pub completed: Placed,
+    pub failed: Placed,
 }
 
 /// Refuses a second level of nesting, with which damaged bytes could exhaust the stack.

@@ -12,9 +12,14 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 
 use super::{Cause, Command, CommandRefusal, State};
+use crate::files::StoredFile;
 
 pub fn of_service(service: &Service) -> String {
     service.changed.to_string()
+}
+
+pub fn of_file(file: &StoredFile) -> String {
+    file.changed.to_string()
 }
 
 pub fn of_network(network: &Network) -> String {
@@ -60,6 +65,9 @@ impl State {
                 let n = self.node(*node)?;
                 let tag = of_node(*node, n.role, n.availability, &n.labels, n.max_tasks);
                 ("node", node.to_string(), tag)
+            }
+            Command::LabelFile { kind, name, .. } | Command::RemoveFile { kind, name } => {
+                (kind.noun(), name.clone(), of_file(self.files.get(*kind, name)?))
             }
             Command::UpdateSettings(_) => ("cluster", "self".to_owned(), of_settings(&self.intent.settings)),
             _ => {

@@ -6,7 +6,9 @@
 mod avoid;
 mod command;
 pub mod etag;
+mod files;
 mod graceful_move;
+mod jobs;
 mod networks;
 mod node_update;
 mod nodes;
@@ -44,13 +46,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     fault_injection::{self, Mutant},
+    files::Files,
     ipam::Pool,
     placement::NodeLoad,
 };
 
 pub use command::{
-    Applied, CodecError, Command, Envelope, InitCluster, MAX_COMMAND, NewNode, NodeUpdate, Retired, RolloutEnd, Secret,
+    Applied, CodecError, Command, Envelope, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate, Retired,
+    RolloutEnd, Secret,
 };
+pub use files::check_file;
 pub use note::Note;
 pub use preview::{Preview, Proposal};
 pub use refusal::{Cause, CommandRefusal};
@@ -110,6 +115,9 @@ pub struct State {
     /// Whether the log has held a command at which release 0.1 stops. An extension of the snapshot.
     #[serde(skip)]
     newer_commands: bool,
+    /// The secrets and configs of users. An extension of the snapshot.
+    #[serde(skip)]
+    files: Files,
     /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
@@ -165,6 +173,7 @@ impl Default for State {
             avoided: BTreeMap::new(),
             requests: requests::Requests::default(),
             newer_commands: false,
+            files: Files::default(),
             loads: BTreeMap::new(),
             ports: BTreeMap::new(),
         }
@@ -218,6 +227,7 @@ impl State {
     }
 
     fn run(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
+        self.newer_commands |= command.is_newer();
         match command {
             Command::InitCluster(init) => self.init(index, init),
             _ if self.pools.is_none() => Err(no_cluster()),
@@ -263,12 +273,19 @@ impl State {
             } => self.join(index, node, secret, *availability),
             Command::ReplaceSecrets { seen, secrets, trust } => self.replace_secrets(index, *seen, secrets, trust),
             Command::IfMatch { tags, command } => {
-                self.newer_commands = true;
                 self.check_tag(tags, command)?;
                 self.run(index, command)
             }
             Command::Avoid { service, node, slots } => self.avoid(index, service, *node, slots),
             Command::UpdateSettings(changes) => self.update_settings(index, changes),
+            Command::CreateFile { kind, name, spec } => self.create_file(index, *kind, name, spec),
+            Command::LabelFile { kind, name, labels } => self.label_file(index, *kind, name, labels),
+            Command::RemoveFile { kind, name } => self.remove_file(index, *kind, name),
+            Command::EndJobTasks {
+                service,
+                generation,
+                ends,
+            } => self.end_job_tasks(index, service, *generation, ends),
         }
     }
 

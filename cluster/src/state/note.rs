@@ -39,6 +39,8 @@ impl State {
             Command::CreateNetwork { name, spec, .. } => fulfils(networks.get(name)?, spec),
             Command::RemoveService { name } => !services.contains_key(name),
             Command::RemoveNetwork { name } => !networks.contains_key(name),
+            Command::CreateFile { kind, name, spec } => *self.files.of(*kind).get(name)?.spec == *spec,
+            Command::RemoveFile { kind, name } => !self.files.of(*kind).contains_key(name),
             _ => false,
         };
         satisfied.then_some(Note::Satisfied(self.intent.revision))

@@ -10,7 +10,7 @@ impl State {
     /// Moves a service's slots off dead nodes and updates `board`. Returns whether the service gained nodes. Returns
     /// `None`, with nothing changed, if this shortcut does not apply; use `place`.
     pub(super) fn refill(&mut self, index: u64, name: &Name, board: &mut NodeBoard) -> Option<bool> {
-        let service = self.intent.services.get(name)?;
+        let service = self.intent.services.get(name).filter(|s| s.spec.job.is_none())?;
         let rolls = |r: &model::intent::Rollout| r.is_open() || !r.surge.is_empty() || !r.pending.is_empty();
         let busy = service.problem.is_some() || service.rollout.as_ref().is_some_and(rolls);
         if busy || self.intent.leaving.contains_key(name) || fault_injection::on(Mutant::PlaceTwice) {

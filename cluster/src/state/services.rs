@@ -87,8 +87,8 @@ impl State {
             return Ok(Applied::Service { index: old.index });
         }
         let (generation, rollout) = match &old {
-            Some(old) => self.rollout_to(index, name, old, &spec)?,
-            None => (index, None),
+            Some(old) if spec.job.is_none() => self.rollout_to(index, name, old, &spec)?,
+            _ => (index, None),
         };
         let mut given = AllocatedForService::default();
         let networks: BTreeSet<Name> = networks(&spec, rollout.as_ref());
@@ -103,7 +103,12 @@ impl State {
         let old_spec = old.as_ref().map(|o| &o.spec);
         let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.limits, s.placement.clone());
         let hosts_change = old.as_ref().is_some_and(|o| host_ports(&o.ports) != host_ports(&ports));
-        let replan = rollout.is_some() || hosts_change || old_spec.is_none_or(|o| placing(o) != placing(&spec));
+        let rerun = old.is_some() && spec.job.is_some();
+        if rerun {
+            self.unplace(index, name);
+        }
+        let replan =
+            rerun || rollout.is_some() || hosts_change || old_spec.is_none_or(|o| placing(o) != placing(&spec));
         let reserve = old_spec.map_or(spec.placement.reserve, |o| o.placement.reserve);
         if let Some(old) = &old {
             for (net, vip) in old.vips.iter().filter(|(n, _)| !vips.contains_key(*n)) {
@@ -136,7 +141,7 @@ impl State {
             };
             let before = tasks(self);
             self.place_all(index, [name.clone()]);
-            if hosts_change || tasks(self) < before || reserve != self.service(name)?.spec.placement.reserve {
+            if rerun || hosts_change || tasks(self) < before || reserve != self.service(name)?.spec.placement.reserve {
                 self.place_missing(index);
             }
         }
@@ -216,6 +221,8 @@ impl State {
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         self.check_placement(name, &spec.placement)?;
+        self.check_job(name, spec)?;
+        self.check_references(name, spec)?;
         self.check_ports(name, spec)
     }
 

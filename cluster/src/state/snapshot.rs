@@ -1,5 +1,7 @@
 //! The encoded state: a format byte, the fields that release 0.1 knows, and a list of extensions if there are any.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -56,6 +58,8 @@ impl State {
             extension("newer-commands", false, &self.newer_commands)?,
             extension("refusal-causes", false, &self.requests.causes())?,
             extension("request-notes", false, &self.requests.notes)?,
+            extension("files", true, &self.files)?,
+            extension("jobs", true, &self.intent.jobs)?,
         ];
         Ok(all.into_iter().flatten().collect())
     }
@@ -65,6 +69,8 @@ impl State {
             "newer-commands" => self.newer_commands = postcard::from_bytes(&body)?,
             "refusal-causes" => self.requests.restore_causes(postcard::from_bytes(&body)?),
             "request-notes" => self.requests.notes = postcard::from_bytes(&body)?,
+            "files" => self.files = postcard::from_bytes(&body)?,
+            "jobs" => Arc::make_mut(&mut self.intent).jobs = postcard::from_bytes(&body)?,
             _ if required => return Err(SnapshotError::UnknownExtension(tag)),
             _ => {}
         }

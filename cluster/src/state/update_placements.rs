@@ -72,6 +72,7 @@ impl State {
         ask.near = others(&spec.placement.near);
         ask.apart = others(&spec.placement.apart);
         ask.after = others(&spec.placement.after);
+        self.limit_job(&mut ask, spec);
         if spec.has_tasks() {
             self.host_ports(&mut ask, service);
         }
@@ -144,7 +145,8 @@ impl State {
             Mode::Global => 0,
         };
         let mut placed = plan.placed;
-        let going = |placed: &Placed| match fault_injection::on(Mutant::CutMoved) {
+        // A job's slot does not wait for its successor: both would do the work.
+        let going = |placed: &Placed| match service.spec.job.is_some() || fault_injection::on(Mutant::CutMoved) {
             true => BTreeMap::new(),
             false => {
                 let apart = slots::minus(&asked_for, &slots::all(placed.values()));
@@ -311,7 +313,12 @@ impl State {
 
     /// Moves at most `budget` running slots to where a fresh placement would put them.
     pub(super) fn rebalance(&mut self, index: u64, name: &Name, budget: u32) -> Result<Applied, CommandRefusal> {
-        self.service(name)?;
+        if self.service(name)?.spec.job.is_some() {
+            return Err(CommandRefusal::invalid(
+                format!("{name} is a job: a task that moved would lose its work"),
+                format!("netctl service ps {name}"),
+            ));
+        }
         let how = |before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementRequest<'_>| {
             placement::rebalance(before, hosts, ask, budget)
         };
@@ -360,7 +367,7 @@ impl State {
         }
     }
 
-    /// Takes a service's tasks away.
+    /// Takes a service's tasks away, and forgets those that have ended.
     pub(super) fn unplace(&mut self, index: u64, name: &Name) {
         let (each, nothing) = (self.reserve(name), Placed::new);
         for placed in self.there(name) {
@@ -368,6 +375,7 @@ impl State {
         }
         graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, nothing());
         graceful_move::put(self, index, |i| &i.leaving, |i| &mut i.leaving, name, nothing());
+        self.change(index).jobs.remove(name);
     }
 
     /// Rebuilds the derived fields after reading a snapshot.

@@ -62,6 +62,10 @@ pub struct ServiceView {
     /// Number of tasks that ended successfully and are not restarted.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub complete: u32,
+    /// Number of a job's tasks that the restart policy has given up. A job is over when these and `complete` add up
+    /// to `wanted`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub failed: u32,
     /// Reason of the first task that does not run or is unhealthy, and the number of other such tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing: Option<String>,
@@ -336,6 +340,7 @@ mod tests {
             backends: Vec::new(),
             stuck: None,
             complete: 0,
+            failed: 0,
             failing: None,
         };
         let mut why = |states: [(EndpointState, &[u16]); 3], failing: Option<&str>| {

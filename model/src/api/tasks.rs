@@ -240,8 +240,8 @@ pub struct Assignment {
     /// Distinguishes two services that had the same name one after the other; empty: not reported.
     #[serde(default)]
     pub identity: String,
-    /// Published ports of the service. Null: unknown, as from release 0.1; tasks of another generation are then always
-    /// replaced.
+    /// Published ports of the service. Null for a job, and from release 0.1; tasks of another generation are then
+    /// always replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Vec<PortSpec>>,
     /// Labels of the service. They change without a new generation.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Intent, Network, Node, Placed, Service, Trust};
+use super::{Intent, JobProgress, Network, Node, Placed, Service, Trust};
 use crate::{
     ids::{Name, NodeId, Vni},
     map::Map,
@@ -33,6 +33,8 @@ pub struct IntentDelta {
     /// All settings, if any of them changed. Always present in a snapshot.
     #[serde(default)]
     pub settings: Option<ClusterSettings>,
+    #[serde(default)]
+    pub jobs: BTreeMap<Name, Option<JobProgress>>,
 }
 
 fn diff<K: Ord + Clone, V: PartialEq + Clone>(
@@ -86,6 +88,7 @@ impl Intent {
             blocks: diff(&self.blocks, &new.blocks),
             placements: changes(&self.placements, &new.placements),
             leaving: changes(&self.leaving, &new.leaving),
+            jobs: changes(&self.jobs, &new.jobs),
             trust: (self.trust != new.trust).then(|| new.trust.clone()),
             // A snapshot contains the defaults too, since another release may have others.
             settings: (self.revision == 0 || self.settings != new.settings).then(|| new.settings.clone()),
@@ -109,6 +112,7 @@ impl Intent {
         patch(&mut self.blocks, delta.blocks);
         take(&mut self.placements, delta.placements);
         take(&mut self.leaving, delta.leaving);
+        take(&mut self.jobs, delta.jobs);
         if let Some(trust) = delta.trust {
             self.trust = trust;
         }

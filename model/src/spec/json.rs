@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
+    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Timeouts, Traffic,
 };
 use crate::{defaults::is_default, ids::Name};
@@ -63,6 +63,8 @@ json! {
     limits: Limits,
     #[serde(skip_serializing_if = "is_plain")]
     run: Option<Box<RunSpec>>,
+    #[serde(skip_serializing_if = "is_default")]
+    job: Option<Job>,
 }
 
 // Written out, so that a new field without a key does not compile.
@@ -96,6 +98,7 @@ impl From<Json> for ServiceSpec {
             runner: json.runner.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER),
             limits: json.limits,
             run: json.run.filter(|run| !is_default(run)),
+            job: json.job,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Specifications from users: networks, services, published ports.
 
 mod health;
+mod job;
 mod json;
 mod lb;
 mod limits;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Vni;
 
 pub use health::{Health, Probe};
+pub use job::Job;
 pub use lb::Lb;
 pub use limits::Limits;
 pub use mount::{FileReference, Mount, MountKind};

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    EndpointMode, Health, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
+    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Timeouts, Traffic, json::Json,
 };
 use crate::ids::Name;
@@ -35,6 +35,7 @@ macro_rules! packed {
                     s.runner.map(Further::Runner),
                     (s.limits != Limits::default()).then_some(Further::Limits(s.limits)),
                     s.run.filter(|run| **run != RunSpec::default()).map(Further::Run),
+                    s.job.map(Further::Job),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -53,13 +54,14 @@ macro_rules! packed {
                     Last::With(attachable, later, further) => (attachable, later, further),
                 };
                 let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
-                let mut run = None;
+                let (mut run, mut job) = (None, None);
                 for field in further {
                     match field {
                         Further::NamesBeforeReady => names_before_ready = true,
                         Further::Runner(name) => runner = Some(name),
                         Further::Limits(set) => limits = set,
                         Further::Run(set) => run = Some(set),
+                        Further::Job(set) => job = Some(set),
                     }
                 }
                 ServiceSpec {
@@ -67,6 +69,7 @@ macro_rules! packed {
                     runner,
                     limits,
                     run,
+                    job,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -118,6 +121,7 @@ enum Further {
     Runner(Name),
     Limits(Limits),
     Run(#[serde(serialize_with = "to_json", deserialize_with = "from_json")] Box<RunSpec>),
+    Job(Job),
 }
 
 fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Health, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, Traffic};
+use super::{Health, Job, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, Traffic};
 use crate::ids::Name;
 
 /// Rule for the number of a service's tasks.
@@ -90,6 +90,9 @@ pub struct ServiceSpec {
     /// Image, user, mounts, secrets and the like. Default: a plain process of root.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub run: Option<Box<RunSpec>>,
+    /// Makes the service a job, replicated or global as `mode` says. It cannot be added or removed later.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub job: Option<Job>,
 }
 
 impl ServiceSpec {
@@ -198,6 +201,7 @@ impl Default for ServiceSpec {
             runner: None,
             limits: Limits::default(),
             run: None,
+            job: None,
         }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod completion;
 mod dial_stdio;
 mod endpoint;
 mod events;
+mod files;
 mod identity;
 mod logs;
 mod managers;
@@ -18,6 +19,7 @@ mod status;
 mod task;
 
 use clap::{Parser, Subcommand};
+use model::api::FileKind;
 
 use crate::{
     Run,
@@ -65,6 +67,12 @@ pub(crate) enum Noun {
     /// Manage services: tasks that share a name, a virtual address and published ports.
     #[command(subcommand)]
     Service(service::Verb),
+    /// Manage secrets: files that only the tasks of chosen services can read.
+    #[command(subcommand)]
+    Secret(files::Verb),
+    /// Manage configs: files for tasks, whose content is not secret.
+    #[command(subcommand)]
+    Config(files::Verb),
     /// List and inspect tasks, and read their logs.
     #[command(subcommand)]
     Task(task::Verb),
@@ -96,6 +104,8 @@ pub(crate) async fn run(cli: Cli) -> Run {
         Noun::Network(verb) => network::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,
+        Noun::Secret(verb) => files::run(&context, FileKind::Secret, verb).await,
+        Noun::Config(verb) => files::run(&context, FileKind::Config, verb).await,
         Noun::Task(verb) => task::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
         Noun::Events(args) => events::run(&context, args).await,

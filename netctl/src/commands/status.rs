@@ -65,7 +65,7 @@ fn is_degraded(s: &Status) -> bool {
     let dead = |n: &NodeView| matches!(n.health, NodeHealth::Down | NodeHealth::DaemonDown);
     let short = |s: &ServiceView| {
         let v = wait::service_progress(s, &[]);
-        v.ready < v.wanted
+        !v.job && v.ready < v.wanted
     };
     s.nodes.iter().any(dead) || s.services.iter().any(short) || !trouble(s).is_empty()
 }

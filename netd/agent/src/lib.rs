@@ -13,6 +13,7 @@ pub mod dispatcher_client;
 pub mod dns_server;
 mod dns_sync;
 mod drain;
+pub mod ended_jobs;
 mod endpoint_settings;
 pub mod endpoints;
 pub mod gossip;
@@ -48,6 +49,7 @@ use datapath::{DatapathInputs, Reconcile, Reconciled, StartDatapath};
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 use dns_server::{DnsServer, EndpointNs, ForwardConfig};
 use dns_sync::keep_table;
+use ended_jobs::EndedJobs;
 use endpoints::{Endpoints, UnusedBlocks};
 use gossip::{Gossip, GossipConfig};
 use local_tasks::LocalTasks;
@@ -114,6 +116,7 @@ pub struct Agent {
     pub(crate) endpoints: Arc<Mutex<Endpoints>>,
     endpoints_version: watch::Sender<u64>,
     pub tasks: watch::Sender<LocalTasks>,
+    pub ended_jobs: EndedJobs,
     pub names: DnsServer,
     /// The certificates and keys that this node holds.
     pub holding: watch::Sender<Holding>,
@@ -245,6 +248,7 @@ impl Agent {
             endpoints,
             endpoints_version: watch::Sender::new(0),
             tasks: watch::Sender::new(LocalTasks::default()),
+            ended_jobs: EndedJobs::open(&state, &credentials.cluster),
             names,
             holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
             certified: watch::Sender::new(credentials.role),

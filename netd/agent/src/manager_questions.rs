@@ -71,7 +71,8 @@ impl Agent {
     /// The log paths that the runner reported for these tasks.
     fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
         let tasks = self.tasks.borrow();
-        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from);
+        let of_job = |id: &EndpointId| self.ended_jobs.get(&self.intent(), id)?.log.map(PathBuf::from);
+        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from).or_else(|| of_job(id));
         from.into_iter()
             .map(|(id, from)| {
                 let path = path(&id);

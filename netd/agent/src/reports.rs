@@ -46,7 +46,10 @@ impl Agent {
             });
             let (mut mine, past) = tasks.borrow_and_update().report(&placed, self.me);
             for (id, status) in &mut mine {
-                self.explain_wait(&placed, id, status, time);
+                match self.ended_jobs.get(&placed, id) {
+                    Some(end) => *status = end,
+                    None => self.explain_wait(&placed, id, status, time),
+                }
             }
             let mut problems = now.problems.clone();
             problems.extend(self.missing_runners(&placed, mine.keys().cloned()));
@@ -158,7 +161,9 @@ impl Agent {
         if changed {
             self.endpoints_changed();
         }
-        Ok(())
+        self.ended_jobs
+            .record(&self.intent(), self.me, &id, &status)
+            .map_err(|e| ApiError::internal("storing the end of a job's task", e))
     }
 
     /// Whether a task is running, according to its runner.

@@ -86,6 +86,9 @@ impl RunnerWatch {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);
+            if c.ended_jobs.get(intent, &task.id).is_some() {
+                continue;
+            }
             match c.slot_holder(&task.id).filter(|holder| *holder != self.runner) {
                 Some(holder) => drop(self.withheld.insert(task.id, holder)),
                 None => tasks.push(task),
@@ -119,10 +122,10 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         networks: spec.networks.clone(),
         command: spec.command.clone(),
         env: filled(&spec.env, &fill),
-        published: Some(spec.publish.clone()),
+        published: spec.job.is_none().then(|| spec.publish.clone()),
         hostname: spec.hostname.as_deref().map(|h| template::hostname(h, &fill)),
         // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
-        restart: service.spec.restart.clone(),
+        restart: cluster::job::restart_policy(&service.spec),
         health: spec.health.clone(),
         stop_grace_ms: service.spec.stop_grace_ms,
         drain_timeout_ms: service.spec.drain_timeout_ms,

@@ -12,7 +12,9 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    assignments, change, cluster, condition, endpoints, feed, guard, internal,
+    assignments, change, cluster, condition, endpoints, feed,
+    files::{self, Configs, Secrets},
+    guard, internal,
     leader_route::{
         self, Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
@@ -23,7 +25,7 @@ use crate::{
     signature::Signature,
     status,
     stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
-    tasks, version, watch,
+    task_files, tasks, version, watch,
 };
 
 #[rustfmt::skip]
@@ -66,6 +68,18 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
         route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
+        route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
+        route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
+            .body_limit(files::MAX_BODY),
+        route("GET /v1/secrets/{name}", Leader, Read, files::one::<Secrets>, "One secret, without its content"),
+        route("PATCH /v1/secrets/{name}", Leader, Operate, files::label::<Secrets>, "Change its labels"),
+        route("DELETE /v1/secrets/{name}", Leader, Operate, files::remove::<Secrets>, "Remove a secret"),
+        route("GET /v1/configs", Leader, Read, files::list::<Configs>, "List configs"),
+        route("PUT /v1/configs/{name}", Leader, Operate, files::create::<Configs>, "Create a config")
+            .body_limit(files::MAX_BODY),
+        route("GET /v1/configs/{name}", Leader, Read, files::one::<Configs>, "One config, with its content"),
+        route("PATCH /v1/configs/{name}", Leader, Operate, files::label::<Configs>, "Change its labels"),
+        route("DELETE /v1/configs/{name}", Leader, Operate, files::remove::<Configs>, "Remove a config"),
         route("GET /v1/services", View, Read, services::list, "List services"),
         route("PUT /v1/services/{name}", Leader, Operate, services::create, "Create a service"),
         route("GET /v1/services/{name}", View, Read, services::one, "One service"),
@@ -89,6 +103,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/watch/endpoints", View, Read, feed::handlers::endpoints, "Follow all nodes' endpoints"),
         route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),
         route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),
+        route("GET /v1/tasks/{id}/files", Here, Operate, task_files::for_runner, "Secrets and configs of a task"),
         route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
         route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
@@ -117,6 +132,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
             post(internal::command).layer(DefaultBodyLimit::max(internal::MAX)),
         ),
         (SETTLED_PATH, Leader, get(internal::settled)),
+        (task_files::PATH, AnyManager, get(task_files::for_node)),
         (WORKER_ACCESS, AnyManager, get(internal::worker_access)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (STUCK.1, Reports, get(internal::stuck)),
@@ -185,7 +201,8 @@ pub fn router(daemon: ApiState) -> Router {
 mod tests {
     use super::*;
 
-    /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything or show a secret.
+    /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything, or show a
+    /// secret other than those of that worker's tasks.
     #[test]
     fn workers_may_ask_for_these_routes_only() {
         let open: Vec<&str> = all()
@@ -204,6 +221,7 @@ mod tests {
                 "/v1/tasks",
                 "/v1/tasks/{id}",
                 "/v1/tasks/{id}/logs",
+                task_files::PATH,
                 WORKER_ACCESS,
                 feed::TASK_CHANGES,
                 STUCK.1,

@@ -49,7 +49,7 @@ async fn stuck<'n>(
 
 /// For services with missing tasks, adds the task reports that only the leader holds.
 async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
-    if views.iter().all(|v| v.ready >= v.wanted) {
+    if views.iter().all(|v| v.ready + v.complete + v.failed >= v.wanted) {
         return;
     }
     let mut told = from_leader(c, TROUBLE.0, |m| m.task_trouble(intent))
@@ -57,7 +57,10 @@ async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) 
         .unwrap_or_default();
     for v in views {
         if let Some(told) = told.remove(&v.name) {
-            (v.complete, v.failing) = (told.complete, told.reason());
+            v.failing = told.reason().or(v.failing.take());
+            if v.service.spec.job.is_none() {
+                v.complete = told.complete;
+            }
         }
     }
 }
@@ -73,13 +76,17 @@ fn seen(
         .placements
         .get(name)
         .map_or(0, |p| p.values().map(SlotSet::len).sum());
+    let (complete, failed) = intent
+        .jobs
+        .get(name)
+        .map_or((0, 0), |job| (job.completed.len(), job.failed.len()));
     let wanted = match service.spec.mode {
         _ if !service.spec.has_tasks() => 0,
         Mode::Replicated => service.spec.replicas,
         // Surge slots do not count as desired.
         Mode::Global => {
             let surge = service.rollout.as_ref().map_or(0, |r| r.surge.len());
-            placed.saturating_sub(surge)
+            placed.saturating_sub(surge) + complete + failed
         }
     };
     let units: BTreeSet<_> = backends.iter().map(|b| b.unit(name)).collect();
@@ -92,8 +99,9 @@ fn seen(
         ready,
         backends,
         stuck: stuck.get(name).cloned(),
-        complete: 0,
-        failing: None,
+        complete,
+        failed,
+        failing: (failed > 0).then(|| format!("{failed} of {wanted} tasks have failed; try: netctl service ps {name}")),
     })
 }
 
@@ -171,6 +179,9 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
     if spec.run() != default.run() && had.run() == default.run() {
         let what = "a service with an image, a user, mounts or the like";
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
+    }
+    if spec.job.is_some() && had.job.is_none() {
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a job")?;
     }
     for feature in spec.traffic.features_since(&had.traffic) {
         require(c, feature, &feature.to_string())?;

@@ -30,6 +30,9 @@ const FEATURES: &[&str] = &[
     "docker-endpoints",
     "ephemeral-endpoints",
     "undrain",
+    "secrets",
+    "configs",
+    "jobs",
 ];
 
 pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {

@@ -364,7 +364,13 @@ impl Daemon {
                 _ => {}
             }
         }
-        for name in [intent_file::WHOLE, intent_file::CHANGES, "endpoints.json", "node.json"] {
+        for name in [
+            intent_file::WHOLE,
+            intent_file::CHANGES,
+            netd_agent::ended_jobs::FILE,
+            "endpoints.json",
+            "node.json",
+        ] {
             match std::fs::remove_file(state.join(name)) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                     return Err(ApiError::internal("the state cannot be wiped", e));

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, view};
+use cluster::{job, rows::Facts, view};
 use model::{
     EndpointId, Intent, Name, NodeId, RowBody, RowKey,
     api::{TaskState, TaskStatus, TaskView},
@@ -90,7 +90,7 @@ impl ClusterTasks {
     }
 
     fn moved(&mut self, before: &Intent, name: &Name, slot: u32, from: NodeId) {
-        if self.idle.contains(&from) {
+        if self.idle.contains(&from) || self.seen.jobs.get(name).is_some_and(|job| job.has_ended(slot)) {
             return;
         }
         let intent = self.seen.clone();
@@ -180,8 +180,9 @@ impl ClusterTasks {
     pub(crate) fn used_up(&self, reported: &ReportedTasks) -> BTreeMap<(Name, NodeId), SlotSet> {
         let mut out: BTreeMap<(Name, NodeId), Vec<u32>> = BTreeMap::new();
         for (node, tasks) in reported {
-            for (id, _) in tasks.iter().filter(|(_, t)| t.exhausted) {
+            for (id, status) in tasks.iter().filter(|(_, t)| t.exhausted) {
                 if let Some((name, slot)) = id.slot()
+                    && self.seen.services.get(&name).is_none_or(|s| !job::is_final(s, status))
                     && self.seen.slots(&name, *node).is_some_and(|s| s.contains(slot))
                 {
                     out.entry((name, *node)).or_default().push(slot);
@@ -213,7 +214,8 @@ impl ClusterTasks {
         let sets = places
             .into_iter()
             .filter_map(|map| map.get(name))
-            .flat_map(|placed| placed.values());
+            .flat_map(|placed| placed.values())
+            .chain(self.seen.jobs.get(name).into_iter().flat_map(|job| job.ran_on.values()));
         let mut slots: BTreeSet<u32> = sets.flat_map(|set| set.iter_from(first).take(count)).collect();
         let past = self.past.get(name).into_iter().flat_map(|past| past.range(first..));
         slots.extend(
@@ -286,7 +288,33 @@ impl ClusterTasks {
                 }
             }
         }
+        add_job_ends(intent, name, &range, &mut lines);
         lines.into_values().flatten().collect()
+    }
+}
+
+/// Adds the ended slots of a job that no report names any more.
+fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, lines: &mut BTreeMap<u32, Vec<TaskView>>) {
+    let (Some(job), Some(service)) = (intent.jobs.get(name), intent.services.get(name)) else {
+        return;
+    };
+    for (node, slots) in &job.ran_on {
+        let hostname = intent.nodes.get(node).map_or("", |n| &n.hostname);
+        for slot in slots.iter().filter(|slot| range.contains(slot)) {
+            let (failed, generation) = (job.failed.contains(slot), service.generation);
+            let lines = lines.entry(slot).or_default();
+            if !lines
+                .iter()
+                .any(|t| (t.node, t.generation, t.state.is_failure()) == (*node, generation, failed))
+            {
+                let state = if failed { TaskState::Failed } else { TaskState::Complete };
+                let status = TaskStatus {
+                    generation,
+                    ..TaskStatus::of(state)
+                };
+                lines.insert(0, shown(name, slot, *node, hostname, &status, false));
+            }
+        }
     }
 }
 

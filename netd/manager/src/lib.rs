@@ -9,6 +9,7 @@ mod change;
 mod cluster_tasks;
 mod dispatcher;
 mod dispatcher_backend;
+mod jobs;
 mod key_rotation;
 pub mod leader_client;
 mod leadership;

@@ -15,7 +15,7 @@ use cluster::{
 };
 use model::{ApiError, Code, Intent, intent::Machine};
 
-use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader};
+use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs};
 
 /// Interval between checks for dead nodes.
 const OVERSEE: Duration = Duration::from_millis(500);
@@ -70,6 +70,10 @@ pub(crate) async fn run(m: Weak<Manager>) {
             idle: &idle,
         };
         let now = now - started;
+        // This comes first, or the completed slots of a dead node would be placed again.
+        if let Err(e) = jobs::record_ends(&m, &intent).await {
+            tracing::warn!("cannot record the end of a job's tasks: {}", e.message);
+        }
         if let Err(e) = mark_nodes(&m, monitor.handle_health(now, &intent, view)).await {
             tracing::warn!("cannot mark a node as up or down: {}", e.message);
         }

@@ -140,7 +140,7 @@ pub enum ManagerRequest {
     /// One more address block.
     NeedBlock { vni: Vni },
     /// A read of the manager's memory, or a request that a worker relays. The package `netd-api` defines the text.
-    Query { path: String },
+    Query { path: QueryText },
     /// A new certificate for the same key.
     Renew { csr: String },
     /// Remove this node from the cluster.
@@ -154,11 +154,27 @@ pub enum ManagerRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ManagerReply {
     Block { number: u32 },
-    Query { status: u16, body: String },
+    Query { status: u16, body: QueryText },
     Certificate(Issued),
     Left,
     Raft { id: u64 },
     Released,
+}
+
+/// A query or its answer. Either may hold a secret, so `Debug` shows nothing of it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct QueryText(pub String);
+
+impl<T: Into<String>> From<T> for QueryText {
+    fn from(text: T) -> QueryText {
+        QueryText(text.into())
+    }
+}
+
+impl std::fmt::Debug for QueryText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("QueryText(..)")
+    }
 }
 
 /// Manager to node.

@@ -8,6 +8,7 @@ use crate::{
     files,
     health::CheckedTask,
     messages::{SupervisorMessage, send},
+    secret_files::PreparedFiles,
     task::{TaskAction, TaskEvent, TaskOrder},
 };
 
@@ -39,6 +40,7 @@ impl Supervisor {
             TaskAction::Terminate => slot.terminate_processes(),
             TaskAction::Kill => slot.kill_processes(),
             TaskAction::Detach => {
+                self.secrets.remove(&id);
                 slot.container = None;
                 if let Some(drain) = slot.drain.take() {
                     drain.abort();
@@ -133,8 +135,24 @@ impl Supervisor {
         }
         // Save first, so that after a crash the next run searches for the process or container.
         self.save(&id, None);
+        let (secrets, sender) = (self.secrets.clone(), self.sender.clone());
+        tokio::spawn(async move {
+            let message = match secrets.prepare(&order.task).await {
+                Ok(files) => SupervisorMessage::Prepared(id, Box::new(files)),
+                Err(why) => SupervisorMessage::Task(id, TaskEvent::NotStarted(why)),
+            };
+            send(&sender, message).await;
+        });
+    }
+
+    /// Continues a start once the task's secrets and configs are there.
+    pub(super) fn launch(&mut self, id: EndpointId, files: PreparedFiles) {
+        let Some(mut order) = self.slots.get(&id).and_then(|slot| slot.order.clone()) else {
+            return;
+        };
+        order.task.run.mounts.extend(files.mounts);
         match order.task.run.image {
-            Some(_) => self.start_container(id, order),
+            Some(_) => self.start_container(id, order, files.registry_auth),
             None => self.start_process(id, order),
         }
     }

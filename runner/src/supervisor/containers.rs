@@ -3,7 +3,10 @@
 use std::{convert::Infallible, time::Duration};
 
 use kernel::netns::Process;
-use model::{EndpointId, api::TaskState};
+use model::{
+    EndpointId,
+    api::{Payload, TaskState},
+};
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -50,7 +53,7 @@ impl TaskSlot {
 }
 
 impl Supervisor {
-    pub(super) fn start_container(&self, id: EndpointId, order: TaskOrder) {
+    pub(super) fn start_container(&self, id: EndpointId, order: TaskOrder, auth: Option<Payload>) {
         let Some(
             slot @ TaskSlot {
                 container: Some(container),
@@ -68,7 +71,7 @@ impl Supervisor {
             addresses: slot.addresses.clone(),
             resolv_conf: self.store.files(&id).resolv_conf,
             log: self.logs.path(&id),
-            auth: None,
+            auth: auth.map(|auth| auth.0),
         };
         let (engine, sender) = (self.engine.clone(), self.sender.clone());
         tokio::spawn(async move {

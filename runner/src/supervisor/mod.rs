@@ -36,6 +36,7 @@ use crate::{
     process::{self, Processes},
     record::RecordStore,
     report::Reports,
+    secret_files::SecretFiles,
     task::{Task, TaskEvent, TaskOrder},
 };
 
@@ -51,6 +52,7 @@ const FLUSH: Duration = Duration::from_secs(2);
 /// Runs the tasks of a node.
 pub(crate) struct Supervisor {
     netd: Netd,
+    secrets: SecretFiles,
     client: Client,
     store: RecordStore,
     logs: Logs,
@@ -80,6 +82,7 @@ impl Supervisor {
         let boot = kernel::netns::boot_id().context("cannot read the machine's boot id from /proc")?;
         let mut supervisor = Supervisor {
             netd: Netd::new(client.clone()),
+            secrets: SecretFiles::new(store.folder(), client.clone()),
             client,
             store,
             logs,
@@ -184,8 +187,10 @@ impl Supervisor {
         tokio::task::spawn_blocking(move || logs.tend(&living));
     }
 
-    /// Updates the tasks' copies of host files.
+    /// Updates the tasks' copies of host files, and removes leftover secrets.
     fn tend_files(&self) {
+        let unfinished = self.slots.iter().filter(|(_, s)| s.done.is_none());
+        self.secrets.sweep(&unfinished.map(|(id, _)| id).collect());
         let running = self
             .slots
             .iter()
@@ -201,6 +206,7 @@ impl Supervisor {
                 self.away = true;
                 tracing::warn!("the tasks keep running without netd: {why}");
             }
+            SupervisorMessage::Prepared(id, files) => self.launch(id, *files),
             SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),

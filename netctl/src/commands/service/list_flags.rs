@@ -180,6 +180,8 @@ pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
             ("apart", texts(&p.apart)),
             ("after", texts(&p.after)),
             ("allow-from", texts(&s.traffic.allow_from)),
+            ("secret", texts(s.run().secrets.iter().map(|r| &r.source))),
+            ("config", texts(s.run().configs.iter().map(|r| &r.source))),
             ("env", texts(s.env.keys())),
             ("label", texts(s.labels.keys())),
         ]

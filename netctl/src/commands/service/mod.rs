@@ -10,6 +10,8 @@ mod remove;
 mod run_lists;
 mod update;
 
+pub(super) use flags::Pair;
+
 use std::str::FromStr;
 
 use clap::Subcommand;
@@ -222,7 +224,8 @@ async fn settle_at<T: serde::Serialize>(
     wait::everywhere(cx, wait, revision, &mut progress).await?;
     let v = wait::service_steady(cx, wait, name, &mut progress).await?;
     drop(progress);
-    let sentence = format!("{done} ({}/{} healthy)", v.ready, v.wanted);
+    let state = if v.job { "completed" } else { "healthy" };
+    let sentence = format!("{done} ({}/{} {state})", v.ready, v.wanted);
     cx.out.done(&sentence, name.as_str(), changed)
 }
 
@@ -253,9 +256,17 @@ pub(crate) fn vips(service: &Service) -> Vec<String> {
         .collect()
 }
 
-/// `2/2`, coloured by health, or `complete` for a job whose tasks all succeeded.
+/// `2/2`, coloured by health, or `complete` if all tasks have succeeded. A job shows `1/2 completed`.
 pub(crate) fn health_cell(view: &ServiceView) -> Cell {
     let v = wait::service_progress(view, &[]);
+    if v.job {
+        let tone = match (v.done, view.failed) {
+            (true, _) => Tone::Good,
+            (_, 0) => Tone::Plain,
+            _ => Tone::Bad,
+        };
+        return Cell::toned(format!("{}/{} completed", v.ready, v.wanted), tone);
+    }
     let tone = match (v.ready, v.wanted) {
         (0, 0) if view.complete > 0 => return Cell::toned("complete", Tone::Good),
         (r, w) if r == w => Tone::Good,

@@ -8,7 +8,7 @@ use model::{
 
 use super::{
     dry_run,
-    flags::SpecFlags,
+    flags::{FileListFlags, SpecFlags},
     list_flags::{self, ListFlags},
     run_lists::RunListFlags,
 };
@@ -26,6 +26,8 @@ pub(crate) struct Update {
     name: Name,
     #[command(flatten)]
     flags: SpecFlags,
+    #[command(flatten)]
+    files: FileListFlags,
     #[command(flatten)]
     parts: ListFlags,
     #[command(flatten)]
@@ -48,6 +50,7 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
     let before = spec.clone();
     args.flags.apply(&mut spec)?;
     let gone = list_flags::gone(&before, &spec);
+    args.files.apply(&args.name, &mut spec)?;
     args.parts.apply(&args.name, &mut spec)?;
     args.run_parts.apply(&args.name, &mut spec)?;
     if !args.command.is_empty() {

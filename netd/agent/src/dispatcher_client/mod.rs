@@ -22,7 +22,7 @@ use model::{
 use netd_identity::{Issued, Tls};
 use netd_rpc::{
     IntentWatch, LocalManager, MAX_REQUESTS,
-    message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport},
+    message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport, QueryText},
 };
 use pending::PendingRequest;
 use tokio::{
@@ -139,8 +139,13 @@ impl DispatcherClient {
 
     /// Reads a path of a manager's API: HTTP status and JSON.
     pub async fn query(&self, path: impl Into<String>) -> Result<(u16, String), ApiError> {
-        match self.request(ManagerRequest::Query { path: path.into() }).await? {
-            ManagerReply::Query { status, body } => Ok((status, body)),
+        match self
+            .request(ManagerRequest::Query {
+                path: QueryText(path.into()),
+            })
+            .await?
+        {
+            ManagerReply::Query { status, body } => Ok((status, body.0)),
             _ => Err(wrong_reply()),
         }
     }

@@ -1,8 +1,10 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 
 mod env_file;
+mod files;
 mod health;
 mod image;
+mod job;
 mod placement;
 mod publish;
 mod rolling;
@@ -11,10 +13,11 @@ pub(super) mod run_values;
 mod task;
 mod traffic;
 
+pub(super) use files::FileListFlags;
 pub(super) use placement::{constraint, key as spread_key};
 pub(super) use publish::{Ports, put};
 pub(super) use run::{add_hosts, add_mounts};
-pub(super) use task::Pair;
+pub(crate) use task::Pair;
 
 use clap::Args;
 use model::{ApiError, Code, ServiceSpec};
@@ -35,6 +38,10 @@ pub(super) struct SpecFlags {
     #[command(flatten)]
     placement: placement::PlacementFlags,
     #[command(flatten)]
+    files: files::FileFlags,
+    #[command(flatten)]
+    job: job::JobFlags,
+    #[command(flatten)]
     rolling: rolling::RollingFlags,
 }
 
@@ -46,6 +53,8 @@ impl SpecFlags {
         self.traffic.apply(spec)?;
         self.run.apply(spec);
         self.placement.apply(spec)?;
+        self.files.apply(spec);
+        self.job.apply(spec)?;
         self.rolling.apply(spec)
     }
 }
@@ -58,7 +67,7 @@ impl SpecFlags {
 
     /// Whether the flags request a number of tasks.
     pub(super) fn asks_for_tasks(&self) -> bool {
-        self.task.asks_for_tasks() || self.placement.is_global()
+        self.task.asks_for_tasks() || self.placement.is_global() || self.job.is_global()
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) struct PublishFlags {
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Ports>,
     /// Resolve the service's name to a virtual address (vip) or to its ready tasks (dnsrr); default: vip.
-    #[arg(long, visible_alias = "mode", value_name = "vip|dnsrr")]
+    #[arg(long, value_name = "vip|dnsrr")]
     endpoint_mode: Option<EndpointModeArg>,
     /// Include tasks that are not ready in tasks.NAME and in per-task names, e.g. for database members that must find
     /// each other first. The virtual address still uses only ready tasks.

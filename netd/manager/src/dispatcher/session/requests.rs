@@ -72,8 +72,11 @@ async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest)
                 .map(|()| ManagerReply::Released)
         }
         ManagerRequest::Query { path } => {
-            let (status, body) = backend.query(node, path).await;
-            Ok(ManagerReply::Query { status, body })
+            let (status, body) = backend.query(node, path.0).await;
+            Ok(ManagerReply::Query {
+                status,
+                body: body.into(),
+            })
         }
         ManagerRequest::Raft { old } => backend.raft_id(node, old).await.map(|id| ManagerReply::Raft { id }),
         ManagerRequest::Leave => backend.remove_node(node).await.map(|()| ManagerReply::Left),

@@ -1,0 +1,211 @@
+//! Secrets and configs as managers hold them, and the files that a task gets from them.
+
+pub(crate) mod template;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ApiError, Code, EndpointId, Intent, Map, Name, NodeId, ServiceSpec, Shared,
+    api::{FileKind, FileSpec, Payload, TaskFile, TaskFiles},
+    intent::Service,
+    spec::{FileReference, template::Fill},
+};
+use serde::{Deserialize, Serialize};
+
+use template::Term;
+
+/// Most bytes in the files of one task. They travel in one message.
+const MAX_PER_TASK: usize = 8 << 20;
+const DEFAULT_MODE: u32 = 0o444;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredFile {
+    pub spec: Shared<FileSpec>,
+    /// Revisions.
+    pub created: u64,
+    pub changed: u64,
+}
+
+/// All secrets and configs. A copy is free.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Files {
+    secrets: Map<String, StoredFile>,
+    configs: Map<String, StoredFile>,
+}
+
+/// A task as templates see it.
+pub(crate) struct TaskContext<'a> {
+    pub(crate) intent: &'a Intent,
+    pub(crate) service: &'a Name,
+    pub(crate) spec: &'a ServiceSpec,
+    pub(crate) slot: u32,
+    pub(crate) node: NodeId,
+}
+
+impl TaskContext<'_> {
+    fn fill(&self, text: &str) -> String {
+        let fill = Fill {
+            service: self.service,
+            slot: self.slot,
+            node: self.node,
+            hostname: self.intent.nodes.get(&self.node).map_or("", |node| &node.hostname),
+        };
+        model::spec::template::fill(text, &fill)
+    }
+}
+
+impl Files {
+    pub fn of(&self, kind: FileKind) -> &Map<String, StoredFile> {
+        match kind {
+            FileKind::Secret => &self.secrets,
+            FileKind::Config => &self.configs,
+        }
+    }
+
+    pub(crate) fn of_mut(&mut self, kind: FileKind) -> &mut Map<String, StoredFile> {
+        match kind {
+            FileKind::Secret => &mut self.secrets,
+            FileKind::Config => &mut self.configs,
+        }
+    }
+
+    pub fn get(&self, kind: FileKind, name: &str) -> Result<&StoredFile, ApiError> {
+        self.of(kind).get(name).ok_or_else(|| {
+            ApiError::new(
+                Code::NotFound,
+                format!("there is no {kind} {name:.64}"),
+                format!("netctl {kind} ls"),
+            )
+            .about(kind.noun(), format!("{name:.64}"))
+        })
+    }
+
+    /// The files of a task, if `intent` places it on `node`.
+    pub fn deliver(
+        &self,
+        intent: &Intent,
+        node: NodeId,
+        id: &EndpointId,
+        generation: u64,
+    ) -> Result<TaskFiles, ApiError> {
+        let (service, slot, spec) = placed_task(intent, node, id, generation)?;
+        self.of_task(&TaskContext {
+            intent,
+            service: &service,
+            spec,
+            slot,
+            node,
+        })
+    }
+
+    pub(crate) fn of_task(&self, task: &TaskContext<'_>) -> Result<TaskFiles, ApiError> {
+        let (mut files, mut room) = (Vec::new(), MAX_PER_TASK);
+        for (kind, reference) in references(task.spec) {
+            let name = &reference.source;
+            let spec = &self.get(kind, name)?.spec;
+            let data = match spec.template {
+                true => {
+                    template::expand(&spec.data.0, room, |term| self.value(task, term)).map_err(|e| e.of(kind, name))?
+                }
+                false => spec.data.0.clone(),
+            };
+            room = room.checked_sub(data.len()).ok_or_else(|| {
+                let message = format!("with the {kind} {name} the files of a task exceed {MAX_PER_TASK} bytes");
+                ApiError::new(Code::Invalid, message, "use fewer or smaller secrets and configs")
+            })?;
+            files.push(TaskFile {
+                path: kind.path(reference),
+                uid: reference.uid,
+                gid: reference.gid,
+                mode: reference.mode.unwrap_or(DEFAULT_MODE),
+                data: Payload(data),
+            });
+        }
+        Ok(TaskFiles {
+            files,
+            registry_auth: self.registry_auth(task.spec)?,
+        })
+    }
+
+    /// The content of `run.registry_secret`.
+    pub fn registry_auth(&self, spec: &ServiceSpec) -> Result<Option<Payload>, ApiError> {
+        let name = spec.run().registry_secret.as_ref();
+        name.map(|name| Ok(self.get(FileKind::Secret, name)?.spec.data.clone()))
+            .transpose()
+    }
+
+    /// Returns `None` for a file that the task does not reference.
+    fn value(&self, task: &TaskContext<'_>, term: Term) -> Option<Vec<u8>> {
+        let machine = task.intent.nodes.get(&task.node).map(|node| &node.machine);
+        let text = match term {
+            Term::File(kind, name) => {
+                let own = || {
+                    references(task.spec)
+                        .filter(|(k, _)| *k == kind)
+                        .map(|(_, reference)| reference)
+                };
+                let by_target = own().find(|r| *r.target.as_ref().unwrap_or(&r.source) == name);
+                let reference = by_target.or_else(|| own().find(|r| r.source == name))?;
+                return Some(self.of(kind).get(&reference.source)?.spec.data.0.clone());
+            }
+            Term::Text(text) => Some(text),
+            Term::Field(field) => Some(task.fill(&field)),
+            Term::Env(name) => task.spec.env.get(&name).map(|value| task.fill(value)),
+            Term::Label(name) => task.spec.labels.get(&name).cloned(),
+            Term::Os => machine.map(|m| m.os.clone()),
+            Term::Architecture => machine.map(|m| m.arch.clone()),
+        };
+        Some(text.unwrap_or_default().into_bytes())
+    }
+}
+
+/// The service, slot and specification of a task, if `intent` places that generation of it on `node`.
+pub fn placed_task<'a>(
+    intent: &'a Intent,
+    node: NodeId,
+    id: &EndpointId,
+    generation: u64,
+) -> Result<(Name, u32, &'a ServiceSpec), ApiError> {
+    let found = id.slot().and_then(|(service, slot)| {
+        let (spec, current) = intent.services.get(&service)?.template(slot);
+        (current == generation && intent.holds(&service, node, slot)).then_some((service, slot, spec))
+    });
+    found.ok_or_else(|| {
+        let message = format!("generation {generation} of the task {id} is not placed on {node}");
+        ApiError::new(Code::NotFound, message, "netctl task ls -o wide")
+            .because("not_placed_here")
+            .about("task", id)
+    })
+}
+
+pub(crate) fn references(spec: &ServiceSpec) -> impl Iterator<Item = (FileKind, &FileReference)> {
+    let secrets = spec.run().secrets.iter().map(|r| (FileKind::Secret, r));
+    secrets.chain(spec.run().configs.iter().map(|r| (FileKind::Config, r)))
+}
+
+/// The specifications that may start tasks without a further request. An open update may still roll back.
+fn live_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
+    let updating = service
+        .rollout
+        .as_ref()
+        .is_some_and(|r| r.is_open() && !r.is_rollback());
+    let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
+    pending
+        .chain(service.previous.as_deref().filter(|_| updating))
+        .chain([&service.spec])
+}
+
+/// The services that use each secret, or each config.
+pub fn users(intent: &Intent, kind: FileKind) -> BTreeMap<&str, BTreeSet<&Name>> {
+    let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+    for (name, service) in &intent.services {
+        for spec in live_specs(service) {
+            let registry = spec.run().registry_secret.iter().map(|name| (FileKind::Secret, name));
+            let used = references(spec).map(|(kind, r)| (kind, &r.source)).chain(registry);
+            for (_, file) in used.filter(|(k, _)| *k == kind) {
+                users.entry(file.as_str()).or_default().insert(name);
+            }
+        }
+    }
+    users
+}

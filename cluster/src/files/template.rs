@@ -1,0 +1,119 @@
+//! Templates in secrets and configs: the substitutions of Go's text/template, with Swarm's fields and functions.
+
+use model::{ApiError, Code, api::FileKind};
+
+/// The content of one `{{ }}`. It has no `Debug`, since it may be part of a secret.
+pub(crate) enum Term {
+    Text(String),
+    /// A template that an environment variable could have, with its braces.
+    Field(String),
+    File(FileKind, String),
+    Env(String),
+    Label(String),
+    Os,
+    Architecture,
+}
+
+/// It quotes nothing of the template.
+#[derive(Debug)]
+pub(crate) struct TemplateError {
+    line: usize,
+    /// Otherwise the syntax is wrong.
+    unreferenced: bool,
+}
+
+impl TemplateError {
+    pub(crate) fn of(self, kind: FileKind, name: &str) -> ApiError {
+        let (why, hint) = match self.unreferenced {
+            true => (
+                "reads a secret or config that the service does not have",
+                "give it to the service with --secret or --config",
+            ),
+            false => (
+                "is not a template that netd supports",
+                r#"use {{secret "NAME"}}, {{config "NAME"}}, {{env "NAME"}} or a field such as {{.Task.Slot}}"#,
+            ),
+        };
+        ApiError::new(
+            Code::Invalid,
+            format!("line {} of the {kind} {name} {why}", self.line),
+            hint,
+        )
+    }
+}
+
+/// Replaces each term by its `value`. Stops early once the result is longer than `limit` bytes.
+pub(crate) fn expand(
+    template: &[u8],
+    limit: usize,
+    value: impl Fn(Term) -> Option<Vec<u8>>,
+) -> Result<Vec<u8>, TemplateError> {
+    let error = |at: usize, unreferenced| TemplateError {
+        line: template[..at].split(|b| *b == b'\n').count(),
+        unreferenced,
+    };
+    let mut rest = str::from_utf8(template).map_err(|e| error(e.valid_up_to(), false))?;
+    let mut out = Vec::new();
+    while out.len() <= limit
+        && let Some((before, inside)) = rest.split_once("{{")
+    {
+        let at = template.len() - inside.len();
+        let (before, inside) = match inside.strip_prefix('-') {
+            Some(inside) => (before.trim_ascii_end(), inside),
+            None => (before, inside),
+        };
+        let (term, after) = term(inside.trim_ascii_start()).ok_or_else(|| error(at, false))?;
+        let after = after.trim_ascii_start();
+        let trimmed = after.strip_prefix("-}}").map(str::trim_ascii_start);
+        rest = trimmed.or(after.strip_prefix("}}")).ok_or_else(|| error(at, false))?;
+        out.extend_from_slice(before.as_bytes());
+        out.extend(value(term).ok_or_else(|| error(at, true))?);
+    }
+    out.extend_from_slice(rest.as_bytes());
+    Ok(out)
+}
+
+/// Returns the term at the start of `text`, and the text after it.
+fn term(text: &str) -> Option<(Term, &str)> {
+    if let Some(comment) = text.strip_prefix("/*") {
+        return Some((Term::Text(String::new()), comment.split_once("*/")?.1));
+    }
+    let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphanumeric() && !"._".contains(c))?);
+    let (function, rest): (fn(String) -> Term, _) = match word {
+        "" => (Term::Text, rest),
+        "secret" => (|name| Term::File(FileKind::Secret, name), rest),
+        "config" => (|name| Term::File(FileKind::Config, name), rest),
+        "env" => (Term::Env, rest),
+        "index" => (Term::Label, rest.trim_ascii_start().strip_prefix(".Service.Labels")?),
+        _ => return Some((field(word)?, rest)),
+    };
+    let (argument, rest) = string(rest.trim_ascii_start())?;
+    Some((function(argument), rest))
+}
+
+fn field(word: &str) -> Option<Term> {
+    if let Some(label) = word.strip_prefix(".Service.Labels.") {
+        return Some(Term::Label(label.to_owned()));
+    }
+    let word = match word {
+        ".Node.Platform.OS" => return Some(Term::Os),
+        ".Node.Platform.Architecture" => return Some(Term::Architecture),
+        // Names are the ids of services and tasks.
+        ".Service.ID" => ".Service",
+        ".Task.ID" => ".Task",
+        _ => word,
+    };
+    let field = ["{{", word, "}}"].concat();
+    model::spec::template::check(&field)
+        .is_ok()
+        .then_some(Term::Field(field))
+}
+
+/// Reads a string in double quotes or backquotes.
+fn string(text: &str) -> Option<(String, &str)> {
+    if let Some(raw) = text.strip_prefix('`') {
+        return raw.split_once('`').map(|(string, rest)| (string.to_owned(), rest));
+    }
+    let mut strings = serde_json::Deserializer::from_str(text).into_iter();
+    Some((strings.next()?.ok()?, text.get(strings.byte_offset()..)?))
+}

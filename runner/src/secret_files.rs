@@ -1,0 +1,179 @@
+//! The secrets and configs of tasks, as files on a tmpfs that only root may enter.
+//!
+//! Each task has a folder there. It outlives netd-run and the task's restarts, which therefore need no manager.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, Permissions},
+    io::{self, Write},
+    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use model::{
+    ApiError, EndpointId,
+    api::{Assignment, Payload, TaskFiles},
+    spec::{Mount, MountKind},
+};
+use netd_client::Client;
+use nix::{
+    errno::Errno,
+    mount::{MsFlags, mount},
+    sys::statfs::{TMPFS_MAGIC, statfs},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
+
+/// Name of the tmpfs in the state folder.
+pub(crate) const FOLDER: &str = "secrets";
+/// Written last, so a folder without a valid one is incomplete.
+const MANIFEST: &str = "manifest";
+/// How long a start waits for a manager. It outlasts an election and a restart of netd.
+const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Most requests in flight. A manager serves few for each node.
+const AT_ONCE: usize = 8;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PreparedFiles {
+    /// A read-only bind mount for each file.
+    pub(crate) mounts: Vec<Mount>,
+    pub(crate) registry_auth: Option<Payload>,
+    /// See [`origin`].
+    origin: Value,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct SecretFiles {
+    folder: PathBuf,
+    client: Client,
+    room: Arc<Semaphore>,
+}
+
+/// The parts of an assignment that decide its files. A task may get a new generation and keep running.
+fn origin(task: &Assignment) -> Value {
+    json!([
+        task.identity,
+        task.env,
+        task.run.secrets,
+        task.run.configs,
+        task.run.registry_secret
+    ])
+}
+
+impl SecretFiles {
+    pub(crate) fn new(state_dir: &Path, client: Client) -> SecretFiles {
+        SecretFiles {
+            folder: state_dir.join(FOLDER),
+            client,
+            room: Arc::new(Semaphore::new(AT_ONCE)),
+        }
+    }
+
+    /// Fetches and writes a task's files, unless an earlier start has.
+    pub(crate) async fn prepare(&self, task: &Assignment) -> Result<PreparedFiles, String> {
+        if task.run.secrets.is_empty() && task.run.configs.is_empty() && task.run.registry_secret.is_none() {
+            return Ok(PreparedFiles::default());
+        }
+        if let Some(kept) = self.kept(task) {
+            return Ok(kept);
+        }
+        let files = self
+            .fetch(task)
+            .await
+            .map_err(|e| format!("cannot fetch its secrets and configs: {e}"))?;
+        self.write(task, files).map_err(|e| {
+            self.remove(&task.id);
+            format!(
+                "cannot put its secrets and configs on a tmpfs at {}: {e}",
+                self.folder.display()
+            )
+        })
+    }
+
+    fn kept(&self, task: &Assignment) -> Option<PreparedFiles> {
+        let manifest = fs::read(self.folder.join(task.id.as_str()).join(MANIFEST)).ok()?;
+        let kept: PreparedFiles = serde_json::from_slice(&manifest).ok()?;
+        let whole = kept.mounts.iter().all(|mount| Path::new(&mount.source).is_file());
+        (whole && kept.origin == origin(task)).then_some(kept)
+    }
+
+    async fn fetch(&self, task: &Assignment) -> Result<TaskFiles, ApiError> {
+        let path = format!("/v1/tasks/{}/files?generation={}", task.id, task.generation);
+        let end = Instant::now() + PATIENCE;
+        let _room = self.room.acquire().await;
+        loop {
+            match self.client.get(&path).await {
+                Err(e) if e.retryable && Instant::now() < end => sleep(RETRY_DELAY).await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Touches only memory, so it runs on the runtime's thread. That also keeps two tasks from mounting at once.
+    fn write(&self, task: &Assignment, fetched: TaskFiles) -> io::Result<PreparedFiles> {
+        self.mount()?;
+        self.remove(&task.id);
+        let folder = self.folder.canonicalize()?.join(task.id.as_str());
+        fs::create_dir(&folder)?;
+        let mut mounts = Vec::new();
+        for (number, wanted) in fetched.files.into_iter().enumerate() {
+            let source = folder.join(number.to_string());
+            let mut file = File::create_new(&source)?;
+            file.write_all(&wanted.data.0)?;
+            fchown(&file, Some(wanted.uid), Some(wanted.gid))?;
+            file.set_permissions(Permissions::from_mode(wanted.mode))?;
+            mounts.push(Mount {
+                kind: MountKind::Bind,
+                source: source.display().to_string(),
+                target: wanted.path,
+                read_only: true,
+                ..Mount::default()
+            });
+        }
+        let prepared = PreparedFiles {
+            mounts,
+            registry_auth: fetched.registry_auth,
+            origin: origin(task),
+        };
+        fs::write(folder.join(MANIFEST), serde_json::to_vec(&prepared)?)?;
+        Ok(prepared)
+    }
+
+    /// The tmpfs of `/run` would not do: it may be swapped out, and often forbids scripts.
+    fn mount(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.folder)?;
+        let mounted = fs::metadata(&self.folder)?.dev() != fs::metadata(self.folder.join(".."))?.dev();
+        if mounted && statfs(&self.folder)?.filesystem_type() == TMPFS_MAGIC {
+            return Ok(());
+        }
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        let with = |options: &str| mount(Some("netd-secrets"), &self.folder, Some("tmpfs"), flags, Some(options));
+        Ok(match with("mode=0700,noswap") {
+            // `noswap` came with Linux 6.4.
+            Err(Errno::EINVAL) => with("mode=0700"),
+            result => result,
+        }?)
+    }
+
+    pub(crate) fn remove(&self, id: &EndpointId) {
+        if let Err(e) = fs::remove_dir_all(self.folder.join(id.as_str()))
+            && e.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!("{id}: cannot remove its secrets and configs: {e}");
+        }
+    }
+
+    /// Removes the files of all other tasks, which a killed netd-run or a failed removal has left.
+    pub(crate) fn sweep(&self, living: &BTreeSet<&EndpointId>) {
+        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<EndpointId>().ok());
+        ids.filter(|id| !living.contains(id)).for_each(|id| self.remove(&id));
+    }
+}
