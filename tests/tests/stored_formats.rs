@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
-use serde_json::Value;
-use tests::in_lab;
+use model::api::TaskFiles;
+use serde_json::{Value, json};
+use tests::{in_lab, inspect_service, managers::http};
 
 /// A netctl command, and the parts of its output that must not change.
 type Asked = (&'static str, &'static [&'static str]);
@@ -23,6 +24,12 @@ const CLUSTER: &[Asked] = &[
     ("service inspect web -o json", &["/spec", "/vips", "/ports"]),
     ("service inspect db -o json", &["/spec", "/vips", "/ports"]),
     ("cluster token worker -o json", &["/token"]),
+];
+/// Since format 2.
+const FILES_AND_JOBS: &[Asked] = &[
+    ("secret inspect key -o json", &["/created", "/labels", "/services"]),
+    ("config inspect note -o json", &["/created", "/data"]),
+    ("service inspect job -o json", &["/spec", "/complete"]),
 ];
 /// Node state that a restored backup lacks.
 const NODE: &[Asked] = &[
@@ -72,14 +79,46 @@ fn holds(now: &Value, then: &Value) -> bool {
 
 fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
-    for (asked, parts) in asked.iter().copied().flatten() {
+    let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
+    for (asked, parts) in asked.iter().copied().flatten().chain(newer) {
         for part in *parts {
             let then = &then[*asked][*part];
             let now = told(host, asked, part)?.unwrap_or_default();
             ensure!(holds(&now, then), "{asked}, {part}: {now} is not {then}");
         }
     }
+    if !newer.is_empty() {
+        eventually(
+            "the secret to reach the job's second task",
+            Duration::from_secs(20),
+            || {
+                let path = format!(
+                    "/v1/tasks/job.2/files?generation={}",
+                    inspect_service(host, "job")?.service.generation
+                );
+                let fetched: TaskFiles = serde_json::from_str(&http(&host.socket(), "GET", &path, None, "")?.1)?;
+                Ok(fetched.files[0].data.0 == KEY)
+            },
+        )?;
+    }
     Ok(())
+}
+
+/// Creates a secret, a config, and a job with them whose first task has completed.
+fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
+    host.netctl(&format!("secret create key --label team=one {}", key.display()))?
+        .ok()?;
+    host.netctl(&format!("config create note {}", key.display()))?.ok()?;
+    host.netctl(
+        "service create job --mode replicated-job --replicas 3 --max-concurrent 1 --runner mine \
+         --secret source=key,uid=7,mode=0400 --config note --detach",
+    )?
+    .ok()?;
+    let end = json!({"state": "complete", "generation": inspect_service(host, "job")?.service.generation});
+    http(&host.socket(), "PUT", "/v1/tasks/job.1/status", None, &end.to_string())?;
+    eventually("its end in the log", Duration::from_secs(20), || {
+        Ok(inspect_service(host, "job")?.complete == 1)
+    })
 }
 
 #[test]
@@ -96,7 +135,7 @@ fn what_an_older_release_wrote_opens_whole() {
             as_written(n1, &format, &[CLUSTER, NODE])?;
             let access = n1.netctl("cluster inspect -f key=worker-access")?.ok()?.stdout;
             ensure!(
-                access.contains(" read "),
+                access.contains(if format.ends_with("1") { " read " } else { " operate " }),
                 "an upgrade gives workers no rights: {access}"
             );
             n1.netctl("service scale db=2 --detach")?.ok()?;
@@ -147,6 +186,13 @@ fn write() {
             n1.netctl(line)?.ok()?;
         }
         n1.attach("own", "app", Some("web"))?;
+        let (backup, key) = (n1.folder().join("backup.netd"), n1.folder().join("key"));
+        fs::write(&key, KEY)?;
+        begin_job(n1, &key)?;
+        // A whole interval of entries puts all of the above into a snapshot.
+        for number in 0..10 {
+            n1.netctl(&format!("node label n1 more={number}"))?.ok()?;
+        }
         eventually("a snapshot", Duration::from_secs(20), || {
             n1.netctl("node label n1 more=one")?.ok()?;
             n1.netctl("node label n1 more-")?.ok()?;
@@ -155,16 +201,17 @@ fn write() {
         eventually("the last view on disk", Duration::from_secs(60), || {
             Ok(fs::read_to_string(n1.folder().join("state/intent.json"))?.contains("zone"))
         })?;
+        // This command stays in the log, after the snapshot.
+        let labels = r#"{"labels":{"late":"yes"}}"#;
+        ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = serde_json::Map::new();
-        for (asked, parts) in CLUSTER.iter().chain(NODE) {
+        for (asked, parts) in CLUSTER.iter().chain(NODE).chain(FILES_AND_JOBS) {
             let parts = parts.iter().map(|part| {
                 let value = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
                 Ok((part.to_string(), value))
             });
             said.insert(asked.to_string(), Value::Object(parts.collect::<anyhow::Result<_>>()?));
         }
-        let (backup, key) = (n1.folder().join("backup.netd"), n1.folder().join("key"));
-        fs::write(&key, KEY)?;
         n1.netctl(&format!(
             "cluster backup {} --key-file {}",
             backup.display(),

@@ -126,6 +126,21 @@ def run_service():
     call("DELETE /v1/networks/app")
 
 
+def run_job():
+    for noun in ["secrets", "configs"]:
+        call(f"PUT /v1/{noun}/key", {"data": "YQ=="})
+        call(f"PATCH /v1/{noun}/key", {"labels": {"a": "b"}})
+        call(f"GET /v1/{noun}/key")
+        call(f"GET /v1/{noun}")
+    spec = {"runner": "mine", "job": {}, "placement": {"constraints": ["node.id==n1"]}}
+    generation = call("PUT /v1/services/job", spec | {"run": {"secrets": [{"source": "key"}]}})["revision"]
+    assert call(f"GET /v1/tasks/job.1/files?generation={generation}")["files"][0]["data"] == "YQ=="
+    call("PUT /v1/tasks/job.1/status", {"state": "complete", "generation": generation})
+    wait("GET /v1/services/job", lambda job: job.get("complete") == 1)
+    for path in ["services/job", "secrets/key", "configs/key"]:
+        call(f"DELETE /v1/{path}")
+
+
 def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
@@ -184,6 +199,7 @@ def main():
         Draft202012Validator.check_schema(schema)
     token = form_cluster()
     malformed_requests()
+    run_job()
     run_service()
     administer(token)
     assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"

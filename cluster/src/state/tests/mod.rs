@@ -1,6 +1,8 @@
 //! Table and property tests of the state machine, and their fixtures.
 
 mod conditions;
+mod files;
+mod jobs;
 mod moving;
 mod placing;
 mod ports;
@@ -153,6 +155,14 @@ fn service(s: &str, replicas: u32, publish: &[&str]) -> Command {
     }
 }
 
+fn service_from(s: &str, mut json: serde_json::Value) -> Command {
+    json["command"] = serde_json::json!(["serve"]);
+    Command::CreateService {
+        name: name(s),
+        spec: serde_json::from_value(json).unwrap(),
+    }
+}
+
 fn scale(s: &str, replicas: u32) -> Command {
     Command::Scale {
         name: name(s),
@@ -215,10 +225,25 @@ fn check(state: &State) {
             "a surge that is placed nowhere"
         );
         let asked = slots.len() as u32 - surge.len();
+        let ended = i.jobs.get(name).cloned().unwrap_or_default();
+        assert!(
+            !slots.iter().any(|slot| ended.has_ended(*slot)),
+            "an ended slot is placed"
+        );
+        let at_once = s
+            .spec
+            .job
+            .and_then(|job| job.max_concurrent)
+            .map_or(u32::MAX, u32::from);
+        let due = s
+            .spec
+            .replicas
+            .saturating_sub(ended.completed.len() + ended.failed.len())
+            .min(at_once);
         match (!s.spec.has_tasks(), s.spec.mode) {
             (true, _) => assert_eq!(asked, 0),
-            (_, Mode::Replicated) if s.problem.is_none() => assert_eq!(asked, s.spec.replicas),
-            (_, Mode::Replicated) => assert!(asked < s.spec.replicas),
+            (_, Mode::Replicated) if s.problem.is_none() => assert_eq!(asked, due),
+            (_, Mode::Replicated) => assert!(asked < due),
             (_, Mode::Global) => {
                 for (node, slots) in placed.into_iter().flatten() {
                     let own = |slot: u32| match surge.contains(slot) {
@@ -254,7 +279,7 @@ fn check(state: &State) {
             assert!(!node.down && node.availability != model::intent::Availability::Drain);
         }
     }
-    let mut placed = i.placements.keys().chain(i.leaving.keys());
+    let mut placed = i.placements.keys().chain(i.leaving.keys()).chain(i.jobs.keys());
     assert!(placed.all(|n| i.services.contains_key(n)));
     for (vni, blocks) in &i.blocks {
         let (_, net) = i.network_by_vni(*vni).expect("blocks of a network that is gone");

@@ -4,7 +4,8 @@ use model::{
     ClusterSettings, Intent, NetworkSpec, PortSpec, ServiceSpec,
     api::{
         Backup, CaRotate, ClusterInit, ClusterJoin, ClusterLeave, ClusterRenew, ClusterUnlock, ClusterUpdate, Discover,
-        EndpointCreate, Publish, Restore, RoleChange, Scale, TaskStatus, TokenRotate, Transfer,
+        EndpointCreate, FilePatch, FileSpec, Publish, Restore, RoleChange, Scale, TaskFiles, TaskStatus, TokenRotate,
+        Transfer,
     },
     intent::IntentDelta,
 };
@@ -30,6 +31,9 @@ pub(super) fn open(octets: &[u8]) {
     let _ = read::<RoleChange>(octets);
     let _ = read::<CaRotate>(octets);
     let _ = read::<TokenRotate>(octets);
+    let _ = read::<FileSpec>(octets);
+    let _ = read::<FilePatch>(octets);
+    let _ = read::<TaskFiles>(octets);
     let _ = read::<Scale>(octets);
     let _ = read::<Publish>(octets);
     let _ = read::<EndpointCreate>(octets);
@@ -72,6 +76,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let texts = [
         r#"{"token":"NETD-1-abc","addr":"192.0.2.1:2377","advertise_addr":"eth0","discover":null}"#,
         r#"{"role":"manager","force":true}"#,
+        r#"{"data":"c2VjcmV0","labels":{"a":"b"},"template":true}"#,
+        r#"{"files":[{"path":"/a","uid":0,"gid":0,"mode":292,"data":"YQ=="}],"registry_auth":"e30="}"#,
         r#"{"replicas":4294967295}"#,
         r#"{"service":"web","port":{"published":80,"target":8080,"proto":"tcp"}}"#,
         r#"{"network":"app","netns":"/run/netns/a","interface":"eth0","service":"web"}"#,
@@ -79,7 +85,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         r#"{"secret":"c2VjcmV0","file":"AAAA","force":false}"#,
         r#"{"url":"etcd://192.0.2.1/netd"}"#,
         r#"{"set":{"cert-expiry":"10s","autolock":"true","default-addr-pool":"10.0.0.0/8"}}"#,
-        r#"{"from":0,"to":9,"cluster":"c1","nodes":{"1":null},"networks":{},"services":{},"blocks":{},"placements":{}}"#,
+        r#"{"from":0,"to":9,"cluster":"c1","nodes":{"1":null},"networks":{},"services":{},"blocks":{},"placements":{},
+            "jobs":{"a":{"completed":[[1,2]],"failed":[],"ran_on":{"1":[[1,2]]}}}}"#,
     ];
     out.extend(texts.map(|t| t.as_bytes().to_vec()));
     out

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use cluster::state::{Command, Envelope, InitCluster, NewNode, Secret, State};
+use cluster::state::{Command, Envelope, InitCluster, JobEnds, NewNode, Secret, State};
 use model::{
     ClusterSettings, NetworkSpec, NodeId, ServiceSpec, Vni,
+    api::{FileKind, FileSpec, Payload},
     intent::{Availability, Role},
 };
 
@@ -118,6 +119,46 @@ fn commands() -> Vec<Command> {
         Command::RemoveNetwork { name: name("app") },
         Command::RemoveNode { node: NodeId(3) },
     ]
+    .into_iter()
+    .chain(job_with_a_secret())
+    .collect()
+}
+
+fn job_with_a_secret() -> [Command; 5] {
+    let (kind, name) = (FileKind::Secret, || "key".to_owned());
+    let template = r#"{{- secret "key" -}} {{env `A`}} {{index .Service.Labels "a"}} {{.Task.Slot}} {{/* a */}}"#;
+    let job = r#"{"command":["work"],"replicas":5,"job":{"max_concurrent":2},"run":{"secrets":[{"source":"key"}]}}"#;
+    let slot = |slot| [(NodeId(1), [slot].into_iter().collect())].into();
+    [
+        Command::CreateFile {
+            kind,
+            name: name(),
+            spec: FileSpec {
+                data: Payload(template.into()),
+                labels: BTreeMap::new(),
+                template: true,
+            },
+        },
+        Command::CreateService {
+            name: sure("job".parse()),
+            spec: sure(serde_json::from_str(job)),
+        },
+        Command::EndJobTasks {
+            service: sure("job".parse()),
+            // The index of the command before.
+            generation: 23,
+            ends: JobEnds {
+                completed: slot(1),
+                failed: slot(2),
+            },
+        },
+        Command::LabelFile {
+            kind,
+            name: name(),
+            labels: BTreeMap::from([("a".into(), Some("b".into()))]),
+        },
+        Command::RemoveFile { kind, name: name() },
+    ]
 }
 
 fn envelope(n: usize, command: Command) -> Envelope {
@@ -161,7 +202,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         .collect();
     let mut out: Vec<Vec<u8>> = Vec::new();
     for (i, e) in encoded.iter().enumerate() {
-        let what = u8::try_from(i.min(17)).unwrap_or(0);
+        let what = u8::try_from(i).unwrap_or(0);
         out.push([&[what][..], &join(std::slice::from_ref(e))].concat());
     }
     out.push([&[0][..], &join(&encoded)].concat());
@@ -180,5 +221,8 @@ pub(super) fn open_snapshot(octets: &[u8]) {
 }
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
-    [0, 1, 6, 12, 17].into_iter().map(|n| sure(after(n).encode())).collect()
+    [0, 1, 6, 12, 17, 25]
+        .into_iter()
+        .map(|n| sure(after(n).encode()))
+        .collect()
 }
