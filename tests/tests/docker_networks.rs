@@ -40,10 +40,11 @@ fn compose_starts_containers_at_once_on_several_networks() {
     in_cluster("docker-compose", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         let _driver = prepare(lab)?;
-        n1.netctl("network create back --internal")?.ok()?;
+        n1.netctl("network create back --internal --subnet 10.78.0.0/16")?
+            .ok()?;
         n1.netctl("service create front --network app -p 8080:80")?.ok()?;
         let service = |networks| json!({"image": "lab:1", "command": "lab-tool serve", "networks": networks});
-        let ipam = json!({"driver": "netd", "options": {"network": "back"}});
+        let ipam = json!({"driver": "netd", "config": [{"subnet": "10.78.0.0/16"}]});
         let mut project = json!({
             "services": {
                 "api": service(json!({"app": {"driver_opts": {"netd.service": "front"}}, "back": {}})),
@@ -53,12 +54,9 @@ fn compose_starts_containers_at_once_on_several_networks() {
             "networks": {"app": {"external": true}, "back": {"driver": "netd", "internal": true, "ipam": ipam}},
         });
         project["services"]["proxy"]["ports"] = json!(["8081:80"]);
-        let file = n1.folder().join("compose.json");
-        std::fs::write(&file, project.to_string())?;
-        let compose = |words: &str| {
-            n1.docker(&format!("compose -p shop -f {} {words}", file.display()))?
-                .ok()
-        };
+        std::fs::write(n1.folder().join("compose.yaml"), project.to_string())?;
+        let folder = n1.folder().display();
+        let compose = |words: &str| n1.sh(&format!("env -C {folder} docker compose -p shop {words}"))?.ok();
         compose("up -d --scale api=3")?;
         for replica in ["shop-api-1", "shop-api-2", "shop-api-3"] {
             seen_as(n1, replica, n2, replica)?;

@@ -45,17 +45,36 @@ pub(crate) async fn networks(driver: &Driver) -> Result<Vec<NetworkView>, ApiErr
     patiently(|| driver.netd.get("/v1/networks")).await
 }
 
-pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Result<Value, ApiError> {
-    let name = request.options.as_ref().and_then(|options| options.get("network"));
-    let name: Name = name
-        .ok_or_else(|| invalid("no --ipam-opt names netd's network", CREATE))?
-        .parse()?;
-    let Some(view) = networks(driver).await?.into_iter().find(|view| view.name == name) else {
-        return Err(invalid(
-            format!("netd has no network {name}"),
-            format!("netctl network create {name}"),
-        ));
+/// Finds the network by its name, else by its subnet: compose drops the options of an IPAM driver.
+async fn requested_network(driver: &Driver, request: &PoolRequest) -> Result<NetworkView, ApiError> {
+    let mut all = networks(driver).await?.into_iter();
+    if let Some(name) = request.options.as_ref().and_then(|options| options.get("network")) {
+        let name: Name = name.parse()?;
+        let absent = || {
+            invalid(
+                format!("netd has no network {name}"),
+                format!("netctl network create {name}"),
+            )
+        };
+        return all.find(|view| view.name == name).ok_or_else(absent);
+    }
+    let Ok(subnet) = request.pool.parse::<IpNet>() else {
+        let family = if request.v6 { "IPv6" } else { "IPv4" };
+        let hint = format!("{CREATE}\nor in compose the {family} subnet from netctl network ls as ipam.config");
+        return Err(invalid("neither --ipam-opt nor --subnet names netd's network", hint));
     };
+    all.find(|view| subnet == IpNet::V4(view.network.subnet) || Some(subnet) == view.network.subnet6.map(IpNet::V6))
+        .ok_or_else(|| {
+            invalid(
+                format!("no network of netd has the subnet {subnet}"),
+                "netctl network ls",
+            )
+        })
+}
+
+pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Result<Value, ApiError> {
+    let view = requested_network(driver, &request).await?;
+    let name = &view.name;
     let subnet = match (request.v6, view.network.subnet6) {
         (false, _) => IpNet::V4(view.network.subnet),
         (true, Some(subnet)) => IpNet::V6(subnet),
