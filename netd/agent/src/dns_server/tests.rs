@@ -25,7 +25,7 @@ use model::{
     spec::ServiceSpec,
 };
 
-use super::{serve, *};
+use super::*;
 
 /// Prefix of test directories, followed by the process id and a number.
 const LABS: &str = "/run/netd-test-dns-";
@@ -294,9 +294,9 @@ async fn resolver_at(address: &str) -> Log {
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (reply, name) = fake(&serve::read(&mut stream).await.unwrap());
+            let (reply, name) = fake(&framing::read(&mut stream).await.unwrap());
             seen.lock().unwrap().push(format!("tcp {name}"));
-            serve::write(&mut stream, &reply.to_vec().unwrap()).await.unwrap();
+            framing::write(&mut stream, &reply.to_vec().unwrap()).await.unwrap();
         }
     });
     log
