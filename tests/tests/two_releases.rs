@@ -91,6 +91,45 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
     });
 }
 
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn old_programs_meet_a_new_cluster() {
+    in_lab("old-meets-new", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.start_netd()?;
+        n1.init_cluster()?;
+        n1.netctl("service create vm --runner mine --replicas 0")?.ok()?;
+        n2.use_programs(Some(&old_programs()?))?;
+        start_netd(n2, true)?;
+        let refused = n2.join(n1, &n1.join_token()?)?;
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("service vm needs netd 0.2"),
+            "{refused:?}"
+        );
+        n1.netctl("service rm vm")?.ok()?;
+        n2.join(n1, &n1.join_token()?)?.ok()?;
+        let refused = n1.netctl("service create vm --user 7 -- sleep 1")?;
+        ensure!(refused.stderr.contains("upgrade netd on n2"), "{refused:?}");
+
+        // The old netctl keeps its exit codes with the new netd.
+        n1.use_programs(Some(&old_programs()?))?;
+        for (line, code) in [
+            ("network create app", 0),
+            ("network create app", 1),
+            ("service create db --network app", 0),
+            ("service create db --network app", 1),
+            ("service update db --label-add a=b", 0),
+            ("service ls", 0),
+            ("service rm db", 0),
+            ("service rm db", 1),
+        ] {
+            let output = n1.netctl(line)?;
+            ensure!(output.code == code, "{output:?}");
+        }
+        Ok(())
+    });
+}
+
 fn old_programs() -> anyhow::Result<PathBuf> {
     let folder = std::env::var("NETD_OLD_BIN_DIR");
     let folder = folder.context("NETD_OLD_BIN_DIR is not set; try: cargo xtask test --old-release REV")?;

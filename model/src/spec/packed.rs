@@ -156,6 +156,13 @@ impl Last {
     }
 }
 
+impl ServiceSpec {
+    /// Whether a field is set that release 0.1 cannot read.
+    pub fn has_further_fields(&self) -> bool {
+        matches!(Packed::from(self.clone()).last, Last::With(..))
+    }
+}
+
 impl Serialize for ServiceSpec {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match to.is_human_readable() {

@@ -117,6 +117,7 @@ pub async fn prove_anew(
         hostname: offer.hostname.to_owned(),
         rpc: Some(offer.rpc.to_string()),
         availability: offer.availability,
+        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
     });
     let talk = async {
         frame::write(&mut stream, &request).await?;

@@ -78,6 +78,9 @@ impl DispatcherBackend for ManagerBackend {
 
     fn add_node(&self, node: Newcomer) -> BoxFuture<'_, Result<NodeId, ApiError>> {
         Box::pin(async move {
+            if node.version.is_none() {
+                self.manager()?.store.with(|state| admit_first_release(state, &node))?;
+            }
             let command = Command::Join {
                 node: NewNode {
                     hostname: node.hostname,
@@ -195,4 +198,25 @@ impl Inbox for Store {
             applied: s.applied,
         }
     }
+}
+
+/// Refuses a node of release 0.1 if it could not read the cluster's state.
+fn admit_first_release(state: &cluster::state::State, node: &Newcomer) -> Result<(), ApiError> {
+    let is_newer = |service: &model::intent::Service| {
+        let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
+        pending
+            .chain(service.previous.as_deref())
+            .chain([&service.spec])
+            .any(model::ServiceSpec::has_further_fields)
+    };
+    let subject = match state.intent().services.iter().find(|(_, service)| is_newer(service)) {
+        Some((name, _)) => format!("service {name}"),
+        None if node.role == Role::Manager && state.has_newer_commands() => "the managers' log".to_owned(),
+        None => return Ok(()),
+    };
+    Err(ApiError::new(
+        model::Code::Unsupported,
+        format!("{subject} needs netd 0.2, and {} runs 0.1", node.hostname),
+        format!("upgrade netd on {}", node.hostname),
+    ))
 }

@@ -60,6 +60,9 @@ pub struct JoinRequest {
     /// Applies only to a new node.
     #[serde(default)]
     pub availability: Availability,
+    /// Its release. Release 0.1 sends none.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

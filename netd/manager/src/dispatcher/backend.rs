@@ -28,6 +28,8 @@ pub struct Newcomer {
     pub rpc: Option<String>,
     /// Applies only to a new node.
     pub availability: Availability,
+    /// Its release; `None` for 0.1.
+    pub version: Option<String>,
 }
 
 /// A connection whose peer showed its certificate.

@@ -184,6 +184,7 @@ impl Dispatcher {
             key: csr.key().to_vec(),
             rpc: r.rpc.filter(|_| role == Role::Manager),
             availability: r.availability,
+            version: r.version,
         };
         let node = self.port.add_node(newcomer).await?;
         let intent = self.port.intent().borrow().clone();
