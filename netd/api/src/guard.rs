@@ -11,6 +11,7 @@ use model::{
     ApiError, Code,
     api::{CallerRole, REQUEST_HEADER},
 };
+use netd_lifecycle::AuditFile;
 use netd_manager::leader_client::Forwarded;
 
 use crate::{
@@ -20,6 +21,7 @@ use crate::{
     caller::Caller,
     leader_route::{Access, AnsweredBy},
     limits::{self, Admission, BodyTimer},
+    relay_wire::Relayed,
 };
 
 pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req: Request, next: Next) -> Response {
@@ -32,6 +34,11 @@ pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req
             let id = req.headers().get(REQUEST_HEADER).and_then(|id| id.to_str().ok());
             caller.request_id = id.map(str::to_owned);
         }
+        let file = if above_cap(&d, access, &req) {
+            AuditFile::Denied
+        } else {
+            file
+        };
         AuditEntry::begin(&d.audit, file, &caller, &req)
     });
     let answer = run(access, caller, req, next).await;
@@ -52,6 +59,12 @@ fn identify(d: &ApiState, req: &Request) -> Caller {
     });
     caller.node = caller.node.or_else(|| Some(d.cluster_now()?.me));
     caller
+}
+
+/// A worker may claim any role for its caller. That must not let it push real changes out of the audit log.
+fn above_cap(d: &ApiState, access: Access, req: &Request) -> bool {
+    let cap = || Some(d.cluster_now()?.manager_now()?.worker_access());
+    req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| access.role > cap)
 }
 
 /// The id links this node's entry in the audit log to the leader's.

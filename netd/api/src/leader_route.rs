@@ -90,6 +90,8 @@ impl Access {
             // Release 0.1 passes on the read of a service, network or node that is named `tasks`.
             Origin::Manager if self.by == View => self.path.ends_with('}'),
             Origin::Manager => matches!(self.by, Leader | Reports),
+            // A worker answers the other views itself. Some are streams, which the relay would buffer without end.
+            Origin::Relay if self.by == View => self.on_socket && self.role > CallerRole::Read,
             Origin::Relay => self.on_socket && self.by != AnsweredBy::Here,
             Origin::Stream => matches!(self.by, AnyManager | Reports),
         }
@@ -302,7 +304,7 @@ mod tests {
                     }
                     .admits(o)
                 });
-                let relay = on_socket && by != AnsweredBy::Here;
+                let relay = on_socket && !matches!(by, AnsweredBy::Here | AnsweredBy::View);
                 assert_eq!(admitted, [on_socket, manager, stream, relay], "{by:?}");
             }
         }

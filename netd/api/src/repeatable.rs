@@ -14,6 +14,9 @@ use crate::{
     internal::MAX,
 };
 
+/// In bytes. With the body, they must fit into one frame of a worker's stream.
+const MAX_HEADERS: usize = 64 << 10;
+
 pub(crate) struct Repeatable {
     pub(crate) method: Method,
     /// With the query string.
@@ -32,9 +35,21 @@ impl Repeatable {
             Fail::new(
                 Code::Invalid,
                 format!("the body cannot be read: {e}"),
-                format!("at most {MAX_BODY} octets of JSON"),
+                format!("at most {MAX_BODY} bytes of JSON"),
             )
         })?;
+        let headers: usize = head
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len())
+            .sum();
+        if headers > MAX_HEADERS {
+            return Err(Fail::new(
+                Code::Invalid,
+                format!("the headers have {headers} bytes"),
+                format!("at most {MAX_HEADERS}"),
+            ));
+        }
         let given = head.headers.get(REQUEST_HEADER).map(crate::change::request_id);
         Ok(Repeatable {
             path: head
@@ -60,5 +75,18 @@ impl Repeatable {
         *req.headers_mut() = self.headers.clone();
         *req.extensions_mut() = self.extensions.clone();
         req
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn headers_that_no_frame_holds_are_refused() {
+        for (bytes, taken) in [(1000, true), (MAX_HEADERS, false)] {
+            let req = Request::get("/v1/tasks").header("netd-x", "\"".repeat(bytes));
+            assert_eq!(Repeatable::read(req.body(Body::empty()).unwrap()).await.is_ok(), taken);
+        }
     }
 }
