@@ -1,6 +1,7 @@
 //! Keeps this node's gossip rows in step with its endpoints and their listening ports.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{Arc, Mutex},
@@ -12,7 +13,7 @@ use kernel::{
     netns::{self, Netns},
     sockdiag,
 };
-use model::{EndpointId, EndpointRow, NodeRow, Proto, RowBody, RowKey, row::EndpointExtras};
+use model::{EndpointId, EndpointRow, EndpointState, NodeRow, Proto, RowBody, RowKey, row::EndpointExtras};
 
 use crate::{
     Agent,
@@ -26,6 +27,13 @@ const SOON: Duration = Duration::from_millis(100);
 const CALM: Duration = Duration::from_millis(500);
 /// For this long after endpoints change, one that is not listening counts as starting.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Whether a row may keep its extras, or get its first. Each answer reads all nodes, so the rows of a pass share them.
+#[derive(Default)]
+struct ExtrasGate {
+    keep: OnceCell<bool>,
+    begin: OnceCell<bool>,
+}
 
 impl Agent {
     /// Publishes this node's row.
@@ -47,9 +55,13 @@ impl Agent {
 
     /// Publishes an endpoint's row. Returns its version, or 0 if there is no row.
     pub(crate) fn publish_row(&self, id: &EndpointId) -> u64 {
+        self.publish_gated(id, &ExtrasGate::default())
+    }
+
+    fn publish_gated(&self, id: &EndpointId, gate: &ExtrasGate) -> u64 {
         // Keep the lock, or an older state could get the newer version.
         let table = self.endpoints();
-        match table.get(id).and_then(|e| self.row(id, e)) {
+        match table.get(id).and_then(|e| self.row(id, e, gate)) {
             Some(row) => match self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row)) {
                 Ok(version) => version,
                 Err(e) => {
@@ -61,9 +73,15 @@ impl Agent {
         }
     }
 
-    fn row(&self, id: &EndpointId, e: &Endpoint) -> Option<EndpointRow> {
+    fn row(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> Option<EndpointRow> {
         let intent = self.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
+        let extras = self.row_extras(id, e, gate);
+        let state = match e.state(&intent) {
+            // A row that cannot carry a weight of 0 must still keep new flows away.
+            EndpointState::Ready if e.extras.weight.get() == 0 && extras.is_empty() => EndpointState::Draining,
+            state => state,
+        };
         Some(EndpointRow {
             vni: e.vni,
             v4: Some(network.v4(e.offset)),
@@ -71,14 +89,14 @@ impl Agent {
             mac: endpoint_mac(network, e.offset),
             service: e.service.clone(),
             slot: e.slot,
-            state: e.state(&intent),
+            state,
             listening: EndpointRow::list(&e.listening, &e.published(&intent)),
-            extras: self.row_extras(id, e),
+            extras,
         })
     }
 
     /// The extras for a row; none while a node might not be able to read them.
-    fn row_extras(&self, id: &EndpointId, e: &Endpoint) -> EndpointExtras {
+    fn row_extras(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> EndpointExtras {
         let extras = EndpointExtras {
             // The state already shows a task's passed health check.
             healthy: e.healthy.filter(|healthy| !healthy).or(e.extras.healthy),
@@ -94,8 +112,12 @@ impl Agent {
             .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
         let readable = match last.map(|row| &row.body) {
             // A joining node has no row yet. That must not reset all weights for a moment.
-            Some(RowBody::Endpoint(row)) if !row.extras.is_empty() => !some_run_older(&intent, &facts, Release(0, 2)),
-            _ => known_to_all(&intent, &facts, Release(0, 2), "an extended row").is_ok(),
+            Some(RowBody::Endpoint(row)) if !row.extras.is_empty() => *gate
+                .keep
+                .get_or_init(|| !some_run_older(&intent, &facts, Release(0, 2))),
+            _ => *gate
+                .begin
+                .get_or_init(|| known_to_all(&intent, &facts, Release(0, 2), "an extended row").is_ok()),
         };
         if readable { extras } else { EndpointExtras::default() }
     }
@@ -139,8 +161,9 @@ impl Agent {
 
     fn publish_all(&self) {
         let ids: BTreeSet<EndpointId> = self.endpoints().all().keys().cloned().collect();
+        let gate = ExtrasGate::default();
         for id in &ids {
-            self.publish_row(id);
+            self.publish_gated(id, &gate);
         }
         for key in self.gossip.own() {
             if matches!(&key, RowKey::Endpoint(id) if !ids.contains(id)) {

@@ -151,7 +151,10 @@ pub(super) fn check_repeated(
         && (req.address.is_none() || req.address == address)
         && e.ours == (req.netns.is_none() && req.pid.is_none())
         && e.extras.ephemeral == req.ephemeral
-        && (!req.ephemeral || e.process.as_ref().map(|p| p.pid) == req.pid)
+        && e.process
+            .as_ref()
+            .zip(req.pid)
+            .is_none_or(|(watched, pid)| watched.pid == pid)
         && known.len() == wanted.len()
         && wanted.iter().all(|w| known.get(&w.id).is_some_and(|e| e.vni == w.vni));
     if same {

@@ -21,6 +21,8 @@ pub(super) struct Object {
     pub(super) labels: Labels,
     /// A lower version never replaces a higher one. After a restart, a source may know less than it did.
     version: u64,
+    /// Tells apart objects that had the same key one after the other. Their versions are not compared.
+    pub(super) incarnation: u32,
 }
 
 impl Object {
@@ -31,6 +33,7 @@ impl Object {
             json,
             labels: labels.clone(),
             version,
+            incarnation: 0,
         })
     }
 }
@@ -114,7 +117,7 @@ impl ChangeLog {
             let former = self.objects.get(key);
             let older = former
                 .zip(object.as_ref())
-                .is_some_and(|(former, new)| new.version < former.version);
+                .is_some_and(|(former, new)| new.incarnation == former.incarnation && new.version < former.version);
             if older || former == object.as_ref() {
                 return false;
             }

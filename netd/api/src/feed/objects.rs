@@ -194,7 +194,9 @@ pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
         let object = task(now, &id, node).map(|info| {
             // After a restart or an election, a task is `assigned` or `accepted` until its runner reports it again.
             let version = u64::from(info.state > TaskState::Accepted || info.generation > 0);
-            Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version)
+            let mut object = Object::encode(&info, labels::of_service(&now.intent, Some(&info.service)), version);
+            object.incarnation = now.intent.services.get(&info.service).map_or(0, |s| s.index);
+            object
         });
         (format!("{id}{node}"), object)
     });

@@ -95,3 +95,13 @@ fn a_journal_keeps_positions_and_skips_a_torn_batch() {
     assert!(journal.read().is_none());
     std::fs::remove_file(path).unwrap();
 }
+
+#[test]
+fn a_lower_version_counts_only_for_a_new_object_of_the_same_name() {
+    let mut log = ChangeLog::new(1, false);
+    apply(&mut log, [put("web.1", "a", 1)]);
+    let mut lower = put("web.1", "b", 0);
+    assert!(apply(&mut log, [lower.clone()]).changes.is_empty());
+    lower.1.as_mut().unwrap().incarnation = 2;
+    assert_eq!(apply(&mut log, [lower]).changes.len(), 1);
+}
