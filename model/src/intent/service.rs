@@ -33,7 +33,7 @@ pub struct Service {
     /// Specification that `rollback` restores.
     #[serde(default)]
     pub previous: Option<Box<ServiceSpec>>,
-    /// Rolling update in progress, or the result of the last one.
+    /// Rolling update in progress, or its result until the next change of the service.
     #[serde(default)]
     pub rollout: Option<Rollout>,
     /// Reason why the log could not satisfy the specification, for example an exhausted address pool or no suitable

@@ -154,7 +154,10 @@ fn invalid_value(mut schema: &Value, error: &serde_path_to_error::Error<serde_js
         schema = inner;
         path.push_str(&step);
     }
-    refusal(&path, &format!("is not valid: {}", error.inner()), schema)
+    // The path says more than serde's line and column.
+    let why = error.inner().to_string();
+    let why = why.rsplit_once(" at line ").map_or(why.as_str(), |(why, _)| why);
+    refusal(&path, &format!("is not valid: {why}"), schema)
 }
 
 fn refusal(path: &str, why: &str, schema: &Value) -> Fail {

@@ -39,7 +39,7 @@ pub(crate) fn says_something(status: &TaskStatus) -> bool {
 fn fails(s: &TaskStatus) -> bool {
     // Ignore the message of a healthy task (one failed probe) and of a draining one.
     let held_up = || s.state <= TaskState::Running && s.health != Some(true) && s.message != "draining";
-    s.state.is_failure() || (!s.message.is_empty() && held_up())
+    s.state.is_failure() || ((!s.message.is_empty() || s.health == Some(false)) && held_up())
 }
 
 /// Summarises reports by service. Counts only tasks that are placed on the reporting node.
@@ -57,6 +57,9 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
             match (status.state, &told.failing) {
                 (TaskState::Complete, _) => told.complete += 1,
                 (_, Some(_)) => told.more += 1,
+                (TaskState::Running, None) if status.message.is_empty() => {
+                    told.failing = Some(format!("{id} on {hostname} is unhealthy"))
+                }
                 (_, None) if status.message.is_empty() => told.failing = Some(format!("{id} on {hostname} has failed")),
                 (_, None) => told.failing = Some(format!("{id} on {hostname}: {}", status.message)),
             }
