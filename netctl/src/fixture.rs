@@ -230,6 +230,7 @@ pub(crate) fn tasks() -> Vec<TaskView> {
         health: (slot == 1).then_some(true),
         pid: desired.then_some(4000 + slot),
         exhausted: false,
+        image: None,
     };
     vec![
         task(1, 1, true, TaskState::Running, 7200, ""),

@@ -6,6 +6,7 @@
 mod commands;
 mod context;
 mod crash_loop;
+mod docker_credentials;
 mod hint;
 mod output;
 mod progress;

@@ -167,16 +167,33 @@ pub(crate) fn maybe<T: ToString>(value: Option<T>) -> Cell {
 pub(crate) struct Column {
     head: &'static str,
     wide: bool,
+    optional: bool,
 }
 
 /// A column that is always shown.
 pub(crate) const fn column(head: &'static str) -> Column {
-    Column { head, wide: false }
+    Column {
+        head,
+        wide: false,
+        optional: false,
+    }
 }
 
 /// A column of `-o wide`.
 pub(crate) const fn wide(head: &'static str) -> Column {
-    Column { head, wide: true }
+    Column {
+        head,
+        wide: true,
+        optional: false,
+    }
+}
+
+/// A column that is shown only if a row has a value for it.
+pub(crate) const fn optional(head: &'static str) -> Column {
+    Column {
+        optional: true,
+        ..column(head)
+    }
 }
 
 #[derive(Debug)]
@@ -244,11 +261,12 @@ impl Table {
     }
 
     fn text(&self, rows: &[&Row], all: bool, out: Output) -> String {
+        let filled = |at: usize| rows.iter().filter_map(|r| r.cells.get(at)).any(|c| !c.text.is_empty());
         let shown: Vec<(usize, &Column)> = self
             .columns
             .iter()
             .enumerate()
-            .filter(|(_, c)| all || !c.wide)
+            .filter(|(at, c)| (all || !c.wide) && (!c.optional || filled(*at)))
             .collect();
         let width = |at: usize, head: &str| {
             let cells = rows.iter().filter_map(|r| r.cells.get(at));

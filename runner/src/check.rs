@@ -31,7 +31,7 @@ impl TaskChecker {
             host(&self.processes, &task).map(|()| task)
         });
         match checked.await {
-            Ok(Ok(task)) if task.run.image.is_some() => image(&self.engine, &task).await,
+            Ok(Ok(task)) if task.run.image.is_some() && !task.skip_image => image(&self.engine, &task).await,
             Ok(Ok(_)) => CheckVerdict::Fits { image: None },
             Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) },
             Err(_) => CheckVerdict::Unknown,

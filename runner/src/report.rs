@@ -1,4 +1,4 @@
-//! Sends task reports to netd in order, retrying until they arrive.
+//! Sends the tasks' reports and the runner's own problems to netd, retrying until they arrive.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -6,15 +6,21 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointId, api::TaskStatus};
+use model::{
+    EndpointId, ServiceSpec,
+    api::{RunnerStatus, TaskStatus},
+};
 use netd_client::Client;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Reports of one task that wait while netd is away; older ones are dropped.
 const KEPT: usize = 16;
 
 /// Pause before a report is tried again.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// Interval at which problems are repeated, since a restarted netd has forgotten them.
+const REPEAT: Duration = Duration::from_secs(5);
 
 type Waiting = BTreeMap<EndpointId, VecDeque<TaskStatus>>;
 
@@ -94,5 +100,23 @@ impl Reports {
     fn with<T>(&self, f: impl FnOnce(&mut Waiting) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
         f(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Keeps netd's copy of this runner's problems current.
+pub(crate) async fn report_problems(netd: Client, mut problems: watch::Receiver<Vec<String>>) {
+    let path = format!("/v1/runners/{}/status", ServiceSpec::DEFAULT_RUNNER);
+    let mut repeat = false;
+    loop {
+        tokio::select! {
+            Ok(()) = problems.changed() => {}
+            () = tokio::time::sleep(REPEAT), if repeat => {}
+            else => return,
+        }
+        let status = RunnerStatus {
+            problems: problems.borrow_and_update().clone(),
+        };
+        let answer = netd.put::<serde_json::Value>(&path, &status).await;
+        repeat = !status.problems.is_empty() || answer.is_err_and(|e| e.retryable);
     }
 }

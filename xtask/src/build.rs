@@ -16,7 +16,7 @@ pub(crate) const ALL: &[Programs] = &[
     ("netd", &["netd"]),
     ("netd-docker-driver", &["netd-docker-driver"]),
     ("netctl", &["netctl"]),
-    ("runner", &["netd-run"]),
+    ("runner", &["netd-run", "netd-runc"]),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,6 +13,8 @@ pub struct TaskCheck {
     pub command: Vec<String>,
     /// Only `PATH`, since the node may never get a task.
     pub env: BTreeMap<String, String>,
+    /// Leaves the image unchecked and unpinned.
+    pub skip_image: bool,
     pub run: Box<RunSpec>,
     pub limits: Limits,
 }

@@ -128,6 +128,18 @@ pub struct TaskView {
     /// Whether it has used up its restarts on that node.
     #[serde(default)]
     pub exhausted: bool,
+    /// Image of its container. Left out for a process, and for a former task whose specification is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+}
+
+/// `PUT /v1/runners/NAME/status`: a runner's report about itself. It counts while the runner watches its assignments.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RunnerStatus {
+    /// Current faults, shown among the node's problems. netd keeps the first 8, and 500 characters of each.
+    pub problems: Vec<String>,
 }
 
 /// `PUT /v1/tasks/ID/status`: the orchestrator's report about a task.

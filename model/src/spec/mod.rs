@@ -1,6 +1,7 @@
 //! Specifications from users: networks, services, published ports.
 
 mod health;
+pub mod image;
 mod job;
 mod json;
 mod lb;

@@ -53,6 +53,7 @@ impl Agent {
             }
             let mut problems = now.problems.clone();
             problems.extend(self.missing_runners(&placed, mine.keys().cloned()));
+            problems.extend(runners.problems());
             problems.extend(now.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
             unnamed.mark_unchanged();
             problems.extend(self.nameless());
@@ -109,13 +110,13 @@ impl Agent {
         }
     }
 
-    /// One problem for each runner that is needed here but missing.
+    /// One problem for each runner that is needed here but missing, and those that the runners report.
     pub fn runner_problems(&self) -> Vec<String> {
         let intent = self.intent();
         let tasks = intent
             .tasks_on(self.me)
             .map(|(name, _, slot)| EndpointId::task(name, slot));
-        self.missing_runners(&intent, tasks)
+        [self.missing_runners(&intent, tasks), self.runners.problems()].concat()
     }
 
     fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {

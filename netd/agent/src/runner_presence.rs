@@ -12,6 +12,10 @@ use tokio::sync::watch;
 /// A runner counts as missing after this long, which exceeds a restart.
 pub const MISSED: Duration = Duration::from_secs(10);
 
+/// Most problems kept for a runner, and most characters of each.
+const PROBLEMS: usize = 8;
+const PROBLEM_LENGTH: usize = 500;
+
 /// As in a service's specification: `None` is netd-run.
 pub type RunnerName = Option<Name>;
 
@@ -39,8 +43,9 @@ pub struct Runners {
     first_deadline: Instant,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct RunnerState {
+    problems: Vec<String>,
     readers: usize,
     /// Without readers, it is missing from then on.
     deadline: Instant,
@@ -72,6 +77,7 @@ impl Runners {
         self.states.send_modify(|states| {
             states.retain(|_, state| !state.is_missing(now));
             let new = RunnerState {
+                problems: Vec::new(),
                 readers: 0,
                 deadline: now,
             };
@@ -80,7 +86,21 @@ impl Runners {
         RunnerReader(self.clone(), runner)
     }
 
-    /// Notifies when a runner connects or disconnects.
+    /// Replaces a runner's own problems. Does nothing unless the runner is connected.
+    pub fn set_problems(&self, runner: &RunnerName, problems: &[String]) {
+        let kept = problems.iter().take(PROBLEMS);
+        let kept: Vec<String> = kept.map(|p| p.chars().take(PROBLEM_LENGTH).collect()).collect();
+        self.states.send_if_modified(|states| {
+            let changed = states.get_mut(runner).filter(|s| s.readers > 0 && s.problems != kept);
+            changed.map(|state| state.problems = kept).is_some()
+        });
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.states.borrow().values().flat_map(|s| s.problems.clone()).collect()
+    }
+
+    /// Notifies when a runner connects, disconnects or has other problems.
     pub(crate) fn changes(&self) -> watch::Receiver<BTreeMap<RunnerName, RunnerState>> {
         self.states.subscribe()
     }
@@ -106,6 +126,7 @@ impl Drop for RunnerReader {
         self.0.states.send_modify(|states| {
             if let Some(state) = states.get_mut(&self.1) {
                 state.readers = state.readers.saturating_sub(1);
+                state.problems.clear();
                 state.deadline = Instant::now() + MISSED;
             }
         });

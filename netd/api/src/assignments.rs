@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::extract::{Path, State};
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{Assignment, Assignments, CallerRole, Done, TaskStatus},
+    api::{Assignment, Assignments, CallerRole, Done, RunnerStatus, TaskStatus},
     intent::Service,
     spec::template::{self, Fill},
 };
@@ -151,5 +151,16 @@ pub(crate) async fn task_status(
 ) -> Result<Answer<Done>, Fail> {
     let id: EndpointId = segment(path)?;
     d.cluster()?.task_reported(id, status)?;
+    Ok(Answer(Done {}))
+}
+
+pub(crate) async fn runner_status(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(status): Body<RunnerStatus>,
+) -> Result<Answer<Done>, Fail> {
+    let name: Name = segment(path)?;
+    let runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then_some(name);
+    d.runners.set_problems(&runner, &status.problems);
     Ok(Answer(Done {}))
 }

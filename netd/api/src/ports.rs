@@ -262,6 +262,7 @@ mod tests {
             health: None,
             pid: None,
             exhausted: false,
+            image: None,
         }
     }
 

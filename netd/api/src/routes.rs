@@ -107,6 +107,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
         route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
+        route("PUT /v1/runners/{name}/status", Here, Operate, assignments::runner_status, "Report a runner's problems"),
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
         route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
         route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),

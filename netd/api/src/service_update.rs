@@ -25,8 +25,9 @@ use crate::{
     body::{Body, BodyWithJson, decode},
     change::commit,
     condition::IfMatch,
+    parameters::Query,
     services::{can_serve, unknown},
-    task_check,
+    task_check::{self, CheckQuery},
 };
 
 /// Most tries of a patch that other changes overtake. A request has 256 command ids.
@@ -46,6 +47,7 @@ pub(crate) async fn patch(
     State(d): State<ApiState>,
     path: Path<String>,
     IfMatch(condition): IfMatch,
+    Query(query): Query<CheckQuery>,
     Body(ServicePatch(patch)): Body<ServicePatch>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
@@ -64,7 +66,7 @@ pub(crate) async fn patch(
             let had = newest(&c, &name, 0).await?;
             let mut spec = shown(&had.spec);
             merge(&mut spec, &patch);
-            command(&c, &name, &had, decode(spec.to_string().as_bytes())?).await
+            command(&c, &name, &had, decode(spec.to_string().as_bytes())?, query).await
         };
         match commit(&c, &condition, prepare).await {
             Err(Fail(e)) if e.reason == "changed" && tries > 1 => tries -= 1,
@@ -77,6 +79,7 @@ pub(crate) async fn replace(
     State(d): State<ApiState>,
     path: Path<String>,
     IfMatch(condition): IfMatch,
+    Query(query): Query<CheckQuery>,
     BodyWithJson(req, json): BodyWithJson<Replace>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
@@ -93,7 +96,7 @@ pub(crate) async fn replace(
         } else {
             complete(&name, &had.spec, json["spec"].clone())?
         };
-        command(&c, &name, &had, spec).await
+        command(&c, &name, &had, spec, query).await
     };
     Ok(answer(&name, &commit(&c, &condition, prepare).await?))
 }
@@ -116,9 +119,15 @@ async fn newest(c: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fa
     read().ok_or_else(|| unknown(c, name))
 }
 
-async fn command(c: &ClusterMember, name: &Name, had: &Service, mut spec: ServiceSpec) -> Result<Command, Fail> {
+async fn command(
+    c: &ClusterMember,
+    name: &Name,
+    had: &Service,
+    mut spec: ServiceSpec,
+    query: CheckQuery,
+) -> Result<Command, Fail> {
     can_serve(c, &spec, Some(&had.spec))?;
-    task_check::before_update(c, &mut spec, &had.spec).await?;
+    task_check::before_update(c, &mut spec, &had.spec, query).await?;
     spec.mark(&had.spec, had.changed);
     for port in &spec.publish {
         if !had.spec.publish.contains(port) {

@@ -234,6 +234,7 @@ pub(crate) async fn create(
     State(d): State<ApiState>,
     IfNoneMatch(condition): IfNoneMatch,
     path: Path<String>,
+    Query(query): Query<task_check::CheckQuery>,
     Body(mut spec): Body<ServiceSpec>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
@@ -248,7 +249,7 @@ pub(crate) async fn create(
             .get(&name)
             .map(|had| had.spec.clone());
         can_serve(&c, &spec, had.as_ref())?;
-        task_check::before_create(&c, &mut spec, had.as_ref()).await?;
+        task_check::before_create(&c, &mut spec, had.as_ref(), query).await?;
         for port in &spec.publish {
             m.port_free(*port).await?;
         }

@@ -5,14 +5,22 @@ use netd_lifecycle::ClusterMember;
 
 use crate::answer::Fail;
 
+#[derive(Clone, Copy, serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CheckQuery {
+    /// Whether to check the image and pin it to its digest. Default: true.
+    resolve_image: Option<bool>,
+}
+
 /// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.
 pub(crate) async fn before_create(
     c: &ClusterMember,
     spec: &mut ServiceSpec,
     had: Option<&ServiceSpec>,
+    query: CheckQuery,
 ) -> Result<(), Fail> {
     let Some(had) = had else {
-        return before_update(c, spec, &ServiceSpec::default()).await;
+        return before_update(c, spec, &ServiceSpec::default(), query).await;
     };
     if let Some(pinned) = had.run().image.as_ref().filter(|image| pins(image, spec)) {
         spec.run_mut().image = Some(pinned.clone());
@@ -20,12 +28,18 @@ pub(crate) async fn before_create(
     Ok(())
 }
 
-pub(crate) async fn before_update(c: &ClusterMember, spec: &mut ServiceSpec, had: &ServiceSpec) -> Result<(), Fail> {
-    let task = question(spec);
+pub(crate) async fn before_update(
+    c: &ClusterMember,
+    spec: &mut ServiceSpec,
+    had: &ServiceSpec,
+    query: CheckQuery,
+) -> Result<(), Fail> {
+    let mut task = question(spec);
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
         return Ok(());
     }
     cluster::state::check_run(spec).map_err(ApiError::from)?;
+    task.skip_image = query.resolve_image == Some(false);
     let image = c.manager()?.check_task(spec, task).await?;
     // A worker may add a digest, but not name another image.
     if let Some(pinned) = image.filter(|image| pins(image, spec)) {

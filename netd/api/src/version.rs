@@ -23,6 +23,8 @@ const FEATURES: &[&str] = &[
     "watches",
     "events",
     "runners",
+    "runner-status",
+    "containers",
     "endpoint-health",
     "endpoint-weights",
     "endpoint-aliases",

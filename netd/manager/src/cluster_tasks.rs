@@ -289,8 +289,23 @@ impl ClusterTasks {
             }
         }
         add_job_ends(intent, name, &range, &mut lines);
-        lines.into_values().flatten().collect()
+        let with_image = |task: TaskView| TaskView {
+            image: image(intent, &task),
+            ..task
+        };
+        lines.into_values().flatten().map(with_image).collect()
     }
+}
+
+/// The image of a task's generation, while the log holds that specification.
+fn image(intent: &Intent, task: &TaskView) -> Option<String> {
+    let service = intent.services.get(&task.service)?;
+    let pending = service.rollout.iter().flat_map(|r| &r.pending);
+    let mut specs = [service.template(task.slot)]
+        .into_iter()
+        .chain(pending.map(|p| -> (&model::ServiceSpec, _) { (&p.spec, p.generation) }));
+    let (spec, _) = specs.find(|(_, generation)| [0, *generation].contains(&task.generation))?;
+    spec.run().image.clone()
 }
 
 /// Adds the ended slots of a job that no report names any more.
@@ -338,6 +353,7 @@ fn shown(name: &Name, slot: u32, node: NodeId, hostname: &str, s: &TaskStatus, d
         health: s.health,
         pid: s.pid,
         exhausted: s.exhausted,
+        image: None,
     }
 }
 

@@ -6,7 +6,10 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
-use model::spec::{Health, Probe};
+use model::spec::{
+    Health, Probe,
+    image::{registry, server, without_digest},
+};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::{sync::Mutex, time::timeout};
@@ -80,6 +83,13 @@ fn split(reference: &str) -> (&str, &str) {
     tagged.unwrap_or((reference, "latest"))
 }
 
+/// Withholds credentials that name another registry. A service keeps its secret when its image changes.
+fn credentials<'a>(reference: &str, auth: Option<&'a [u8]>) -> Option<&'a [u8]> {
+    let fields: Value = serde_json::from_slice(auth?).ok()?;
+    let address = fields["serveraddress"].as_str().unwrap_or_default();
+    auth.filter(|_| address.is_empty() || server(address) == registry(reference))
+}
+
 fn failed(message: String) -> DockerError {
     DockerError::Refused { status: 500, message }
 }
@@ -102,7 +112,7 @@ impl Engine {
         if let Some(image) = self.local_image(reference).await? {
             return Ok(image);
         }
-        let name = reference.split('@').next().unwrap_or(reference);
+        let name = without_digest(reference);
         progress(format!("pulling {name}"));
         // Registries count pulls, so the tasks of a node share one.
         let lock = self.pull_lock(reference);
@@ -122,7 +132,11 @@ impl Engine {
     /// Appends the digest that the registry has for a tag.
     pub(super) async fn pin(&self, reference: &str, auth: Option<&[u8]>) -> Result<String, DockerError> {
         let path = format!("/distribution/{}/json", escape(reference));
-        let answer: Value = self.ask_registry(Method::GET, &path, auth).await?.json().await?;
+        let answer: Value = self
+            .ask_registry(Method::GET, &path, credentials(reference, auth))
+            .await?
+            .json()
+            .await?;
         let digest = answer["Descriptor"]["digest"].as_str();
         let digest = digest.ok_or_else(|| failed("the registry names no digest".into()))?;
         let (repository, tag) = split(reference);
@@ -146,7 +160,10 @@ impl Engine {
         );
         let limit = self.shared.pull_timeout;
         let stalled = |_| failed(format!("no progress for {} s", limit.as_secs()));
-        let opened = timeout(limit, self.ask_registry(Method::POST, &path, auth));
+        let opened = timeout(
+            limit,
+            self.ask_registry(Method::POST, &path, credentials(reference, auth)),
+        );
         let mut lines = opened.await.map_err(stalled)??;
         let mut layers = Layers::default();
         while timeout(limit, layers.advance(&mut lines)).await.map_err(stalled)?? {
@@ -192,6 +209,13 @@ impl Layers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credentials_go_only_to_their_registry() {
+        let auth = Some(br#"{"password":"p","serveraddress":"a.example"}"#.as_slice());
+        assert_eq!(credentials("a.example/web", auth), auth);
+        assert_eq!(credentials("b.example/web", auth), None);
+    }
 
     #[test]
     fn a_pull_names_exactly_one_version() {

@@ -138,11 +138,7 @@ impl Engine {
         };
         let (info, image) = prepared?;
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
-        if self.create(name, start, &info).await? {
-            self.docker
-                .post::<()>(&format!("/containers/{name}/start"), &())
-                .await?;
-        }
+        self.create_and_start(name, start, &info).await?;
         let pid = self.container_state(name).await?.pid;
         if process::lives_elsewhere(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
@@ -171,17 +167,36 @@ impl Engine {
         Ok((info, self.image(reference, start.auth.as_deref(), progress).await?))
     }
 
-    /// Returns whether the container has yet to be started.
-    async fn create(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<bool, StartError> {
+    async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
         let config = start.config(info, &self.shared.owner, &self.folder(name).join("hosts"));
         let path = format!("/containers/create?name={name}");
         match self.docker.post::<IgnoredAny>(&path, &config).await {
-            Ok(_) => Ok(true),
-            Err(e) if e.is(409) => match self.container_state(name).await {
-                Err(e) if e.is(404) => Err(StartError::Away("Docker is still creating the container".into())),
-                state => Ok(state?.status == "created"),
-            },
+            Ok(_) => Ok(self.start(name).await?),
+            Err(e) if e.is(409) => self.resume(name).await,
             Err(e) => Err(e.into()),
+        }
+    }
+
+    async fn start(&self, name: &str) -> Result<(), DockerError> {
+        self.docker.post(&format!("/containers/{name}/start"), &()).await
+    }
+
+    /// Goes on with a container that an interrupted try has created.
+    async fn resume(&self, name: &str) -> Result<(), StartError> {
+        let state = match self.container_state(name).await {
+            Err(e) if e.is(404) => return Err(StartError::Away("Docker is still creating the container".into())),
+            state => state?,
+        };
+        if state.status != "created" {
+            return Ok(());
+        }
+        match self.start(name).await {
+            // containerd may hold remains of that try under the container's id. This is no failure of the task.
+            Err(DockerError::Refused { message, .. }) => {
+                self.remove(name).await?;
+                Err(StartError::Away(message))
+            }
+            started => Ok(started?),
         }
     }
 }

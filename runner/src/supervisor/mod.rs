@@ -35,7 +35,7 @@ use crate::{
     netd::Netd,
     process::{self, Processes},
     record::RecordStore,
-    report::Reports,
+    report::{Reports, report_problems},
     secret_files::SecretFiles,
     task::{Task, TaskEvent, TaskOrder},
 };
@@ -108,7 +108,9 @@ impl Supervisor {
     pub(crate) async fn run(&mut self) {
         tokio::spawn(watch(self.client.clone(), self.sender.clone()));
         tokio::spawn(self.reports.clone().run(self.client.clone()));
-        tokio::spawn(self.engine.clone().tend(tokio::sync::watch::Sender::default()));
+        let problems = tokio::sync::watch::Sender::default();
+        tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
+        tokio::spawn(self.engine.clone().tend(problems));
         let mut tend = tokio::time::interval(TEND);
         loop {
             tokio::select! {

@@ -43,7 +43,8 @@ impl Checks {
             due: Some(now + SOON),
             number: 0,
             pause: SOON,
-            counts_from: now + start.max(interval),
+            // The start period ends with the first success.
+            counts_from: now + if healthy { interval } else { start.max(interval) },
             failures: 0,
             healthy,
         }

@@ -6,7 +6,7 @@ use model::{
     api::{ChangeAnswer, Preview},
 };
 
-use super::{dry_run, flags::SpecFlags, publish, settle};
+use super::{dry_run, flags::SpecFlags, publish, registry::RegistryFlags, settle};
 use crate::{
     Run,
     context::{Context, WaitArgs},
@@ -20,12 +20,15 @@ pub(crate) struct Create {
     name: Name,
     #[command(flatten)]
     flags: SpecFlags,
+    #[command(flatten)]
+    registry: RegistryFlags,
     /// Show where the tasks would run, without creating the service.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Command and arguments that each task runs. Omit it to attach endpoints manually or from an orchestrator.
+    /// Command and arguments that each task runs; default: the image's. Without either, attach endpoints manually or
+    /// from an orchestrator.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -62,7 +65,7 @@ fn attached(name: &Name) -> String {
 }
 
 pub(super) async fn run(cx: &Context, args: Create) -> Run {
-    let spec = spec(&args)?;
+    let mut spec = spec(&args)?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command(&args.name, &shell_words::typed()));
     }
@@ -72,7 +75,8 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
     if args.dry_run {
         return dry_run::show(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
-    let path = format!("/v1/services/{}", args.name);
+    args.registry.store_credentials(cx, &mut spec).await?;
+    let path = format!("/v1/services/{}{}", args.name, args.registry.query());
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
     let given = match spec.publish.iter().any(PortSpec::is_auto) {
         true => publish::given(cx, &args.name).await?,

@@ -6,6 +6,7 @@ mod flags;
 mod list_flags;
 mod publish;
 mod rebalance;
+mod registry;
 mod remove;
 mod run_lists;
 mod update;
@@ -19,13 +20,14 @@ use model::{
     Name, PortSpec,
     api::{ChangeAnswer, Preview, Scale, ServiceView, TaskState, TaskView},
     intent::{RolloutState, Service},
+    spec::image::without_digest,
 };
 
 use crate::{
     Run,
     commands::logs,
     context::{Context, ListArgs, WaitArgs},
-    output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
+    output::{Cell, Column, Table, Tone, cell, column, maybe, optional, wide},
     progress::Progress,
     wait,
     words::state_word,
@@ -298,6 +300,7 @@ const COLUMNS: &[Column] = &[
     column("VIPS"),
     column("PORTS"),
     column("NETWORKS"),
+    optional("IMAGE"),
     column("CHANGE"),
     column("PROBLEM"),
     wide("COMMAND"),
@@ -314,6 +317,7 @@ fn table(services: &[ServiceView]) -> Table {
             cell(vips(&s.service).join(",")),
             cell(ports.join(",")),
             cell(networks.join(",")),
+            maybe(s.service.spec.run().image.as_deref().map(without_digest)),
             change_cell(&s.service),
             Cell::toned(s.why().unwrap_or_default(), Tone::Bad),
             cell(s.service.spec.command.join(" ")),
@@ -330,6 +334,7 @@ const TASKS: &[Column] = &[
     column("STATE"),
     column("SINCE"),
     column("ADDRESSES"),
+    optional("IMAGE"),
     column("MESSAGE"),
     wide("RESTARTS"),
     wide("GENERATION"),
@@ -347,6 +352,7 @@ pub(crate) fn tasks_table(tasks: &[TaskView]) -> Table {
             state_cell(t.state),
             cell(ago(t.since_s)),
             cell(t.addresses.join(",")),
+            maybe(t.image.as_deref().map(without_digest)),
             cell(&t.message),
             cell(t.restarts),
             cell(t.generation),

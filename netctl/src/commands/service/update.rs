@@ -10,6 +10,7 @@ use super::{
     dry_run,
     flags::{FileListFlags, SpecFlags},
     list_flags::{self, ListFlags},
+    registry::RegistryFlags,
     run_lists::RunListFlags,
 };
 use crate::{
@@ -28,6 +29,8 @@ pub(crate) struct Update {
     flags: SpecFlags,
     #[command(flatten)]
     files: FileListFlags,
+    #[command(flatten)]
+    registry: RegistryFlags,
     #[command(flatten)]
     parts: ListFlags,
     #[command(flatten)]
@@ -72,8 +75,10 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     if args.force {
         again(&mut spec, view.service.changed);
     }
+    args.registry.store_credentials(cx, &mut spec).await?;
+    let path = format!("{path}/update{}", args.registry.query());
     let body = Replace::new(&view.service, spec);
-    let done: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
+    let done: ChangeAnswer = cx.client.post(&path, &body).await?;
     let sentence = format!("service {} is updated", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
 }

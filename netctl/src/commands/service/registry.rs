@@ -1,0 +1,66 @@
+//! Flags about an image's registry: passing on the user's credentials, and skipping the look-up.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::Args;
+use model::{ApiError, Code, ServiceSpec, api::ChangeAnswer, spec::image};
+use serde_json::{Value, json};
+
+use crate::{context::Context, docker_credentials, output::stderr};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Registry")]
+pub(super) struct RegistryFlags {
+    /// Store the credentials of `docker login` for the image's registry as a secret, with which the nodes pull.
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Do not check the image, and do not pin its tag to a digest.
+    #[arg(long)]
+    no_resolve_image: bool,
+}
+
+impl RegistryFlags {
+    pub(super) fn query(&self) -> &'static str {
+        if self.no_resolve_image {
+            "?resolve_image=false"
+        } else {
+            ""
+        }
+    }
+
+    pub(super) async fn store_credentials(&self, cx: &Context, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        let Some(image) = spec.run().image.as_deref().filter(|_| self.with_registry_auth) else {
+            return Ok(());
+        };
+        let registry = image::registry(image).to_owned();
+        let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
+        match docker_credentials::find(&registry).map_err(unreadable)? {
+            Some(auth) => spec.run_mut().registry_secret = Some(store(cx, &registry, &auth).await?),
+            None => stderr(&format!(
+                "note: Docker has no credentials for {registry}; try: docker login {registry}\n"
+            )),
+        }
+        Ok(())
+    }
+}
+
+/// Reuses the registry's newest secret if it is equal. Names are numbered, since a hash would help to guess the password.
+async fn store(cx: &Context, registry: &str, auth: &Value) -> Result<String, ApiError> {
+    let host = registry.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+    let prefix = format!("registry-{host:.40}-");
+    let secrets: Vec<Value> = cx.client.get("/v1/secrets").await?;
+    let number = |secret: &Value| secret["name"].as_str()?.strip_prefix(&prefix)?.parse::<u32>().ok();
+    let newest = u64::from(secrets.iter().filter_map(number).max().unwrap_or(1));
+    let body = json!({"data": STANDARD.encode(auth.to_string())});
+    let put = async |number: u64| {
+        let name = format!("{prefix}{number}");
+        let stored = cx
+            .client
+            .put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &body)
+            .await;
+        stored.map(|_| name)
+    };
+    match put(newest).await {
+        Err(e) if e.reason == "exists" => put(newest + 1).await,
+        stored => stored,
+    }
+}
