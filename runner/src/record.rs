@@ -54,6 +54,9 @@ pub(crate) struct TaskRecord {
     /// When it began to run, seconds since 1970; 0: not known.
     #[serde(default)]
     pub(crate) since: u64,
+    /// Its endpoint is being drained, and will take no connections again.
+    #[serde(default)]
+    pub(crate) draining: bool,
     /// The final status, if the task will not restart here.
     #[serde(default)]
     pub(crate) done: Option<TaskStatus>,

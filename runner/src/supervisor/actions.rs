@@ -30,10 +30,13 @@ impl Supervisor {
             }
             TaskAction::Start { order, restarts } => self.start(id, *order, restarts),
             TaskAction::Drain { timeout_ms } => {
+                let task = id.clone();
                 slot.drain = Some(tokio::spawn(async move {
-                    netd.drain(turn, &id, timeout_ms).await;
-                    send(&sender, SupervisorMessage::Task(id, TaskEvent::Drained)).await;
+                    netd.drain(turn, &task, timeout_ms).await;
+                    send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
                 }));
+                slot.draining = true;
+                self.save_running(&id);
             }
             TaskAction::Terminate if slot.container.is_some() => slot.signal_container(&self.engine, None),
             TaskAction::Kill if slot.container.is_some() => slot.signal_container(&self.engine, Some("SIGKILL")),
@@ -64,9 +67,8 @@ impl Supervisor {
                 let changed = slot.health != status.health;
                 slot.health = status.health;
                 self.reports.push(id.clone(), status);
-                let process = self.slots.get(&id).and_then(|s| s.process.as_ref());
-                if changed && let Some(marks) = process.map(|p| self.marks(p)) {
-                    self.save(&id, Some(marks));
+                if changed {
+                    self.save_running(&id);
                 }
             }
             TaskAction::Probe { number, health } => self.probe(id, number, *health),
@@ -124,6 +126,7 @@ impl Supervisor {
         slot.order = Some(order.clone());
         slot.restarts = restarts;
         slot.done = None;
+        slot.draining = false;
         slot.netns_id = Netns::open(&slot.netns).ok().map(|n| n.id());
         slot.session = None;
         let text = files::resolv_conf(&slot.resolv_conf, &order.task.run);

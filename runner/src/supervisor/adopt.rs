@@ -44,6 +44,7 @@ impl Supervisor {
             recent: record.recent,
             attached: netns_id.is_some(),
             health: record.health,
+            draining: record.draining,
             image_check: record.container.as_ref().and_then(|c| c.health.clone()),
             done: record.done.clone().filter(|_| pid.is_none()),
         };
@@ -54,6 +55,7 @@ impl Supervisor {
         slot.restarts = record.restarts;
         slot.recent = record.recent;
         slot.addresses.clone_from(&record.addresses);
+        slot.draining = record.draining;
         slot.health = record.health;
         slot.done.clone_from(&record.done);
         if record.since > 0 {
@@ -84,6 +86,13 @@ impl Supervisor {
         }
     }
 
+    /// Updates the record of a task whose process runs.
+    pub(super) fn save_running(&self, id: &EndpointId) {
+        if let Some(process) = self.slots.get(id).and_then(|slot| slot.process.as_ref()) {
+            self.save(id, Some(self.marks(process)));
+        }
+    }
+
     pub(super) fn save(&self, id: &EndpointId, process: Option<ProcessMarks>) {
         let Some(slot) = self.slots.get(id) else {
             return;
@@ -105,6 +114,7 @@ impl Supervisor {
                 (TaskState::Running, _, at) => at,
                 _ => 0,
             },
+            draining: slot.draining,
             done: slot.done.clone(),
         };
         if let Err(e) = self.store.save(&record) {

@@ -108,6 +108,8 @@ pub(crate) struct Leftover {
     pub(crate) attached: bool,
     /// The last reported health.
     pub(crate) health: Option<bool>,
+    /// Its endpoint is being drained.
+    pub(crate) draining: bool,
     /// The health check of its image.
     pub(crate) image_check: Option<Health>,
     /// The final status, if the task must not restart here.

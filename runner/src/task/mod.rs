@@ -106,6 +106,8 @@ pub(crate) struct Task {
     attached: bool,
     /// Found dead after a restart: it waits a little for netd to say whether it is still wanted.
     asking: bool,
+    /// Found amid a drain. It needs a new endpoint even if it is wanted again.
+    found_draining: bool,
     last: Option<TaskStatus>,
 }
 
@@ -126,6 +128,7 @@ impl Task {
             finished: None,
             attached: false,
             asking: false,
+            found_draining: false,
             last: None,
         }
     }
@@ -148,6 +151,7 @@ impl Task {
             task.phase = Phase::Done;
             return task;
         }
+        task.found_draining = found.draining;
         task.asking = pid.is_none();
         task.phase = match pid {
             Some(pid) => {
@@ -244,7 +248,7 @@ impl Task {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
                 let runs = matches!(self.phase, Phase::Running { .. });
-                !(current.serves(wanted) || runs && current.can_become(wanted))
+                self.found_draining || !(current.serves(wanted) || runs && current.can_become(wanted))
             }
             (Some(_), None) => true,
             (None, _) => false,
@@ -402,6 +406,7 @@ impl Task {
             (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
             (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
             (Phase::Detaching, TaskEvent::Detached) => {
+                self.found_draining = false;
                 self.attached = false;
                 self.attach_pause = Backoff::default();
                 if self.finished.is_some() && !self.stale() {

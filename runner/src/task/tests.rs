@@ -47,6 +47,7 @@ fn found(pid: Option<u32>, attached: bool) -> Task {
         attached,
         health: None,
         image_check: None,
+        draining: false,
         done: None,
     };
     Task::found(ms(0), found)

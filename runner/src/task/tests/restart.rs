@@ -32,6 +32,7 @@ fn a_job_that_ended_well_stays_ended() {
     let done = t.finished.clone();
     let again = Leftover {
         image_check: None,
+        draining: false,
         order: order(1),
         pid: None,
         restarts: 0,
@@ -104,6 +105,29 @@ fn one_that_is_not_wanted_any_more_while_its_end_is_carried_out_is_forgotten() {
             ),
             (8, TaskEvent::Unwanted, &[]),
             (9, TaskEvent::Detached, &["forget"]),
+        ],
+    );
+}
+
+#[test]
+fn a_task_found_amid_its_drain_gets_a_new_endpoint() {
+    let found = Leftover {
+        order: order(1),
+        pid: None,
+        restarts: 0,
+        recent: 0,
+        attached: true,
+        health: None,
+        image_check: None,
+        draining: true,
+        done: None,
+    };
+    play(
+        &mut Task::found(ms(0), found),
+        &[
+            (1, wanted(order(1)), &["detach"]),
+            (2, TaskEvent::Detached, &["Preparing", "attach"]),
+            (3, TaskEvent::Attached { same: true }, &["Starting", "start 1"]),
         ],
     );
 }
