@@ -22,7 +22,7 @@ fn netctl(host: &Host, line: &str) -> anyhow::Result<String> {
 
 fn refused(host: &Host, flags: &str, why: &str) -> anyhow::Result<()> {
     let output = host.netctl(&format!("service create bad -d {flags}"))?;
-    ensure!(output.code == 1 && output.stderr.contains(why), "{output:?}");
+    ensure!(output.code == 2 && output.stderr.contains(why), "{output:?}");
     ensure!(inspect_service(host, "bad").is_err(), "{flags} left a service");
     Ok(())
 }
