@@ -40,7 +40,8 @@ impl TaskChecker {
 }
 
 async fn image(engine: &Engine, task: &TaskCheck) -> CheckVerdict {
-    match engine.check(&task.run, &task.command, &task.env, None).await {
+    let auth = task.registry_auth.as_ref().map(|auth| auth.0.as_slice());
+    match engine.check(&task.run, &task.command, &task.env, auth).await {
         ImageCheck::Fits { pinned } => CheckVerdict::Fits { image: pinned },
         ImageCheck::Refused(why) => CheckVerdict::Refused { why },
         ImageCheck::Unknown => CheckVerdict::Unknown,

@@ -118,7 +118,8 @@ fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
     http(&host.socket(), "PUT", "/v1/tasks/job.1/status", None, &end.to_string())?;
     eventually("its end in the log", Duration::from_secs(20), || {
         Ok(inspect_service(host, "job")?.complete == 1)
-    })
+    })?;
+    Ok(())
 }
 
 #[test]

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::Payload;
 use crate::spec::{Limits, RunSpec};
 
 /// The parts of a specification that depend on the node. Templates are not expanded.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskCheck {
+    /// The content of `run.registry_secret`.
+    pub registry_auth: Option<Payload>,
     pub command: Vec<String>,
     /// Only `PATH`, since the node may never get a task.
     pub env: BTreeMap<String, String>,

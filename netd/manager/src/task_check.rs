@@ -27,7 +27,8 @@ type Nodes<'a> = Vec<(NodeId, &'a Node)>;
 
 impl Manager {
     /// Returns the image with its digest, if a node has resolved it.
-    pub async fn check_task(&self, spec: &ServiceSpec, task: TaskCheck) -> Result<Option<String>, ApiError> {
+    pub async fn check_task(&self, spec: &ServiceSpec, mut task: TaskCheck) -> Result<Option<String>, ApiError> {
+        task.registry_auth = self.store.with(|state| state.files().registry_auth(spec))?;
         let intent = self.node.intent();
         let mut nodes = large_enough(eligible(&intent, spec), spec)?;
         if spec.runner.is_some() {

@@ -18,7 +18,7 @@ fn a_completed_task_never_runs_again() {
         complete(lab, n2).context("completion")?;
         fail(lab, n1).context("failures")?;
         reboot_before_the_managers_know(lab, n1, n2).context("reboot")?;
-        new_leader_and_drain(lab, n1, n2).context("new leader")
+        new_leader_and_drain(lab, n1).context("new leader")
     });
 }
 
@@ -102,10 +102,11 @@ fn reboot_before_the_managers_know(lab: &Lab, manager: &Host, worker: &Host) -> 
     manager.start_netd()?;
     eventually("the log to have the end", SETTLED, || {
         Ok(inspect_service(manager, "late")?.complete == 1)
-    })
+    })?;
+    Ok(())
 }
 
-fn new_leader_and_drain(lab: &Lab, n1: &Host, n2: &Host) -> anyhow::Result<()> {
+fn new_leader_and_drain(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
     n1.netctl("node promote n2")?.ok()?;
     all_reached(n1, 2)?;
     n1.netctl("cluster transfer n2")?.ok()?;

@@ -228,5 +228,6 @@ fn remove_behind_the_runner(manager: &Host, home: &Host) -> anyhow::Result<()> {
     home.start_runner()?;
     eventually("the files to go", SETTLED, || {
         Ok(home.sh(&format!("ls {TMPFS}"))?.ok()?.stdout.is_empty())
-    })
+    })?;
+    Ok(())
 }
