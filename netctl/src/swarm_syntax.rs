@@ -91,8 +91,7 @@ const NEAR: &[(&str, &str, &str)] = &[
     ),
 ];
 
-const NO_FILES: &str =
-    "tasks are commands of the hosts and see their files: there are no images, volumes, secrets or configs";
+const NO_FILES: &str = "netctl manages no images or volumes: each node pulls or creates those that its tasks need";
 
 /// Unsupported commands, each with a reason and advice.
 const ABSENT: &[(&str, &str, &str)] = &[
@@ -156,8 +155,10 @@ const MOST: usize = 16;
 /// Translates a command that clap rejected with `e`.
 pub(crate) fn meant(typed: &[String], e: &clap::Error) -> Option<Translation> {
     let (mut words, mut why, mut at) = (typed.to_vec(), None, wrong(e));
+    // Only Docker's form has --name. Its first positional argument is an image.
+    let names_image = typed.iter().any(|word| word.split('=').next() == Some("--name"));
     for _ in 0..MOST {
-        let near = match step(&words, at.as_deref())? {
+        let near = match step(&words, at.as_deref(), names_image)? {
             Step::To(next, near) => {
                 words = next;
                 near
@@ -195,7 +196,7 @@ enum Step {
     Nothing(String, &'static str),
 }
 
-fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
+fn step(words: &[String], wrong: Option<&str>, names_image: bool) -> Option<Step> {
     let starts = |phrase: &str| phrase.split(' ').eq(words.iter().take(phrase.split(' ').count()));
     let with = |phrase: &str, ours: &str| -> Vec<String> {
         let rest = words.iter().skip(phrase.split(' ').count()).cloned();
@@ -256,11 +257,21 @@ fn step(words: &[String], wrong: Option<&str>) -> Option<Step> {
         return Some(Step::To(next, why));
     }
     // An unexpected positional argument starts the task's command.
-    let at = words.iter().take(own).position(|w| Some(w.as_str()) == wrong)?;
-    if !service || at < 3 || own < words.len() || wrong?.starts_with('-') {
+    let at = 3 + words.iter().take(own).skip(3).position(|w| Some(w.as_str()) == wrong)?;
+    if !service || own < words.len() || wrong?.starts_with('-') {
         return None;
     }
     let mut next = words.to_vec();
+    if names_image && !wrong?.starts_with(['.', '/']) {
+        if at + 1 < next.len() {
+            next.insert(at + 1, "--".to_owned());
+        }
+        next.insert(at, "--image".to_owned());
+        return Some(Step::To(
+            next,
+            Some("the image of a service goes after --image, and its command after --"),
+        ));
+    }
     next.insert(at, "--".to_owned());
     Some(Step::To(next, Some("the command of a service goes after --")))
 }
@@ -394,8 +405,8 @@ mod tests {
                 "= service create web -- ./server",
             ),
             (
-                "service create --name web --replicas 2 nginx",
-                "~ service create web --replicas 2 -- nginx",
+                "service create --name web --replicas 2 web serve -v",
+                "~ service create web --replicas 2 --image web -- serve -v",
             ),
             ("service create web --mode global -- ./server", "taken"),
             ("service create web --mode dnsrr -- ./server", "taken"),

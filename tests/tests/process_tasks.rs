@@ -226,7 +226,7 @@ fn nothing_is_left(n1: &Host) -> anyhow::Result<()> {
     );
     let before = n1.script(&left, &[])?.stdout;
     ensure!(before.contains("-f4.1") && before.contains("f10.1"), "{before}");
-    n1.script("netctl service rm --detach $(netctl service ls -q)", &[])?;
+    n1.script("netctl service ls -q | xargs -n1 netctl service rm --detach", &[])?;
     sees(n1, &left, "")?;
     ensure!(fs::exists(volumes.join("db-1/note"))?, "the named volume is gone");
     Ok(())

@@ -4,11 +4,21 @@ use std::{fs::File, io::Read, path::Path};
 
 use model::{ApiError, Code, text};
 
+use crate::output::stderr;
+
 /// Bytes. A larger file would not fit in a request.
 const MAX: u64 = 1 << 20;
 
 pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
     let variables = load(path).and_then(|text| parse(&text, |name| std::env::var(name).ok()));
+    for (name, value) in variables.iter().flatten() {
+        if let Some(part) = surprise(value) {
+            stderr(&format!(
+                "note: {name} in {} keeps its {part}, as with Docker\n",
+                path.display()
+            ));
+        }
+    }
     variables.map_err(|why| {
         let message = format!("cannot read --env-file {}: {why}", path.display());
         ApiError::new(
@@ -17,6 +27,15 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
             "give a text file with one NAME=VALUE on each line",
         )
     })
+}
+
+/// The part of a value that a shell would have removed.
+fn surprise(value: &str) -> Option<&'static str> {
+    match value {
+        _ if value.trim() != value => Some("outer blanks"),
+        _ if text::unquoted(value) != value => Some("quotes"),
+        _ => value.contains(" #").then_some("# and the text after it"),
+    }
 }
 
 fn load(path: &Path) -> Result<String, String> {
@@ -64,6 +83,10 @@ mod tests {
         let found = parse(text, |name| (name == "SET").then(|| "1".into())).unwrap();
         let found: Vec<String> = found.iter().map(|(k, v)| format!("{k}:{v}")).collect();
         assert_eq!(found, ["A:\"x\" # y", "B:", "SET:1", "C:a=b"]);
+        assert_eq!(
+            ["a ", "'a'", "a # b", "a#b c"].map(|v| surprise(v).is_some()),
+            [true, true, true, false]
+        );
         for line in ["=hidden", "A = hidden", "export A=hidden", "A: hidden"] {
             let why = parse(&format!("B=1\n{line}"), |_| None).unwrap_err();
             assert!(why.contains("line 2") && !why.contains("hidden"), "{why}");
