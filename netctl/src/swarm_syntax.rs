@@ -110,10 +110,14 @@ const ABSENT: &[(&str, &str, &str)] = &[
         "netctl runs services, not single containers",
         "netctl service create NAME -- COMMAND",
     ),
-    ("image", NO_FILES, "netctl service create NAME -- COMMAND"),
-    ("pull", NO_FILES, "netctl service create NAME -- COMMAND"),
-    ("build", NO_FILES, "netctl service create NAME -- COMMAND"),
-    ("volume", NO_FILES, "netctl service create NAME -- COMMAND"),
+    ("image", NO_FILES, "netctl service create NAME --image IMAGE"),
+    ("pull", NO_FILES, "netctl service create NAME --image IMAGE"),
+    ("build", NO_FILES, "netctl service create NAME --image IMAGE"),
+    (
+        "volume",
+        NO_FILES,
+        "netctl service create NAME --mount source=data,target=/data -- COMMAND",
+    ),
 ];
 
 /// The translation of a flag of `docker service create | update` or `docker swarm`.
@@ -128,13 +132,7 @@ enum Flag {
 
 const SERVICE_FLAGS: &[(&str, Flag)] = &[
     ("--stop-grace-period", Flag::Is("--stop-grace")),
-    ("--no-healthcheck", Flag::Is("--no-health")),
     ("--replicas-max-per-node", Flag::Is("--max-per-node")),
-    ("--container-label", Flag::Is("--label")),
-    ("--container-label-add", Flag::Is("--label-add")),
-    ("--container-label-rm", Flag::Is("--label-rm")),
-    ("--with-registry-auth", Flag::Drop(false)),
-    ("--no-resolve-image", Flag::Drop(false)),
     (
         "--log-driver",
         Flag::None(true, "logs are files of each node, which netctl service logs reads"),
