@@ -148,6 +148,7 @@ async fn tasks_outlive_a_killed_netd_run_and_are_found_again() {
     assert_eq!(node.line().await, "term");
     node.report("web.1", TaskState::Shutdown).await;
     assert!(!alive(web));
+    fs::remove_dir(node.folder().join("state/secrets")).expect("the folder is there, and empty");
     let left: Vec<_> = fs::read_dir(node.folder().join("state"))
         .unwrap()
         .map(|e| e.unwrap().file_name())
