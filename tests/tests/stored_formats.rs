@@ -200,7 +200,8 @@ fn write() {
             Ok(fs::read_dir(n1.folder().join("state/raft"))?.count() > 2)
         })?;
         eventually("the last view on disk", Duration::from_secs(60), || {
-            Ok(fs::read_to_string(n1.folder().join("state/intent.json"))?.contains("zone"))
+            let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));
+            Ok(has_job("state/intent.json") || has_job("state/intent-changes.json"))
         })?;
         // This command stays in the log, after the snapshot.
         let labels = r#"{"labels":{"late":"yes"}}"#;

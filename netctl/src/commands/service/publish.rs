@@ -300,6 +300,7 @@ mod tests {
     #[test]
     fn it_ends_with_a_line_to_try() {
         let ready = ServiceProgress {
+            job: false,
             done: true,
             ready: 2,
             wanted: 2,
