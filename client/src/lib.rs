@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![warn(missing_docs)]
 
+mod exec;
 mod list;
 mod target;
 mod watch;
@@ -24,6 +25,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use self::target::Helper;
 use model::{ApiError, Code, api::STALE_HEADER};
 
+pub use exec::{ExecStream, read_frame, write_frame};
 pub use list::List;
 pub use model;
 pub use target::{Ssh, Target};
@@ -193,7 +195,7 @@ impl Client {
             .map_err(|e| self.unreachable(format!("no HTTP on the socket: {e}")))?;
         let task = tokio::spawn(async move {
             // The request that uses this connection gets the error, too.
-            let _ = connection.await;
+            let _ = connection.with_upgrades().await;
         });
         Ok((sender, Connection { task, helper }))
     }

@@ -5,8 +5,9 @@ use std::{
     io,
     os::{
         fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
-        unix::fs::OpenOptionsExt,
+        unix::{fs::OpenOptionsExt, process::CommandExt},
     },
+    process::Command,
 };
 
 use model::api::TerminalSize;
@@ -38,5 +39,21 @@ pub fn resize(master: BorrowedFd<'_>, size: TerminalSize) -> io::Result<()> {
     };
     // SAFETY: TIOCSWINSZ reads one `winsize`, which outlives the call.
     Errno::result(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) })?;
+    Ok(())
+}
+
+/// Makes `slave` the standard streams and the controlling terminal of a command that already calls setsid(2).
+pub fn attach(command: &mut Command, slave: &OwnedFd) -> io::Result<()> {
+    command
+        .stdin(slave.try_clone()?)
+        .stdout(slave.try_clone()?)
+        .stderr(slave.try_clone()?);
+    let control = || {
+        // SAFETY: TIOCSCTTY takes a number and touches no memory of ours.
+        Errno::result(unsafe { libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) })?;
+        Ok(())
+    };
+    // SAFETY: between fork and exec the closure makes one system call and allocates nothing.
+    unsafe { command.pre_exec(control) };
     Ok(())
 }

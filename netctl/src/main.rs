@@ -53,7 +53,7 @@ fn main() -> ExitCode {
         Err(e) => Err(ApiError::new(Code::Internal, format!("cannot start: {e}"), "ulimit -n")),
     };
     match outcome {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(e) => {
             output::stderr(&explain(&e, &typed()));
             ExitCode::from(e.code.exit())

@@ -101,11 +101,6 @@ const ABSENT: &[(&str, &str, &str)] = &[
         "netctl service create NAME --network NETWORK --replicas 2 --publish 80:8080 -- COMMAND",
     ),
     (
-        "exec",
-        "a task is a process of its host, which netctl does not enter; its process id is in the last column",
-        "netctl task ls -o wide\non that host: nsenter --net --target PID COMMAND",
-    ),
-    (
         "run",
         "netctl runs services, not single containers",
         "netctl service create NAME -- COMMAND",
@@ -393,7 +388,6 @@ mod tests {
                 "stack deploy -c web.yml web",
                 "- netctl service create NAME --network NETWORK --replicas 2 --publish 80:8080 -- COMMAND",
             ),
-            ("exec web.1 sh", "- netctl task ls -o wide"),
             (
                 "network create --driver overlay --attachable app",
                 "= network create app",

@@ -36,7 +36,8 @@ pub(crate) fn answer() {
 
 /// The command tree, with name completion on its arguments.
 fn command() -> Command {
-    NOUNS.iter().fold(Cli::command(), |command, (noun, ..)| {
+    let root = Cli::command().mut_subcommand("exec", |exec| exec.mut_args(|arg| with_names(arg, "task", false)));
+    NOUNS.iter().fold(root, |command, (noun, ..)| {
         command.mut_subcommand(noun, |n| {
             n.mut_subcommands(|verb| {
                 let new = NEW.contains(&verb.get_name());

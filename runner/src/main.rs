@@ -9,6 +9,7 @@
 mod check;
 mod container;
 mod docker;
+mod exec;
 mod files;
 mod health;
 mod logs;
@@ -133,7 +134,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         processes: processes.clone(),
         engine: engine.clone(),
     };
-    tokio::spawn(socket::serve(cli.socket.clone(), checker));
+    tokio::spawn(socket::serve(cli.socket.clone(), checker, store.clone()));
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
     let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs, engine, processes)?;

@@ -149,6 +149,10 @@ impl RecordStore {
         Ok(records)
     }
 
+    pub(crate) fn get(&self, id: &EndpointId) -> io::Result<TaskRecord> {
+        read(&self.path(id))
+    }
+
     /// Writes a record atomically.
     pub(crate) fn save(&self, record: &TaskRecord) -> io::Result<()> {
         let text = serde_json::to_vec(record)?;

@@ -10,7 +10,7 @@ use std::{
 
 use model::{
     ApiError, Code,
-    api::{MAX_RUNNER_LINE, RunnerAnswer, RunnerRequest, runner_socket},
+    api::{Done, MAX_RUNNER_LINE, RunnerAnswer, RunnerRequest, runner_socket},
     spec::ServiceSpec,
 };
 use serde::Serialize;
@@ -21,7 +21,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::check::TaskChecker;
+use crate::{check::TaskChecker, exec, record::RecordStore};
 
 /// More than netd opens. Further connections wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 1024;
@@ -29,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Listens beside `netd_socket` until the task is dropped.
-pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker) {
+pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: RecordStore) {
     let path = runner_socket(
         netd_socket.parent().unwrap_or(&netd_socket),
         ServiceSpec::DEFAULT_RUNNER,
@@ -40,7 +40,7 @@ pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker) {
             let listener = listen(&path)?;
             while let Ok(permit) = room.clone().acquire_owned().await {
                 let (stream, _) = listener.accept().await?;
-                let answered = answer(BufReader::new(stream), checker.clone());
+                let answered = answer(BufReader::new(stream), checker.clone(), store.clone());
                 tokio::spawn(async move {
                     if let Err(e) = answered.await {
                         tracing::debug!("a request of netd ended: {e}");
@@ -72,7 +72,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker) -> io::Result<()> {
+async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker, store: RecordStore) -> io::Result<()> {
     let mut line = Vec::new();
     let mut limited = (&mut stream).take(MAX_RUNNER_LINE as u64);
     timeout(REQUEST_TIMEOUT, limited.read_until(b'\n', &mut line)).await??;
@@ -82,7 +82,15 @@ async fn answer(mut stream: BufReader<UnixStream>, checker: TaskChecker) -> io::
     };
     match request {
         RunnerRequest::Check(task) => reply(&mut stream, Ok(checker.check(*task).await)).await,
-        RunnerRequest::Exec { .. } => reply::<()>(&mut stream, Err(unknown_request("exec"))).await,
+        RunnerRequest::Exec { task, exec } => match exec::start(&store, checker.engine.docker(), &task, exec).await {
+            Ok(session) => {
+                let replied = reply(&mut stream, Ok(Done {})).await;
+                // If the client is gone already, this ends the command.
+                session.serve(stream).await;
+                replied
+            }
+            Err(e) => reply::<Done>(&mut stream, Err(e)).await,
+        },
     }
 }
 

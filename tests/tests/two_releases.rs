@@ -20,6 +20,7 @@ fn an_old_worker_works_with_new_managers() {
     in_lab("old-worker", 3, |lab| {
         form(lab, &["n3"], 2)?;
         rows_stay_readable(lab)?;
+        exec_names_the_old_node(lab.host("n1")?)?;
         use_cluster(lab, "n1", "n2")
     });
 }
@@ -128,6 +129,18 @@ fn old_programs_meet_a_new_cluster() {
         }
         Ok(())
     });
+}
+
+fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
+    manager
+        .netctl("service create old --network app --constraint node.hostname==n3 -- sleep 999")?
+        .ok()?;
+    let refused = manager.netctl("exec old -- true")?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("n3 runs 0.1"),
+        "{refused:?}"
+    );
+    manager.netctl("service rm old")?.ok().map(drop)
 }
 
 fn old_programs() -> anyhow::Result<PathBuf> {

@@ -29,6 +29,21 @@ pub fn known_to_all(intent: &Intent, facts: &Facts, since: Release, what: &str) 
     known_to(None, intent, facts, since, what)
 }
 
+/// The same check for one node. A node without a row passes.
+pub fn known_to_node(facts: &Facts, node: model::NodeId, since: Release, what: &str) -> Result<(), ApiError> {
+    match node_row(facts, node) {
+        Some(row) if Release::read(&row.version).is_none_or(|release| release < since) => Err(ApiError::new(
+            Code::Unsupported,
+            format!(
+                "{what} needs netd {}.{}; {} runs {}",
+                since.0, since.1, row.hostname, row.version
+            ),
+            format!("upgrade netd on {}", row.hostname),
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Whether a node's row names a release before `since`. Unlike [`known_to_all`], it ignores nodes without a row.
 pub fn some_run_older(intent: &Intent, facts: &Facts, since: Release) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));

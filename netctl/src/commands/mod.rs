@@ -7,6 +7,7 @@ pub(crate) mod completion;
 mod dial_stdio;
 mod endpoint;
 mod events;
+mod exec;
 mod files;
 mod identity;
 mod logs;
@@ -18,13 +19,12 @@ mod settings;
 mod status;
 mod task;
 
-use clap::{Parser, Subcommand};
-use model::api::FileKind;
+use std::process::ExitCode;
 
-use crate::{
-    Run,
-    context::{Common, Context},
-};
+use clap::{Parser, Subcommand};
+use model::{ApiError, api::FileKind};
+
+use crate::context::{Common, Context};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -76,6 +76,8 @@ pub(crate) enum Noun {
     /// List and inspect tasks, and read their logs.
     #[command(subcommand)]
     Task(task::Verb),
+    /// Run a command in a task on any node.
+    Exec(exec::ExecArgs),
     /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
     /// Follow changes of services, networks, nodes, tasks and endpoints.
@@ -96,9 +98,10 @@ pub(crate) enum Noun {
     },
 }
 
-pub(crate) async fn run(cli: Cli) -> Run {
+pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
     let context = Context::new(&cli.common);
-    match cli.noun {
+    let done = match cli.noun {
+        Noun::Exec(args) => return exec::run(&context, args).await,
         Noun::Cluster(verb) => cluster::run(&context, verb).await,
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,
@@ -112,5 +115,6 @@ pub(crate) async fn run(cli: Cli) -> Run {
         Noun::DialStdio => dial_stdio::run(&context).await,
         Noun::Status(args) => status::run(&context, args).await,
         Noun::Completion { shell } => completion::script(shell),
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }

@@ -38,6 +38,11 @@ pub(crate) struct AuditEntry<'a> {
 
 impl<'a> AuditEntry<'a> {
     pub(crate) fn begin(log: &'a AuditLog, file: AuditFile, caller: &Caller, req: &Request) -> AuditEntry<'a> {
+        let path = req.uri().path_and_query().map_or("", |path| path.as_str());
+        AuditEntry::of(log, file, caller, req.method().as_str(), path)
+    }
+
+    pub(crate) fn of(log: &'a AuditLog, file: AuditFile, caller: &Caller, method: &str, path: &str) -> AuditEntry<'a> {
         let mut time = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
         let shorten = |text: &str| format!("{text:.512}");
@@ -48,8 +53,8 @@ impl<'a> AuditEntry<'a> {
             "pid": caller.pid,
             "role": caller.role,
             "node": caller.node,
-            "method": req.method().as_str(),
-            "path": req.uri().path_and_query().map(|path| shorten(path.as_str())),
+            "method": shorten(method),
+            "path": shorten(path),
             "request_id": caller.request_id.as_deref().map(shorten),
             "status": null,
         }));
@@ -58,17 +63,20 @@ impl<'a> AuditEntry<'a> {
 
     pub(crate) async fn finish(mut self, answer: Response) -> Response {
         // A request that is sent on to another manager gets its entry there.
-        if let Some(mut fields) = self.fields.take()
-            && !answer.headers().contains_key(NOT_LEADER)
-        {
-            fields["status"] = answer.status().as_u16().into();
-            let file = match answer.status() {
-                StatusCode::MISDIRECTED_REQUEST => AuditFile::Denied,
-                _ => self.file,
-            };
+        if answer.headers().contains_key(NOT_LEADER) {
+            self.fields = None;
+        }
+        self.write(answer.status().as_u16()).await;
+        answer
+    }
+
+    pub(crate) async fn write(mut self, status: u16) {
+        if let Some(mut fields) = self.fields.take() {
+            fields["status"] = status.into();
+            let denied = status == StatusCode::MISDIRECTED_REQUEST;
+            let file = if denied { AuditFile::Denied } else { self.file };
             let _ = tokio::time::timeout(WRITE_TIMEOUT, self.log.append(file, fields)).await;
         }
-        answer
     }
 }
 

@@ -2,7 +2,7 @@
 
 use axum::{
     extract::{Request, State},
-    http::HeaderValue,
+    http::{HeaderValue, header::UPGRADE},
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -27,7 +27,7 @@ use crate::{
 pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req: Request, next: Next) -> Response {
     let mut caller = identify(&d, &req);
     let entry = audit::file_for(access, &caller).map(|file| {
-        if access.by != AnsweredBy::Here {
+        if access.by != AnsweredBy::Here || req.headers().contains_key(UPGRADE) {
             ensure_id(&mut req);
         }
         if caller.request_id.is_none() {
@@ -67,7 +67,7 @@ fn above_cap(d: &ApiState, access: Access, req: &Request) -> bool {
     req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| access.role > cap)
 }
 
-/// The id links this node's entry in the audit log to the leader's.
+/// The id links this node's entry in the audit log to those of other nodes.
 fn ensure_id(req: &mut Request) {
     if let Ok(id) = HeaderValue::from_str(&format!("{:032x}", rand::random::<u128>())) {
         req.headers_mut().entry(REQUEST_HEADER).or_insert(id);

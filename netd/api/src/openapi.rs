@@ -104,6 +104,11 @@ fn operation(route: &Route, types: &mut Generators) -> Value {
             "default": { "description": "The request failed.", "content": error },
         },
     });
+    if let Some(protocol) = signature.upgrade {
+        let about = format!("The connection now speaks {protocol}, which the request's header `Upgrade` must name.");
+        let failed = operation["responses"]["default"].take();
+        operation["responses"] = json!({ "101": { "description": about }, "default": failed });
+    }
     if let Some(of) = signature.body {
         operation["requestBody"] = json!({ "content": { "application/json": { "schema": of(&mut types.requests) } } });
     }

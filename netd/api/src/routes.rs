@@ -12,7 +12,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    assignments, change, cluster, condition, endpoints, feed,
+    assignments, change, cluster, condition, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     guard, internal,
     leader_route::{
@@ -106,6 +106,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/tasks/{id}/files", Here, Operate, task_files::for_runner, "Secrets and configs of a task"),
         route("GET /v1/tasks/{id}", Reports, Read, tasks::one, "The tasks of one slot, newest first"),
         route("POST /v1/tasks/{id}/logs", Reports, Read, tasks::logs, "Output of a task"),
+        route("POST /v1/tasks/{id}/exec", Here, Operate, exec::exec, "Run a command in a task of any node"),
         route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
         route("PUT /v1/runners/{name}/status", Here, Operate, assignments::runner_status, "Report a runner's problems"),
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),

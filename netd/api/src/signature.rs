@@ -27,6 +27,8 @@ pub(crate) struct Signature {
     pub(crate) lines: bool,
     /// Whether the answer is a page of a list.
     pub(crate) paged: bool,
+    /// The protocol that the connection switches to. The status is then 101.
+    pub(crate) upgrade: Option<&'static str>,
     /// Whether the answer has an `ETag`.
     pub(crate) etag: bool,
     /// The conditional header that the handler honours.

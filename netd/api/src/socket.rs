@@ -113,7 +113,8 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
         .keep_alive(!refused)
         // A client may shut down its write side before the response: `printf ... | socat`.
         .half_close(true)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+        .with_upgrades();
     tokio::select! {
         served = served => if let Err(e) = served {
             tracing::debug!("a connection on the socket ended: {e}");

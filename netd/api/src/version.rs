@@ -25,6 +25,7 @@ const FEATURES: &[&str] = &[
     "runners",
     "runner-status",
     "containers",
+    "exec",
     "endpoint-health",
     "endpoint-weights",
     "endpoint-aliases",

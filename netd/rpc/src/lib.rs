@@ -14,6 +14,7 @@ mod heartbeat;
 mod intent_watch;
 mod local_manager;
 pub mod message;
+pub mod node_stream;
 pub mod task_reports;
 
 use std::time::Duration;

@@ -17,6 +17,8 @@ from jsonschema import Draft202012Validator
 FIRST, ADDRESS, SECOND = sys.argv[1:]
 # These need a dead manager. The stories `autolock` and `quorum_recovery` have them.
 REFUSED_ONLY = {("POST", "/v1/cluster/unlock"), ("POST", "/v1/cluster/recover")}
+# This one answers with frames. The story `exec` has it.
+REFUSED_ONLY.add(("POST", "/v1/tasks/{id}/exec"))
 answered = set()
 
 
@@ -110,6 +112,7 @@ def run_service():
     call("DELETE /v1/endpoints/web.1/drain")
     wait("GET /v1/tasks/web.1", lambda tasks: tasks[0]["state"] == "running")
     call("POST /v1/tasks/web.1/logs", {"tail": 1})
+    call("POST /v1/tasks/web.1/exec", {"command": ["sh"], "tty": {"rows": 24, "columns": 80}}, status=400)
     call("POST /v1/services/web/logs", {"tail": 1})
     call("PATCH /v1/services/web", {"env": {"A": "1"}})
     read_everything()
@@ -205,7 +208,7 @@ def main():
     administer(token)
     assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"
     for (method, path), op in OPERATIONS.items():
-        types = f"{type_name(op.get('requestBody', {}))} | {type_name(op['responses']['200'])}"
+        types = f"{type_name(op.get('requestBody', {}))} | {type_name(op['responses'].get('200', {}))}"
         print(f"| `{method} {path}` | {op['summary']} | {types} | {op['x-role']} | {op['x-answered-by']} |")
 
 

@@ -11,6 +11,7 @@ mod conn_pool;
 mod disk;
 mod driver;
 pub mod fuzz;
+mod streams;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use cluster::{
     gossip::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
     rows::{Facts, RowError, RowSigner},
@@ -37,10 +38,12 @@ use model::{
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{Notify, watch},
+    sync::{Notify, mpsc, watch},
     task::JoinHandle,
 };
 use tokio_rustls::client::TlsStream;
+
+pub use streams::IncomingStream;
 
 /// How long leaving may take.
 const LEAVE: Duration = Duration::from_secs(1);
@@ -81,6 +84,7 @@ struct GossipShared {
     core: Mutex<GossipNode>,
     disk: GossipDisk,
     kept: Mutex<Connections>,
+    streams: ArcSwapOption<mpsc::Sender<IncomingStream>>,
     keys: ArcSwap<Keyring>,
     tls: Arc<Tls>,
     intent: watch::Receiver<Arc<Intent>>,
@@ -180,6 +184,7 @@ impl Gossip {
             core: Mutex::new(core),
             disk,
             kept: Mutex::default(),
+            streams: ArcSwapOption::empty(),
             keys: ArcSwap::from_pointee(keys),
             tls: config.tls,
             intent,

@@ -1,4 +1,4 @@
-//! Mutual TLS between any two nodes. A connection carries one ping, or a series of [`Comparison`]s.
+//! Mutual TLS between any two nodes. A connection carries one ping, a series of [`Comparison`]s, or a stream.
 //!
 //! The peer is checked against the intent at each message, so a removed node is cut off at once.
 
@@ -16,7 +16,7 @@ use cluster::{
 };
 use model::ids::NodeId;
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
-use netd_rpc::frame;
+use netd_rpc::{frame, node_stream};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -29,6 +29,7 @@ use tokio_rustls::client::TlsStream;
 use super::{
     Connections, GossipShared,
     conn_pool::{Conn, PoolContext},
+    streams::{self, IncomingStream},
 };
 
 /// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
@@ -192,6 +193,14 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
             None => return s.shutdown().await,
         };
         admit(shared, &peer)?;
+        if node_stream::is_request(&bytes) {
+            let stream = IncomingStream {
+                peer,
+                request: bytes,
+                connection: s,
+            };
+            return streams::hand_over(shared, stream).await;
+        }
         match decode(&bytes)? {
             TcpMessage::Ping => {
                 write(&mut s, &TcpMessage::Pong).await?;

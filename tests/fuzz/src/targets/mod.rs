@@ -3,6 +3,7 @@
 mod api;
 mod daemon;
 mod dns;
+mod exec;
 mod gossip;
 mod raft;
 mod raft_log;
@@ -64,6 +65,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "dns-upstream",
             seeds: dns::upstream_seeds,
             open: dns::open_upstream,
+        },
+        FuzzTarget {
+            name: "exec-stream",
+            seeds: exec::seeds,
+            open: exec::open,
         },
         FuzzTarget {
             name: "api-json",

@@ -1,0 +1,91 @@
+//! Opens a stream's next hop: to its node, or from a worker to a manager.
+
+use std::{fmt::Display, time::Duration};
+
+use cluster::view::{Release, forwards, known_to_node, node_row};
+use model::{ApiError, Code, NodeId, api::NodeHealth, intent::Role};
+use netd_identity::{PeerId, admit_manager, admit_node};
+use netd_lifecycle::ClusterMember;
+use netd_rpc::{
+    HANDSHAKE, frame,
+    node_stream::{MAX_OPENING, StreamAnswer},
+};
+use tokio::time::timeout;
+
+use super::{Duplex, StreamRequest};
+
+/// Covers a manager's read of the log and its own dial.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
+
+type Hop = (Box<dyn Duplex>, PeerId);
+
+pub(super) async fn dial(c: &ClusterMember, request: &StreamRequest) -> Result<Hop, ApiError> {
+    check_release(c, request.to)?;
+    let mut first_error = None;
+    for node in next_hops(c, request.to) {
+        match connect(c, node, request.to).await {
+            Ok(hop) => return send_request(c, hop, request).await,
+            Err(e) => first_error = first_error.or(Some(e)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| unreachable(c, request.to, "this worker knows no manager")))
+}
+
+/// The best first. Followers come before the leader, which has more to do.
+fn next_hops(c: &ClusterMember, to: NodeId) -> Vec<NodeId> {
+    let (intent, facts) = (c.intent(), c.facts());
+    let managers = intent.nodes.iter().filter(|(_, node)| node.role == Role::Manager);
+    let mut managers: Vec<NodeId> = managers.map(|(id, _)| *id).collect();
+    if managers.contains(&c.me) || managers.contains(&to) {
+        return vec![to];
+    }
+    let leader = c.leader();
+    managers.sort_by_key(|id| (facts.health.get(id) != Some(&NodeHealth::Ready), Some(*id) == leader));
+    managers
+}
+
+fn check_release(c: &ClusterMember, node: NodeId) -> Result<(), ApiError> {
+    known_to_node(&c.facts(), node, Release(0, 2), "a stream between nodes")
+}
+
+async fn connect(c: &ClusterMember, node: NodeId, to: NodeId) -> Result<Hop, ApiError> {
+    check_release(c, node)?;
+    let facts = c.facts();
+    let row = node_row(&facts, node).filter(|_| forwards(&facts, node));
+    let addr = row.ok_or_else(|| unreachable(c, node, "it is down"))?.gossip;
+    let dialled = timeout(HANDSHAKE, c.gossip.dial_stream(addr)).await;
+    let (io, peer) = dialled
+        .unwrap_or_else(|e| Err(e.into()))
+        .map_err(|e| unreachable(c, node, format!("{addr}: {e}")))?;
+    if peer.node != node {
+        return Err(unreachable(c, node, format!("node {} answers at {addr}", peer.node)));
+    }
+    let admit = if node == to { admit_node } else { admit_manager };
+    admit(&c.intent(), &peer)?;
+    Ok((Box::new(io), peer))
+}
+
+async fn send_request(c: &ClusterMember, (mut io, peer): Hop, request: &StreamRequest) -> Result<Hop, ApiError> {
+    let exchange = async {
+        frame::write(&mut io, request).await?;
+        frame::read::<StreamAnswer>(&mut io, MAX_OPENING).await
+    };
+    let answer = timeout(ANSWER_TIMEOUT, exchange)
+        .await
+        .unwrap_or_else(|e| Err(e.into()));
+    answer.map_err(|e| unreachable(c, peer.node, e))??;
+    Ok((io, peer))
+}
+
+fn unreachable(c: &ClusterMember, id: NodeId, why: impl Display) -> ApiError {
+    let name = match c.intent().nodes.get(&id) {
+        Some(node) if node.role == Role::Manager => format!("the manager {}", node.hostname),
+        Some(node) => node.hostname.clone(),
+        None => format!("node {id}"),
+    };
+    ApiError::new(
+        Code::Unavailable,
+        format!("{} cannot reach {name}: {why}", c.hostname),
+        "netctl node ls",
+    )
+}

@@ -1,0 +1,115 @@
+//! Byte streams from a client to a local socket of any node.
+//!
+//! A worker accepts streams from managers only. So a worker's stream passes through a manager, which applies
+//! `worker-access`. Each hop is a TCP connection of its own, with the kernel's back pressure.
+
+mod accept;
+mod dial;
+mod quota;
+
+use std::{io, time::Duration};
+
+use cluster::view::forwards;
+use model::ApiError;
+use netd_agent::runner_socket;
+use netd_identity::{PeerId, admit_node};
+use netd_lifecycle::ClusterMember;
+use netd_rpc::node_stream::LocalSocket;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, copy, sink, split};
+
+use crate::caller::Caller;
+
+pub use accept::serve_streams;
+
+/// Interval at which an open stream is checked against the log.
+const RECHECK: Duration = Duration::from_millis(500);
+
+pub(crate) type StreamRequest = netd_rpc::node_stream::StreamRequest<Caller>;
+
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// An open stream towards the socket.
+pub(crate) struct NodeStream {
+    pub(crate) io: BufReader<Box<dyn Duplex>>,
+    /// `None` if the socket is on this node.
+    next_hop: Option<PeerId>,
+    _permit: quota::Permit,
+}
+
+impl NodeStream {
+    /// The caller must have checked the role.
+    pub(crate) async fn open(c: &ClusterMember, request: &StreamRequest) -> Result<NodeStream, ApiError> {
+        let _permit = quota::Permit::take(request.from, c.me)?;
+        let (io, next_hop): (Box<dyn Duplex>, _) = if request.to == c.me {
+            let LocalSocket::Runner(name) = &request.socket;
+            (Box::new(runner_socket::connect(&c.config, name.as_ref()).await?), None)
+        } else {
+            let (io, peer) = dial::dial(c, request).await?;
+            (io, Some(peer))
+        };
+        Ok(NodeStream {
+            io: BufReader::new(io),
+            next_hop,
+            _permit,
+        })
+    }
+
+    /// Copies both ways until both have ended, the next node is removed or dead, or `allowed` turns false.
+    pub(crate) async fn splice(self, c: &ClusterMember, client: impl Duplex, allowed: impl Fn() -> bool) {
+        let revoked = async move {
+            while allowed() && self.next_hop.as_ref().is_none_or(|peer| is_live_member(c, peer)) {
+                tokio::time::sleep(RECHECK).await;
+            }
+        };
+        tokio::select! {
+            result = copy_both(client, self.io) => tracing::debug!(?result, "a stream ended"),
+            () = revoked => tracing::info!("closed a stream: a node on its way is dead, removed or has lost its rights"),
+        }
+    }
+}
+
+fn is_live_member(c: &ClusterMember, peer: &PeerId) -> bool {
+    admit_node(&c.intent(), peer).is_ok() && forwards(&c.facts(), peer.node)
+}
+
+/// Passes on each half-close.
+async fn copy_both(client: impl Duplex, server: impl Duplex) -> io::Result<()> {
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (split(client), split(server));
+    let up = async {
+        // A server may close without reading everything. Its last bytes must still reach the client.
+        if copy(&mut from_client, &mut to_server).await.is_err() {
+            copy(&mut from_client, &mut sink()).await?;
+        }
+        let _ = to_server.shutdown().await;
+        Ok(())
+    };
+    let down = async {
+        copy(&mut from_server, &mut to_client).await?;
+        to_client.shutdown().await
+    };
+    tokio::try_join!(up, down).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_answer_follows_the_clients_half_close() {
+        let ((mut client, near), (far, mut server)) = (duplex(64), duplex(64));
+        let copied = tokio::spawn(copy_both(near, far));
+        let mut text = String::new();
+        client.write_all(b"question ").await.unwrap();
+        client.shutdown().await.unwrap();
+        server.read_to_string(&mut text).await.unwrap();
+        server.write_all(b"answer").await.unwrap();
+        drop(server);
+        client.read_to_string(&mut text).await.unwrap();
+        assert_eq!(text, "question answer");
+        copied.await.unwrap().unwrap();
+    }
+}

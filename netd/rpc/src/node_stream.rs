@@ -1,0 +1,46 @@
+//! The opening of a byte stream to a local socket of another node.
+//!
+//! A stream has a TLS connection of its own on the gossip port. The first frame is a [`StreamRequest`], and the answer
+//! a [`StreamAnswer`]. Raw bytes follow.
+
+use model::{ApiError, Name, NodeId, api::CallerRole};
+use serde::{Deserialize, Serialize};
+
+/// Maximum size of a request or an answer, in bytes.
+pub const MAX_OPENING: usize = 16 << 10;
+
+/// The sockets that other nodes may reach.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LocalSocket {
+    /// `None` means netd-run.
+    Runner(Option<Name>),
+}
+
+impl LocalSocket {
+    /// The least role of a caller. It belongs to the socket, because a stream can carry any request.
+    pub fn role(&self) -> CallerRole {
+        match self {
+            LocalSocket::Runner(_) => CallerRole::Operate,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StreamRequest<Caller> {
+    /// The node whose socket took the client's request. Only a manager may name another than itself.
+    pub from: NodeId,
+    pub to: NodeId,
+    pub socket: LocalSocket,
+    pub caller: Caller,
+    /// With `path`, the client's request for the audit log.
+    pub method: String,
+    pub path: String,
+}
+
+pub type StreamAnswer = Result<(), ApiError>;
+
+/// Whether a frame opens a stream. A gossip message begins with the small number of its variant.
+pub fn is_request(frame: &[u8]) -> bool {
+    frame.starts_with(b"{") && frame.len() <= MAX_OPENING
+}

@@ -1,0 +1,160 @@
+//! A command in a task's container, through Docker's exec.
+
+use std::{future::pending, io, time::Duration};
+
+use kernel::netns::{Netns, Process};
+use model::api::{Exec, ExecFrame, TerminalSize};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    time::sleep,
+};
+
+use super::session::{Input, NOT_EXECUTABLE, NOT_FOUND, Output, Session, TERMINAL_EOF};
+use crate::docker::{self, Docker, DockerError, Hijacked};
+
+/// Docker has no call that waits for an exec. The pause between two polls grows to this.
+const MAX_POLL: Duration = Duration::from_millis(500);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Created {
+    id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ExecState {
+    /// 0 unless the command has started.
+    pid: u32,
+    exit_code: Option<i32>,
+}
+
+struct DockerExec {
+    docker: Docker,
+    id: String,
+    terminal: bool,
+}
+
+pub(super) async fn start(
+    docker: &Docker,
+    container: &str,
+    task: &Process,
+    exec: &Exec,
+) -> Result<Session, DockerError> {
+    let terminal = exec.tty.is_some();
+    let env: Vec<String> = exec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let config = json!({
+        "Cmd": exec.command, "Env": env, "User": exec.user, "WorkingDir": exec.workdir,
+        "Tty": terminal, "AttachStdin": exec.stdin, "AttachStdout": true, "AttachStderr": true,
+    });
+    let Created { id } = match docker.post(&format!("/containers/{container}/exec"), &config).await {
+        // Newer engines look up the user at this point.
+        Err(DockerError::Refused { status: 400, message }) => return Ok(Session::failed(NOT_EXECUTABLE, &message)),
+        created => created?,
+    };
+    let mut stream = docker
+        .hijack(&format!("/exec/{id}/start"), &json!({ "Tty": terminal }))
+        .await?;
+    let command = DockerExec {
+        docker: docker.clone(),
+        id,
+        terminal,
+    };
+    if let Some(size) = exec.tty {
+        command.resize(size).await;
+    }
+    let started = command.poll(|state| (state.pid != 0 || state.exit_code.is_some()).then_some(state.pid));
+    let pid = docker::within(START_TIMEOUT, started).await?;
+    if pid == 0 {
+        let (_, why) = command.read(&mut stream).await.ok().flatten().unwrap_or_default();
+        return Ok(not_started(&String::from_utf8_lossy(&why)));
+    }
+    // The id may already belong to another process.
+    let netns = |pid| Netns::of_process(pid).ok().map(|netns| netns.id());
+    let leader = Process::open(pid)
+        .ok()
+        .flatten()
+        .filter(|_| netns(pid) == netns(task.pid()));
+    Ok(Session::new(leader, |input, output| {
+        command.relay(stream, input, output)
+    }))
+}
+
+/// Docker prints the reason as the command's output, and 20.10 gives the status 126 for all of them.
+fn not_started(why: &str) -> Session {
+    let missing = why.contains("executable file not found") || why.contains("no such file") && !why.contains("chdir");
+    Session::failed(if missing { NOT_FOUND } else { NOT_EXECUTABLE }, why)
+}
+
+impl DockerExec {
+    async fn poll<T>(&self, done: impl Fn(ExecState) -> Option<T>) -> Result<T, DockerError> {
+        let mut pause = Duration::from_millis(5);
+        loop {
+            let state = self.docker.get(&format!("/exec/{}/json", self.id)).await?;
+            if let Some(result) = done(state) {
+                return Ok(result);
+            }
+            sleep(pause).await;
+            pause = (pause * 5 / 4).min(MAX_POLL);
+        }
+    }
+
+    /// Docker waits for the command's start, and refuses after its end.
+    async fn resize(&self, TerminalSize { rows, columns }: TerminalSize) {
+        let path = format!("/exec/{}/resize?h={rows}&w={columns}", self.id);
+        let _: Result<(), _> = self.docker.post(&path, &()).await;
+    }
+
+    /// Returns the number of the stream and its next bytes.
+    async fn read(&self, from: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(u8, Vec<u8>)>> {
+        if !self.terminal {
+            return docker::read_frame(from).await;
+        }
+        let mut bytes = Vec::with_capacity(ExecFrame::MAX_PAYLOAD);
+        Ok((from.read_buf(&mut bytes).await? > 0).then_some((1, bytes)))
+    }
+
+    async fn relay(self, stream: Hijacked, input: Input, output: Output) -> anyhow::Result<u8> {
+        let (from, to) = tokio::io::split(stream);
+        tokio::select! {
+            copied = self.copy_output(from, output) => copied?,
+            () = self.copy_input(input, to) => pending().await,
+        }
+        Ok(u8::try_from(self.poll(|state| state.exit_code).await?)?)
+    }
+
+    async fn copy_output(&self, mut from: impl AsyncRead + Unpin, output: Output) -> anyhow::Result<()> {
+        loop {
+            let (number, bytes) = match self.read(&mut from).await {
+                Ok(Some(read)) => read,
+                // A reset follows the last output if the command has left input unread.
+                Err(e) if e.kind() != io::ErrorKind::ConnectionReset => return Err(e.into()),
+                _ => return Ok(()),
+            };
+            let frame = if number == 1 {
+                ExecFrame::Stdout
+            } else {
+                ExecFrame::Stderr
+            };
+            for chunk in bytes.chunks(ExecFrame::MAX_PAYLOAD) {
+                output.send(frame(chunk.to_vec())).await?;
+            }
+        }
+    }
+
+    /// Ignores errors: a command need not read its input.
+    async fn copy_input(&self, mut input: Input, mut to: impl AsyncWrite + Unpin) {
+        while let Some(frame) = input.recv().await {
+            match frame {
+                ExecFrame::Stdin(bytes) if !bytes.is_empty() => _ = to.write_all(&bytes).await,
+                ExecFrame::Stdin(_) if self.terminal => _ = to.write_all(TERMINAL_EOF).await,
+                ExecFrame::Stdin(_) => _ = to.shutdown().await,
+                ExecFrame::Resize(size) if self.terminal => self.resize(size).await,
+                _ => {}
+            }
+        }
+    }
+}
