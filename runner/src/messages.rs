@@ -57,7 +57,7 @@ const NOWHERE: NodeId = NodeId(0);
 /// Forwards this node's assignments. Never resumes by revision: each line is the full set, and a recreated cluster
 /// could repeat a revision.
 pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>) {
-    let open = || netd.watch::<Assignments>("/v1/watch?resource=assignments", |_| None);
+    let open = || netd.watch::<Assignments>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
     let mut watch = open();
     // Older netd releases also send "no cluster" during shutdown, when they accept no new connections. So stop the
     // tasks only if a second connection confirms it.

@@ -100,6 +100,7 @@ fn old_programs_meet_a_new_cluster() {
         n1.start_netd()?;
         n1.init_cluster()?;
         n1.netctl("service create vm --runner mine --replicas 0")?.ok()?;
+        old_runner_gets_plain_tasks_only(n1)?;
         n2.use_programs(Some(&old_programs()?))?;
         start_netd(n2, true)?;
         let refused = n2.join(n1, &n1.join_token()?)?;
@@ -141,6 +142,19 @@ fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
         "{refused:?}"
     );
     manager.netctl("service rm old")?.ok().map(drop)
+}
+
+fn old_runner_gets_plain_tasks_only(node: &Host) -> anyhow::Result<()> {
+    node.use_programs(Some(&old_programs()?))?;
+    node.start_runner()?;
+    node.netctl("service create first -- sleep 600")?.ok()?;
+    node.use_programs(None)?;
+    node.netctl("service create confined --detach --user 7 -- sleep 601")?
+        .ok()?;
+    node.netctl("service create plain -- sleep 602")?.ok()?;
+    ensure!(node.processes("sleep 601")?.is_empty(), "it runs as root");
+    node.netctl("service rm first confined plain")?.ok()?;
+    Ok(())
 }
 
 fn old_programs() -> anyhow::Result<PathBuf> {

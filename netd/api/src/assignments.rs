@@ -7,7 +7,10 @@ use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{Assignment, Assignments, CallerRole, Done, RunnerStatus, TaskStatus},
     intent::Service,
-    spec::template::{self, Fill},
+    spec::{
+        Limits,
+        template::{self, Fill},
+    },
 };
 use netd_agent::{
     assignments::AssignmentWatch,
@@ -25,6 +28,9 @@ use crate::{
 /// One runner's watch. The runner counts as present until this is dropped.
 pub(crate) struct RunnerWatch {
     runner: RunnerName,
+    /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
+    /// container's command on the host as root.
+    plain_tasks_only: bool,
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
@@ -34,10 +40,12 @@ pub(crate) struct RunnerWatch {
 
 impl RunnerWatch {
     pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller) -> RunnerWatch {
+        let plain_tasks_only = name.is_none();
         let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
         RunnerWatch {
             _presence: caller.may(CallerRole::Operate).then(|| runners.enter(runner.clone())),
             runner,
+            plain_tasks_only,
             sent: None,
             withheld: BTreeMap::new(),
         }
@@ -82,7 +90,9 @@ impl RunnerWatch {
     fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
         let mut tasks = Vec::new();
         for (name, service, slot) in intent.tasks_on(c.me) {
-            if service.template(slot).0.runner != self.runner {
+            let spec = service.template(slot).0;
+            let is_plain = spec.run.is_none() && spec.limits == Limits::default();
+            if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);

@@ -52,7 +52,7 @@ pub(crate) struct WatchQuery {
     _resume: Option<String>,
     /// `assignments`, `nodes` or `endpoints`.
     resource: String,
-    /// For assignments: the runner whose tasks to send. Default: `netd-run`.
+    /// For assignments: the runner whose tasks to send. Default: those of `netd-run` without `run` and `limits`.
     runner: Option<Name>,
 }
 
