@@ -34,6 +34,15 @@ impl Sandbox {
             return;
         };
         let began = Instant::now();
+        let runs = |status: String| !status.contains("\nState:\tT");
+        while began.elapsed() < SETUP && fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(runs) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        if !is_runc(pid) {
+            // It became the container's command before the signal arrived, so `release` would not find it.
+            let _ = kill(pid, Signal::SIGCONT);
+            return;
+        }
         let only_header = |sockets: String| sockets.lines().count() <= 1;
         while began.elapsed() < SETUP && fs::read_to_string(format!("/proc/{pid}/net/udp")).is_ok_and(only_header) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -53,9 +62,13 @@ impl Sandbox {
         let pids: Vec<i32> = entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .collect();
-        pids.into_iter().rev().map(Pid::from_raw).filter(move |pid| {
-            Sandbox::find(format!("/proc/{pid}/ns/net")) == Some(self)
-                && fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"runc:[2:INIT]\n")
-        })
+        pids.into_iter()
+            .rev()
+            .map(Pid::from_raw)
+            .filter(move |pid| Sandbox::find(format!("/proc/{pid}/ns/net")) == Some(self) && is_runc(*pid))
     }
+}
+
+fn is_runc(pid: Pid) -> bool {
+    fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"runc:[2:INIT]\n")
 }

@@ -85,7 +85,10 @@ impl Mounts {
 
 fn forbid_writes() -> io::Result<()> {
     let kept = WRITABLE.map(Path::new).map(|path| (path, MountTree::copy(path)));
-    MountTree(File::open("/")?).forbid_writes()?;
+    let root = MountTree(File::open("/")?);
+    // The host's later mounts would arrive writable.
+    root.make_private()?;
+    root.forbid_writes()?;
     kept.into_iter().try_for_each(|(path, tree)| tree?.attach(path))
 }
 

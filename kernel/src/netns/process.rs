@@ -201,10 +201,11 @@ fn close_others() -> io::Result<()> {
 /// Mounts a file over one of the host's.
 fn cover(file: &Path, over: &'static str) -> Result<Mount, ProcessError> {
     let path = file.to_owned();
-    match fs::metadata(file).and_then(|_| fs::metadata(over)) {
-        Ok(_) => Ok(Mount {
+    // With systemd-resolved it is a link into /run, which a task's own tmpfs there would break.
+    match fs::metadata(file).and_then(|_| fs::canonicalize(over)) {
+        Ok(target) => Ok(Mount {
             source: MountSource::Bind { path, slave: false },
-            target: over.into(),
+            target,
             read_only: false,
         }),
         Err(source) => Err(ProcessError::Cover { path, over, source }),

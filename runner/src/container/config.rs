@@ -104,7 +104,6 @@ impl ContainerStart {
             "Sysctls": sysctls,
             "NanoCpus": limits.cpu_milli.saturating_mul(1_000_000),
             "Memory": limits.memory,
-            "MemorySwap": limits.memory,
             "PidsLimit": (limits.pids > 0).then_some(limits.pids),
         })
     }

@@ -170,7 +170,12 @@ impl Engine {
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
         let config = start.config(info, &self.shared.owner, &self.folder(name).join("hosts"));
         let path = format!("/containers/create?name={name}");
-        match self.docker.post::<IgnoredAny>(&path, &config).await {
+        match self
+            .docker
+            .for_release(info.major())
+            .post::<IgnoredAny>(&path, &config)
+            .await
+        {
             Ok(_) => Ok(self.start(name).await?),
             Err(e) if e.is(409) => self.resume(name).await,
             Err(e) => Err(e.into()),

@@ -25,8 +25,13 @@ pub(super) struct EngineInfo {
 impl EngineInfo {
     /// From release 23 on, Docker takes a shim that daemon.json does not list.
     pub(super) fn finds_shims(&self) -> bool {
+        self.major() >= 23
+    }
+
+    /// The first number of its release; 0 if unknown.
+    pub(super) fn major(&self) -> u32 {
         let major = self.server_version.split('.').next().unwrap_or_default();
-        major.parse::<u32>().is_ok_and(|major| major >= 23)
+        major.parse().unwrap_or(0)
     }
 
     pub(super) fn lists_runtime(&self) -> bool {

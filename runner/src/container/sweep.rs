@@ -20,7 +20,6 @@ const SWEEP_AGAIN: Duration = Duration::from_secs(30);
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Listed {
-    id: String,
     names: Option<Vec<String>>,
 }
 
@@ -80,8 +79,9 @@ impl Engine {
         let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)]});
         let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
         let listed: Vec<Listed> = self.docker.get(&path).await?;
-        let name = |c: Listed| c.names.into_iter().flatten().next().unwrap_or(c.id).replace('/', "");
-        let mut names: BTreeSet<String> = listed.into_iter().map(name).collect();
+        // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
+        let names = listed.iter().flat_map(|c| c.names.iter().flatten());
+        let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
         let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
         names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
         names.retain(|name| !self.state().claimed.contains_key(name));
@@ -95,5 +95,25 @@ impl Engine {
             }
         }
         result
+    }
+}
+
+/// The name without Docker's slash, if [`Engine::claim_new`] could have made it.
+fn own_name(listed: &str) -> Option<&str> {
+    let name = listed.strip_prefix('/').filter(|name| !name.contains('/'))?;
+    let (_, random) = name.strip_prefix("netd-")?.rsplit_once('-')?;
+    (random.len() == 8 && random.bytes().all(|b| b.is_ascii_hexdigit())).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::own_name;
+
+    #[test]
+    fn only_our_names_are_swept() {
+        assert_eq!(own_name("/netd-web.1-00c0ffee"), Some("netd-web.1-00c0ffee"));
+        for foreign in ["/eager_curie", "/netd-web-copy", "/netd-a/netd-web.1-00c0ffee"] {
+            assert_eq!(own_name(foreign), None);
+        }
     }
 }

@@ -74,11 +74,22 @@ pub(crate) async fn within<T>(
 #[derive(Debug, Clone)]
 pub(crate) struct Docker {
     socket: Arc<Path>,
+    api: &'static str,
 }
 
 impl Docker {
     pub(crate) fn new(socket: PathBuf) -> Docker {
-        Docker { socket: socket.into() }
+        Docker {
+            socket: socket.into(),
+            api: API,
+        }
+    }
+
+    /// A client for an engine whose release is known. Only the newer API makes the submounts of a read-only bind
+    /// read-only too.
+    pub(crate) fn for_release(&self, major: u32) -> Docker {
+        let api = if major >= 25 { NEWER_API } else { API };
+        Docker { api, ..self.clone() }
     }
 
     /// Whether this host has an engine, running or not.
@@ -135,7 +146,7 @@ impl Docker {
             let head = common.iter().chain(headers).fold(head, |h, (k, v)| h.header(*k, *v));
             head.body(Full::new(body.clone())).map_err(bad_request)
         };
-        match Box::pin(self.exchange(request(API)?)).await {
+        match Box::pin(self.exchange(request(self.api)?)).await {
             // The answer to HEAD has no message.
             Err(e) if e.is(400) && (method == Method::HEAD || e.to_string().contains("is too old")) => {
                 Box::pin(self.exchange(request(NEWER_API)?)).await
