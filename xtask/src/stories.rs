@@ -15,7 +15,7 @@ const WORKERS: usize = 2;
 /// These run alone.
 const ALONE: &[&str] = &["node_failures", "mesh"];
 /// These make hundreds of connections per second for minutes, so they start first and run in sequence.
-const LOADED: &[&str] = &["rolling_updates", "global_services"];
+const LOADED: &[&str] = &["rolling_updates", "global_services", "docker_under_load"];
 
 /// Runs all tests, or those whose name contains `filter`. Returns whether all passed.
 pub(crate) fn run(
