@@ -127,7 +127,7 @@ async fn command(
     query: CheckQuery,
 ) -> Result<Command, Fail> {
     can_serve(c, &spec, Some(&had.spec))?;
-    task_check::before_update(c, &mut spec, &had.spec, query).await?;
+    task_check::before_update(c, name, &mut spec, &had.spec, query).await?;
     spec.mark(&had.spec, had.changed);
     for port in &spec.publish {
         if !had.spec.publish.contains(port) {

@@ -249,7 +249,7 @@ pub(crate) async fn create(
             .get(&name)
             .map(|had| had.spec.clone());
         can_serve(&c, &spec, had.as_ref())?;
-        task_check::before_create(&c, &mut spec, had.as_ref(), query).await?;
+        task_check::before_create(&c, &name, &mut spec, had.as_ref(), query).await?;
         for port in &spec.publish {
             m.port_free(*port).await?;
         }

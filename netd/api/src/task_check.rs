@@ -1,6 +1,6 @@
 //! Checks how a service's tasks run before it enters the log, and pins its image.
 
-use model::{ApiError, ServiceSpec, api::TaskCheck};
+use model::{ApiError, Name, ServiceSpec, api::TaskCheck};
 use netd_lifecycle::ClusterMember;
 
 use crate::answer::Fail;
@@ -15,12 +15,13 @@ pub(crate) struct CheckQuery {
 /// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.
 pub(crate) async fn before_create(
     c: &ClusterMember,
+    name: &Name,
     spec: &mut ServiceSpec,
     had: Option<&ServiceSpec>,
     query: CheckQuery,
 ) -> Result<(), Fail> {
     let Some(had) = had else {
-        return before_update(c, spec, &ServiceSpec::default(), query).await;
+        return before_update(c, name, spec, &ServiceSpec::default(), query).await;
     };
     if let Some(pinned) = had.run().image.as_ref().filter(|image| pins(image, spec)) {
         spec.run_mut().image = Some(pinned.clone());
@@ -30,6 +31,7 @@ pub(crate) async fn before_create(
 
 pub(crate) async fn before_update(
     c: &ClusterMember,
+    name: &Name,
     spec: &mut ServiceSpec,
     had: &ServiceSpec,
     query: CheckQuery,
@@ -40,8 +42,8 @@ pub(crate) async fn before_update(
     }
     cluster::state::check_run(spec).map_err(ApiError::from)?;
     task.skip_image = query.resolve_image == Some(false);
-    let image = c.manager()?.check_task(spec, task).await?;
-    // A worker may add a digest, but not name another image.
+    let image = c.manager()?.check_task(name, spec, task).await?;
+    // A node may add a digest, but not name another image.
     if let Some(pinned) = image.filter(|image| pins(image, spec)) {
         spec.run_mut().image = Some(pinned);
     }

@@ -7,13 +7,14 @@ use std::{collections::BTreeSet, time::Duration};
 use cluster::placement::constraint::Constraint;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{
-    ApiError, Code, Intent, NodeId, ServiceSpec,
-    api::{CheckVerdict, TaskCheck},
+    ApiError, Code, Intent, Name, NodeId, ServiceSpec,
+    api::{CallerRole, CheckVerdict, TaskCheck},
     hint,
-    intent::{Availability, Node},
+    intent::{Availability, Node, Role},
+    spec::MountKind,
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::Manager;
 
@@ -25,10 +26,24 @@ const MAX_IN_FLIGHT: usize = 32;
 
 type Nodes<'a> = Vec<(NodeId, &'a Node)>;
 
+/// The answer of a group of nodes.
+enum Outcome {
+    Fits(Option<String>),
+    Unsure,
+    /// The first hostname and its reason; `None` if no node has netd-run.
+    Refused(Option<(String, String)>),
+}
+
 impl Manager {
-    /// Returns the image with its digest, if a node has resolved it.
-    pub async fn check_task(&self, spec: &ServiceSpec, mut task: TaskCheck) -> Result<Option<String>, ApiError> {
-        task.registry_auth = self.store.with(|state| state.files().registry_auth(spec))?;
+    /// Returns the image with its digest, if a trusted node has resolved it.
+    pub async fn check_task(
+        &self,
+        name: &Name,
+        spec: &ServiceSpec,
+        mut task: TaskCheck,
+    ) -> Result<Option<String>, ApiError> {
+        let auth = self.store.with(|state| state.files().registry_auth(spec))?;
+        task.registry_auth = auth.filter(|_| checks_image(&task));
         let intent = self.node.intent();
         let mut nodes = large_enough(eligible(&intent, spec), spec)?;
         if spec.runner.is_some() {
@@ -36,12 +51,44 @@ impl Manager {
         }
         let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
         nodes.retain(|(id, _)| living.contains(id));
-        timeout(LIMIT, self.first_fit(nodes, NodeQuery::CanRun(Box::new(task))))
-            .await
-            .unwrap_or(Ok(None))
+        if task.registry_auth.is_some() {
+            nodes.sort_by_key(|(_, node)| node.role == Role::Manager);
+        }
+        let access = self.worker_access();
+        let (trusted, others) = nodes
+            .into_iter()
+            .partition(|(id, node)| is_trusted(&task, node.role, access, intent.slots(name, *id).is_some()));
+        let all = intent.nodes.iter().map(|(id, node)| (*id, node));
+        let managers = all
+            .filter(|(id, node)| node.role == Role::Manager && living.contains(id))
+            .collect();
+        self.ask_in_turn(&task, trusted, others, managers).await
     }
 
-    async fn first_fit(&self, mut nodes: Nodes<'_>, query: NodeQuery) -> Result<Option<String>, ApiError> {
+    /// If no `trusted` node fits, the `others` decide, and any of the `managers` gives the digest.
+    async fn ask_in_turn(
+        &self,
+        task: &TaskCheck,
+        trusted: Nodes<'_>,
+        others: Nodes<'_>,
+        managers: Nodes<'_>,
+    ) -> Result<Option<String>, ApiError> {
+        let end = Instant::now() + LIMIT;
+        let first = self.first_fit(trusted, task.clone(), end).await;
+        if let Outcome::Fits(image) = first {
+            return Ok(image);
+        }
+        let managers = if others.is_empty() { Vec::new() } else { managers };
+        let (second, digest) = tokio::join!(
+            self.first_fit(others, without_credentials(task), end),
+            self.first_fit(managers, without_binds(task), end)
+        );
+        conclude(first, second, digest)
+    }
+
+    /// Asks the last of `nodes` first.
+    async fn first_fit(&self, mut nodes: Nodes<'_>, task: TaskCheck, end: Instant) -> Outcome {
+        let query = NodeQuery::CanRun(Box::new(task));
         let (mut in_flight, mut refusals, mut unsure) = (FuturesUnordered::new(), Vec::new(), false);
         loop {
             while in_flight.len() < MAX_IN_FLIGHT.min(FIRST_IN_FLIGHT + refusals.len())
@@ -53,23 +100,61 @@ impl Manager {
                     (hostname, dispatcher.ask(id, query, LIMIT).await)
                 }));
             }
-            match in_flight.next().await {
-                Some(Ok((_, Ok(NodeAnswer::Verdict(CheckVerdict::Fits { image }))))) => return Ok(image),
+            let Ok(answer) = timeout_at(end, in_flight.next()).await else {
+                return Outcome::Unsure;
+            };
+            match answer {
+                Some(Ok((_, Ok(NodeAnswer::Verdict(CheckVerdict::Fits { image }))))) => return Outcome::Fits(image),
                 Some(Ok((hostname, Ok(NodeAnswer::Verdict(CheckVerdict::Refused { why }))))) => {
                     refusals.push((hostname, why))
                 }
                 // The node has no netd-run.
                 Some(Ok((_, Ok(NodeAnswer::NotHere)))) => {}
                 Some(_) => unsure = true,
-                None => break,
+                None if unsure => return Outcome::Unsure,
+                None => return Outcome::Refused(refusals.into_iter().min()),
             }
         }
-        let Some((hostname, why)) = refusals.iter().min().filter(|_| !unsure) else {
-            return Ok(None);
-        };
-        let (why, hint) = hint::split(why);
-        Err(refusal(&format!("on {hostname}, {why}"), hint))
     }
+}
+
+fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Option<String>, ApiError> {
+    if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
+        && let Some((hostname, why)) = first.or(second)
+    {
+        let (why, hint) = hint::split(&why);
+        return Err(refusal(&format!("on {hostname}, {why}"), hint));
+    }
+    match managers {
+        Outcome::Fits(image) => Ok(image),
+        Outcome::Unsure | Outcome::Refused(_) => Ok(None),
+    }
+}
+
+fn checks_image(task: &TaskCheck) -> bool {
+    task.run.image.is_some() && !task.skip_image
+}
+
+/// Whether a node may both see the registry's credentials and choose the digest for all nodes.
+fn is_trusted(task: &TaskCheck, role: Role, worker_access: CallerRole, runs_service: bool) -> bool {
+    let may_see = task.registry_auth.is_none() || runs_service;
+    role == Role::Manager || !checks_image(task) || (may_see && worker_access >= CallerRole::Operate)
+}
+
+/// A node cannot judge a private image without them, so it checks only its host.
+fn without_credentials(task: &TaskCheck) -> TaskCheck {
+    let mut task = task.clone();
+    task.skip_image |= task.registry_auth.take().is_some();
+    task
+}
+
+/// For a node that only gives the digest. The targets stay, since the command may lie below one.
+fn without_binds(task: &TaskCheck) -> TaskCheck {
+    let mut task = task.clone();
+    for mount in &mut task.run.mounts {
+        mount.kind = MountKind::Volume;
+    }
+    task
 }
 
 /// The active nodes that meet the constraints.
@@ -122,4 +207,40 @@ fn refusal(why: &str, hint: &str) -> ApiError {
         hint,
     )
     .because("cannot_run")
+}
+
+#[cfg(test)]
+mod tests {
+    use model::api::Payload;
+
+    use super::*;
+
+    fn task(private: bool) -> TaskCheck {
+        let mut task = TaskCheck {
+            registry_auth: private.then(|| Payload(b"password".to_vec())),
+            ..TaskCheck::default()
+        };
+        task.run.image = Some("web:1".into());
+        task
+    }
+
+    #[test]
+    fn a_worker_that_may_only_read_pins_nothing() {
+        assert!(is_trusted(&task(false), Role::Worker, CallerRole::Operate, false));
+        assert!(!is_trusted(&task(false), Role::Worker, CallerRole::Read, true));
+        let fits = |image: &str| Outcome::Fits(Some(image.into()));
+        let pinned = |managers| conclude(Outcome::Refused(None), fits("web:1@worker"), managers).unwrap();
+        assert_eq!(pinned(Outcome::Unsure), None);
+        assert_eq!(pinned(fits("web:1@manager")).unwrap(), "web:1@manager");
+    }
+
+    #[test]
+    fn credentials_reach_only_managers_and_the_nodes_of_the_service() {
+        assert!(is_trusted(&task(true), Role::Manager, CallerRole::Read, false));
+        assert!(is_trusted(&task(true), Role::Worker, CallerRole::Operate, true));
+        assert!(!is_trusted(&task(true), Role::Worker, CallerRole::Operate, false));
+        let asked = without_credentials(&task(true));
+        assert!(asked.registry_auth.is_none() && asked.skip_image);
+        assert_eq!(without_credentials(&task(false)), task(false));
+    }
 }
