@@ -11,13 +11,14 @@ use tokio::sync::mpsc;
 use crate::{
     container::Launched,
     pidfd,
-    secret_files::PreparedFiles,
+    secret_files::{PrepareError, PreparedFiles},
     task::{ProcessEnd, TaskEvent},
 };
 
 pub(crate) enum SupervisorMessage {
     /// A starting task's secrets and configs are on the tmpfs.
     Prepared(EndpointId, Box<PreparedFiles>),
+    NotPrepared(EndpointId, PrepareError),
     /// The full set of assignments from netd.
     Assignments(Box<Assignments>),
     /// netd is unreachable.

@@ -34,8 +34,8 @@ use tokio::{
 pub(crate) const FOLDER: &str = "secrets";
 /// Written last, so a folder without a valid one is incomplete.
 const MANIFEST: &str = "manifest";
-/// How long a start waits for a manager. It outlasts an election and a restart of netd.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a start waits for a manager before it reports the delay and checks that it is still wanted.
+const PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Most requests in flight. A manager serves few for each node.
 const AT_ONCE: usize = 8;
@@ -47,6 +47,12 @@ pub(crate) struct PreparedFiles {
     pub(crate) registry_auth: Option<Payload>,
     /// See [`origin`].
     origin: Value,
+}
+
+#[derive(Debug)]
+pub(crate) struct PrepareError {
+    pub(crate) why: String,
+    pub(crate) retryable: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -77,23 +83,24 @@ impl SecretFiles {
     }
 
     /// Fetches and writes a task's files, unless an earlier start has.
-    pub(crate) async fn prepare(&self, task: &Assignment) -> Result<PreparedFiles, String> {
+    pub(crate) async fn prepare(&self, task: &Assignment) -> Result<PreparedFiles, PrepareError> {
         if task.run.secrets.is_empty() && task.run.configs.is_empty() && task.run.registry_secret.is_none() {
             return Ok(PreparedFiles::default());
         }
         if let Some(kept) = self.kept(task) {
             return Ok(kept);
         }
-        let files = self
-            .fetch(task)
-            .await
-            .map_err(|e| format!("cannot fetch its secrets and configs: {e}"))?;
+        let files = self.fetch(task).await.map_err(|e| PrepareError {
+            why: format!("cannot fetch its secrets and configs: {e}"),
+            retryable: e.retryable,
+        })?;
         self.write(task, files).map_err(|e| {
             self.remove(&task.id);
-            format!(
+            let why = format!(
                 "cannot put its secrets and configs on a tmpfs at {}: {e}",
                 self.folder.display()
-            )
+            );
+            PrepareError { why, retryable: false }
         })
     }
 

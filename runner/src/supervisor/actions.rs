@@ -8,7 +8,7 @@ use crate::{
     files,
     health::CheckedTask,
     messages::{SupervisorMessage, send},
-    secret_files::PreparedFiles,
+    secret_files::{PrepareError, PreparedFiles},
     task::{TaskAction, TaskEvent, TaskOrder},
 };
 
@@ -138,14 +138,32 @@ impl Supervisor {
         }
         // Save first, so that after a crash the next run searches for the process or container.
         self.save(&id, None);
+        self.prepare(id, order);
+    }
+
+    fn prepare(&self, id: EndpointId, order: TaskOrder) {
         let (secrets, sender) = (self.secrets.clone(), self.sender.clone());
         tokio::spawn(async move {
             let message = match secrets.prepare(&order.task).await {
                 Ok(files) => SupervisorMessage::Prepared(id, Box::new(files)),
-                Err(why) => SupervisorMessage::Task(id, TaskEvent::NotStarted(why)),
+                Err(error) => SupervisorMessage::NotPrepared(id, error),
             };
             send(&sender, message).await;
         });
+    }
+
+    /// An absent manager is no failure of the task, so it must not count against the restart policy.
+    pub(super) fn not_prepared(&mut self, id: EndpointId, error: PrepareError) {
+        let PrepareError { why, retryable } = error;
+        let waiting = self
+            .slots
+            .get(&id)
+            .filter(|slot| retryable && !slot.task.waits_in_vain());
+        let Some(order) = waiting.and_then(|slot| slot.order.clone()) else {
+            return self.feed(&id, TaskEvent::NotStarted(why));
+        };
+        self.feed(&id, TaskEvent::Delayed { why, move_away: false });
+        self.prepare(id, order);
     }
 
     /// Continues a start once the task's secrets and configs are there.

@@ -209,6 +209,7 @@ impl Supervisor {
                 tracing::warn!("the tasks keep running without netd: {why}");
             }
             SupervisorMessage::Prepared(id, files) => self.launch(id, *files),
+            SupervisorMessage::NotPrepared(id, error) => self.not_prepared(id, error),
             SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::Started(id, Ok(process)) => self.process_started(&id, process),

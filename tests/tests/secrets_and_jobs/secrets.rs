@@ -39,6 +39,7 @@ fn secrets_reach_their_tasks_and_nothing_else() {
             bad_input(other).context("bad input")?;
             deliver(home, other).context("delivery")?;
             restart_without_managers(manager, home).context("without managers")?;
+            start_waits_for_a_manager(manager, home).context("waiting for a manager")?;
             rotate(manager, home).context("rotation")?;
             nothing_leaks(lab).context("leaks")?;
             remove_behind_the_runner(manager, home).context("removal")
@@ -174,8 +175,28 @@ fn restart_without_managers(manager: &Host, home: &Host) -> anyhow::Result<()> {
     home.kill_process(first)?;
     eventually("the task to run again with its secret", SETTLED, || {
         Ok(task_pid(home)? != first && read(home, "/run/secrets/db_password")? == PASSWORD)
+    })
+    .map(drop)
+}
+
+fn start_waits_for_a_manager(manager: &Host, home: &Host) -> anyhow::Result<()> {
+    home.sh(&format!("rm {TMPFS}/db.1/manifest"))?.ok()?;
+    home.kill_process(task_pid(home)?)?;
+    let refused_fetches = format!(
+        "grep -rh --include=endpoints.log 'db.1/files.*:503' {}",
+        home.folder().display()
+    );
+    eventually("a second round of fetches", SETTLED, || {
+        Ok(home.sh(&refused_fetches)?.stdout.lines().count() > 10)
     })?;
-    manager.start_netd().map(drop)
+    manager.start_netd()?;
+    eventually("the task to run", SETTLED, || {
+        Ok(read(home, "/run/secrets/db_password")? == PASSWORD
+            && manager.netctl("service ps db -o json")?.stdout.contains("\"running\""))
+    })?;
+    let tasks = manager.netctl("service ps db -o json")?.ok()?.stdout;
+    ensure!(!tasks.contains("rejected"), "{tasks}");
+    Ok(())
 }
 
 fn rotate(manager: &Host, home: &Host) -> anyhow::Result<()> {
