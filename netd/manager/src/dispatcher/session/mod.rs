@@ -167,7 +167,11 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
             SessionAction::SendDelta { from, to } => frame::send(writer, &dispatcher.step(&from, &to)?).await?,
             SessionAction::StoreReport(report) => dispatcher.report(self.node, *report),
             SessionAction::DeliverAnswer(id, answer) => dispatcher.answered(self.node, id, answer),
-            SessionAction::Execute(id, request) => self.requests.start(dispatcher, self.node, id, request),
+            SessionAction::Execute(id, request) => {
+                if let Err(busy) = self.requests.start(dispatcher, self.node, id, request) {
+                    return Ok(Some(SessionEvent::Executed(id, Err(busy))));
+                }
+            }
             SessionAction::CountAcks => {
                 let intent = self.intent.borrow().clone();
                 let (by_all, newest) = dispatcher.held(self.node, &intent);

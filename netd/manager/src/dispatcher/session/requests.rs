@@ -11,17 +11,25 @@ use netd_rpc::{
     MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest},
 };
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::dispatcher::Dispatcher;
 
+/// The query for a task's secrets and configs, whose reply takes up to 11 MiB.
+const LARGE_QUERY: &str = "/internal/task-files/";
+/// Most large replies that wait for one node. Further queries wait before they run.
+const MAX_LARGE: usize = 2;
+
+/// Held until the session takes the reply. The second is for a large one.
+type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 /// A request's id and its reply.
 type FinishedRequest = (u64, Result<ManagerReply, ApiError>);
 
 pub(super) struct RunningRequests {
     permits: Arc<Semaphore>,
-    sender: mpsc::Sender<FinishedRequest>,
-    finished: mpsc::Receiver<FinishedRequest>,
+    large: Arc<Semaphore>,
+    sender: mpsc::Sender<(FinishedRequest, Permits)>,
+    finished: mpsc::Receiver<(FinishedRequest, Permits)>,
 }
 
 impl RunningRequests {
@@ -30,30 +38,55 @@ impl RunningRequests {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         RunningRequests {
             permits,
+            large: Arc::new(Semaphore::new(MAX_LARGE)),
             sender,
             finished,
         }
     }
 
     /// The request runs to its end even if the stream closes.
-    pub(super) fn start(&self, dispatcher: &Dispatcher, node: NodeId, id: u64, request: ManagerRequest) {
-        let (dispatcher, sender) = (dispatcher.clone(), self.sender.clone());
-        let permit = self.permits.clone().try_acquire_owned();
+    pub(super) fn start(
+        &self,
+        dispatcher: &Dispatcher,
+        node: NodeId,
+        id: u64,
+        request: ManagerRequest,
+    ) -> Result<(), ApiError> {
+        let is_large = matches!(&request, ManagerRequest::Query { path } if path.0.contains(LARGE_QUERY));
+        let dispatcher = dispatcher.clone();
+        self.spawn(
+            node,
+            id,
+            is_large,
+            async move { execute(&dispatcher, node, request).await },
+        )
+    }
+
+    fn spawn(
+        &self,
+        node: NodeId,
+        id: u64,
+        is_large: bool,
+        reply: impl Future<Output = Result<ManagerReply, ApiError>> + Send + 'static,
+    ) -> Result<(), ApiError> {
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("node {node} already has {MAX_REQUESTS} requests in progress");
+            ApiError::new(Code::Unavailable, message, "again in a second")
+        })?;
+        let (sender, large) = (self.sender.clone(), self.large.clone());
         tokio::spawn(async move {
-            let reply = match permit {
-                Ok(_permit) => execute(&dispatcher, node, request).await,
-                Err(_) => Err(ApiError::new(
-                    Code::Unavailable,
-                    format!("node {node} already has {MAX_REQUESTS} requests in progress"),
-                    "again in a second",
-                )),
+            let large = match is_large {
+                true => large.acquire_owned().await.ok(),
+                false => None,
             };
-            let _ = sender.send((id, reply)).await;
+            let reply = reply.await;
+            let _ = sender.send(((id, reply), (permit, large))).await;
         });
+        Ok(())
     }
 
     pub(super) async fn finished(&mut self) -> Option<FinishedRequest> {
-        self.finished.recv().await
+        self.finished.recv().await.map(|(finished, _permits)| finished)
     }
 }
 
@@ -93,5 +126,28 @@ async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest)
             })?;
             Ok(ManagerReply::Certificate(backend.certify(csr, node, role).await?))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_replies_hold_back_further_requests() {
+        let mut requests = RunningRequests::new();
+        let start = |requests: &RunningRequests, is_large| {
+            requests.spawn(NodeId(1), 0, is_large, async { Ok(ManagerReply::Released) })
+        };
+        for n in 1..=MAX_REQUESTS {
+            start(&requests, n < MAX_REQUESTS).unwrap();
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(requests.finished.len(), MAX_LARGE + 1, "the small reply passes");
+        assert_eq!(start(&requests, false).unwrap_err().code, Code::Unavailable);
+        for _ in 0..MAX_REQUESTS {
+            assert!(requests.finished().await.unwrap().1.is_ok());
+        }
+        start(&requests, true).unwrap();
     }
 }
