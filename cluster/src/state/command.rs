@@ -242,9 +242,7 @@ impl Command {
     /// Whether a manager of release 0.1 stops at this command.
     pub(super) fn is_newer(&self) -> bool {
         match self {
-            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => {
-                spec.job.is_some() || spec.run.is_some()
-            }
+            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.has_further_fields(),
             Command::IfMatch { .. }
             | Command::CreateFile { .. }
             | Command::LabelFile { .. }

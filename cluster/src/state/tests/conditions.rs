@@ -77,3 +77,17 @@ fn conditions_do_not_nest() {
     assert!(decoded(if_match("1", if_match("2", drain()))).is_err());
     assert!(decoded(if_match("1", drain())).is_ok());
 }
+
+#[test]
+fn each_further_field_of_a_service_makes_its_command_newer() {
+    use serde_json::json;
+    assert!(!service_from("web", json!({"replicas": 2})).is_newer());
+    for spec in [
+        json!({"limits": {"pids": 64}}),
+        json!({"runner": "vm"}),
+        json!({"names_before_ready": true}),
+        json!({"job": {}}),
+    ] {
+        assert!(service_from("web", spec.clone()).is_newer(), "{spec}");
+    }
+}
