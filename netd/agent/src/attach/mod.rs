@@ -104,7 +104,11 @@ impl Agent {
                 .put(group)
                 .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
             self.endpoints_changed();
-            self.all_settled(&wanted).await
+            let view = self.all_settled(&wanted).await?;
+            self.endpoints()
+                .consume_reservation(&id)
+                .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
+            Ok(view)
         };
         match added.await {
             Ok(view) => Ok(view),

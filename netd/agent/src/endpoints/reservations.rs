@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use model::{Intent, NodeId, Vni, intent::BLOCK};
+use model::{EndpointId, Intent, NodeId, Vni, intent::BLOCK};
 
 use super::{Endpoints, now_s};
 
@@ -19,6 +19,18 @@ impl Endpoints {
         let entry = (vni, offset, now + RESERVATION.as_secs());
         self.kept.resting.push(entry);
         self.kept.reserved.insert(entry);
+        self.save()
+    }
+
+    /// Call this only once the attach has succeeded: a client may repeat a failed one with the same address.
+    pub(crate) fn consume_reservation(&mut self, id: &EndpointId) -> std::io::Result<()> {
+        let address = self.get(id).map(|e| (e.vni, e.offset));
+        let other = |(vni, offset, _): &(Vni, u32, u64)| Some((*vni, *offset)) != address;
+        if self.kept.reserved.iter().all(other) {
+            return Ok(());
+        }
+        self.kept.reserved.retain(other);
+        self.kept.resting.retain(other);
         self.save()
     }
 
@@ -56,6 +68,13 @@ mod tests {
         for offset in [32, 33, 1, u32::MAX] {
             assert!(!t.may_claim(&intent, me, vni, offset), "{offset}");
         }
+        let a = "a".parse().unwrap();
+        let failed = t.remove(&a).unwrap();
+        assert!(t.may_claim(&intent, me, vni, 32), "after a failed attach");
+        t.put(failed).unwrap();
+        t.consume_reservation(&a).unwrap();
+        t.remove(&a).unwrap();
+        assert!(!t.may_claim(&intent, me, vni, 32), "quarantined");
         std::fs::remove_dir_all(&dir).unwrap();
     }
 }
