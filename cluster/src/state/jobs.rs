@@ -80,7 +80,19 @@ impl State {
         self.count(&before, &placed, self.reserve(name));
         graceful_move::put(self, index, |i| &i.placements, |i| &mut i.placements, name, placed);
         self.place_all(index, [name.clone()]);
-        self.place_waiting(index);
+        if self.job_made_room(name, &before) {
+            self.place_waiting(index);
+        }
         Ok(Applied::Done)
+    }
+
+    /// Whether a job has left a node since `before`, or has freed something there that other services can lack.
+    pub(super) fn job_made_room(&self, name: &Name, before: &Placed) -> bool {
+        let reserves = self.reserve(name) != Default::default();
+        before.iter().any(|(node, had)| {
+            let has = self.intent.slots(name, *node).map_or(0, SlotSet::len);
+            let capped = self.intent.nodes.get(node).is_some_and(|n| n.max_tasks.is_some());
+            has < had.len() && (has == 0 || reserves || capped)
+        })
     }
 }

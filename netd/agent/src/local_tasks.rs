@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use model::{
     ApiError, Code, EndpointId, Intent, Map, Name, NodeId, Shared,
     api::{TaskState, TaskStatus},
-    intent::Placed,
+    intent::{JobProgress, Placed},
 };
 use netd_rpc::task_reports::{PastTasks, follows, unix_s};
 
 /// Maximum ended tasks in a report to the managers. The newest are sent.
 const TOLD: usize = 256;
+/// Slots of a job whose logs stay reachable.
+const LISTED: usize = JobProgress::LISTED as usize;
 /// Maximum length of a status message, in characters.
 const MESSAGE: usize = 300;
 
@@ -98,6 +100,27 @@ impl LocalTasks {
         self.now
             .retain(|id, t| service(id) && (!t.state.is_end() || here(intent, me, id)));
         self.runners.retain(|id, _| self.now.contains_key(id));
+        if self.past.len() > LISTED + TOLD {
+            self.evict(intent, me);
+        }
+    }
+
+    /// Bounds each service's histories of slots that have left. The highest stay for their logs, the newest for reports.
+    fn evict(&mut self, intent: &Intent, me: NodeId) {
+        let mut services = BTreeMap::<Name, Vec<_>>::new();
+        for (id, ends) in self.past.iter().filter(|(id, _)| !here(intent, me, id)) {
+            if let Some(((name, slot), end)) = id.slot().zip(ends.front()) {
+                services.entry(name).or_default().push((end.generation, slot, end.at));
+            }
+        }
+        for (name, mut ends) in services.into_iter().filter(|(_, ends)| ends.len() > LISTED + TOLD) {
+            let excess = ends.len() - LISTED - TOLD;
+            let (lower, _, _) = ends.select_nth_unstable(excess + TOLD);
+            let (oldest, _, _) = lower.select_nth_unstable_by_key(excess, |(_, slot, at)| (*at, *slot));
+            for (_, slot, _) in &*oldest {
+                self.past.remove(&EndpointId::task(&name, *slot));
+            }
+        }
     }
 
     /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
@@ -211,5 +234,22 @@ mod tests {
         assert_eq!(told, [Failed, Accepted]);
         own.prune(&intent, NodeId(1));
         assert!(own.report(&intent, NodeId(1)).1.is_empty(), "its service is gone");
+    }
+
+    #[test]
+    fn a_long_job_keeps_its_highest_and_newest_ends() {
+        let (mut own, mut intent) = (LocalTasks::default(), Intent::default());
+        let job: Name = "job".parse().unwrap();
+        intent.services.insert(job.clone(), model::intent::Service::default());
+        for slot in 1..=3000 {
+            let end = TaskStatus {
+                at: u64::from(4000 - slot),
+                ..TaskStatus::of(Complete)
+            };
+            own.take(&EndpointId::task(&job, slot), end, 5).unwrap();
+        }
+        own.prune(&intent, NodeId(1));
+        let kept = (1..=3000).filter(|slot| own.past.contains_key(&EndpointId::task(&job, *slot)));
+        assert!(kept.eq((1..=256).chain(2001..=3000)));
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct ClusterTasks {
     /// When each service's placement changed last.
     placed: BTreeMap<Name, Instant>,
     past: BTreeMap<Name, BTreeMap<u32, Vec<TaskEnd>>>,
+    /// The ends in each node's last report that are already recorded.
+    recorded: BTreeMap<NodeId, PastTasks>,
     /// Why slots whose restarts are used up stay where they are.
     stuck: BTreeMap<(Name, NodeId), String>,
     /// Nodes that have started no task. Slots that leave them get no history entry.
@@ -63,6 +65,7 @@ impl ClusterTasks {
             self.placed.remove(name);
         }
         self.stuck.retain(|(name, node), _| intent.slots(name, *node).is_some());
+        self.recorded.retain(|node, _| intent.nodes.contains_key(node));
         let mut left = MADE;
         let placed = before.placements.diff(&intent.placements).map(|(name, _, _)| name);
         let moving = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
@@ -119,6 +122,11 @@ impl ClusterTasks {
 
     /// Records the ended tasks in a node's report.
     pub(crate) fn ended(&mut self, node: NodeId, past: &PastTasks) {
+        if self.recorded.get(&node) == Some(past) {
+            return;
+        }
+        let mut recorded = self.recorded.remove(&node).unwrap_or_default();
+        recorded.retain(|id, ends| past.get(id) == Some(&*ends));
         let hostname = self
             .seen
             .nodes
@@ -129,6 +137,9 @@ impl ClusterTasks {
             let Some((name, slot)) = id.slot().filter(|(n, _)| self.seen.services.contains_key(n)) else {
                 continue;
             };
+            if recorded.insert(id.clone(), ends.clone()).is_some() {
+                continue;
+            }
             // Insert the oldest first, so that the newest ends up in front.
             for status in ends
                 .iter()
@@ -144,6 +155,7 @@ impl ClusterTasks {
                 self.keep(&name, slot, line);
             }
         }
+        self.recorded.insert(node, recorded);
     }
 
     fn keep(&mut self, name: &Name, slot: u32, line: TaskEnd) {
@@ -166,13 +178,19 @@ impl ClusterTasks {
         let at = lines.partition_point(|l| l.status.at > line.status.at);
         lines.insert(at, line);
         lines.truncate(limit);
-        if slots.len() > SLOTS
-            && let Some(oldest) = slots
+    }
+
+    /// Drops the oldest histories of each service that has too many. Call it once per round.
+    pub(crate) fn evict(&mut self) {
+        for slots in self.past.values_mut().filter(|slots| slots.len() > SLOTS) {
+            let ages = slots
                 .iter()
-                .min_by_key(|(_, l)| l.first().map_or(0, |l| l.status.at))
-                .map(|(slot, _)| *slot)
-        {
-            slots.remove(&oldest);
+                .map(|(slot, ends)| (ends.first().map_or(0, |end| end.status.at), *slot));
+            let mut ages: Vec<_> = ages.collect();
+            let (oldest, _, _) = ages.select_nth_unstable(slots.len() - SLOTS);
+            for (_, slot) in &*oldest {
+                slots.remove(slot);
+            }
         }
     }
 
@@ -526,5 +544,20 @@ mod tests {
         b.stays(&web, NodeId(1), Some("no other node may take it".into()));
         let lines = b.view(&web, &reported, &Facts::default(), Instant::now());
         assert!(lines[0].message.ends_with("no other node may take it"), "{lines:?}");
+    }
+
+    #[test]
+    fn evicted_ends_do_not_return_with_the_next_report() {
+        let (mut b, web) = (ClusterTasks::default(), "web".parse::<Name>().unwrap());
+        let end = |slot| (EndpointId::task(&web, slot), vec![status(Complete, 0, u64::from(slot))]);
+        let mut past: PastTasks = (1..=10_005).map(end).collect();
+        // A report may arrive before its service.
+        b.ended(NodeId(1), &past);
+        b.place(&intent(1, 1, false), Instant::now());
+        b.ended(NodeId(1), &past);
+        b.evict();
+        past.extend([end(10_006)]);
+        b.ended(NodeId(1), &past);
+        assert!(b.past[&web].keys().copied().eq(6..=10_006));
     }
 }

@@ -15,6 +15,10 @@ use crate::Manager;
 const BATCH: usize = 20_000;
 
 pub(crate) async fn record_ends(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
+    let mut services = intent.services.iter();
+    if !services.any(|(name, service)| service.spec.job.is_some() && intent.placements.contains_key(name)) {
+        return Ok(());
+    }
     let reported = m.dispatcher.tasks(|_, status| status.state.is_end());
     let tasks = reported
         .iter()

@@ -62,6 +62,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
             board.idle(idle.clone());
             board.place(&intent, now);
             m.dispatcher.each(|node, report| board.ended(node, &report.past));
+            board.evict();
         });
         let view = HealthView {
             leader: m.node.me,

@@ -72,3 +72,25 @@ fn a_global_job_runs_on_new_nodes_and_after_a_change() {
     assert_eq!(log.ok(end), Applied::Unchanged, "the report is of the former run");
     assert_eq!(log.placed("job"), "n1=[(1, 1)] n2=[(2, 2)]");
 }
+
+#[test]
+fn waiting_services_are_planned_again_only_if_an_end_makes_room() {
+    let mut log = Log::new(0);
+    let mut update = NodeUpdate::from(Availability::Active);
+    update.max_tasks = Some(Some(2));
+    log.ok(Command::UpdateNode {
+        node: NodeId(1),
+        update,
+    });
+    log.ok(service_from(
+        "job",
+        json!({"replicas": 3, "job": {"max_concurrent": 2}}),
+    ));
+    log.ok(service_from("web", json!({})));
+    let before = log.state.intent.placements[&name("job")].clone();
+    log.ok(complete(&log, 1, 1));
+    assert!(!log.state.job_made_room(&name("job"), &before));
+    assert_eq!(log.placed("web"), "");
+    log.ok(complete(&log, 1, 2));
+    assert_eq!(log.placed("web"), "n1=[(1, 1)]");
+}
