@@ -182,12 +182,9 @@ fn restart_without_managers(manager: &Host, home: &Host) -> anyhow::Result<()> {
 fn start_waits_for_a_manager(manager: &Host, home: &Host) -> anyhow::Result<()> {
     home.sh(&format!("rm {TMPFS}/db.1/manifest"))?.ok()?;
     home.kill_process(task_pid(home)?)?;
-    let refused_fetches = format!(
-        "grep -rh --include=endpoints.log 'db.1/files.*:503' {}",
-        home.folder().display()
-    );
+    let audit = home.folder().join("state/audit/endpoints.log");
     eventually("a second round of fetches", SETTLED, || {
-        Ok(home.sh(&refused_fetches)?.stdout.lines().count() > 10)
+        Ok(fs::read_to_string(&audit)?.matches(":503,").count() > 10)
     })?;
     manager.start_netd()?;
     eventually("the task to run", SETTLED, || {
