@@ -30,6 +30,9 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time for a request's head to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a client may go on sending after its last answer.
+const LINGER: Duration = Duration::from_secs(1);
+
 /// How long a killed daemon may keep its socket.
 const DYING: Duration = Duration::from_secs(3);
 
@@ -106,7 +109,7 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
         req.extensions_mut().insert(admission.clone());
         req
     });
-    let gone = peer_gone(&stream);
+    let mut gone = std::pin::pin!(peer_gone(&stream));
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
@@ -116,10 +119,14 @@ async fn serve_connection(stream: UnixStream, router: Router, caller: Caller, ad
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .with_upgrades();
     tokio::select! {
-        served = served => if let Err(e) = served {
-            tracing::debug!("a connection on the socket ended: {e}");
+        served = served => match served {
+            // `gone` holds the socket open. A refusal may precede its request's body, whose sender would else see a
+            // broken pipe instead of the answer.
+            Ok(()) if !refused => drop(tokio::time::timeout(LINGER, gone).await),
+            Ok(()) => {}
+            Err(e) => tracing::debug!("a connection on the socket ended: {e}"),
         },
-        () = gone => {}
+        () = &mut gone => {}
         () = tokio::time::sleep(REFUSAL_TIMEOUT), if refused => {}
     }
 }
@@ -198,6 +205,21 @@ mod tests {
         client.read_to_string(&mut answer).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         assert!(answer.ends_with("answer"), "{answer:?}");
+    }
+
+    #[tokio::test]
+    async fn a_body_may_follow_its_refusal() {
+        let (path, _) = served().await;
+        let mut client = UnixStream::connect(&path).await.unwrap();
+        std::fs::remove_file(&path).unwrap();
+        client
+            .write_all(b"PUT /slow HTTP/1.1\r\nHost: netd\r\nContent-Length: 2\r\n\r\n")
+            .await
+            .unwrap();
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).await.unwrap();
+        assert!(answer.starts_with("HTTP/1.1 405"), "{answer:?}");
+        client.write_all(b"{}").await.unwrap();
     }
 
     #[tokio::test]
