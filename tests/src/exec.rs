@@ -2,10 +2,11 @@
 
 use anyhow::{Context, ensure};
 use lab::{Host, Output, Process, eventually};
-use tests::managers::SETTLED;
+
+use crate::managers::SETTLED;
 
 /// Starts the service `web` on `node`, as [`check_all`] expects it.
-pub(crate) fn create_web(manager: &Host, node: &Host, flags: &str) -> anyhow::Result<()> {
+pub fn create_web(manager: &Host, node: &Host, flags: &str) -> anyhow::Result<()> {
     let place = format!("--constraint node.hostname=={}", node.name());
     let run = "--hostname inside -u 65534 -w /proc -e A=task -e B=task";
     manager
@@ -14,19 +15,19 @@ pub(crate) fn create_web(manager: &Host, node: &Host, flags: &str) -> anyhow::Re
     Ok(())
 }
 
-pub(crate) fn check_all(client: &Host, node: &Host) -> anyhow::Result<()> {
+pub fn check_all(client: &Host, node: &Host) -> anyhow::Result<()> {
     surroundings(client).context("surroundings")?;
     statuses(client).context("statuses")?;
     streams(client).context("streams")?;
     client
-        .run(&["python3", "-c", include_str!("terminal.py"), "web"])?
+        .run(&["python3", "-c", include_str!("exec_terminal.py"), "web"])?
         .ok()
         .context("terminal")?;
     vanishing_client(client, node).context("a client that vanishes")
 }
 
 /// Runs a line of the shell, which must end with `code` and print exactly `stdout`.
-pub(crate) fn expect(host: &Host, line: &str, code: i32, stdout: &str) -> anyhow::Result<Output> {
+pub fn expect(host: &Host, line: &str, code: i32, stdout: &str) -> anyhow::Result<Output> {
     let output = host.run(&["sh", "-c", line])?;
     ensure!(output.code == code && output.stdout == stdout, "{output:?}");
     Ok(output)
@@ -84,7 +85,7 @@ fn streams(host: &Host) -> anyhow::Result<()> {
 }
 
 /// Starts a command with a child, both silent. `prelude` runs first.
-pub(crate) fn start_sleeper(host: &Host, input: &str, prelude: &str) -> anyhow::Result<Process> {
+pub fn start_sleeper(host: &Host, input: &str, prelude: &str) -> anyhow::Result<Process> {
     let line = format!("exec netctl exec -i web -- sh -c '{prelude} sleep 4711 & echo started; wait' <{input}");
     let mut client = host.spawn("exec", &["sh", "-c", &line])?;
     client.line("started", SETTLED)?;
@@ -97,7 +98,7 @@ fn sleeper_runs(node: &Host) -> anyhow::Result<bool> {
         .success())
 }
 
-pub(crate) fn sleeper_ends(node: &Host) -> anyhow::Result<()> {
+pub fn sleeper_ends(node: &Host) -> anyhow::Result<()> {
     eventually("the command to end", SETTLED, || Ok(!sleeper_runs(node)?)).map(drop)
 }
 

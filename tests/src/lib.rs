@@ -4,6 +4,7 @@
 
 pub mod containers;
 mod dns;
+pub mod exec;
 pub mod load;
 pub mod managers;
 mod nodes;

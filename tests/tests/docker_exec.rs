@@ -1,7 +1,6 @@
 //! `netctl exec` in a container of another node.
 
-#[path = "exec/commands.rs"]
-mod commands;
+use tests::exec::{check_all, create_web};
 
 #[test]
 #[ignore = "lane docker"]
@@ -10,7 +9,7 @@ fn a_command_runs_in_a_container() {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n1.start_docker()?;
         n1.run(&["netd-run", "setup-docker"])?.ok()?;
-        commands::create_web(n1, n1, "--image lab:1")?;
-        commands::check_all(n2, n1)
+        create_web(n1, n1, "--image lab:1")?;
+        check_all(n2, n1)
     });
 }

@@ -1,7 +1,5 @@
 //! `netctl exec` in a process on the worker n3, from the worker n2 through the manager n1.
 
-mod commands;
-
 use std::{
     fs,
     io::{Read, Write},
@@ -11,16 +9,15 @@ use std::{
 use anyhow::{Context, ensure};
 use lab::{Host, Lab};
 use serde_json::Value;
+use tests::exec::{check_all, create_web, expect, sleeper_ends, start_sleeper};
 use tests::{in_cluster, managers::SETTLED};
-
-use commands::{expect, sleeper_ends, start_sleeper};
 
 #[test]
 fn a_command_runs_in_a_task_of_any_node() {
     in_cluster("exec", 3, |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
-        commands::create_web(n1, n3, "")?;
-        commands::check_all(n2, n3)?;
+        create_web(n1, n3, "")?;
+        check_all(n2, n3)?;
         expect(n2, "netctl exec web -- sh -c 'sleep 999 & echo left'", 0, "left\n")?;
         through_dial_stdio(n2).context("ssh://")?;
         audit_logs(lab).context("audit logs")?;

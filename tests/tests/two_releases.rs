@@ -153,7 +153,9 @@ fn old_runner_gets_plain_tasks_only(node: &Host) -> anyhow::Result<()> {
         .ok()?;
     node.netctl("service create plain -- sleep 602")?.ok()?;
     ensure!(node.processes("sleep 601")?.is_empty(), "it runs as root");
-    node.netctl("service rm first confined plain")?.ok()?;
+    for name in ["first", "confined", "plain"] {
+        node.netctl(&format!("service rm {name}"))?.ok()?;
+    }
     Ok(())
 }
 
