@@ -6,7 +6,7 @@ use axum::{extract::Request, http::StatusCode, response::Response};
 use model::api::CallerRole;
 use netd_lifecycle::{AuditFile, AuditLog};
 use netd_manager::leader_client::NOT_LEADER;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tracing_subscriber::fmt::{
     format::Writer,
     time::{FormatTime, SystemTime},
@@ -29,11 +29,25 @@ pub(crate) fn file_for(access: Access, caller: &Caller) -> Option<AuditFile> {
     }
 }
 
+#[derive(Serialize)]
+struct Fields {
+    time: String,
+    uid: Option<u32>,
+    user: Option<String>,
+    pid: Option<i32>,
+    role: Option<CallerRole>,
+    node: Option<model::NodeId>,
+    method: String,
+    path: String,
+    request_id: Option<String>,
+    status: Option<u16>,
+}
+
 /// If dropped, it is written without a status: the client has hung up, and its change may still take effect.
 pub(crate) struct AuditEntry<'a> {
     log: &'a AuditLog,
     file: AuditFile,
-    fields: Option<Value>,
+    fields: Option<Fields>,
 }
 
 impl<'a> AuditEntry<'a> {
@@ -46,18 +60,18 @@ impl<'a> AuditEntry<'a> {
         let mut time = String::new();
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
         let shorten = |text: &str| format!("{text:.512}");
-        let fields = Some(json!({
-            "time": time,
-            "uid": caller.uid,
-            "user": caller.user.as_deref().map(shorten),
-            "pid": caller.pid,
-            "role": caller.role,
-            "node": caller.node,
-            "method": shorten(method),
-            "path": shorten(path),
-            "request_id": caller.request_id.as_deref().map(shorten),
-            "status": null,
-        }));
+        let fields = Some(Fields {
+            time,
+            uid: caller.uid,
+            user: caller.user.as_deref().map(shorten),
+            pid: caller.pid,
+            role: caller.role,
+            node: caller.node,
+            method: shorten(method),
+            path: shorten(path),
+            request_id: caller.request_id.as_deref().map(shorten),
+            status: None,
+        });
         AuditEntry { log, file, fields }
     }
 
@@ -72,10 +86,10 @@ impl<'a> AuditEntry<'a> {
 
     pub(crate) async fn write(mut self, status: u16) {
         if let Some(mut fields) = self.fields.take() {
-            fields["status"] = status.into();
+            fields.status = Some(status);
             let denied = status == StatusCode::MISDIRECTED_REQUEST;
             let file = if denied { AuditFile::Denied } else { self.file };
-            let _ = tokio::time::timeout(WRITE_TIMEOUT, self.log.append(file, fields)).await;
+            let _ = tokio::time::timeout(WRITE_TIMEOUT, self.log.append(file, &fields)).await;
         }
     }
 }
@@ -83,7 +97,7 @@ impl<'a> AuditEntry<'a> {
 impl Drop for AuditEntry<'_> {
     fn drop(&mut self) {
         if let Some(fields) = self.fields.take() {
-            drop(self.log.append(self.file, fields));
+            drop(self.log.append(self.file, &fields));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Request ids of changes.
 
 use axum::{
-    extract::{Request, State},
+    extract::Request,
     http::{
         HeaderValue,
         header::{IF_MATCH, IF_NONE_MATCH},
@@ -13,10 +13,10 @@ use axum::{
 use cluster::state::Command;
 use model::{ApiError, Code, api::REQUEST_HEADER};
 use netd_lifecycle::ClusterMember;
-use netd_manager::{Changed, Condition, RequestId, store::ProposeError};
+use netd_manager::{Changed, Condition, Manager, RequestId, store::ProposeError};
 use serde_json::Value;
 
-use crate::{ApiState, answer::Fail, not_leader::not_leader};
+use crate::{answer::Fail, not_leader::not_leader};
 
 pub(crate) fn request_id(header: &HeaderValue) -> Result<u128, Fail> {
     header.to_str().ok().and_then(RequestId::parse).ok_or_else(|| {
@@ -28,11 +28,8 @@ pub(crate) fn request_id(header: &HeaderValue) -> Result<u128, Fail> {
     })
 }
 
-/// The leader's middleware of each change. Refuses an id that was another request's.
-pub(crate) async fn bind_id(State(d): State<ApiState>, req: Request, next: Next) -> Result<Response, Fail> {
-    let Some(m) = d.cluster_now().and_then(|c| c.manager_now()) else {
-        return Ok(next.run(req).await);
-    };
+/// Runs a change on the leader. Refuses an id that was another request's.
+pub(crate) async fn bind_id(m: &Manager, req: Request, next: Next) -> Result<Response, Fail> {
     match m.settle_term().await {
         Ok(()) => {}
         Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),

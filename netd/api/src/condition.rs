@@ -3,13 +3,12 @@
 //! A handler honours a header by taking its extractor. Every other change refuses the header.
 
 use axum::{
-    extract::{FromRequestParts, Request, State},
+    extract::{FromRequestParts, Request},
     http::{
         HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
         header::{self, IF_MATCH, IF_NONE_MATCH},
         request::Parts,
     },
-    middleware::Next,
     response::{IntoResponse, Response},
 };
 use cluster::view::{Release, known_to_managers};
@@ -97,10 +96,11 @@ fn tags(value: &HeaderValue) -> Option<Vec<String>> {
 }
 
 /// The middleware of each change, before the road to the leader. `honoured` is the header that the handler takes.
-pub(crate) async fn check(
-    State((d, honoured)): State<(ApiState, Option<HeaderName>)>,
+pub(crate) async fn check<F: Future<Output = Response>>(
+    d: &ApiState,
+    honoured: Option<HeaderName>,
     mut req: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Result<Response, Fail> {
     for name in [IF_MATCH, IF_NONE_MATCH] {
         if req.headers().contains_key(&name) && honoured.as_ref() != Some(&name) {
@@ -109,7 +109,7 @@ pub(crate) async fn check(
         }
     }
     let Some(name) = honoured else {
-        return Ok(next.run(req).await);
+        return Ok(next(req).await);
     };
     let condition = read(req.headers(), &name)?;
     let (failure, newer) = match condition {
@@ -124,7 +124,7 @@ pub(crate) async fn check(
     if condition == Condition::None && is_first_netctl(req.headers()) {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));
     }
-    with_status(next.run(req).await, failure).await
+    with_status(next(req).await, failure).await
 }
 
 /// Whether these are the headers of netctl 0.1, whose `create` and `rm` rely on 409 and 404 for their exit codes.

@@ -1,9 +1,8 @@
-//! The first middleware of every route: checks the caller's role, applies the limits and writes the audit log.
+//! The first step of every route: checks the caller's role, applies the limits and writes the audit log.
 
 use axum::{
-    extract::{Request, State},
+    extract::Request,
     http::{HeaderValue, header::UPGRADE},
-    middleware::Next,
     response::{IntoResponse, Response},
 };
 use http_body_util::{BodyExt, Limited};
@@ -24,8 +23,13 @@ use crate::{
     relay_wire::Relayed,
 };
 
-pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req: Request, next: Next) -> Response {
-    let mut caller = identify(&d, &req);
+pub(crate) async fn guard<F: Future<Output = Response>>(
+    d: &ApiState,
+    access: Access,
+    mut req: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    let mut caller = identify(d, &req);
     let entry = audit::file_for(access, &caller).map(|file| {
         if access.by != AnsweredBy::Here || req.headers().contains_key(UPGRADE) {
             ensure_id(&mut req);
@@ -34,7 +38,7 @@ pub(crate) async fn guard(State((d, access)): State<(ApiState, Access)>, mut req
             let id = req.headers().get(REQUEST_HEADER).and_then(|id| id.to_str().ok());
             caller.request_id = id.map(str::to_owned);
         }
-        let file = if above_cap(&d, access, &req) {
+        let file = if above_cap(d, access, &req) {
             AuditFile::Denied
         } else {
             file
@@ -74,7 +78,12 @@ fn ensure_id(req: &mut Request) {
     }
 }
 
-async fn run(access: Access, caller: Caller, req: Request, next: Next) -> Response {
+async fn run<F: Future<Output = Response>>(
+    access: Access,
+    caller: Caller,
+    req: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let timer = BodyTimer::default();
     let mut req = timer.start(req);
     if !caller.may(access.role) {
@@ -89,8 +98,8 @@ async fn run(access: Access, caller: Caller, req: Request, next: Next) -> Respon
             discard(req).await;
             limits::too_many_connections()
         }
-        Some(Admission::Served { watches }) => limits::count_watch(next.run(req).await, watches),
-        None => next.run(req).await,
+        Some(Admission::Served { watches }) => limits::count_watch(next(req).await, watches),
+        None => next(req).await,
     };
     timer.refusal().unwrap_or(answer)
 }

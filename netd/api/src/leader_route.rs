@@ -7,7 +7,7 @@ use std::{
 
 use axum::{
     body::Body,
-    extract::{Request, State},
+    extract::Request,
     http::{HeaderValue, header},
     middleware::Next,
     response::{IntoResponse, Response},
@@ -27,7 +27,7 @@ use netd_manager::{
 use crate::{
     ApiState,
     answer::{self, Fail},
-    nodes,
+    change, nodes,
     not_leader::{elsewhere, not_leader},
     passed_headers, relay,
     relay_wire::{AnsweredAt, Relayed},
@@ -98,8 +98,8 @@ impl Access {
     }
 }
 
-/// The middleware of every route. A request from another node is never passed on again.
-pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Request, next: Next) -> Response {
+/// The last step before every handler. A request from another node is never passed on again.
+pub(crate) async fn route(d: &ApiState, access: Access, req: Request, next: Next) -> Response {
     let cluster = d.cluster_now();
     let origin = if let Some(Forwarded(peer)) = req.extensions().get() {
         // The sender may have been demoted since its last request. It then answers its client itself.
@@ -120,13 +120,13 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
     let manager = cluster.as_ref().and_then(|c| c.manager_now());
     match (access.by, cluster, manager) {
         (_, _, None) if origin != Origin::Socket => not_leader(),
-        (_, Some(c), Some(m)) if origin == Origin::Relay => for_worker(&c, &m, access, req, next).await,
+        (_, Some(c), Some(m)) if origin == Origin::Relay => Box::pin(for_worker(&c, &m, access, req, next)).await,
         // The other views are tokens and keys, which no worker holds.
         (AnsweredBy::View, Some(c), None) if access.role == CallerRole::Read => {
             relay::mark_if_stale(&c, next.run(req).await)
         }
         (AnsweredBy::View, _, Some(m)) => {
-            let settled = settle(&m).await;
+            let settled = Box::pin(settle(&m)).await;
             let mut answer = next.run(req).await;
             if let Err(why) = settled
                 && let Ok(why) = HeaderValue::from_str(&why)
@@ -139,7 +139,7 @@ pub(crate) async fn route(State((d, access)): State<(ApiState, Access)>, req: Re
         (_, Some(c), manager) => match (Repeatable::read(req).await, manager) {
             (Err(e), _) => e.into_response(),
             (Ok(req), Some(m)) => to_leader(&c, &m, access, origin, &req, next).await,
-            (Ok(req), None) => as_worker(&c, access, &req, next).await,
+            (Ok(req), None) => Box::pin(as_worker(&c, access, &req, next)).await,
         },
     }
 }
@@ -173,14 +173,22 @@ async fn to_leader(
         match now {
             Leader::Me => {
                 let id = RequestId::new(req.id);
-                let answer = REQUEST.scope(id, next.clone().run(req.rebuild())).await;
+                let (request, next) = (req.rebuild(), next.clone());
+                let answer = if access.by == AnsweredBy::Leader && access.on_socket && !req.method.is_safe() {
+                    REQUEST
+                        .scope(id, change::bind_id(m, request, next))
+                        .await
+                        .into_response()
+                } else {
+                    REQUEST.scope(id, next.run(request)).await
+                };
                 // A leader that is asked to demote itself hands over first, and leaves the rest to its successor.
                 if origin != Origin::Socket || !answer.headers().contains_key(NOT_LEADER) {
                     return answer;
                 }
             }
             _ if origin != Origin::Socket => return not_leader(),
-            Leader::Other { node, addr } => match pass(m, node, &addr, req).await {
+            Leader::Other { node, addr } => match Box::pin(pass(m, node, &addr, req)).await {
                 Ok(answer) if !answer.headers().contains_key(NOT_LEADER) => return answer,
                 Ok(_) => last = format!("{node} is no longer the leader"),
                 Err(e) => last = format!("{node} ({addr}): {e}"),
@@ -191,7 +199,7 @@ async fn to_leader(
             // This node was demoted meanwhile, perhaps by this very request.
             return match nodes::demoted(c, &req.path, &req.body) {
                 Some(answer) => answer,
-                None => as_worker(c, access, req, next).await,
+                None => Box::pin(as_worker(c, access, req, next)).await,
             };
         }
         let left = until.saturating_duration_since(Instant::now());

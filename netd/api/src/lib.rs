@@ -44,6 +44,7 @@ mod settings;
 mod signature;
 mod socket;
 mod status;
+mod steps;
 mod stream_query;
 mod task_check;
 mod task_files;

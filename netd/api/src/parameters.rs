@@ -32,10 +32,10 @@ impl<T: DeserializeOwned + JsonSchema, S: Send + Sync> FromRequestParts<S> for Q
     }
 }
 
-/// The middleware of routes without parameters.
-pub(crate) async fn refuse_any(req: Request) -> Result<Request, Fail> {
+/// For routes without parameters.
+pub(crate) fn refuse_any(req: &Request) -> Result<(), Fail> {
     match req.uri().query().unwrap_or_default() {
-        "" => Ok(req),
+        "" => Ok(()),
         query => Err(Fail::new(
             Code::Invalid,
             format!("{} {} takes no parameters: {query}", req.method(), req.uri().path()),

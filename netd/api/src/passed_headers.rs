@@ -24,9 +24,8 @@ pub(crate) fn select(headers: &HeaderMap) -> HeaderMap {
 
 /// Adds the request's id and its caller, in place of whatever the client has claimed.
 pub(crate) fn of_request(req: &Repeatable) -> HeaderMap {
-    let request = req.rebuild();
-    let mut headers = select(request.headers());
-    let caller: Caller = request.extensions().get().cloned().unwrap_or_default();
+    let mut headers = select(&req.headers);
+    let caller: Caller = req.extensions.get().cloned().unwrap_or_default();
     headers.insert(CALLER_HEADER, caller.to_header());
     if let Ok(id) = HeaderValue::from_str(&format!("{:032x}", req.id)) {
         headers.insert(REQUEST_HEADER, id);

@@ -21,8 +21,8 @@ pub(crate) struct Repeatable {
     pub(crate) method: Method,
     /// With the query string.
     pub(crate) path: String,
-    headers: HeaderMap,
-    extensions: axum::http::Extensions,
+    pub(crate) headers: HeaderMap,
+    pub(crate) extensions: axum::http::Extensions,
     pub(crate) body: Bytes,
     /// The same for every try, so that the log applies the change once.
     pub(crate) id: u128,

@@ -1,9 +1,11 @@
 //! The table of routes, each with the node that answers it and the role that it needs.
 
+use std::sync::Arc;
+
 use axum::{
     Router,
     extract::DefaultBodyLimit,
-    middleware::{from_fn_with_state, map_request, map_response},
+    middleware::from_fn_with_state,
     routing::{MethodRouter, get, post},
 };
 use model::api::CallerRole::{Administer, Operate, Read};
@@ -11,19 +13,20 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 
 use crate::{
     ApiState,
-    answer::{self, Answer, MAX_BODY, MAX_RESTORE},
-    assignments, change, cluster, condition, endpoints, exec, feed,
+    answer::{self, Answer, MAX_RESTORE},
+    assignments, cluster, endpoints, exec, feed,
     files::{self, Configs, Secrets},
-    guard, internal,
+    internal,
     leader_route::{
-        self, Access,
+        Access,
         AnsweredBy::{self, AnyManager, Here, Leader, Reports, View},
     },
-    networks, nodes, openapi, parameters, placement, ports,
+    networks, nodes, openapi, placement, ports,
     route::{Route, route},
     service_update, services, settings,
     signature::Signature,
     status,
+    steps::{self, Steps},
     stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
     task_files, tasks, version, watch,
 };
@@ -144,17 +147,9 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
 
 /// Every route. Those by which a client may change something come with their signature.
 fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signature>)> {
-    let public = on_socket().into_iter().map(|route| {
-        let handler = match route.signature.query {
-            Some(_) => route.handler,
-            None => route.handler.route_layer(map_request(parameters::refuse_any)),
-        };
-        (
-            route.access,
-            handler,
-            (!route.method.is_safe()).then_some(route.signature),
-        )
-    });
+    let public = on_socket()
+        .into_iter()
+        .map(|route| (route.access, route.handler, Some(route.signature)));
     let internal = between_nodes().into_iter().map(|(path, by, handler)| {
         let role = if by == Leader { Administer } else { Read };
         (
@@ -174,28 +169,17 @@ fn all() -> impl Iterator<Item = (Access, MethodRouter<ApiState>, Option<Signatu
 /// The one router, for the socket and for other nodes.
 pub fn router(daemon: ApiState) -> Router {
     let mut router = Router::new();
-    for (access, mut handler, changes) in all() {
-        if changes.is_some() && access.by == Leader {
-            handler = handler.route_layer(from_fn_with_state(daemon.clone(), change::bind_id));
-        }
-        let road = from_fn_with_state((daemon.clone(), access), leader_route::route);
-        handler = handler.route_layer(road);
-        if let Some(signature) = changes {
-            handler = handler.route_layer(from_fn_with_state(
-                (daemon.clone(), signature.condition),
-                condition::check,
-            ));
-        }
-        let guard = from_fn_with_state((daemon.clone(), access), guard::guard);
-        router = router.route(access.path, handler.route_layer(guard));
+    for (access, handler, signature) in all() {
+        let steps = Arc::new(Steps {
+            daemon: daemon.clone(),
+            access,
+            signature,
+        });
+        router = router.route(access.path, handler.route_layer(from_fn_with_state(steps, steps::run)));
     }
     router
-        .fallback(answer::unknown_path)
-        .method_not_allowed_fallback(answer::wrong_method)
-        .layer(DefaultBodyLimit::max(MAX_BODY))
-        .layer(map_response(|answer| async {
-            version::add_headers(answer::text_to_json(answer).await).await
-        }))
+        .fallback(|req| async { version::add_headers(answer::unknown_path(req).await) })
+        .method_not_allowed_fallback(|req| async { version::add_headers(answer::wrong_method(req).await) })
         .with_state(daemon)
 }
 

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use axum::{extract::State, http::HeaderValue, response::Response};
+use axum::{
+    extract::State,
+    http::HeaderValue,
+    response::{IntoResponse, Response},
+};
 use model::api::{API_VERSION, API_VERSION_HEADER, VERSION_HEADER, Version};
 
 use crate::{ApiState, answer::Answer};
@@ -53,7 +57,8 @@ pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
     })
 }
 
-pub(crate) async fn add_headers(mut answer: Response) -> Response {
+pub(crate) fn add_headers(answer: impl IntoResponse) -> Response {
+    let mut answer = answer.into_response();
     let headers = answer.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(RELEASE));
     headers.insert(API_VERSION_HEADER, HeaderValue::from_static(API_VERSION));

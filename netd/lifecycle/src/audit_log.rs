@@ -7,14 +7,17 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use netd_config::Config;
-use serde_json::Value;
+use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 /// Entries that wait for the disk. Further ones are counted as lost.
 const QUEUE: usize = 8192;
+/// Under load the thread pauses so long, to write many lines at once.
+const GATHER: Duration = Duration::from_millis(1);
 
 /// Each file rotates by itself, so that frequent entries cannot displace rare ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,15 +58,17 @@ impl Losses {
     }
 }
 
+type QueuedLine = (AuditFile, String, oneshot::Sender<()>);
+
 pub struct AuditLog {
     dir: PathBuf,
-    queue: mpsc::Sender<(AuditFile, Value, oneshot::Sender<()>)>,
+    queue: mpsc::Sender<QueuedLine>,
     losses: Arc<Losses>,
 }
 
 impl AuditLog {
     pub(crate) fn start(config: &Config) -> io::Result<AuditLog> {
-        let (queue, mut entries) = mpsc::channel(QUEUE);
+        let (queue, entries) = mpsc::channel(QUEUE);
         let log = AuditLog {
             dir: config.audit_dir(),
             queue,
@@ -75,17 +80,15 @@ impl AuditLog {
             keep: config.audit.keep.get(),
             losses: log.losses.clone(),
         };
-        std::thread::Builder::new().name("audit".into()).spawn(move || {
-            while let Some((file, entry, done)) = entries.blocking_recv() {
-                writer.write(file, entry);
-                let _ = done.send(());
-            }
-        })?;
+        std::thread::Builder::new()
+            .name("audit".into())
+            .spawn(move || writer.run(entries))?;
         Ok(log)
     }
 
     /// Queues a JSON object. The receiver completes when the kernel has the line, or the entry is lost.
-    pub fn append(&self, file: AuditFile, entry: Value) -> oneshot::Receiver<()> {
+    pub fn append(&self, file: AuditFile, entry: &impl Serialize) -> oneshot::Receiver<()> {
+        let entry = serde_json::to_string(entry).unwrap_or_default();
         let (done, written) = oneshot::channel();
         if self.queue.try_send((file, entry, done)).is_err() {
             self.losses.add(file, 1, "the disk is too slow".to_owned());
@@ -111,31 +114,59 @@ struct AuditWriter {
 }
 
 impl AuditWriter {
-    fn write(&self, file: AuditFile, mut entry: Value) {
-        let lost = self.losses.lock().remove(&file).map_or(0, |(count, _)| count);
-        if lost > 0 {
-            entry["lost_before"] = lost.into();
-        }
-        let path = self.dir.join(file.name());
-        if let Err(e) = self.append_line(&path, &format!("{entry}\n")) {
-            if lost == 0 {
-                tracing::warn!("cannot write the audit log {}: {e}", path.display());
+    fn run(&self, mut entries: mpsc::Receiver<QueuedLine>) {
+        let mut batch = Vec::new();
+        while entries.blocking_recv_many(&mut batch, QUEUE) > 0 {
+            // Each batch opens its files anew, so that other programs may move or delete them.
+            let (mut open, is_busy) = (BTreeMap::new(), batch.len() > 1);
+            for (file, line, _) in &mut batch {
+                self.write(*file, open.entry(*file).or_default(), line);
             }
-            self.losses.add(file, lost + 1, e.to_string());
+            for (_, _, done) in batch.drain(..) {
+                let _ = done.send(());
+            }
+            if is_busy {
+                std::thread::sleep(GATHER);
+            }
         }
     }
 
-    /// Opens the file for each line, so that other programs may move or delete it.
-    fn append_line(&self, path: &Path, line: &str) -> io::Result<()> {
-        let mut file = self.open(path)?;
-        let mut size = file.metadata()?.size();
+    fn write(&self, file: AuditFile, open: &mut Option<(File, u64)>, line: &mut String) {
+        let lost = self.losses.lock().remove(&file).map_or(0, |(count, _)| count);
+        if lost > 0 {
+            *line = line.replacen('{', &format!("{{\"lost_before\":{lost},"), 1);
+        }
+        line.push('\n');
+        let path = self.dir.join(file.name());
+        match self.append_line(&path, open.take(), line) {
+            Ok(still_open) => *open = Some(still_open),
+            Err(e) => {
+                if lost == 0 {
+                    tracing::warn!("cannot write the audit log {}: {e}", path.display());
+                }
+                self.losses.add(file, lost + 1, e.to_string());
+            }
+        }
+    }
+
+    /// Takes and returns the open file with its size.
+    fn append_line(&self, path: &Path, open: Option<(File, u64)>, line: &str) -> io::Result<(File, u64)> {
+        let (mut file, mut size) = match open {
+            Some(open) => open,
+            None => {
+                let file = self.open(path)?;
+                let size = file.metadata()?.size();
+                (file, size)
+            }
+        };
         if size > 0 && size + line.len() as u64 > self.max_size {
             self.rotate(path)?;
             (file, size) = (self.open(path)?, 0);
         }
         // A full disk may take half a line.
         file.write_all(line.as_bytes())
-            .inspect_err(|_| drop(file.set_len(size)))
+            .inspect_err(|_| drop(file.set_len(size)))?;
+        Ok((file, size + line.len() as u64))
     }
 
     fn open(&self, path: &Path) -> io::Result<File> {

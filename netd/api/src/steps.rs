@@ -1,0 +1,50 @@
+//! The steps of every request before its handler, in their order.
+//!
+//! They share one middleware, because each layer of axum clones all layers below it for each request.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{DefaultBodyLimit, Request, State},
+    middleware::Next,
+    response::{IntoResponse, Response},
+};
+
+use crate::{
+    ApiState,
+    answer::{self, Fail, MAX_BODY},
+    condition, guard,
+    leader_route::{self, Access},
+    parameters,
+    signature::Signature,
+    version,
+};
+
+pub(crate) struct Steps {
+    pub(crate) daemon: ApiState,
+    pub(crate) access: Access,
+    /// `None` for a route between nodes.
+    pub(crate) signature: Option<Signature>,
+}
+
+pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next: Next) -> Response {
+    DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
+    let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
+    let answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
+    version::add_headers(answer::text_to_json(answer).await)
+}
+
+impl Steps {
+    async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
+        let route = |req| Box::pin(leader_route::route(&self.daemon, self.access, req, next));
+        if let Some(signature) = &self.signature {
+            if signature.query.is_none() {
+                parameters::refuse_any(&req)?;
+            }
+            if !req.method().is_safe() {
+                return condition::check(&self.daemon, signature.condition.clone(), req, route).await;
+            }
+        }
+        Ok(route(req).await)
+    }
+}
