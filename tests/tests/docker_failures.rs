@@ -340,3 +340,31 @@ fn a_silent_registry_and_full_disks_are_named_and_outlasted() {
         no_problems(n1, SOON)
     });
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn a_container_whose_start_docker_forgot_is_ended() {
+    in_lab("forgot", 1, |lab| {
+        form_docker_cluster(lab, true)?;
+        let n1 = lab.host("n1")?;
+        n1.kill_runner()?;
+        let name = "netd-web.1-00000000";
+        n1.docker(&format!(
+            "create --name {name} -l netd.runner=/run/netd-run --network none lab:1 sleep 778"
+        ))?
+        .ok()?;
+        // dockerd comes back with its record from before the start.
+        let record = "/run/docker-data/containers/*/config.v2.json";
+        shell(n1, &format!("cp {record} /run/record && docker start {name}"))?;
+        n1.kill_dockerd()?;
+        shell(n1, &format!("cp /run/record {record}"))?;
+        n1.start_docker()?;
+        let runs = || n1.run(&["pgrep", "-xf", "sleep 778"]).map(|found| found.success());
+        ensure!(runs()?);
+        n1.start_runner()?;
+        eventually("no process and no container", SOON, || {
+            Ok(!runs()? && container_ids(lab.nodes())?.is_empty())
+        })
+        .map(drop)
+    });
+}

@@ -15,7 +15,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::runtime::EngineInfo;
+use super::{forgotten, runtime::EngineInfo};
 use crate::docker::{Docker, DockerError};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
@@ -132,6 +132,11 @@ impl Engine {
 
     /// Removes a container with its unnamed volumes. A missing one is no error.
     pub(super) async fn remove(&self, name: &str) -> Result<(), DockerError> {
+        match self.docker.get(&format!("/containers/{name}/json")).await {
+            Ok(inspected) => forgotten::kill_processes(&inspected),
+            Err(e @ DockerError::Away(_)) => return Err(e),
+            Err(DockerError::Refused { .. }) => {}
+        }
         match self.docker.delete(&format!("/containers/{name}?force=1&v=1")).await {
             Err(e) if e.is(404) => Ok(()),
             removed => removed,

@@ -7,6 +7,7 @@ mod check;
 mod config;
 mod engine;
 mod exit;
+mod forgotten;
 mod image;
 mod launch;
 mod log_copy;

@@ -1,0 +1,31 @@
+//! Ends containers that run without Docker's knowledge.
+//!
+//! If dockerd dies between starting a container and recording that, it later takes the container for never started,
+//! and removes it without ending its processes.
+
+use std::fs;
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde_json::Value;
+
+/// `inspected` is Docker's description of a container that is about to be removed.
+pub(super) fn kill_processes(inspected: &Value) {
+    let id = inspected["Id"].as_str().unwrap_or_default();
+    if inspected["State"]["Status"] != "created" || id.len() != 64 {
+        return;
+    }
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+        // Both cgroup drivers name the cgroup after the id.
+        if fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.contains(id)) {
+            tracing::warn!(
+                pid,
+                "killing a process of container {id:.12}, which Docker takes for never started"
+            );
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
