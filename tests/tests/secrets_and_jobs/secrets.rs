@@ -184,7 +184,7 @@ fn start_waits_for_a_manager(manager: &Host, home: &Host) -> anyhow::Result<()> 
     home.kill_process(task_pid(home)?)?;
     let audit = home.folder().join("state/audit/endpoints.log");
     eventually("a second round of fetches", SETTLED, || {
-        Ok(fs::read_to_string(&audit)?.matches(":503,").count() > 10)
+        Ok(fs::read_to_string(&audit)?.matches(r#""status":503"#).count() > 10)
     })?;
     manager.start_netd()?;
     eventually("the task to run", SETTLED, || {
