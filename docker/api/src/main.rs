@@ -1,0 +1,3 @@
+//! Docker's Engine API, with netd in Swarm's place.
+
+fn main() {}

@@ -1,0 +1,1 @@
+//! Swarm's objects as netd's, and back.
