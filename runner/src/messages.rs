@@ -21,8 +21,8 @@ pub(crate) enum SupervisorMessage {
     NotPrepared(EndpointId, PrepareError),
     /// The full set of assignments from netd.
     Assignments(Box<Assignments>),
-    /// netd is unreachable.
-    Away(String),
+    /// A new stream of assignments begins.
+    Connected,
     /// Answer to an attach.
     Attached(EndpointId, Result<Box<EndpointView>, String>),
     /// Answer to a start.
@@ -65,7 +65,7 @@ pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>)
     let mut left = false;
     loop {
         let message = match watch.next().await {
-            WatchEvent::Up => continue,
+            WatchEvent::Up => SupervisorMessage::Connected,
             WatchEvent::Item(a) if a.node == NOWHERE && !left => {
                 left = true;
                 watch = open();
@@ -77,7 +77,8 @@ pub(crate) async fn watch(netd: Client, sender: mpsc::Sender<SupervisorMessage>)
             }
             WatchEvent::Down(e) => {
                 left = false;
-                SupervisorMessage::Away(e.message)
+                tracing::warn!("the tasks keep running without netd: {}", e.message);
+                continue;
             }
         };
         if sender.send(message).await.is_err() {

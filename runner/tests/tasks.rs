@@ -301,6 +301,25 @@ async fn the_last_line_of_an_earlier_netd_ends_no_task() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_netd_that_is_back_at_once_gets_the_reports_again() {
+    let mut node = Node::new().await;
+    node.want(&[node.task("web.1", 1, SERVE)]);
+    let pid = node.report("web.1", TaskState::Running).await.pid;
+    // netd-run reads the old netd's last line only when the new one listens, so no connect fails.
+    node.signal_runner(Signal::SIGSTOP);
+    node.stop_as_of_old().await;
+    node.want(&[node.task("web.1", 1, SERVE)]);
+    node.fresh();
+    node.netd_up();
+    node.signal_runner(Signal::SIGCONT);
+    node.until("the endpoint is asked for again", |s| {
+        s.asked.contains(&"put web.1".into()).then_some(())
+    })
+    .await;
+    assert_eq!(node.report("web.1", TaskState::Running).await.pid, pid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tasks_without_a_command_belong_to_somebody_else() {
     let mut node = Node::new().await;
     let mut foreign = node.task("db.1", 1, "");

@@ -65,8 +65,8 @@ pub(crate) struct Supervisor {
     sender: mpsc::Sender<SupervisorMessage>,
     inbox: mpsc::Receiver<SupervisorMessage>,
     started: Instant,
-    /// netd was unreachable, so resend all reports when it returns.
-    away: bool,
+    /// netd may have restarted and forgotten the reports, so resend them after the next assignments.
+    reconnected: bool,
 }
 
 impl Supervisor {
@@ -95,7 +95,7 @@ impl Supervisor {
             sender,
             inbox,
             started: Instant::now(),
-            away: true,
+            reconnected: true,
         };
         for record in supervisor.store.load()? {
             supervisor.adopt(record);
@@ -204,10 +204,7 @@ impl Supervisor {
     fn take(&mut self, message: SupervisorMessage) {
         match message {
             SupervisorMessage::Assignments(a) => self.assigned(*a),
-            SupervisorMessage::Away(why) => {
-                self.away = true;
-                tracing::warn!("the tasks keep running without netd: {why}");
-            }
+            SupervisorMessage::Connected => self.reconnected = true,
             SupervisorMessage::Prepared(id, files) => self.launch(id, *files),
             SupervisorMessage::NotPrepared(id, error) => self.not_prepared(id, error),
             SupervisorMessage::Attached(id, Ok(view)) => self.attached(&id, &view),
@@ -243,7 +240,7 @@ impl Supervisor {
             .cloned()
             .collect();
         // New tasks have no reports to resend.
-        let told: Vec<EndpointId> = match std::mem::replace(&mut self.away, false) {
+        let told: Vec<EndpointId> = match std::mem::replace(&mut self.reconnected, false) {
             true => self.slots.keys().cloned().collect(),
             false => Vec::new(),
         };

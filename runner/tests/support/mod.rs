@@ -167,11 +167,15 @@ impl Node {
         line.split_whitespace().next().unwrap().to_owned()
     }
 
+    pub(crate) fn signal_runner(&self, signal: Signal) {
+        let pid = Pid::from_raw(self.runner.as_ref().unwrap().id() as i32);
+        kill(pid, signal).unwrap();
+    }
+
     /// Signals netd-run and waits for its end.
     pub(crate) async fn runner_down(&mut self, signal: Signal) -> std::process::ExitStatus {
+        self.signal_runner(signal);
         let mut child = self.runner.take().unwrap();
-        let pid = Pid::from_raw(child.id() as i32);
-        kill(pid, signal).unwrap();
         tokio::task::spawn_blocking(move || child.wait().unwrap())
             .await
             .unwrap()
