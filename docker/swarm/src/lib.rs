@@ -1,1 +1,11 @@
 //! Swarm's objects as netd's, and back.
+
+mod error;
+mod filters;
+mod ids;
+pub mod json;
+pub mod time;
+
+pub use error::{Error, Result};
+pub use filters::Filters;
+pub use ids::{derived_id, lookup, parse_version};

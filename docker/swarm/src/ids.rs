@@ -1,0 +1,63 @@
+//! How clients refer to objects and their versions.
+
+use ring::digest::{SHA256, digest};
+
+use crate::{Error, Result};
+
+/// Finds an object among `(id, name, object)` by its id, else by its name, else by a prefix of its id.
+pub fn lookup<T>(
+    kind: &str,
+    reference: &str,
+    items: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>, T)>,
+) -> Result<T> {
+    let (mut named, mut other_case, mut prefixed) = (Vec::new(), Vec::new(), Vec::new());
+    for (id, name, item) in items.into_iter().filter(|_| !reference.is_empty()) {
+        match (id.as_ref(), name.as_ref()) {
+            (id, _) if id == reference => return Ok(item),
+            (_, name) if name == reference => named.push(item),
+            (_, name) if name.eq_ignore_ascii_case(reference) => other_case.push(item),
+            (id, _) if id.starts_with(reference) => prefixed.push(item),
+            _ => {}
+        }
+    }
+    let best = [named, other_case, prefixed]
+        .into_iter()
+        .find(|found| !found.is_empty());
+    let mut found = best.unwrap_or_default();
+    match found.len() {
+        0 | 1 => found.pop().ok_or_else(|| Error::not_found(kind, reference)),
+        n => Err(Error::invalid(format!(
+            "{kind} {reference} is ambiguous ({n} matches found)"
+        ))),
+    }
+}
+
+/// An id in Swarm's form that every node computes alike.
+pub fn derived_id(parts: &[&str]) -> String {
+    let hash = digest(&SHA256, parts.join("\0").as_bytes());
+    let digits = hash.as_ref().iter().take(25);
+    digits
+        .filter_map(|byte| char::from_digit(u32::from(byte % 36), 36))
+        .collect()
+}
+
+/// Reads the parameter `version` of an update.
+pub fn parse_version(kind: &str, text: &str) -> Result<u64> {
+    text.parse().map_err(|_| {
+        Error::invalid(format!(
+            "invalid {kind} version '{text}': strconv.ParseUint: parsing {text:?}: invalid syntax"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_wins_over_a_name_and_a_name_over_a_prefix() {
+        let items = [("abc", "xyz", 1), ("abd", "web", 2), ("xyz", "a", 3)];
+        let found = ["xyz", "a", "WEB", "x", "ab", "we", ""].map(|x| lookup("node", x, items).map_err(|e| e.status));
+        assert_eq!(found, [Ok(3), Ok(3), Ok(2), Ok(3), Err(400), Err(404), Err(404)]);
+    }
+}
