@@ -5,6 +5,7 @@ mod mount_points;
 mod mount_tree;
 mod mounts;
 mod privileges;
+mod rebind;
 
 use std::{ffi::CString, io, os::unix::process::CommandExt, path::PathBuf, process::Command};
 
@@ -15,6 +16,7 @@ use nix::{
 
 pub use mounts::{Mount, MountSource, Mounts};
 pub use privileges::{Capabilities, Credentials, Privileges, own_capabilities};
+pub use rebind::rebind;
 
 use crate::{cgroup::Cgroup, sysctl};
 
