@@ -1,6 +1,6 @@
 //! Times at which the lines of a task's log were written.
 //!
-//! A log contains only its task's output. A file of the same name in the subfolder `times` holds the times. netd-run
+//! A log contains no times. A file of the same name in the subfolder `times` holds the times. netd-run
 //!  writes it and netd reads it. Each record says how long the log was at a given time, so a line was written when the
 //!  log first reached the line's end. When a log is rotated, its `times` file is renamed with it (`NAME.1`). Without
 //!  such a file, the lines of a log have no times.
@@ -23,6 +23,8 @@ pub const RECORD: u64 = 16;
 pub const MAGIC: [u8; 8] = *b"netdlog1";
 /// Subfolder of the logs' folder that holds these files.
 pub const FOLDER: &str = "times";
+/// Precedes the line end of a container's standard error in a log: ASCII's unit separator.
+pub const STDERR_MARK: u8 = 0x1f;
 
 /// Length of the log at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

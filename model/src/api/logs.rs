@@ -66,4 +66,7 @@ pub struct LogLine {
     pub at_ms: Option<u64>,
     /// Text without its line end. Bytes that are not UTF-8 are replaced by U+FFFD.
     pub line: String,
+    /// Whether a container wrote it to its standard error.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub stderr: bool,
 }

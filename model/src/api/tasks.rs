@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::{TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
@@ -174,6 +175,9 @@ pub struct TaskStatus {
     /// time of the report.
     #[serde(default)]
     pub at: u64,
+    /// Identity of a container. Release 0.1 refuses it, so netd drops it for a service without `run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<Box<TaskRun>>,
 }
 
 /// Start of the message of a running task that fails its service's new health check and continues unchanged. The form
@@ -203,6 +207,7 @@ impl TaskStatus {
             exhausted: false,
             log: None,
             at: 0,
+            run: None,
         }
     }
 }
@@ -268,6 +273,9 @@ pub struct Assignment {
     /// Image, user, mounts, secrets and the like, with templates already expanded.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub run: Box<RunSpec>,
+    /// Present with an image. The runner then replaces `{{.Task.ID}}` in `env`, `hostname` and the mounts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ids: Option<Box<TaskIds>>,
 }
 
 #[cfg(test)]

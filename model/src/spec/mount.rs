@@ -44,6 +44,15 @@ pub struct Mount {
     /// Labels of a new volume.
     #[serde(skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
+    /// Mounts only this folder of a volume. Containers of Docker 26 and newer only.
+    #[serde(skip_serializing_if = "is_default")]
+    pub subpath: Option<String>,
+    /// Leaves out the file systems below the source of a bind mount. Containers only.
+    #[serde(skip_serializing_if = "is_default")]
+    pub non_recursive: bool,
+    /// Allows executing the files of a tmpfs. Containers only.
+    #[serde(skip_serializing_if = "is_default")]
+    pub exec: bool,
 }
 
 /// Origin of the files of a mount.

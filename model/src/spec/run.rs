@@ -86,6 +86,24 @@ pub struct RunSpec {
     /// Configs that the task gets as files. Relative targets are below `/`.
     #[serde(skip_serializing_if = "is_default")]
     pub configs: Vec<FileReference>,
+    /// Docker's logging driver for the containers. Default: the engine's.
+    #[serde(skip_serializing_if = "is_default")]
+    pub log_driver: Option<String>,
+    /// Options of that driver.
+    #[serde(skip_serializing_if = "is_default")]
+    pub log_options: BTreeMap<String, String>,
+    /// Keeps the standard input of the containers open.
+    #[serde(skip_serializing_if = "is_default")]
+    pub open_stdin: bool,
+    /// Makes the kernel prefer or spare the containers when memory runs out, -1000 to 1000.
+    #[serde(skip_serializing_if = "is_default")]
+    pub oom_score_adj: i32,
+    /// Docker's security options for the containers: `seccomp=`, `apparmor=` or `label=`, and a value.
+    #[serde(skip_serializing_if = "is_default")]
+    pub security_options: Vec<String>,
+    /// Runs the containers in their host's network namespace. The service cannot publish ports.
+    #[serde(skip_serializing_if = "is_default")]
+    pub host_network: bool,
 }
 
 /// A limit of setrlimit(2). -1 means no limit.

@@ -116,6 +116,7 @@ mod tests {
             hostname: "beta".into(),
             at_ms: Some(1_795_892_591_042),
             line: "GET / 200".into(),
+            stderr: false,
         };
         assert_eq!(shown(Format::Table, false, &line).unwrap(), "web.1@beta | GET / 200\n");
         assert_eq!(shown(Format::Name, false, &line).unwrap(), "GET / 200\n");

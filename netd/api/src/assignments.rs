@@ -145,6 +145,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         reserve: service.spec.placement.reserve,
         limits: spec.limits,
         run,
+        ids: None,
     }
 }
 

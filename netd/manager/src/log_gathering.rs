@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use model::{
     ApiError, Code, EndpointId, Name, NodeId,
     api::{LogLine, Logs, LogsRequest},
+    stamps::STDERR_MARK,
 };
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
@@ -97,11 +98,12 @@ impl Manager {
             for (task, part) in parts {
                 out.more |= part.more;
                 out.after.entry(node).or_default().insert(task.clone(), part.position);
-                out.lines.extend(part.lines.into_iter().map(|line| LogLine {
+                out.lines.extend(part.lines.into_iter().map(|mut line| LogLine {
                     task: task.clone(),
                     node,
                     hostname: hostname.clone(),
                     at_ms: line.at_ms,
+                    stderr: line.text.ends_with(char::from(STDERR_MARK)) && line.text.pop().is_some(),
                     line: line.text,
                 }));
             }

@@ -75,6 +75,7 @@ fn order(generation: u64) -> TaskOrder {
             reserve: Default::default(),
             limits: Default::default(),
             run: Box::default(),
+            ids: None,
         },
     }
 }

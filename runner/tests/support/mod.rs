@@ -203,6 +203,7 @@ impl Node {
             reserve: Default::default(),
             limits: Default::default(),
             run: Box::default(),
+            ids: None,
         }
     }
 
