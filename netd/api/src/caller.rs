@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     os::fd::AsFd,
+    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -20,6 +21,9 @@ use tokio::net::UnixStream;
 /// Names the caller between nodes, as JSON. On the socket it has no effect.
 pub(crate) const CALLER_HEADER: &str = "netd-caller";
 
+/// A proxy that runs as root names its own client in this header, as JSON.
+const FOR_HEADER: &str = "netd-for";
+
 /// An extension of every request that reaches a handler. Release 0.1 passes requests on without uid, user and pid.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Caller {
@@ -30,6 +34,9 @@ pub(crate) struct Caller {
     pub(crate) role: Option<CallerRole>,
     /// As the client wrote it. Between nodes `netd-request` is a number, since release 0.1 reads nothing else.
     pub(crate) request_id: Option<String>,
+    /// The socket of the proxy that took the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) via: Option<String>,
     /// The node whose socket took the request; `None` outside a cluster.
     #[serde(skip)]
     pub(crate) node: Option<NodeId>,
@@ -67,6 +74,17 @@ impl Caller {
         caller
     }
 
+    /// Takes the uid and pid of a proxy's client. The role stays, and other users than root stay themselves.
+    pub(crate) async fn adopt_proxied(&mut self, headers: &mut HeaderMap) {
+        let header = headers.remove(FOR_HEADER).filter(|_| self.is_root());
+        let Some(client) = header.and_then(|json| serde_json::from_slice::<Caller>(json.as_bytes()).ok()) else {
+            return;
+        };
+        (self.uid, self.pid) = (client.uid, client.pid);
+        self.via = client.via.map(|via| format!("{via:.512}"));
+        self.user = user_name(client.uid).await;
+    }
+
     pub(crate) fn to_header(&self) -> HeaderValue {
         let json = serde_json::to_vec(self).unwrap_or_default();
         HeaderValue::from_bytes(&json).unwrap_or(HeaderValue::from_static("{}"))
@@ -81,11 +99,16 @@ impl Caller {
     }
 }
 
+pub(crate) async fn user_name(uid: Option<u32>) -> Option<String> {
+    static NAMES: Mutex<UserNames> = Mutex::new(UserNames(BTreeMap::new()));
+    let lookup = NAMES.lock().unwrap_or_else(PoisonError::into_inner).get(uid?);
+    lookup.await
+}
+
 type NameLookup = Shared<BoxFuture<'static, Option<String>>>;
 
 /// A cache of user names. A lookup may ask a directory server, so it runs in a thread, once for all who wait.
-#[derive(Default)]
-pub(crate) struct UserNames(BTreeMap<u32, (Instant, NameLookup)>);
+struct UserNames(BTreeMap<u32, (Instant, NameLookup)>);
 
 impl UserNames {
     /// Further users stay without a name until an entry expires.
@@ -94,7 +117,7 @@ impl UserNames {
     /// After this long, requests go on without the name.
     const TIMEOUT: Duration = Duration::from_millis(500);
 
-    pub(crate) fn get(&mut self, uid: u32) -> impl Future<Output = Option<String>> + use<> {
+    fn get(&mut self, uid: u32) -> impl Future<Output = Option<String>> + use<> {
         let hangs = |lookup: &NameLookup| lookup.clone().now_or_never().is_none();
         self.0
             .retain(|_, (started, lookup)| started.elapsed() < Self::LIFETIME || hangs(lookup));

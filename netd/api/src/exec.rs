@@ -9,7 +9,7 @@ use axum::{
 use hyper_util::rt::TokioIo;
 use model::{
     ApiError, Code, EndpointId, Name, NodeId, RowBody, RowKey,
-    api::{Done, Exec, NodeHealth, RunnerRequest, TaskState},
+    api::{Done, EXEC_PROTOCOL, Exec, NodeHealth, RunnerRequest, TaskState},
     row::EndpointState,
 };
 use netd_agent::runner_socket;
@@ -22,7 +22,7 @@ use crate::{
     body::Body,
     caller::Caller,
     node_stream::{NodeStream, StreamRequest},
-    upgrade::{Switched, Upgrade},
+    upgrade::{Protocol, Switched, Upgrade},
 };
 
 /// Tasks of a service that are tried for one request.
@@ -30,13 +30,24 @@ const MAX_TRIES: usize = 4;
 /// Longest wait for the runner to start the command.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The frames of a command in this task.
+pub(crate) struct ExecFrames(EndpointId);
+
+impl Protocol for ExecFrames {
+    const NAME: &str = EXEC_PROTOCOL;
+
+    fn header(&self) -> Option<(&'static str, &str)> {
+        Some(("netd-task", self.0.as_str()))
+    }
+}
+
 pub(crate) async fn exec(
     State(d): State<ApiState>,
     Extension(mut caller): Extension<Caller>,
-    Upgrade(upgrade): Upgrade,
+    Upgrade(upgrade, _): Upgrade<ExecFrames>,
     path: Path<String>,
     Body(exec): Body<Exec>,
-) -> Result<Switched, Fail> {
+) -> Result<Switched<ExecFrames>, Fail> {
     exec.check()?;
     let c = d.cluster()?;
     caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
@@ -46,7 +57,7 @@ pub(crate) async fn exec(
             stream.splice(&c, TokioIo::new(client), || true).await;
         }
     });
-    Ok(Switched(task))
+    Ok(Switched(ExecFrames(task)))
 }
 
 /// Moves on to the next task only if the command certainly has not started.

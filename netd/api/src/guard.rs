@@ -30,6 +30,10 @@ pub(crate) async fn guard<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let mut caller = identify(d, &req);
+    let on_socket = req.extensions().get::<Admission>().is_some();
+    if on_socket {
+        caller.adopt_proxied(req.headers_mut()).await;
+    }
     let entry = audit::file_for(access, &caller).map(|file| {
         if access.by != AnsweredBy::Here || req.headers().contains_key(UPGRADE) {
             ensure_id(&mut req);

@@ -46,6 +46,7 @@ mod socket;
 mod status;
 mod steps;
 mod stream_query;
+mod streams;
 mod task_check;
 mod task_files;
 mod tasks;

@@ -14,7 +14,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, cluster, endpoints, exec, feed,
+    assignments, audit, cluster, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     internal,
     leader_route::{
@@ -28,7 +28,7 @@ use crate::{
     status,
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
-    task_files, tasks, version, watch,
+    streams, task_files, tasks, version, watch,
 };
 
 #[rustfmt::skip]
@@ -40,6 +40,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows"),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
+        route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
         route("POST /v1/cluster/join", Here, Administer, cluster::join, "Join a cluster"),
         route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
@@ -67,6 +68,7 @@ fn on_socket() -> Vec<Route> {
         route("DELETE /v1/nodes/{id}", Leader, Administer, nodes::remove, "Remove a node"),
         route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
+        route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/networks", View, Read, networks::list, "List networks"),
         route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),

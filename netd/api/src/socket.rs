@@ -21,7 +21,7 @@ use tokio::{
 use tower::ServiceExt;
 
 use crate::{
-    caller::{Caller, UserNames},
+    caller::{Caller, user_name},
     limits::{Admission, Pool},
 };
 
@@ -72,7 +72,6 @@ pub async fn listen(path: &Path, for_groups: bool) -> std::io::Result<UnixListen
 /// Serves until the task is dropped. `roles` has the role of each gid.
 pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, CallerRole>) {
     let mut pools = BTreeMap::new();
-    let mut names = UserNames::default();
     loop {
         let stream = match listener.accept().await {
             Ok((s, _)) => s,
@@ -91,11 +90,9 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
         let Some((admission, permit)) = pool.or_insert_with(|| Pool::for_caller(&caller)).admit() else {
             continue;
         };
-        let (name, router) = (caller.uid.map(|uid| names.get(uid)), router.clone());
+        let router = router.clone();
         tokio::spawn(async move {
-            if let Some(name) = name {
-                caller.user = name.await;
-            }
+            caller.user = user_name(caller.uid).await;
             serve_connection(stream, router, caller, admission).await;
             drop(permit);
         });

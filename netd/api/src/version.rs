@@ -30,6 +30,8 @@ const FEATURES: &[&str] = &[
     "runner-status",
     "containers",
     "exec",
+    "streams",
+    "proxies",
     "endpoint-health",
     "endpoint-weights",
     "endpoint-aliases",

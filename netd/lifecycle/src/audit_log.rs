@@ -27,6 +27,8 @@ pub enum AuditFile {
     Endpoints,
     /// Runners' reports of state and health.
     Reports,
+    /// Openings of streams to programs. The program records the changes that they carry.
+    Streams,
     /// Requests without the role that they need.
     Denied,
 }
@@ -37,6 +39,7 @@ impl AuditFile {
             AuditFile::Changes => "changes.log",
             AuditFile::Endpoints => "endpoints.log",
             AuditFile::Reports => "reports.log",
+            AuditFile::Streams => "streams.log",
             AuditFile::Denied => "denied.log",
         }
     }

@@ -3,7 +3,11 @@
 //! A stream has a TLS connection of its own on the gossip port. The first frame is a [`StreamRequest`], and the answer
 //! a [`StreamAnswer`]. Raw bytes follow.
 
-use model::{ApiError, Name, NodeId, api::CallerRole};
+use model::{
+    ApiError, Name, NodeId,
+    api::CallerRole,
+    intent::{Availability, Node},
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a request or an answer, in bytes.
@@ -15,13 +19,19 @@ pub const MAX_OPENING: usize = 16 << 10;
 pub enum LocalSocket {
     /// `None` means netd-run.
     Runner(Option<Name>),
+    /// `streams/NAME.sock` beside netd's socket. Its program may give the caller root on its node.
+    Program(Name),
 }
 
 impl LocalSocket {
     /// The least role of a caller. It belongs to the socket, because a stream can carry any request.
-    pub fn role(&self) -> CallerRole {
+    pub fn role(&self, on: Option<&Node>) -> CallerRole {
+        let takes_tasks = |node: &Node| node.availability == Availability::Active && node.max_tasks != Some(0);
         match self {
             LocalSocket::Runner(_) => CallerRole::Operate,
+            // There, `operate` can become root by a task anyway.
+            LocalSocket::Program(_) if on.is_some_and(takes_tasks) => CallerRole::Operate,
+            LocalSocket::Program(_) => CallerRole::Administer,
         }
     }
 }

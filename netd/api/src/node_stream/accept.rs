@@ -7,10 +7,13 @@ use model::{ApiError, Code};
 use netd_agent::gossip::IncomingStream;
 use netd_identity::{PeerId, admit_manager, admit_node};
 use netd_lifecycle::{AuditFile, ClusterMember};
-use netd_rpc::{frame, node_stream::StreamAnswer};
+use netd_rpc::{
+    frame,
+    node_stream::{LocalSocket, StreamAnswer},
+};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{NodeStream, StreamRequest, is_live_member};
+use super::{NodeStream, StreamRequest, check_role, is_live_member};
 use crate::{ApiState, audit::AuditEntry, relay::above_cap};
 
 /// Open streams and those that wait for their answer. netd closes any more.
@@ -77,7 +80,13 @@ async fn open_audited(
     }
     request.caller.node = Some(request.from);
     let settled = if from_worker { settle(c).await } else { Ok(()) };
+    let to_program = matches!(request.socket, LocalSocket::Program(_));
+    if to_program && (from_worker || request.to != c.me) {
+        let cap = c.manager_now().map(|manager| manager.worker_access());
+        request.caller.role = request.caller.role.min(cap);
+    }
     let (file, opened) = match settled.and_then(|()| authorise(c, peer, &request)) {
+        Ok(()) if to_program => (AuditFile::Streams, NodeStream::open(c, &request).await),
         Ok(()) => (AuditFile::Changes, NodeStream::open(c, &request).await),
         Err(e) => (AuditFile::Denied, Err(e)),
     };
@@ -97,17 +106,18 @@ async fn settle(c: &ClusterMember) -> Result<(), ApiError> {
 }
 
 fn authorise(c: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Result<(), ApiError> {
-    let (intent, needs) = (c.intent(), request.socket.role());
+    let intent = c.intent();
     admit_node(&intent, peer)?;
-    if !request.caller.may(needs) {
-        let message = format!("this stream needs the role {}", needs.name());
-        return Err(ApiError::new(Code::Forbidden, message, "the same as root").because("role"));
+    if request.to != c.me || admit_manager(&intent, peer).is_err() {
+        let mut needs = request.socket.role(intent.nodes.get(&request.to));
+        if let (LocalSocket::Program(_), Some(granted)) = (&request.socket, request.caller.role) {
+            // The last node may have relied on this role.
+            needs = needs.max(granted);
+        }
+        let cap = c.manager()?.worker_access();
+        if cap < needs {
+            return Err(above_cap(&intent, needs, cap));
+        }
     }
-    if request.to == c.me && admit_manager(&intent, peer).is_ok() {
-        return Ok(());
-    }
-    match c.manager()?.worker_access() {
-        cap if cap < needs => Err(above_cap(&intent, needs, cap)),
-        _ => Ok(()),
-    }
+    check_role(&intent, request)
 }

@@ -5,12 +5,13 @@
 
 mod accept;
 mod dial;
+mod program;
 mod quota;
 
 use std::{io, time::Duration};
 
 use cluster::view::forwards;
-use model::ApiError;
+use model::{ApiError, Code, Intent};
 use netd_agent::runner_socket;
 use netd_identity::{PeerId, admit_node};
 use netd_lifecycle::ClusterMember;
@@ -43,8 +44,11 @@ impl NodeStream {
     pub(crate) async fn open(c: &ClusterMember, request: &StreamRequest) -> Result<NodeStream, ApiError> {
         let _permit = quota::Permit::take(request.from, c.me)?;
         let (io, next_hop): (Box<dyn Duplex>, _) = if request.to == c.me {
-            let LocalSocket::Runner(name) = &request.socket;
-            (Box::new(runner_socket::connect(&c.config, name.as_ref()).await?), None)
+            let socket = match &request.socket {
+                LocalSocket::Runner(name) => runner_socket::connect(&c.config, name.as_ref()).await?,
+                LocalSocket::Program(name) => program::connect(c, name, request).await?,
+            };
+            (Box::new(socket), None)
         } else {
             let (io, peer) = dial::dial(c, request).await?;
             (io, Some(peer))
@@ -68,6 +72,15 @@ impl NodeStream {
             () = revoked => tracing::info!("closed a stream: a node on its way is dead, removed or has lost its rights"),
         }
     }
+}
+
+pub(crate) fn check_role(intent: &Intent, request: &StreamRequest) -> Result<(), ApiError> {
+    let needs = request.socket.role(intent.nodes.get(&request.to));
+    if request.caller.may(needs) {
+        return Ok(());
+    }
+    let message = format!("this stream needs the role {}", needs.name());
+    Err(ApiError::new(Code::Forbidden, message, "the same as root").because("role"))
 }
 
 fn is_live_member(c: &ClusterMember, peer: &PeerId) -> bool {
