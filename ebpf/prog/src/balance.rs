@@ -8,9 +8,11 @@ use ebpf_abi::{
 use crate::{
     clock::now,
     counters::count,
+    host_socket,
     maps::{AFFINITY, BACKENDS, LUT, SERVICES, TARGETS},
     parse::{Packet, TCP, of_family},
     routes::{in_pools, route_of},
+    skb::{NEXT, SHOT, Skb},
 };
 
 /// Cells to try before refusing a client. A backend's state changes before the row does, so some cells may point at
@@ -21,8 +23,8 @@ pub(crate) enum Picked {
     Backend(&'static Backend),
     /// No backend: refuse the client.
     Nobody,
-    /// The source is forged: drop the packet.
-    Spoofed,
+    /// The packet is not for the service: its source is forged, or its connection is the host's.
+    Verdict(i32),
 }
 
 /// The service at an address and port, if any.
@@ -114,9 +116,9 @@ pub(crate) fn wildcard(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
 }
 
 /// Chooses the backend of a packet. `WIRE` means that it came from outside, so a source in the cluster's subnets is
-/// forged.
+/// forged. `to_host` is the packet if the host would otherwise receive it.
 #[inline(always)]
-pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal) -> Picked {
+pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal, to_host: Option<Skb>) -> Picked {
     if !p.syn {
         if let Some(b) = known(&p.flow, p.v6) {
             return Picked::Backend(b);
@@ -124,10 +126,14 @@ pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal) -> Picked {
     }
     if WIRE && in_pools(&p.flow.saddr) {
         count(D_SPOOF_WIRE);
-        return Picked::Spoofed;
+        return Picked::Verdict(SHOT);
+    }
+    let established = !p.syn && p.proto() == TCP;
+    if established && to_host.is_some_and(|skb| host_socket::exists(skb, &p.flow, p.v6)) {
+        return Picked::Verdict(NEXT);
     }
     // An established TCP flow may go on to a draining backend.
-    match choose(&p.flow, p.v6, !p.syn && p.proto() == TCP, svc) {
+    match choose(&p.flow, p.v6, established, svc) {
         Some(b) => Picked::Backend(b),
         None => Picked::Nobody,
     }

@@ -22,6 +22,7 @@ mod deliver;
 mod encap;
 mod fib;
 mod hooks;
+mod host_socket;
 mod icmp_answer;
 mod icmp_error;
 mod icmp_quote;

@@ -22,6 +22,7 @@ use crate::{
     body::Body,
     change::{commit, note_lost},
     condition::IfMatch,
+    parameters::Query,
     services,
 };
 
@@ -90,9 +91,16 @@ fn pick(intent: &Intent, facts: &Facts, port: PortSpec) -> Result<Name, Fail> {
     }
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+pub(crate) struct PublishQuery {
+    /// Names of programs that may hold the port, separated by commas. They keep their open TCP connections.
+    take_from: Option<String>,
+}
+
 pub(crate) async fn publish(
     State(d): State<ApiState>,
     IfMatch(condition): IfMatch,
+    Query(query): Query<PublishQuery>,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
     let c = d.cluster()?;
@@ -110,7 +118,8 @@ pub(crate) async fn publish(
             ));
         }
         services::can_publish(&c, req.port)?;
-        m.port_free(req.port).await?;
+        let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
+        m.port_free_or_held_by(req.port, &programs).await?;
         Ok(Command::Publish {
             service,
             port: req.port,

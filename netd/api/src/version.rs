@@ -39,6 +39,7 @@ const FEATURES: &[&str] = &[
     "docker-endpoints",
     "ephemeral-endpoints",
     "undrain",
+    "take-ports",
     "secrets",
     "configs",
     "jobs",

@@ -12,6 +12,16 @@ impl Manager {
     /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
     /// the hosts' used ports in the log instead.
     pub async fn port_free(&self, port: PortSpec) -> Result<(), ApiError> {
+        self.port_free_or_held_by(port, &[]).await
+    }
+
+    /// Like [`Manager::port_free`], but accepts a port that a process with one of these names holds.
+    pub async fn port_free_or_held_by(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
+        let yields = |owner: &str| {
+            owner
+                .split_once(" (pid ")
+                .is_some_and(|(name, _)| programs.contains(&name))
+        };
         if port.is_auto() {
             self.see_ports().await?;
             if port.on == PublishAddress::All {
@@ -27,6 +37,7 @@ impl Manager {
             match answer {
                 Ok(NodeAnswer::Free) => here += 1,
                 Ok(NodeAnswer::NotHere) => {}
+                Ok(NodeAnswer::Taken { owner }) if yields(&owner) => here += 1,
                 Ok(NodeAnswer::Taken { owner }) => return Err(taken(&self.node, node, port, &owner)),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(

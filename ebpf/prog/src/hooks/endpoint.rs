@@ -128,7 +128,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
     };
-    match pick::<false>(&p, svc) {
+    match pick::<false>(&p, svc, None) {
         Picked::Backend(b) => {
             count(C_EP_SERVICE);
             let c = Client {
@@ -140,7 +140,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
         }
         Picked::Nobody => icmp_answer::refuse(skb, &p),
-        Picked::Spoofed => SHOT,
+        Picked::Verdict(verdict) => verdict,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     nat,
     parse::{Packet, Parsed, parse},
     reverse_nat::Client,
-    skb::{NEXT, SHOT, Skb},
+    skb::{NEXT, Skb},
 };
 
 #[inline(always)]
@@ -22,10 +22,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return NEXT;
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
-    let b = match pick::<false>(&p, svc) {
+    let b = match pick::<false>(&p, svc, Some(skb)) {
         Picked::Backend(b) => b,
         Picked::Nobody => return icmp_answer::refuse(skb, &p),
-        Picked::Spoofed => return SHOT,
+        Picked::Verdict(verdict) => return verdict,
     };
     let c = Client {
         vtep: 0,

@@ -9,7 +9,7 @@ use crate::{
     maps::config,
     parse::{Packet, Parsed, UDP, parse},
     reverse_nat::Client,
-    skb::{NEXT, SHOT, Skb},
+    skb::{NEXT, Skb},
     tunnel,
 };
 
@@ -42,7 +42,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return tunnelled(skb, cfg, &p);
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
-    match pick::<true>(&p, svc) {
+    match pick::<true>(&p, svc, Some(skb)) {
         Picked::Backend(b) => {
             let c = Client {
                 vtep: 0,
@@ -53,6 +53,6 @@ pub(crate) fn run(skb: Skb) -> i32 {
             forward::<true>(skb, cfg, &p, svc, b, p.flow.saddr, c)
         }
         Picked::Nobody => icmp_answer::refuse(skb, &p),
-        Picked::Spoofed => SHOT,
+        Picked::Verdict(verdict) => verdict,
     }
 }
