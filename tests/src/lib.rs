@@ -10,6 +10,7 @@ pub mod managers;
 mod nodes;
 mod services;
 mod story;
+pub mod swarm;
 mod traffic;
 
 pub use dns::*;

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use lab::traffic::{Checker, PATTERN};
+use lab::traffic::{Checker, PATTERN, parse_answer};
 
 /// A request line longer than this is refused.
 const LINE: u64 = 8 * 1024;
@@ -13,11 +13,24 @@ const LINE: u64 = 8 * 1024;
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) pattern: Vec<u8>,
+    /// The next tier, as `host:port`.
+    pub(crate) via: Option<String>,
 }
 
 impl Server {
     pub(crate) fn answer(&self, client: SocketAddr) -> String {
         format!("{} {}\n", self.name, plain(client.ip()))
+    }
+
+    fn answer_of_all_tiers(&self, client: SocketAddr) -> std::io::Result<String> {
+        let Some(via) = &self.via else {
+            return Ok(self.answer(client));
+        };
+        let (mut next, mut line) = (TcpStream::connect(via)?, String::new());
+        next.write_all(b"BYE\n")?;
+        next.read_to_string(&mut line)?;
+        let (name, _) = parse_answer(&line).ok_or(std::io::ErrorKind::InvalidData)?;
+        Ok(format!("{}>{name} {}\n", self.name, plain(client.ip())))
     }
 
     /// Serves a connection until it ends or fails; the client reports failures. `before` holds bytes that were already
@@ -33,7 +46,7 @@ impl Server {
             let mut writer: &TcpStream = stream;
             let mut words = line.split_ascii_whitespace();
             match words.next().unwrap_or_default() {
-                "WHO" => writer.write_all(self.answer(client).as_bytes())?,
+                "WHO" => writer.write_all(self.answer_of_all_tiers(client)?.as_bytes())?,
                 "BYE" => return writer.write_all(self.answer(client).as_bytes()),
                 "SINK" => {
                     let mut checker = Checker::default();

@@ -34,6 +34,9 @@ pub(crate) struct Args {
     /// Serve all TCP connections with one-line answers from a single thread.
     #[arg(long)]
     one_thread: bool,
+    /// Ask the server at `host:port` before each answer to WHO, and append its name: `front>back`.
+    #[arg(long, conflicts_with = "one_thread")]
+    via: Option<String>,
     /// Wait so many milliseconds before listening: a service that starts slowly.
     #[arg(long, default_value_t = 0)]
     delay_ms: u64,
@@ -49,6 +52,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let server = Arc::new(Server {
         name: format!("{}/{task}", host.display()),
         pattern: pattern(),
+        via: args.via.clone(),
     });
     let (tcp, udp) = sockets(args.port).with_context(|| format!("listening on port {}", args.port))?;
     let sctp = match args.sctp {
