@@ -1,1 +1,37 @@
 //! Reads stack files as `docker stack` does.
+//!
+//! [`StackFile::load`] parses each file, replaces variables, checks the schema, expands short forms and merges the
+//! files. [`StackFile::requests`] returns the bodies that Docker's client 28 sends for the result.
+//!
+//! The client's oddities are kept: if the bodies differed, changing from one command to the other would restart tasks.
+
+mod environment;
+mod error;
+mod files;
+mod ignored;
+mod image;
+mod interpolation;
+mod long_form;
+mod merge;
+mod mounts;
+mod namespace;
+mod paths;
+mod ports;
+mod requests;
+mod schema;
+mod service;
+mod shell;
+mod stack_file;
+mod tree;
+mod units;
+mod yaml;
+
+pub use error::Error;
+pub use interpolation::Variables;
+pub use namespace::{IMAGE_LABEL, STACK_LABEL};
+pub use requests::Requests;
+pub use stack_file::{Options, StackFile};
+pub use yaml::parse as parse_yaml;
+
+#[cfg(test)]
+mod tests;

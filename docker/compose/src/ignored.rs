@@ -1,0 +1,74 @@
+//! Keys of Compose that stacks refuse or ignore.
+
+use serde_json::Value;
+
+use crate::error::{Result, refuse};
+use crate::tree::entries;
+
+const USE_RESOURCES: &str = "Set resource limits using deploy.resources";
+
+const FORBIDDEN: &[(&str, &str)] = &[
+    ("cpu_quota", USE_RESOURCES),
+    ("cpu_shares", USE_RESOURCES),
+    ("cpuset", USE_RESOURCES),
+    ("extends", "Support for `extends` is not implemented yet."),
+    ("mem_limit", USE_RESOURCES),
+    ("memswap_limit", USE_RESOURCES),
+    (
+        "volume_driver",
+        "Instead of setting the volume driver on the service, define a volume using the top-level `volumes` option \
+         and specify the driver there.",
+    ),
+    (
+        "volumes_from",
+        "To share a volume between services, define it using the top-level `volumes` option and reference it from \
+         each service that shares it using the service-level `volumes` option.",
+    ),
+];
+
+const DEPRECATED: &[(&str, &str)] = &[
+    ("container_name", "Setting the container name is not supported."),
+    (
+        "expose",
+        "Exposing ports is unnecessary - services on the same network can access each other's containers on any port.",
+    ),
+];
+
+const UNSUPPORTED: &str = "build cgroup_parent cgroupns_mode devices domainname external_links ipc links mac_address \
+                           network_mode pid privileged restart security_opt shm_size userns_mode";
+
+fn uses(document: &Value, key: &str) -> bool {
+    entries(&document["services"]).any(|(_, service)| service.get(key).is_some())
+}
+
+fn explain(document: &Value, keys: &[(&str, &str)]) -> Option<String> {
+    let used = keys.iter().filter(|(key, _)| uses(document, key));
+    let lines: Vec<String> = used.map(|(key, why)| format!("{key}: {why}")).collect();
+    (!lines.is_empty()).then(|| lines.join("\n\n"))
+}
+
+pub(crate) fn refuse_forbidden(document: &Value) -> Result<()> {
+    match explain(document, FORBIDDEN) {
+        Some(keys) => refuse!("Compose file contains unsupported options:\n\n{keys}"),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn notices(document: &Value) -> impl Iterator<Item = String> + use<> {
+    let keys: Vec<&str> = UNSUPPORTED.split(' ').filter(|key| uses(document, key)).collect();
+    let unsupported = (!keys.is_empty()).then(|| format!("Ignoring unsupported options: {}\n", keys.join(", ")));
+    let deprecated = explain(document, DEPRECATED).map(|keys| format!("Ignoring deprecated options:\n\n{keys}\n"));
+    unsupported.into_iter().chain(deprecated)
+}
+
+/// The keys in use that Docker's client drops without a notice.
+pub(crate) fn without_notice(document: &Value) -> Vec<&'static str> {
+    let on_network = |key: &str| {
+        let mut attachments = entries(&document["services"]).flat_map(|(_, service)| entries(&service["networks"]));
+        attachments.any(|(_, attachment)| attachment.get(key).is_some())
+    };
+    let keys = ["depends_on", "ipv4_address", "ipv6_address", "tmpfs"];
+    keys.into_iter()
+        .filter(|key| uses(document, key) || on_network(key))
+        .collect()
+}

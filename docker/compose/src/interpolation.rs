@@ -1,0 +1,127 @@
+//! Replaces `$NAME` and `${NAME:-default}` in the values of a document.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use regex_lite::{Captures, Regex};
+use serde_json::Value;
+
+use crate::error::{Error, Result, refuse};
+use crate::units;
+
+/// The environment of the command.
+pub type Variables = BTreeMap<String, String>;
+
+static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
+    let expression = r"([A-Za-z_]\w*(?::?[-?][^}]*)?)";
+    Regex::new(&format!(r"\$(?:\$|{expression}|\{{{expression}\}})?")).expect("a valid pattern")
+});
+
+pub(crate) fn interpolate(value: &mut Value, path: &[&str], variables: &Variables) -> Result<()> {
+    match value {
+        Value::Object(map) => {
+            for (key, item) in map {
+                interpolate(item, &[path, &[key]].concat(), variables)?;
+            }
+        }
+        Value::Array(list) => {
+            for item in list {
+                interpolate(item, &[path, &["[]"]].concat(), variables)?;
+            }
+        }
+        Value::String(template) if template.contains('$') => {
+            let place = path.join(".");
+            let text = substitute(template, variables).map_err(|Error(cause)| {
+                let advice = "you may need to escape any $ with another $";
+                Error(format!("invalid interpolation format for {place}: {cause:?}; {advice}"))
+            })?;
+            *value = cast(&text, path).map_err(|e| {
+                e.within(format!(
+                    "error while interpolating {place}: failed to cast to expected type"
+                ))
+            })?;
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Doubles each `$`, so that interpolation restores the document.
+pub(crate) fn escape(value: &mut Value) {
+    match value {
+        Value::Object(map) => map.values_mut().for_each(escape),
+        Value::Array(list) => list.iter_mut().for_each(escape),
+        Value::String(text) => *text = text.replace('$', "$$"),
+        _ => {}
+    }
+}
+
+/// As in Docker's client, only the last reference can fail. An earlier faulty one becomes empty.
+fn substitute(template: &str, variables: &Variables) -> Result<String> {
+    let mut last = Ok(String::new());
+    let text = REFERENCE.replace_all(template, |found: &Captures| {
+        last = match found.get(1).or(found.get(2)) {
+            Some(expression) => evaluate(expression.as_str(), variables),
+            None if &found[0] == "$$" => return "$".to_owned(),
+            None => Err(Error(template.to_owned())),
+        };
+        last.clone().unwrap_or_default()
+    });
+    last.map(|_| text.into_owned())
+}
+
+fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
+    for operator in [":-", "-", ":?", "?"] {
+        let Some((name, operand)) = expression.split_once(operator) else {
+            continue;
+        };
+        return match variables.get(name) {
+            Some(value) if !(value.is_empty() && operator.starts_with(':')) => Ok(value.clone()),
+            _ if operator.ends_with('-') => Ok(operand.to_owned()),
+            _ => Err(Error(format!("required variable {name} is missing a value: {operand}"))),
+        };
+    }
+    Ok(variables.get(expression).cloned().unwrap_or_default())
+}
+
+fn cast(text: &str, path: &[&str]) -> Result<Value> {
+    match path {
+        ["services", _, key @ ..] => cast_in_service(text, key),
+        ["networks", _, "internal" | "attachable"]
+        | ["networks" | "volumes" | "secrets" | "configs", _, "external"] => boolean(text),
+        _ => Ok(text.into()),
+    }
+}
+
+fn cast_in_service(text: &str, key: &[&str]) -> Result<Value> {
+    match key {
+        ["configs" | "secrets", "[]", "mode"]
+        | ["deploy", "replicas"]
+        | ["deploy", _, "parallelism" | "max_attempts" | "max_replicas_per_node"]
+        | ["healthcheck", "retries"]
+        | ["oom_score_adj"]
+        | ["ports", "[]", "target" | "published"]
+        | ["ulimits", _, ..]
+            if !key.contains(&"labels") =>
+        {
+            match text.parse::<i64>() {
+                Ok(number) => Ok(number.into()),
+                Err(_) => refuse!("strconv.Atoi: parsing {text:?}: invalid syntax"),
+            }
+        }
+        ["deploy", "update_config" | "rollback_config", "max_failure_ratio"] => units::float(text).map(Value::from),
+        ["healthcheck", "disable"]
+        | ["privileged" | "read_only" | "stdin_open" | "tty"]
+        | ["volumes", "[]", "read_only"]
+        | ["volumes", "[]", "volume", "nocopy"] => boolean(text),
+        _ => Ok(text.into()),
+    }
+}
+
+fn boolean(text: &str) -> Result<Value> {
+    match text.to_lowercase().as_str() {
+        "true" | "yes" | "y" | "on" => Ok(true.into()),
+        "false" | "no" | "n" | "off" => Ok(false.into()),
+        _ => refuse!("invalid boolean: {text}"),
+    }
+}

@@ -1,0 +1,110 @@
+//! A service's `volumes`: their short form, and the mounts that they become.
+
+use serde_json::{Value, json};
+
+use crate::error::{Result, refuse};
+use crate::namespace::Namespace;
+use crate::tree::{if_present, integer, is_empty, omit_empty, text, text_or};
+
+/// Expands `[SOURCE:]TARGET[:OPTIONS]`.
+pub(crate) fn long_form(spec: &str) -> Result<Value> {
+    let sections = sections(spec);
+    let (source, target, options) = match sections[..] {
+        [""] => refuse!("invalid empty volume spec"),
+        _ if sections.iter().take(3).any(|section| section.is_empty()) => {
+            refuse!("invalid spec: {spec}: empty section between colons")
+        }
+        [target] => ("", target, ""),
+        [source, target] => (source, target, ""),
+        [source, target, options] => (source, target, options),
+        _ => refuse!("invalid spec: {spec}: too many colons"),
+    };
+    let is_path = source.starts_with(['.', '/', '~']) || is_windows_path(source);
+    let mut mount = json!({"type": if is_path { "bind" } else { "volume" }, "source": source, "target": target});
+    for option in options.split(',') {
+        match option {
+            "ro" | "rw" => mount["read_only"] = (option == "ro").into(),
+            "nocopy" => mount["volume"] = json!({"nocopy": true}),
+            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
+                mount["bind"] = json!({"propagation": option})
+            }
+            _ => {}
+        }
+    }
+    Ok(omit_empty(&[], mount))
+}
+
+/// Splits at colons, except after a single letter, which is a drive of Windows.
+fn sections(spec: &str) -> Vec<&str> {
+    let mut sections = Vec::new();
+    let mut start = 0;
+    for (at, _) in spec.match_indices(':') {
+        if at != start + 1 || !is_windows_path(&spec[start..]) {
+            sections.push(&spec[start..at]);
+            start = at + 1;
+        }
+    }
+    sections.push(&spec[start..]);
+    sections
+}
+
+pub(crate) fn is_windows_path(path: &str) -> bool {
+    matches!(path.as_bytes(), [b'\\', b'\\', ..] | [b'a'..=b'z' | b'A'..=b'Z', b':', ..])
+}
+
+fn check(kind: &str, mount: &Value) -> Result<()> {
+    let foreign_options: &[&str] = match kind {
+        "volume" => &["tmpfs", "bind"],
+        "bind" | "npipe" => &["volume", "tmpfs"],
+        "tmpfs" => &["bind", "volume"],
+        "image" => &["volume", "bind", "tmpfs"],
+        "cluster" => &["tmpfs", "bind", "volume"],
+        _ => refuse!("volume type must be volume, bind, tmpfs, npipe, or cluster"),
+    };
+    match (kind, is_empty(&mount["source"])) {
+        ("tmpfs", false) => refuse!("invalid tmpfs source, source must be empty"),
+        ("volume" | "tmpfs", _) | (_, false) => {}
+        _ => refuse!("invalid {kind} source, source cannot be empty"),
+    }
+    match foreign_options.iter().find(|key| mount.get(key).is_some()) {
+        Some(key) => refuse!("{key} options are incompatible with type {kind}"),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn body(namespace: Namespace, mount: &Value) -> Result<Value> {
+    let (kind, source) = (text_or(&mount["type"], "volume"), text(&mount["source"]));
+    check(kind, mount)?;
+    let mut body = json!({
+        "Type": mount["type"],
+        "Source": source,
+        "Target": mount["target"],
+        "ReadOnly": mount["read_only"],
+        "Consistency": mount["consistency"],
+        "BindOptions": if_present(&mount["bind"], |bind| omit_empty(&[], json!({"Propagation": bind["propagation"]}))),
+        "TmpfsOptions": if_present(&mount["tmpfs"], |fs| omit_empty(&[], json!({"SizeBytes": integer(&fs["size"])}))),
+        "ClusterOptions": (kind == "cluster").then(|| json!({})),
+    });
+    if kind == "volume" && !source.is_empty() {
+        let (name, volume) = namespace.find("volume", source)?;
+        body["Source"] = name.into();
+        body["VolumeOptions"] = volume_options(namespace, &mount["volume"], volume);
+    } else if kind == "cluster" && !source.starts_with("group:") {
+        body["Source"] = namespace.find("volume", source)?.0.into();
+    }
+    Ok(omit_empty(
+        &["BindOptions", "TmpfsOptions", "ClusterOptions", "VolumeOptions"],
+        body,
+    ))
+}
+
+fn volume_options(namespace: Namespace, options: &Value, volume: &Value) -> Value {
+    let mut body = json!({"NoCopy": options["nocopy"], "Subpath": options["subpath"]});
+    if volume["external"] != true {
+        body["Labels"] = namespace.labels(volume);
+        if !is_empty(&volume["driver"]) || volume["driver_opts"].is_object() {
+            body["DriverConfig"] = omit_empty(&[], json!({"Name": volume["driver"], "Options": volume["driver_opts"]}));
+        }
+    }
+    omit_empty(&["DriverConfig"], body)
+}

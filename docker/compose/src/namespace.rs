@@ -1,0 +1,44 @@
+//! The names and labels that tie objects to a stack.
+
+use serde_json::Value;
+
+use crate::error::{Result, refuse};
+use crate::tree::text_or;
+
+/// Holds the stack's name, on each of its objects.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// Holds a service's image as the file spells it.
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// A document in long form, under a stack's name.
+#[derive(Clone, Copy)]
+pub(crate) struct Namespace<'a> {
+    pub(crate) stack: &'a str,
+    pub(crate) document: &'a Value,
+}
+
+impl<'a> Namespace<'a> {
+    pub(crate) fn name(self, key: &str, definition: &Value) -> String {
+        text_or(&definition["name"], &format!("{}_{key}", self.stack)).to_owned()
+    }
+
+    pub(crate) fn labels(self, definition: &Value) -> Value {
+        let mut labels = definition["labels"].clone();
+        labels[STACK_LABEL] = self.stack.into();
+        labels
+    }
+
+    /// The name and the definition of a network, volume, secret or config.
+    pub(crate) fn find(self, kind: &str, key: &str) -> Result<(String, &'a Value)> {
+        let definition = &self.document[format!("{kind}s")][key];
+        if definition.is_null() && (kind, key) != ("network", "default") {
+            refuse!("undefined {kind} {key:?}");
+        }
+        Ok((self.name(key, definition), definition))
+    }
+}
+
+/// Whether each engine has a network of this name by itself.
+pub(crate) fn is_predefined(network: &str) -> bool {
+    matches!(network, "host" | "bridge" | "none" | "default") || network.starts_with("container:")
+}

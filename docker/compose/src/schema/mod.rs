@@ -1,0 +1,7 @@
+//! The keys of each version of the format, and the values that they take.
+
+mod check;
+mod keys;
+mod rule;
+
+pub(crate) use check::{NEWEST, check, version};

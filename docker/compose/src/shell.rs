@@ -1,0 +1,31 @@
+//! Splits a command into words. Unlike in POSIX, a backslash in double quotes escapes any character.
+
+use crate::error::{Result, refuse};
+
+pub(crate) fn split(line: &str) -> Result<Vec<String>> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+    let mut chars = line.chars();
+    while let Some(c) = chars.next() {
+        match (quote, c) {
+            (Some(open), _) if open == c => quote = None,
+            (None | Some('"'), '\\') => match chars.next() {
+                Some(escaped) => word.get_or_insert_default().push(escaped),
+                None => refuse!("EOF found after escape character"),
+            },
+            (None, '"' | '\'') => {
+                quote = Some(c);
+                word.get_or_insert_default();
+            }
+            (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
+            (None, '#') if word.is_none() => chars = chars.as_str().split_once('\n').unwrap_or_default().1.chars(),
+            _ => word.get_or_insert_default().push(c),
+        }
+    }
+    if quote.is_some() {
+        refuse!("EOF found when expecting closing quote");
+    }
+    words.extend(word);
+    Ok(words)
+}

@@ -1,0 +1,111 @@
+//! Loads and merges the files of a stack.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::error::{Result, refuse};
+use crate::interpolation::{self, Variables};
+use crate::long_form::Expander;
+use crate::namespace::Namespace;
+use crate::requests::{self, Requests};
+use crate::{ignored, merge, paths, schema, yaml};
+
+#[derive(Default)]
+pub struct Options {
+    pub variables: Variables,
+    /// Leaves `$NAME` as it is.
+    pub skip_interpolation: bool,
+}
+
+/// One or more files, checked, merged and in long form.
+pub struct StackFile {
+    document: Value,
+    interpolated: bool,
+    notices: Vec<String>,
+}
+
+impl StackFile {
+    /// Later files override earlier ones, and `-` is standard input. Relative paths start at the first file's folder.
+    pub fn load(files: &[PathBuf], options: &Options) -> Result<StackFile> {
+        let Some(first) = files.first() else {
+            refuse!("Specify a Compose file (with --compose-file)");
+        };
+        let read = |path: &PathBuf| match path.to_str() {
+            Some("-") => paths::read_from(std::io::stdin(), path),
+            _ => paths::read(path),
+        };
+        let contents: Vec<Vec<u8>> = files.iter().map(read).collect::<Result<_>>()?;
+        let first = working_directory(&options.variables)?.join(first);
+        StackFile::parse(&contents, first.parent().unwrap_or(&first), options)
+    }
+
+    /// Like [`StackFile::load`], for files in memory. `folder` must be absolute.
+    pub fn parse(contents: &[impl AsRef<[u8]>], folder: &Path, options: &Options) -> Result<StackFile> {
+        let mut merged = json!({"version": format!("3.{}", schema::NEWEST)});
+        let mut expander = Expander::new(folder, &options.variables);
+        let mut first_version = None;
+        for content in contents {
+            let mut document = yaml::parse(content.as_ref())?;
+            if !document.is_object() {
+                refuse!("top-level object must be a mapping");
+            }
+            let version = schema::version(&document);
+            let first = first_version.get_or_insert_with(|| version.clone());
+            if *first != version {
+                refuse!("version mismatched between two composefiles : {first} and {version}");
+            }
+            ignored::refuse_forbidden(&document)?;
+            if !options.skip_interpolation {
+                interpolation::interpolate(&mut document, &[], &options.variables)?;
+            }
+            let minor = schema::check(&document, &version)?;
+            expander.expand(&mut document, minor)?;
+            merge::merge(&mut merged, &document);
+        }
+        Ok(StackFile {
+            notices: expander.notices.into_iter().chain(ignored::notices(&merged)).collect(),
+            document: merged,
+            interpolated: !options.skip_interpolation,
+        })
+    }
+
+    /// The warnings that `docker stack deploy` prints for these files.
+    pub fn notices(&self) -> &[String] {
+        &self.notices
+    }
+
+    /// Keys that have no effect although no notice names them.
+    pub fn keys_without_effect(&self) -> Vec<&'static str> {
+        ignored::without_notice(&self.document)
+    }
+
+    /// A single stack file with the same meaning.
+    pub fn to_json(&self) -> Value {
+        let mut document = self.document.clone();
+        if self.interpolated {
+            interpolation::escape(&mut document);
+        }
+        document
+    }
+
+    /// [`StackFile::to_json`] as YAML.
+    pub fn to_yaml(&self) -> String {
+        yaml::write(&self.to_json())
+    }
+
+    /// Reads the files of secrets and configs.
+    pub fn requests(&self, stack: &str) -> Result<Requests> {
+        requests::of(Namespace {
+            stack,
+            document: &self.document,
+        })
+    }
+}
+
+/// Prefers `$PWD`, as Go does, so that bind sources keep the links by which the user reached the folder.
+fn working_directory(variables: &Variables) -> Result<PathBuf> {
+    let real = std::env::current_dir().map_err(|e| paths::failed("stat", Path::new("."), &e))?;
+    let is_same = |path: &PathBuf| path.is_absolute() && path.canonicalize().is_ok_and(|path| path == real);
+    Ok(variables.get("PWD").map(PathBuf::from).filter(is_same).unwrap_or(real))
+}

@@ -1,0 +1,34 @@
+//! Decodes UTF-8, or UTF-16 with a byte order mark.
+
+use crate::error::{Error, Result, refuse};
+
+/// Returns the text with `\n` as its only line ending.
+pub(super) fn decode(bytes: &[u8]) -> Result<String> {
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).map_err(|e| {
+            let line = rest[..e.utf8_error().valid_up_to()]
+                .split(|byte| *byte == b'\n')
+                .count();
+            Error(format!("yaml: line {line}: invalid UTF-8; save the file as UTF-8"))
+        })?,
+    };
+    let text = text.replace("\r\n", "\n").replace(['\r', '\u{85}'], "\n");
+    let is_control = |c: char| c.is_control() && c != '\t';
+    if let Some(index) = text.lines().position(|line| line.contains(is_control)) {
+        refuse!(
+            "yaml: line {}: control characters are not allowed; save the file as plain UTF-8",
+            index + 1
+        );
+    }
+    Ok(text)
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String> {
+    let (pairs, rest) = bytes.as_chunks();
+    match char::decode_utf16(pairs.iter().copied().map(unit)).collect() {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => refuse!("yaml: incomplete UTF-16 character"),
+    }
+}
