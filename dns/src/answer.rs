@@ -97,6 +97,7 @@ fn write(table: &NameTable, query: &Query<'_>, found: &LookupResult<'_>, spin: u
     };
     match (found, query.qtype) {
         (LookupResult::Addresses(a), rtype::A | rtype::AAAA) => addresses(query.qtype, a, spin, reply),
+        (LookupResult::Alias(a), rtype::A | rtype::AAAA) => addresses(query.qtype, a, spin, reply),
         (LookupResult::Localhost, rtype::A | rtype::AAAA) => {
             let local = Addresses {
                 v4: vec![Ipv4Addr::LOCALHOST],

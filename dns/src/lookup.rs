@@ -1,6 +1,9 @@
 //! Looks a name up, and decides whether it belongs to the cluster.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    borrow::Cow,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{Proto, Vni};
@@ -21,6 +24,8 @@ pub(crate) enum LookupResult<'t> {
     Empty,
     /// A service, its tasks, or one of them.
     Addresses(&'t Addresses),
+    /// The services and endpoints that have an alias.
+    Alias(Cow<'t, Addresses>),
     /// A published port of a service.
     Port {
         vni: Vni,
@@ -86,15 +91,15 @@ pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u
     }
     match of_services(table, view, &all, qtype) {
         missed @ (LookupResult::Foreign | LookupResult::Nothing | LookupResult::Empty) => {
-            alias(table, view, &all).map_or(missed, LookupResult::Addresses)
+            alias(table, view, &all).map_or(missed, LookupResult::Alias)
         }
         found => found,
     }
 }
 
 /// Looks up `ALIAS` or `ALIAS.NETWORK`. A service in the view keeps all its names, even those of absent slots.
-fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<&'t Addresses> {
-    if table.aliases.is_empty() {
+fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
+    if table.aliases.is_empty() && table.service_aliases.is_empty() {
         return None;
     }
     let (last, rest) = labels.split_last()?;
@@ -110,7 +115,28 @@ fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<&'t 
     if services.next().is_some() {
         return None;
     }
-    readings.find_map(|(vni, labels)| table.aliases.get(&(vni, Label::from(labels.join(&b'.')))))
+    readings.find_map(|(vni, labels)| alias_on_network(table, vni, labels))
+}
+
+/// Joins all that answer to a name on one network. A service's alias also has the forms `tasks.ALIAS` and `SLOT.ALIAS`.
+fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
+    let key = |labels: &[&[u8]]| (vni, Label::from(labels.join(&b'.')));
+    let prefixed = match labels {
+        [b"tasks", rest @ ..] => Some((rest, Form::Tasks)),
+        [slot, rest @ ..] => ports::number(slot).map(|n| (rest, Form::Slot(n))),
+        [] => None,
+    };
+    let mut found = table.aliases.get(&key(labels)).map(Cow::Borrowed);
+    for (alias, form) in prefixed.into_iter().chain([(labels, Form::Vip)]) {
+        for service in table.service_aliases.get(&key(alias)).into_iter().flatten() {
+            match (on_network(table, vni, &ServicePart::Service(service, form)), &mut found) {
+                (Some(LookupResult::Addresses(more)), Some(all)) => all.to_mut().merge(more),
+                (Some(LookupResult::Addresses(first)), None) => found = Some(Cow::Borrowed(first)),
+                _ => {}
+            }
+        }
+    }
+    found
 }
 
 fn of_services<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {

@@ -25,6 +25,11 @@ pub struct Addresses {
 }
 
 impl Addresses {
+    pub(crate) fn merge(&mut self, other: &Addresses) {
+        self.v4.extend(&other.v4);
+        self.v6.extend(&other.v6);
+        self.seal();
+    }
     fn add(&mut self, v4: Option<Ipv4Addr>, v6: Option<Ipv6Addr>) {
         self.v4.extend(v4);
         self.v6.extend(v6);
@@ -48,6 +53,8 @@ pub struct NameTable {
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<(Vni, Label), Addresses>,
+    /// The services that have each alias.
+    pub(crate) service_aliases: Map<(Vni, Label), BTreeSet<Label>>,
     /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
     pub(crate) subnets: Vec<IpNet>,
@@ -70,6 +77,8 @@ pub(crate) struct ServiceNames {
     pub(crate) early: bool,
     /// The service's addresses in `NameTable::reverse`, sorted.
     claims: Vec<IpAddr>,
+    /// Its keys in `NameTable::service_aliases`.
+    aliases: Vec<(Vni, Label)>,
 }
 
 impl ServiceNames {
@@ -233,6 +242,13 @@ impl NameTable {
         let Some(names) = self.services.remove(&**name) else {
             return;
         };
+        for key in names.aliases {
+            let services = self.service_aliases.or_default(key.clone());
+            services.remove(name);
+            if services.is_empty() {
+                self.service_aliases.remove(&key);
+            }
+        }
         for ip in &names.claims {
             if let Some(claims) = self.reverse.get_mut(ip) {
                 claims.retain(|to| to.service != *name || to.form == Form::Alias);
@@ -267,6 +283,16 @@ impl NameTable {
                 form: Form::Vip,
             };
             names.claims.extend(self.point(Some(vip.v4), vip.v6, &to));
+        }
+        for (network, aliases) in &service.spec.aliases {
+            let Some(network) = intent.networks.get(network) else {
+                continue;
+            };
+            for alias in aliases.names() {
+                let key = (network.vni, Label::from(alias.as_bytes()));
+                self.service_aliases.or_default(key.clone()).insert(name.clone());
+                names.aliases.push(key);
+            }
         }
         names.seal();
         self.services.insert(name, names);

@@ -114,14 +114,19 @@ impl fmt::Display for Vni {
     }
 }
 
-/// Name of a network or service: a DNS label, 1-63 letters, digits and hyphens without a hyphen at either end (RFC
-/// 1123, section 2.1). Stored in lower case.
+/// Name of a network or service: a DNS label, 1-63 letters, digits, hyphens and underscores, with a letter or digit at
+/// both ends. Stored in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
 
 impl Name {
+    /// Whether release 0.1 cannot read it.
+    pub fn is_newer(&self) -> bool {
+        self.0.contains('_')
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -137,11 +142,11 @@ impl FromStr for Name {
         if s.len() > 63 {
             return bad("is longer than 63 characters");
         }
-        if !s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            return bad("has characters other than letters, digits and hyphens");
+        if !s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_') {
+            return bad("has characters other than letters, digits, hyphens and underscores");
         }
-        if s.starts_with('-') || s.ends_with('-') {
-            return bad("begins or ends with a hyphen");
+        if s.starts_with(['-', '_']) || s.ends_with(['-', '_']) {
+            return bad("begins or ends with a hyphen or an underscore");
         }
         if s.bytes().all(|b| b.is_ascii_digit()) {
             return bad("is a number (slots are named by numbers)");

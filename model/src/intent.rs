@@ -3,6 +3,7 @@
 
 mod delta;
 mod job;
+mod record;
 mod service;
 mod slots;
 
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     delta::IntentDelta,
     job::JobProgress,
+    record::{Annotations, Meta, ObjectKey, ObjectRecord, object_id},
     service::{Pending, PublishedPort, Rollout, RolloutState, Service, Vip},
     slots::SlotSet,
 };
@@ -59,8 +61,11 @@ pub struct Intent {
     pub settings: ClusterSettings,
     /// Jobs with a slot that has ended.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
-    #[serde(serialize_with = "job::to_json_only", deserialize_with = "job::from_json_only")]
+    #[serde(with = "crate::json_only")]
     pub jobs: Map<Name, JobProgress>,
+    /// Times and annotations, by the text of an [`ObjectKey`]. Objects from release 0.1 may have no record.
+    #[serde(default, skip_serializing_if = "Map::is_empty", with = "crate::json_only")]
+    pub records: Map<String, ObjectRecord>,
 }
 
 /// Public part of the managers' secrets: the keys and certificates that nodes accept. Empty until managers have sent

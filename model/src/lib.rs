@@ -3,6 +3,7 @@
 //! Plain data and its validation. Decisions are made in other packages. Terms: network, service, task, slot, endpoint,
 //!  backend, VIP, VNI, published port.
 
+mod aliases;
 pub mod api;
 pub mod datapath_features;
 mod defaults;
@@ -10,6 +11,7 @@ pub mod error;
 pub mod hint;
 pub mod ids;
 pub mod intent;
+mod json_only;
 pub mod map;
 pub mod row;
 pub mod settings;
@@ -22,7 +24,7 @@ pub mod units;
 pub use datapath_features::Feature;
 pub use error::{ApiError, Code};
 pub use ids::{BadValue, Device, EndpointId, Mac, Name, NodeId, Proto, Vni};
-pub use intent::Intent;
+pub use intent::{Annotations, Intent, Meta};
 pub use map::Map;
 pub use row::{EndpointRow, EndpointState, NodeRow, Row, RowBody, RowKey};
 pub use settings::ClusterSettings;

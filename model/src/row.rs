@@ -1,7 +1,6 @@
 //! Facts: rows that one node owns, versions and signs, and that gossip spreads (docs/design/contracts.md, Joining,
 //! identity, rows).
 
-mod aliases;
 mod extras;
 
 use std::{
@@ -14,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{EndpointId, Mac, Name, NodeId, Proto, Vni};
 use extras::TaggedField;
 
-pub use aliases::Aliases;
+pub use crate::aliases::Aliases;
 pub use extras::{EndpointExtras, Weight};
 
 /// A fact. `version` increases with each change that the owner makes to any of its rows, also across restarts. For one

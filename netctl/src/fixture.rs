@@ -42,6 +42,8 @@ fn host(id: u64) -> String {
 
 fn node(id: u64, health: NodeHealth, applied: Option<u64>) -> NodeView {
     NodeView {
+        meta: Default::default(),
+        annotations: Default::default(),
         id: NodeId(id),
         hostname: host(id),
         role: if id == 1 { Role::Manager } else { Role::Worker },
@@ -99,6 +101,9 @@ pub(crate) fn members() -> Vec<MemberView> {
 pub(crate) fn networks() -> Vec<NetworkView> {
     vec![
         NetworkView {
+            meta: Default::default(),
+            labels: Default::default(),
+            annotations: Default::default(),
             name: name("app"),
             network: Network {
                 vni: vni(4097),
@@ -116,6 +121,9 @@ pub(crate) fn networks() -> Vec<NetworkView> {
             here: None,
         },
         NetworkView {
+            meta: Default::default(),
+            labels: Default::default(),
+            annotations: Default::default(),
             name: name("default"),
             network: Network {
                 vni: vni(4096),
@@ -163,6 +171,7 @@ fn published(text: &str, mark: u32) -> (String, PublishedPort) {
 
 pub(crate) fn service() -> ServiceView {
     ServiceView {
+        meta: Default::default(),
         name: name("web"),
         service: Service {
             index: 1,

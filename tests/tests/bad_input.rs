@@ -81,7 +81,7 @@ fn errors_say_what_why_and_what_to_try() {
             ),
             ("network create loop --subnet 127.0.0.0/16", 2, &["127.0.0.0", "try:"]),
             ("network create app", 1, &["app", "try:"]),
-            ("network create bad_name", 2, &["bad_name"]),
+            ("network create bad.name", 2, &["bad.name"]),
             ("network create -- -bad", 2, &["-bad"]),
             ("network rm nosuch", 1, &["nosuch", "try:"]),
             ("network rm app", 1, &["web", "try:"]),

@@ -1,10 +1,10 @@
-use std::{cell::Cell, collections::BTreeMap, fmt};
+use std::{cell::Cell, collections::BTreeMap, fmt, mem::take};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
     ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
     api::{FileKind, FileSpec},
-    intent::{Availability, Machine, Placed, Role, SlotSet, Trust},
+    intent::{Availability, Machine, ObjectKey, Placed, Role, SlotSet, Trust},
     settings::Change,
 };
 use serde::{Deserialize, Deserializer, Serialize};
@@ -213,7 +213,7 @@ pub enum Command {
     /// Applies `command` if the object that it changes has one of these entity tags. Since release 0.2.
     IfMatch {
         tags: Vec<String>,
-        #[serde(deserialize_with = "inner_command")]
+        #[serde(deserialize_with = "inner_command::<0, _>")]
         command: Box<Command>,
     },
     /// Stores a secret or config under a new name. Since release 0.2.
@@ -236,14 +236,95 @@ pub enum Command {
         generation: u64,
         ends: JobEnds,
     },
+    /// Applies `command`, and annotates the object that it creates or changes. Since release 0.2.
+    Annotated {
+        /// For a new network.
+        labels: BTreeMap<String, String>,
+        /// Annotations to set (`Some`) or remove (`None`).
+        annotations: BTreeMap<String, Option<String>>,
+        #[serde(deserialize_with = "inner_command::<1, _>")]
+        command: Box<Command>,
+    },
 }
 
 impl Command {
+    /// Wraps the command if it has annotations: these, or those of a new network, secret or config.
+    pub fn annotated(self, mut annotations: BTreeMap<String, Option<String>>) -> Command {
+        let (mut command, mut labels) = (self, BTreeMap::new());
+        let of_spec = match &mut command {
+            Command::CreateNetwork { spec, .. } => {
+                labels = take(&mut spec.labels);
+                take(&mut spec.annotations)
+            }
+            Command::CreateFile { spec, .. } => take(&mut spec.annotations),
+            _ => BTreeMap::new(),
+        };
+        annotations.extend(of_spec.into_iter().map(|(key, value)| (key, Some(value))));
+        if labels.is_empty() && annotations.is_empty() {
+            return command;
+        }
+        Command::Annotated {
+            labels,
+            annotations,
+            command: Box::new(command),
+        }
+    }
+
+    /// The service whose configuration or rollout it may change.
+    fn service(&self) -> Option<&Name> {
+        match self {
+            Command::CreateService { name, .. }
+            | Command::ReplaceService { name, .. }
+            | Command::Rollback { name }
+            | Command::Scale { name, .. }
+            | Command::RemoveService { name }
+            | Command::Rebalance { service: name, .. }
+            | Command::Publish { service: name, .. }
+            | Command::Unpublish { service: name, .. }
+            | Command::EndRollout { service: name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// The object whose configuration it may change. A joining node has no id yet.
+    pub fn object(&self) -> Option<ObjectKey> {
+        Some(match self {
+            Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.object()?,
+            Command::InitCluster(_) | Command::UpdateSettings(_) => ObjectKey::Cluster,
+            Command::CreateNetwork { name, .. } | Command::RemoveNetwork { name } => ObjectKey::Network(name.clone()),
+            Command::UpdateNode { node, .. } | Command::RemoveNode { node } | Command::SetRole { node, .. } => {
+                ObjectKey::Node(*node)
+            }
+            Command::CreateFile { kind, name, .. }
+            | Command::LabelFile { kind, name, .. }
+            | Command::RemoveFile { kind, name } => ObjectKey::File(*kind, name.clone()),
+            _ => ObjectKey::Service(self.service()?.clone()),
+        })
+    }
+
+    /// The names of services and networks that a client put into it.
+    pub fn names(&self) -> impl Iterator<Item = &Name> {
+        let mut inner = self;
+        while let Command::IfMatch { command, .. } | Command::Annotated { command, .. } = inner {
+            inner = command;
+        }
+        let (name, spec) = match inner {
+            Command::CreateNetwork { name, .. } | Command::RemoveNetwork { name } => (Some(name), None),
+            Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
+                (Some(name), Some(spec))
+            }
+            _ => (inner.service(), None),
+        };
+        name.into_iter().chain(spec.into_iter().flat_map(ServiceSpec::names))
+    }
+
     /// Whether a manager of release 0.1 stops at this command.
     pub(super) fn is_newer(&self) -> bool {
         match self {
+            _ if self.names().any(Name::is_newer) => true,
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.has_further_fields(),
             Command::IfMatch { .. }
+            | Command::Annotated { .. }
             | Command::CreateFile { .. }
             | Command::LabelFile { .. }
             | Command::RemoveFile { .. }
@@ -260,14 +341,16 @@ pub struct JobEnds {
     pub failed: Placed,
 }
 
-/// Refuses a second level of nesting, with which damaged bytes could exhaust the stack.
-fn inner_command<'de, D: Deserializer<'de>>(from: D) -> Result<Box<Command>, D::Error> {
-    thread_local!(static INSIDE: Cell<bool> = const { Cell::new(false) });
-    if INSIDE.replace(true) {
-        return Err(serde::de::Error::custom("a condition inside a condition"));
+/// Refuses a wrapper inside more than `OUTER` others, with which damaged bytes could exhaust the stack.
+fn inner_command<'de, const OUTER: u8, D: Deserializer<'de>>(from: D) -> Result<Box<Command>, D::Error> {
+    thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth > OUTER {
+        return Err(serde::de::Error::custom("commands are nested too deeply"));
     }
+    DEPTH.set(depth + 1);
     let command = Box::deserialize(from);
-    INSIDE.set(false);
+    DEPTH.set(depth);
     command
 }
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use model::{
-    ClusterSettings, NodeId,
-    intent::{Availability, Network, Role, Service},
+    Annotations, ClusterSettings, NodeId,
+    intent::{Availability, Network, ObjectKey, Role, Service},
 };
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
@@ -40,6 +40,15 @@ pub fn of_settings(settings: &ClusterSettings) -> String {
     hash(settings)
 }
 
+/// Makes the tag of a node or of the settings cover their annotations.
+pub fn annotated(tag: String, annotations: &Annotations) -> String {
+    if annotations.is_empty() {
+        tag
+    } else {
+        hash(&(tag, annotations))
+    }
+}
+
 /// Hashes the JSON form, which omits the fields of later releases at their defaults.
 fn hash(value: &impl Serialize) -> String {
     let hash = digest(&SHA256, &serde_json::to_vec(value).unwrap_or_default());
@@ -48,35 +57,35 @@ fn hash(value: &impl Serialize) -> String {
 }
 
 impl State {
+    /// The entity tag of an object, if it exists.
+    pub fn tag(&self, key: &ObjectKey) -> Option<String> {
+        let intent = &self.intent;
+        let tag = match key {
+            ObjectKey::Service(name) => return intent.services.get(name).map(of_service),
+            ObjectKey::File(kind, name) => return self.files.of(*kind).get(name).map(of_file),
+            ObjectKey::Network(name) => return intent.networks.get(name).map(of_network),
+            ObjectKey::Node(id) => {
+                let n = intent.nodes.get(id)?;
+                of_node(*id, n.role, n.availability, &n.labels, n.max_tasks)
+            }
+            ObjectKey::Cluster => self.is_initialised().then(|| of_settings(&intent.settings))?,
+        };
+        Some(annotated(tag, &intent.record(key).annotations))
+    }
+
     /// Refuses `command` unless the object that it changes has one of `tags`.
     pub(super) fn check_tag(&self, tags: &[String], command: &Command) -> Result<(), CommandRefusal> {
-        let (kind, name, tag) = match command {
-            Command::ReplaceService { name, .. }
-            | Command::Rollback { name }
-            | Command::Scale { name, .. }
-            | Command::RemoveService { name }
-            | Command::Rebalance { service: name, .. }
-            | Command::Publish { service: name, .. }
-            | Command::Unpublish { service: name, .. } => {
-                ("service", name.to_string(), of_service(self.service(name)?))
-            }
-            Command::RemoveNetwork { name } => ("network", name.to_string(), of_network(self.network(name)?)),
-            Command::UpdateNode { node, .. } | Command::RemoveNode { node } => {
-                let n = self.node(*node)?;
-                let tag = of_node(*node, n.role, n.availability, &n.labels, n.max_tasks);
-                ("node", node.to_string(), tag)
-            }
-            Command::LabelFile { kind, name, .. } | Command::RemoveFile { kind, name } => {
-                (kind.noun(), name.clone(), of_file(self.files.get(*kind, name)?))
-            }
-            Command::UpdateSettings(_) => ("cluster", "self".to_owned(), of_settings(&self.intent.settings)),
-            _ => {
-                return Err(CommandRefusal::invalid(
-                    "this change has no object with an ETag",
-                    "send it without If-Match",
-                ));
-            }
-        };
+        let key = command.object().ok_or_else(|| {
+            CommandRefusal::invalid("this change has no object with an ETag", "send it without If-Match")
+        })?;
+        match &key {
+            ObjectKey::Service(name) => _ = self.service(name)?,
+            ObjectKey::File(kind, name) => _ = self.files.get(*kind, name)?,
+            ObjectKey::Network(name) => _ = self.network(name)?,
+            ObjectKey::Node(id) => _ = self.node(*id)?,
+            ObjectKey::Cluster => {}
+        }
+        let (kind, name, tag) = (key.kind(), key.name(), self.tag(&key).unwrap_or_default());
         if tags.contains(&tag) {
             return Ok(());
         }

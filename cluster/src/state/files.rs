@@ -54,12 +54,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         let old = self.files.get(kind, name)?;
         let mut spec = FileSpec::clone(&old.spec);
-        for (key, value) in labels {
-            match value {
-                Some(value) => spec.labels.insert(key.clone(), value.clone()),
-                None => spec.labels.remove(key),
-            };
-        }
+        spec.labels = super::annotations::patched(spec.labels, labels);
         if spec.labels == old.spec.labels {
             return Ok(Applied::Unchanged);
         }

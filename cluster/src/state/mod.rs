@@ -3,6 +3,7 @@
 //! Only [`State::apply`] changes it, as a pure function of state and entry. Time and random values arrive in the entry.
 //! A refused command changes nothing but the record of its request.
 
+mod annotations;
 mod avoid;
 mod command;
 pub mod etag;
@@ -26,6 +27,7 @@ mod secrets;
 mod services;
 mod settings;
 mod snapshot;
+mod stamps;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -66,6 +68,7 @@ pub use run_check::check_run;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
 pub use settings::check as check_settings;
 pub use snapshot::SnapshotError;
+pub use stamps::wall_clock;
 pub use update_placements::SURGE_OF_NODE;
 
 /// Highest index of a published port's mark, `0x6e000000 + index` (docs/design/contracts.md, "IPVS numbers"). Higher
@@ -118,6 +121,9 @@ pub struct State {
     /// The secrets and configs of users. An extension of the snapshot.
     #[serde(skip)]
     files: Files,
+    /// Wall clock minus log time, in ms, modulo 2^64. An extension of the snapshot.
+    #[serde(skip)]
+    clock_offset: Option<u64>,
     /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
@@ -174,6 +180,7 @@ impl Default for State {
             requests: requests::Requests::default(),
             newer_commands: false,
             files: Files::default(),
+            clock_offset: None,
             loads: BTreeMap::new(),
             ports: BTreeMap::new(),
         }
@@ -192,7 +199,7 @@ impl State {
         if let Some(known) = self.requests.get(envelope.request) {
             return known.clone();
         }
-        let outcome = self.run(index, &envelope.command).map(|applied| {
+        let outcome = self.run_and_stamp(index, &envelope.command).map(|applied| {
             // A command without effect gets no new revision, so no node is notified.
             (self.intent.revision, applied)
         });
@@ -276,6 +283,11 @@ impl State {
                 self.check_tag(tags, command)?;
                 self.run(index, command)
             }
+            Command::Annotated {
+                labels,
+                annotations,
+                command,
+            } => self.annotate(index, labels, annotations, command),
             Command::Avoid { service, node, slots } => self.avoid(index, service, *node, slots),
             Command::UpdateSettings(changes) => self.update_settings(index, changes),
             Command::CreateFile { kind, name, spec } => self.create_file(index, *kind, name, spec),

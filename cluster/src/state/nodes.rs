@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use model::{
     ClusterSettings, Code, Name, NodeId,
-    intent::{Availability, Node, Role},
+    intent::{Availability, Node, ObjectKey, Role},
 };
 
 use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, settings};
@@ -126,6 +126,7 @@ impl State {
         self.removed_at = index;
         let intent = self.change(index);
         intent.nodes.remove(&id);
+        intent.records.remove(&ObjectKey::Node(id).to_string());
         let mut freed = Vec::new();
         for (vni, blocks) in intent.blocks.iter_mut() {
             let mine = blocks.iter().filter(|(_, owner)| **owner == id);

@@ -1,9 +1,11 @@
 //! Details of a request's first answer that its outcome lacks. Outcomes must stay as release 0.1 computes them.
 
+use std::collections::BTreeMap;
+
 use model::{Name, NetworkSpec, NodeId, ServiceSpec, intent::Network};
 use serde::{Deserialize, Serialize};
 
-use super::{Command, State};
+use super::{Command, State, annotations::patched};
 
 /// Remembered beside an outcome, so that a repeated request gets the same answer whatever has changed since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +26,7 @@ impl Note {
                 Some(Note::Service(service.clone()))
             }
             Command::RemoveNode { node } | Command::UpdateNode { node, .. } => Some(Note::Node(*node)),
-            Command::IfMatch { command, .. } => Note::of(command),
+            Command::IfMatch { command, .. } | Command::Annotated { command, .. } => Note::of(command),
             _ => None,
         }
     }
@@ -33,10 +35,23 @@ impl Note {
 impl State {
     pub(super) fn note(&self, command: &Command, applied: bool) -> Option<Note> {
         let (services, networks) = (&self.intent.services, &self.intent.networks);
+        if applied {
+            return Note::of(command);
+        }
+        let none = (BTreeMap::new(), BTreeMap::new());
+        let (labels, annotations, command) = match command {
+            Command::Annotated {
+                labels,
+                annotations,
+                command,
+            } => (labels, annotations, &**command),
+            _ => (&none.0, &none.1, command),
+        };
+        let record = self.intent.record(&command.object()?);
         let satisfied = match command {
-            _ if applied => return Note::of(command),
+            _ if record.annotations != patched(BTreeMap::new(), annotations) => false,
             Command::CreateService { name, spec } => as_stored(&services.get(name)?.spec) == as_stored(spec),
-            Command::CreateNetwork { name, spec, .. } => fulfils(networks.get(name)?, spec),
+            Command::CreateNetwork { name, spec, .. } => fulfils(networks.get(name)?, spec) && record.labels == *labels,
             Command::RemoveService { name } => !services.contains_key(name),
             Command::RemoveNetwork { name } => !networks.contains_key(name),
             Command::CreateFile { kind, name, spec } => *self.files.of(*kind).get(name)?.spec == *spec,
@@ -65,6 +80,8 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         internal,
         mtu,
         vni,
+        labels: _,
+        annotations: _,
     } = *spec;
     subnet.is_none_or(|asked| asked == network.subnet)
         && subnet6.map_or(ipv6 == network.subnet6.is_some(), |asked| {

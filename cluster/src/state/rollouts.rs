@@ -295,6 +295,7 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             mode,
             replicas,
             labels,
+            aliases,
             publish,
             endpoint_mode,
             traffic.lb,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, PublishMode, ServiceSpec,
-    intent::{PortKey, PublishedPort, Rollout, Service, Vip},
+    intent::{ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
     spec::EndpointMode,
 };
 
@@ -82,6 +82,10 @@ impl State {
             let default = self.intent.networks.keys().find(|n| n.as_str() == "default");
             spec.networks.extend(default.cloned());
         }
+        // A service that leaves a network loses its aliases there.
+        let left =
+            |net: &Name| !spec.networks.contains(net) && old.as_ref().is_some_and(|o| o.spec.networks.contains(net));
+        spec.aliases.retain(|net, _| !left(net));
         self.check(name, &spec)?;
         if let Some(old) = old.as_ref().filter(|o| o.spec == spec) {
             return Ok(Applied::Service { index: old.index });
@@ -192,6 +196,13 @@ impl State {
                 ));
             }
         }
+        if let Some(net) = spec.aliases.keys().find(|net| !seen.contains(net)) {
+            return Err(CommandRefusal::invalid(
+                format!("{name} has aliases on the network {net}, but is not on it"),
+                format!("--network {net}"),
+            ));
+        }
+        super::annotations::check(&ObjectKey::Service(name.clone()), &[&spec.annotations])?;
         let text = spec.command.iter().chain(spec.env.values());
         if text.chain(spec.env.keys()).any(|s| s.contains('\0')) {
             return Err(CommandRefusal::invalid(

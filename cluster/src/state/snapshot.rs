@@ -54,12 +54,19 @@ impl From<postcard::Error> for SnapshotError {
 
 impl State {
     fn extensions(&self) -> postcard::Result<Vec<Extension>> {
+        let annotated = self
+            .intent
+            .records
+            .values()
+            .any(|r| !r.labels.is_empty() || !r.annotations.is_empty());
         let all = [
             extension("newer-commands", false, &self.newer_commands)?,
             extension("refusal-causes", false, &self.requests.causes())?,
             extension("request-notes", false, &self.requests.notes)?,
             extension("files", true, &self.files)?,
             extension("jobs", true, &self.intent.jobs)?,
+            extension("records", annotated, &self.intent.records)?,
+            extension("clock", false, &self.clock_offset)?,
         ];
         Ok(all.into_iter().flatten().collect())
     }
@@ -71,6 +78,8 @@ impl State {
             "request-notes" => self.requests.notes = postcard::from_bytes(&body)?,
             "files" => self.files = postcard::from_bytes(&body)?,
             "jobs" => Arc::make_mut(&mut self.intent).jobs = postcard::from_bytes(&body)?,
+            "records" => Arc::make_mut(&mut self.intent).records = postcard::from_bytes(&body)?,
+            "clock" => self.clock_offset = postcard::from_bytes(&body)?,
             _ if required => return Err(SnapshotError::UnknownExtension(tag)),
             _ => {}
         }
@@ -98,6 +107,7 @@ impl State {
                     }
                 }
                 state.derive();
+                state.record_files();
                 Ok(state)
             }
             Some((&f, _)) if f > FORMAT => Err(SnapshotError::Newer(f)),

@@ -3,7 +3,7 @@
 //! A manager stops at a log command that it does not know. So a newer command or field is proposed only once all
 //! managers support it.
 
-use model::{ApiError, Code, Intent, intent::Role};
+use model::{ApiError, Code, Intent, Name, intent::Role};
 
 use super::node_row;
 use crate::rows::Facts;
@@ -27,6 +27,14 @@ pub fn known_to_managers(intent: &Intent, facts: &Facts, since: Release, what: &
 /// The same check for all nodes, since each of them reads service specs.
 pub fn known_to_all(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
     known_to(None, intent, facts, since, what)
+}
+
+/// Refuses a name with an underscore while a node runs release 0.1. No such node is a member while the name is in use.
+pub fn name_known_to_all(intent: &Intent, facts: &Facts, name: &Name) -> Result<(), ApiError> {
+    if !name.is_newer() || intent.services.contains_key(name) || intent.networks.contains_key(name) {
+        return Ok(());
+    }
+    known_to_all(intent, facts, Release(0, 2), &format!("the underscore in {name}"))
 }
 
 /// The same check for one node. A node without a row passes.

@@ -289,6 +289,18 @@ pub struct ClusterView {
     pub settings: ClusterSettings,
     /// Settings as text, in display order.
     pub table: Vec<SettingView>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
+    /// Certificate (PEM) of the CA that signs the nodes' certificates.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub root: String,
+    /// Whether the CA is being replaced.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub ca_rotating: bool,
 }
 
 /// A setting of the cluster, as text.
@@ -313,7 +325,11 @@ pub struct SettingView {
 #[serde(deny_unknown_fields)]
 pub struct ClusterUpdate {
     /// New values by setting, in the form that `netctl cluster update` accepts.
+    #[serde(default)]
     pub set: BTreeMap<String, String>,
+    /// Annotations to set; null removes one.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: BTreeMap<String, Option<String>>,
 }
 
 /// `POST /v1/discover`: looks up managers in a registry.

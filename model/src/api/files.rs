@@ -5,51 +5,11 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
+pub use crate::spec::FileKind;
 use crate::{
     defaults::is_default,
     ids::{BadValue, Name},
-    spec::FileReference,
 };
-
-/// Secrets and configs have separate names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum FileKind {
-    Secret,
-    Config,
-}
-
-impl FileKind {
-    pub const fn noun(self) -> &'static str {
-        match self {
-            FileKind::Secret => "secret",
-            FileKind::Config => "config",
-        }
-    }
-
-    /// Most bytes of content, as in Swarm.
-    pub const fn max_size(self) -> usize {
-        match self {
-            FileKind::Secret => 500 * 1024 - 1,
-            FileKind::Config => 1000 * 1024 - 1,
-        }
-    }
-
-    /// The absolute path of a file inside its task.
-    pub fn path(self, reference: &FileReference) -> String {
-        let target = reference.target.as_ref().unwrap_or(&reference.source);
-        match self {
-            _ if target.starts_with('/') => target.clone(),
-            FileKind::Secret => format!("/run/secrets/{target}"),
-            FileKind::Config => format!("/{target}"),
-        }
-    }
-}
-
-impl fmt::Display for FileKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.noun())
-    }
-}
 
 /// Name of a secret or config, by Swarm's rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,7 +70,7 @@ impl<'de> Deserialize<'de> for Payload {
     }
 }
 
-/// `PUT /v1/secrets/NAME` and `PUT /v1/configs/NAME`. Only the labels can change later.
+/// `PUT /v1/secrets/NAME` and `PUT /v1/configs/NAME`. Only labels and annotations can change later.
 // The log holds these fields in this order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -124,15 +84,25 @@ pub struct FileSpec {
     /// Whether the content is a template, which netd expands for each task.
     #[serde(default)]
     pub template: bool,
+    // The log holds them in `Command::Annotated`.
+    /// Text that programs keep with it, 4 KiB at most.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// `PATCH /v1/secrets/NAME` and `PATCH /v1/configs/NAME`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FilePatch {
     /// Labels to set. Null removes one.
+    #[serde(default)]
     pub labels: BTreeMap<String, Option<String>>,
+    /// Annotations to set; null removes one.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: BTreeMap<String, Option<String>>,
 }
 
 /// A secret or config. `GET /v1/secrets` and `GET /v1/configs` return a list of these, `.../NAME` one.
@@ -154,6 +124,12 @@ pub struct FileView {
     /// The content of a config. Absent in lists and for secrets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data: Option<Payload>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// `GET /v1/tasks/ID/files`: the secrets and configs of a task on this node. Keep them off the disk.

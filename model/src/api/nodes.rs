@@ -79,6 +79,12 @@ pub struct NodeView {
     pub free: Option<Resources>,
     /// Changes that the node could not apply, from its last report.
     pub problems: Vec<String>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
 }
 
 /// `POST /v1/nodes/NODE`: changes a node. Fields that are left out keep their values.
@@ -92,6 +98,9 @@ pub struct NodeChange {
     pub labels: BTreeMap<String, Option<String>>,
     /// Maximum number of tasks; 0: no limit.
     pub max_tasks: Option<u32>,
+    /// Annotations to set; null removes one.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: BTreeMap<String, Option<String>>,
 }
 
 /// `POST /v1/nodes/NODE/role`: promotes or demotes a node.

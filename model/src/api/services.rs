@@ -36,6 +36,15 @@ pub struct NetworkView {
     /// Place of the network in the kernel of the node that answers; null: it is not there yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub here: Option<super::DatapathLocation>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// User-defined labels.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
 }
 
 /// A service with its current state. `GET /v1/services` returns a list of these, `GET /v1/services/NAME` one.
@@ -69,6 +78,9 @@ pub struct ServiceView {
     /// Reason of the first task that does not run or is unhealthy, and the number of other such tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing: Option<String>,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
 }
 
 fn is_zero(n: &u32) -> bool {
@@ -342,6 +354,7 @@ mod tests {
             complete: 0,
             failed: 0,
             failing: None,
+            meta: crate::Meta::default(),
         };
         let mut why = |states: [(EndpointState, &[u16]); 3], failing: Option<&str>| {
             view.backends = (1..)

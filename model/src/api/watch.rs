@@ -33,6 +33,9 @@ pub struct WatchLine<T> {
     /// The value for `resume` that continues after this line. Absent within a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
+    /// In `synced`, with `revisions=true`: the client has all changes up to this revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 impl<T> WatchLine<T> {
@@ -69,6 +72,9 @@ pub struct ServiceInfo {
     /// Configuration of the service, with its virtual addresses and its last change.
     #[serde(flatten)]
     pub service: Service,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
 }
 
 /// The configuration of a network. Its key in a watch is its name.
@@ -80,6 +86,34 @@ pub struct NetworkInfo {
     /// Configuration and addresses of the network.
     #[serde(flatten)]
     pub network: Network,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// User-defined labels.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
+}
+
+/// A secret or config without its content. Its key in a watch is its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct FileInfo {
+    /// Its name.
+    pub name: String,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// User-defined labels.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
+    /// Whether the content is a template.
+    pub template: bool,
 }
 
 /// The configuration and health of a node. Its key in a watch is its id.
@@ -102,6 +136,21 @@ pub struct NodeInfo {
     pub max_tasks: Option<u32>,
     /// Hardware and operating system as the node reports them.
     pub machine: Machine,
+    /// Id, version and times.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub meta: crate::Meta,
+    /// Text that programs keep with it.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub annotations: crate::Annotations,
+    /// Address that the node advertises; null: not seen yet.
+    pub addr: Option<String>,
+    /// Address of the managers' RPC, `ip:port`; managers only.
+    pub manager_addr: Option<String>,
+    /// Whether it leads the managers, as the node that answers sees it.
+    #[serde(default)]
+    pub leader: bool,
+    /// Version of netd on the node.
+    pub version: Option<String>,
 }
 
 /// A task that is placed on a node. Its key in a watch is `ID@NODE`, since a moving slot has two tasks.
@@ -140,7 +189,7 @@ pub struct TaskInfo {
 pub struct Event {
     /// Time of the observation, in milliseconds since 1970 by the clock of the node that answers.
     pub at_ms: u64,
-    /// Kind of the object: `service`, `network`, `node`, `task` or `endpoint`.
+    /// Kind of the object: `service`, `network`, `node`, `secret`, `config`, `task` or `endpoint`.
     pub kind: String,
     /// Name or id of the object; the host name of a node.
     pub name: String,
@@ -155,6 +204,9 @@ pub struct Event {
     /// Details for the user.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The object's `meta.id`. Absent for tasks and endpoints.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
 }
 
 /// Kind of an observed change.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Intent, JobProgress, Network, Node, Placed, Service, Trust};
+use super::{Intent, JobProgress, Network, Node, ObjectRecord, Placed, Service, Trust};
 use crate::{
     ids::{Name, NodeId, Vni},
     map::Map,
@@ -35,6 +35,8 @@ pub struct IntentDelta {
     pub settings: Option<ClusterSettings>,
     #[serde(default)]
     pub jobs: BTreeMap<Name, Option<JobProgress>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub records: BTreeMap<String, Option<ObjectRecord>>,
 }
 
 fn diff<K: Ord + Clone, V: PartialEq + Clone>(
@@ -89,6 +91,7 @@ impl Intent {
             placements: changes(&self.placements, &new.placements),
             leaving: changes(&self.leaving, &new.leaving),
             jobs: changes(&self.jobs, &new.jobs),
+            records: changes(&self.records, &new.records),
             trust: (self.trust != new.trust).then(|| new.trust.clone()),
             // A snapshot contains the defaults too, since another release may have others.
             settings: (self.revision == 0 || self.settings != new.settings).then(|| new.settings.clone()),
@@ -113,6 +116,7 @@ impl Intent {
         take(&mut self.placements, delta.placements);
         take(&mut self.leaving, delta.leaving);
         take(&mut self.jobs, delta.jobs);
+        take(&mut self.records, delta.records);
         if let Some(trust) = delta.trust {
             self.trust = trust;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::SlotSet;
 use crate::ids::NodeId;
@@ -23,20 +23,5 @@ impl JobProgress {
 
     pub fn has_ended(&self, slot: u32) -> bool {
         self.completed.contains(slot) || self.failed.contains(slot)
-    }
-}
-
-/// Writes no bytes in the binary form, which must stay that of release 0.1. A snapshot has an extension instead.
-pub(super) fn to_json_only<T: Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
-    match to.is_human_readable() {
-        true => value.serialize(to),
-        false => to.serialize_unit(),
-    }
-}
-
-pub(super) fn from_json_only<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-    match from.is_human_readable() {
-        true => T::deserialize(from),
-        false => Ok(T::default()),
     }
 }

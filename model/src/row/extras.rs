@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::aliases::Aliases;
+use crate::aliases::Aliases;
 use crate::ids::BadValue;
 
 /// An endpoint's share of its service's new flows, 0 to 100. With 0 it keeps its established flows only.

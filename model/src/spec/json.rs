@@ -11,7 +11,7 @@ use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Timeouts, Traffic,
 };
-use crate::{defaults::is_default, ids::Name};
+use crate::{aliases::Aliases, defaults::is_default, ids::Name};
 
 /// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key.
 macro_rules! json {
@@ -65,6 +65,10 @@ json! {
     run: Option<Box<RunSpec>>,
     #[serde(skip_serializing_if = "is_default")]
     job: Option<Job>,
+    #[serde(skip_serializing_if = "is_default")]
+    annotations: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "is_default")]
+    aliases: BTreeMap<Name, Aliases>,
 }
 
 // Written out, so that a new field without a key does not compile.
@@ -99,6 +103,8 @@ impl From<Json> for ServiceSpec {
             limits: json.limits,
             run: json.run.filter(|run| !is_default(run)),
             job: json.job,
+            annotations: json.annotations,
+            aliases: json.aliases,
         }
     }
 }

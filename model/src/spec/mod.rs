@@ -1,5 +1,6 @@
 //! Specifications from users: networks, services, published ports.
 
+mod file_kind;
 mod health;
 pub mod image;
 mod job;
@@ -18,11 +19,14 @@ mod service;
 pub mod template;
 mod traffic;
 
+use std::collections::BTreeMap;
+
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Vni;
 
+pub use file_kind::FileKind;
 pub use health::{Health, Probe};
 pub use job::Job;
 pub use lb::Lb;
@@ -56,4 +60,15 @@ pub struct NetworkSpec {
     pub mtu: Option<u16>,
     /// VXLAN network identifier. Default: a free one.
     pub vni: Option<Vni>,
+    // The log holds the last two fields in `Command::Annotated`.
+    /// User-defined labels.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub labels: BTreeMap<String, String>,
+    /// Text that programs keep with it. With the labels, 64 KiB at most.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub annotations: BTreeMap<String, String>,
 }

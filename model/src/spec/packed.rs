@@ -12,7 +12,7 @@ use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Timeouts, Traffic, json::Json,
 };
-use crate::ids::Name;
+use crate::{aliases::Aliases, ids::Name};
 
 macro_rules! packed {
     ($($field:ident: $type:ty),+ $(,)?) => {
@@ -36,6 +36,8 @@ macro_rules! packed {
                     (s.limits != Limits::default()).then_some(Further::Limits(s.limits)),
                     s.run.filter(|run| **run != RunSpec::default()).map(Further::Run),
                     s.job.map(Further::Job),
+                    (!s.annotations.is_empty()).then_some(Further::Annotations(s.annotations)),
+                    (!s.aliases.is_empty()).then_some(Further::Aliases(s.aliases)),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -55,6 +57,7 @@ macro_rules! packed {
                 };
                 let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
                 let (mut run, mut job) = (None, None);
+                let (mut annotations, mut aliases) = (BTreeMap::new(), BTreeMap::new());
                 for field in further {
                     match field {
                         Further::NamesBeforeReady => names_before_ready = true,
@@ -62,6 +65,8 @@ macro_rules! packed {
                         Further::Limits(set) => limits = set,
                         Further::Run(set) => run = Some(set),
                         Further::Job(set) => job = Some(set),
+                        Further::Annotations(set) => annotations = set,
+                        Further::Aliases(set) => aliases = set,
                     }
                 }
                 ServiceSpec {
@@ -70,6 +75,8 @@ macro_rules! packed {
                     limits,
                     run,
                     job,
+                    annotations,
+                    aliases,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -122,6 +129,8 @@ enum Further {
     Limits(Limits),
     Run(#[serde(serialize_with = "to_json", deserialize_with = "from_json")] Box<RunSpec>),
     Job(Job),
+    Annotations(BTreeMap<String, String>),
+    Aliases(BTreeMap<Name, Aliases>),
 }
 
 fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
@@ -159,7 +168,7 @@ impl Last {
 impl ServiceSpec {
     /// Whether a field is set that release 0.1 cannot read.
     pub fn has_further_fields(&self) -> bool {
-        matches!(Packed::from(self.clone()).last, Last::With(..))
+        self.names().any(Name::is_newer) || matches!(Packed::from(self.clone()).last, Last::With(..))
     }
 }
 

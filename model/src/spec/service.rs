@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 use serde::{Deserialize, Serialize};
 
 use super::{Health, Job, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, Traffic};
-use crate::ids::Name;
+use crate::{aliases::Aliases, ids::Name};
 
 /// Rule for the number of a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -93,6 +93,12 @@ pub struct ServiceSpec {
     /// Makes the service a job, replicated or global as `mode` says. It cannot be added or removed later.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub job: Option<Job>,
+    /// Text that programs keep with the service, 512 KiB at most. A change replaces no task.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub annotations: BTreeMap<String, String>,
+    /// Further DNS names of the service, by network. Services that share one answer together.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub aliases: BTreeMap<Name, Aliases>,
 }
 
 impl ServiceSpec {
@@ -123,6 +129,12 @@ impl ServiceSpec {
 
     pub fn runner_name(&self) -> &str {
         self.runner.as_ref().map_or(Self::DEFAULT_RUNNER, Name::as_str)
+    }
+
+    /// The names of networks and other services in it.
+    pub fn names(&self) -> impl Iterator<Item = &Name> {
+        let PlacementSpec { near, apart, after, .. } = &self.placement;
+        [&self.networks, near, apart, after].into_iter().flatten()
     }
 
     /// Whether netd places tasks for the service.
@@ -202,6 +214,8 @@ impl Default for ServiceSpec {
             limits: Limits::default(),
             run: None,
             job: None,
+            annotations: BTreeMap::new(),
+            aliases: BTreeMap::new(),
         }
     }
 }

@@ -112,6 +112,7 @@ pub(crate) async fn update(cx: &Context, args: Update) -> Run {
         return Err(no_label(bad));
     }
     let change = NodeChange {
+        annotations: Default::default(),
         availability: args.availability,
         labels: labels(&words)?,
         max_tasks: args.max_tasks,

@@ -23,7 +23,7 @@ pub(crate) struct EventArgs {
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<u64>,
     /// Show only events about this kind of object; may be repeated.
-    #[arg(long, value_parser = ["service", "network", "node", "task", "endpoint"])]
+    #[arg(long, value_parser = ["service", "network", "node", "secret", "config", "task", "endpoint"])]
     kind: Vec<String>,
     /// Show only events about objects with this label; may be repeated.
     #[arg(long, value_name = "KEY[=VALUE]")]

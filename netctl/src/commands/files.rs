@@ -75,6 +75,7 @@ pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> Run {
                 data: read(kind, &args.file)?,
                 labels: args.label.into_iter().map(|Pair(key, value)| (key, value)).collect(),
                 template: args.template || args.template_driver.is_some(),
+                ..FileSpec::default()
             };
             let changed: ChangeAnswer = cx
                 .client

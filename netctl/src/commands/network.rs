@@ -7,6 +7,7 @@ use model::{
     api::{ChangeAnswer, NetworkView},
 };
 
+use super::service::Pair;
 use crate::{
     Run,
     context::{Context, ListArgs, WaitArgs},
@@ -63,6 +64,9 @@ pub(crate) struct Create {
     /// VXLAN network identifier, 1 to 16777215; default: a free one.
     #[arg(long, value_parser = vni, value_name = "NUMBER")]
     vni: Option<Vni>,
+    /// Label to set; may be repeated.
+    #[arg(long, value_name = "NAME=VALUE")]
+    label: Vec<Pair>,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -124,6 +128,13 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
         internal: args.internal,
         mtu: args.mtu,
         vni: args.vni,
+        labels: args
+            .label
+            .iter()
+            .cloned()
+            .map(|Pair(key, value)| (key, value))
+            .collect(),
+        ..NetworkSpec::default()
     })
 }
 

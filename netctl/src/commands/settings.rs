@@ -99,6 +99,7 @@ pub(crate) async fn inspect(cx: &Context, list: ListArgs) -> Run {
 
 pub(crate) async fn update(cx: &Context, args: Update) -> Run {
     let body = ClusterUpdate {
+        annotations: Default::default(),
         set: collect(args.set)?,
     };
     let keys: Vec<&str> = body.set.keys().map(String::as_str).collect();

@@ -11,8 +11,8 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
-use cluster::view::{Release, known_to_managers};
-use model::{ApiError, Code};
+use cluster::view::{Release, known_to_managers, name_known_to_all, some_run_older};
+use model::{ApiError, Code, Name};
 use netd_manager::Condition;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -120,6 +120,16 @@ pub(crate) async fn check<F: Future<Output = Response>>(
     // A leader of release 0.1 would ignore the header.
     if let (Some(what), Some(c)) = (newer, d.cluster_now()) {
         known_to_managers(&c.intent(), &c.facts(), Release(0, 2), what)?;
+    }
+    // It would also refuse the name, without saying which node is too old.
+    let object = ["/v1/services/", "/v1/networks/"]
+        .iter()
+        .find_map(|prefix| req.uri().path().strip_prefix(prefix)?.parse().ok());
+    if let Some(name) = object.filter(Name::is_newer)
+        && let Some(c) = d.cluster_now()
+        && some_run_older(&c.intent(), &c.facts(), Release(0, 2))
+    {
+        name_known_to_all(&c.intent(), &c.facts(), &name)?;
     }
     if condition == Condition::None && is_first_netctl(req.headers()) {
         req.headers_mut().insert(name, HeaderValue::from_static("*"));

@@ -14,6 +14,7 @@ use cluster::{
 use model::{
     ApiError, Intent, Name,
     api::{ChangeAnswer, FileKind, FileName, FilePatch, FileSpec, FileView},
+    intent::ObjectKey,
 };
 use netd_manager::{Changed, Condition};
 
@@ -54,8 +55,17 @@ async fn read(d: &ApiState) -> Result<(Files, Arc<Intent>), ApiError> {
     Ok(m.store.with(|state| (state.files().clone(), state.intent())))
 }
 
-fn view(name: &str, file: &StoredFile, users: &BTreeMap<&str, BTreeSet<&Name>>) -> FileView {
+fn view(
+    intent: &Intent,
+    kind: FileKind,
+    name: &str,
+    file: &StoredFile,
+    users: &BTreeMap<&str, BTreeSet<&Name>>,
+) -> FileView {
+    let key = ObjectKey::File(kind, name.to_owned());
     FileView {
+        meta: intent.meta(&key),
+        annotations: intent.record(&key).annotations.clone(),
         name: name.to_owned(),
         created: file.created,
         changed: file.changed,
@@ -75,7 +85,10 @@ pub(crate) async fn list<R: FileResource>(
     let (page, next) = q.take(later.filter(|(_, file)| q.label.matches(&file.spec.labels)));
     let users = users(&intent, R::KIND);
     Ok(Page {
-        items: page.into_iter().map(|(name, file)| view(name, file, &users)).collect(),
+        items: page
+            .into_iter()
+            .map(|(name, file)| view(&intent, R::KIND, name, file, &users))
+            .collect(),
         next,
         position: Ok(FROM_SNAPSHOT.to_owned()),
     })
@@ -88,7 +101,7 @@ pub(crate) async fn one<R: FileResource>(
     let name = segment::<FileName>(path)?.to_string();
     let (files, intent) = read(&d).await?;
     let file = files.get(R::KIND, &name)?;
-    let mut view = view(&name, file, &users(&intent, R::KIND));
+    let mut view = view(&intent, R::KIND, &name, file, &users(&intent, R::KIND));
     view.data = (R::KIND == FileKind::Config).then(|| file.spec.data.clone());
     Ok(Tagged(etag::of_file(file), view))
 }
@@ -106,7 +119,7 @@ pub(crate) async fn create<R: FileResource>(
     change(
         &d,
         &condition,
-        Command::CreateFile { kind, name, spec },
+        Command::CreateFile { kind, name, spec }.annotated(BTreeMap::new()),
         &subject,
         ["is created", "is unchanged"],
     )
@@ -117,14 +130,14 @@ pub(crate) async fn label<R: FileResource>(
     State(d): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
-    Body(FilePatch { labels }): Body<FilePatch>,
+    Body(FilePatch { labels, annotations }): Body<FilePatch>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let (kind, name) = (R::KIND, segment::<FileName>(path)?.to_string());
     let subject = format!("{kind} {name}");
     change(
         &d,
         &condition,
-        Command::LabelFile { kind, name, labels },
+        Command::LabelFile { kind, name, labels }.annotated(annotations),
         &subject,
         ["is changed", "is unchanged"],
     )

@@ -23,9 +23,7 @@ pub(crate) async fn command(State(d): State<ApiState>, body: Bytes) -> Result<An
     })?;
     let c = d.cluster()?;
     let m = c.manager()?;
-    Ok(Answer(
-        m.store.propose_as(request, command).await.map_err(ApiError::from)?,
-    ))
+    Ok(Answer(m.propose_here(request, command).await.map_err(ApiError::from)?))
 }
 
 /// Returns a log index that covers all acknowledged writes.

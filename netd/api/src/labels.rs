@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::{Intent, Name};
+use model::{Intent, Name, intent::ObjectKey};
 use serde::Deserialize;
 
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -13,6 +13,10 @@ pub(crate) static NO_LABELS: Labels = Labels::new();
 pub(crate) fn of_service<'a>(intent: &'a Intent, name: Option<&Name>) -> &'a Labels {
     let service = name.and_then(|name| intent.services.get(name));
     service.map_or(&NO_LABELS, |service| &service.spec.labels)
+}
+
+pub(crate) fn of_network<'a>(intent: &'a Intent, name: &Name) -> &'a Labels {
+    &intent.record(&ObjectKey::Network(name.clone())).labels
 }
 
 /// Conditions on labels, all of which must hold.

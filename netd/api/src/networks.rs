@@ -13,9 +13,9 @@ use cluster::{
 };
 use ipnet::IpNet;
 use model::{
-    ApiError, Code, Name, NetworkSpec, NodeId, RowBody, Vni,
+    ApiError, Code, Intent, Name, NetworkSpec, NodeId, RowBody, Vni,
     api::{ChangeAnswer, NetworkView, NodeHealth},
-    intent::Network,
+    intent::{Network, ObjectKey},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
@@ -28,7 +28,7 @@ use crate::{
     change::commit,
     condition::{IfMatch, IfNoneMatch, Tagged},
     feed::{self, Resource},
-    labels::NO_LABELS,
+    labels,
     page::{ListQuery, Page, range_after},
     parameters::Query,
 };
@@ -37,8 +37,8 @@ use crate::{
 const LEAVING: Duration = Duration::from_secs(25);
 
 /// A network as clients see it.
-pub(crate) fn view(c: &ClusterMember, name: &Name, network: &Network) -> NetworkView {
-    let (intent, facts) = (c.intent(), c.facts());
+pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
+    let (key, facts) = (ObjectKey::Network(name.clone()), c.facts());
     let mut blocks: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for (k, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
         let (v4, v6) = network.block(*k);
@@ -53,6 +53,9 @@ pub(crate) fn view(c: &ClusterMember, name: &Name, network: &Network) -> Network
         .filter(|r| matches!(&r.body, RowBody::Endpoint(e) if e.vni == network.vni))
         .count();
     NetworkView {
+        meta: intent.meta(&key),
+        labels: intent.record(&key).labels.clone(),
+        annotations: intent.record(&key).annotations.clone(),
         name: name.clone(),
         network: network.clone(),
         services: intent
@@ -68,7 +71,12 @@ pub(crate) fn view(c: &ClusterMember, name: &Name, network: &Network) -> Network
 }
 
 pub(crate) fn views(c: &ClusterMember) -> Vec<NetworkView> {
-    c.intent().networks.iter().map(|(name, n)| view(c, name, n)).collect()
+    let intent = c.intent();
+    intent
+        .networks
+        .iter()
+        .map(|(name, n)| view(c, &intent, name, n))
+        .collect()
 }
 
 pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<NetworkView>, Fail> {
@@ -80,11 +88,11 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
             .intent
             .networks
             .range(range)
-            .filter(|_| q.label.matches(&NO_LABELS)),
+            .filter(|(name, _)| q.label.matches(labels::of_network(&sources.intent, name))),
     );
     let items = page
         .into_iter()
-        .map(|(name, network)| view(&c, name, network))
+        .map(|(name, network)| view(&c, &sources.intent, name, network))
         .collect();
     Ok(Page { items, next, position })
 }
@@ -94,7 +102,7 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     let c = d.cluster()?;
     let intent = c.intent();
     match intent.networks.get(&name) {
-        Some(n) => Ok(Tagged(etag::of_network(n), view(&c, &name, n))),
+        Some(n) => Ok(Tagged(etag::of_network(n), view(&c, &intent, &name, n))),
         None => Err(Fail::new(
             Code::NotFound,
             format!("no network {name}"),
@@ -153,7 +161,8 @@ async fn creation(c: &ClusterMember, name: &Name, spec: NetworkSpec) -> Result<C
         name: name.clone(),
         spec,
         avoid: avoid.into_iter().collect(),
-    })
+    }
+    .annotated(BTreeMap::new()))
 }
 
 pub(crate) async fn create(
@@ -184,10 +193,19 @@ pub(crate) async fn create(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveNetworkQuery {
+    /// Stopping tasks keep the network for this many ms, at most 25,000, and then lose it. Default: netd waits 25 s for
+    /// them, and then refuses.
+    grace_ms: Option<u64>,
+}
+
 pub(crate) async fn remove(
     State(d): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
+    Query(query): Query<RemoveNetworkQuery>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
@@ -196,7 +214,7 @@ pub(crate) async fn remove(
         // The state machine refuses to remove a network in use, and names the service.
         let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
         if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
-            unused(&c, &name, network.vni).await?;
+            unused(&c, &name, network.vni, query.grace_ms.map(Duration::from_millis)).await?;
         }
         Ok(Command::RemoveNetwork { name: name.clone() })
     };
@@ -225,9 +243,9 @@ fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
 }
 
 /// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it.
-async fn unused(c: &ClusterMember, name: &Name, vni: Vni) -> Result<(), Fail> {
+async fn unused(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration>) -> Result<(), Fail> {
     let mut facts = c.facts_changes();
-    let until = Instant::now() + LEAVING;
+    let until = Instant::now() + grace.unwrap_or(LEAVING).min(LEAVING);
     loop {
         let (intent, now) = (c.intent(), facts.borrow_and_update().clone());
         let on_network = view::endpoints(&intent, &now).filter(|e| e.row.vni == vni);
@@ -252,6 +270,9 @@ async fn unused(c: &ClusterMember, name: &Name, vni: Vni) -> Result<(), Fail> {
             return Ok(());
         };
         if timeout_at(until, facts.changed()).await.is_err() {
+            if grace.is_some() {
+                return Ok(());
+            }
             let (id, node) = (task.id, task.node);
             let message = format!("network {name} is in use by task {id} on {node}, which has not stopped yet");
             let hint = format!("wait for its runner, or on that node: netctl endpoint rm {id}");

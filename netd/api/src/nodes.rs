@@ -14,7 +14,7 @@ use cluster::{
 use model::{
     ApiError, Code, Intent, NodeId,
     api::{ChangeAnswer, NodeChange, NodeHealth, NodeView, RoleAnswer, RoleChange},
-    intent::Role,
+    intent::{ObjectKey, Role},
     row::RowBody,
     spec::Resources,
 };
@@ -56,6 +56,8 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
             let load = loads.get(id).copied().unwrap_or_default();
             let all = n.machine.capacity;
             NodeView {
+                meta: intent.meta(&ObjectKey::Node(*id)),
+                annotations: intent.record(&ObjectKey::Node(*id)).annotations.clone(),
                 id: *id,
                 hostname: n.hostname.clone(),
                 role: n.role,
@@ -138,7 +140,8 @@ pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> 
     let c = d.cluster()?;
     let id = find(&c, &text)?;
     let view = views(&c).await.into_iter().find(|v| v.id == id);
-    view.map(|v| Tagged(etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks), v))
+    let tag = |v: &NodeView| etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks);
+    view.map(|v| Tagged(etag::annotated(tag(&v), &v.annotations), v))
         .ok_or_else(|| Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls"))
 }
 
@@ -210,7 +213,7 @@ pub(crate) async fn update(
         labels: req.labels,
         max_tasks: req.max_tasks.map(|n| (n > 0).then_some(n)),
     };
-    let prepare = async { find(&c, &text).map(|node| Command::UpdateNode { node, update }) };
+    let prepare = async { find(&c, &text).map(|node| Command::UpdateNode { node, update }.annotated(req.annotations)) };
     answer(&commit(&c, &condition, prepare).await?, "is changed")
 }
 

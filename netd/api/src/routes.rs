@@ -104,6 +104,8 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/watch/services", View, Read, feed::handlers::services, "Follow services"),
         route("GET /v1/watch/networks", View, Read, feed::handlers::networks, "Follow networks"),
         route("GET /v1/watch/nodes", View, Read, feed::handlers::nodes, "Follow nodes"),
+        route("GET /v1/watch/secrets", View, Read, feed::handlers::secrets, "Follow secrets, without content"),
+        route("GET /v1/watch/configs", View, Read, feed::handlers::configs, "Follow configs, without content"),
         route("GET /v1/watch/tasks", View, Read, feed::handlers::tasks, "Follow tasks"),
         route("GET /v1/watch/endpoints", View, Read, feed::handlers::endpoints, "Follow all nodes' endpoints"),
         route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),

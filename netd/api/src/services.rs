@@ -12,7 +12,7 @@ use cluster::{
 use model::{
     Code, EndpointId, Feature, Intent, Name, NodeId, PortSpec, ServiceSpec,
     api::{BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceView, TaskView},
-    intent::{Service, SlotSet},
+    intent::{ObjectKey, Service, SlotSet},
     row::Datapath,
     spec::Mode,
 };
@@ -93,6 +93,7 @@ fn seen(
     let out: BTreeSet<_> = backends.iter().filter(|b| !b.in_use).map(|b| b.unit(name)).collect();
     let ready = units.difference(&out).count() as u32;
     Some(ServiceView {
+        meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
         service,
         wanted,
@@ -182,6 +183,15 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
     }
     if spec.job.is_some() && had.job.is_none() {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a job")?;
+    }
+    let plain = |spec: &ServiceSpec| spec.annotations.is_empty() && spec.aliases.is_empty();
+    if !plain(spec) && plain(had) {
+        view::known_to_all(
+            &c.intent(),
+            &c.facts(),
+            Release(0, 2),
+            "a service with aliases or annotations",
+        )?;
     }
     for feature in spec.traffic.features_since(&had.traffic) {
         require(c, feature, &feature.to_string())?;

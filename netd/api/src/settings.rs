@@ -7,7 +7,7 @@ use cluster::state::{Applied, Command, etag};
 use model::{
     Code,
     api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access},
-    intent::Role,
+    intent::{ObjectKey, Role},
     settings::Change,
 };
 use netd_lifecycle::ClusterMember;
@@ -47,9 +47,19 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
         range: key.range(),
         help: key.help().to_owned(),
     });
+    let root = intent
+        .trust
+        .roots
+        .iter()
+        .find(|pem| netd_identity::fingerprint(pem) == intent.trust.issuer);
+    let annotations = intent.record(&ObjectKey::Cluster).annotations.clone();
     Ok(Tagged(
-        etag::of_settings(&intent.settings),
+        etag::annotated(etag::of_settings(&intent.settings), &annotations),
         ClusterView {
+            meta: intent.meta(&ObjectKey::Cluster),
+            annotations,
+            root: root.cloned().unwrap_or_default(),
+            ca_rotating: intent.trust.roots.len() > 1,
             id: intent.cluster.clone(),
             revision: intent.revision,
             managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
@@ -66,7 +76,7 @@ pub(crate) async fn update(
     Body(mut req): Body<ClusterUpdate>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let c = d.cluster()?;
-    if req.set.is_empty() {
+    if req.set.is_empty() && req.annotations.is_empty() {
         return Err(Fail::new(
             Code::Invalid,
             "no setting is named",
@@ -88,7 +98,8 @@ pub(crate) async fn update(
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
     let mut set: Vec<String> = changes.iter().map(Change::show).collect();
-    let command = Command::UpdateSettings(changes);
+    set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
+    let command = Command::UpdateSettings(changes).annotated(req.annotations);
     let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     let mut changed = applied != Applied::Unchanged;
     // The log may refuse the other settings but never this one, so it comes last.

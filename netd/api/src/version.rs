@@ -43,6 +43,12 @@ const FEATURES: &[&str] = &[
     "secrets",
     "configs",
     "jobs",
+    "meta",
+    "annotations",
+    "network-labels",
+    "service-aliases",
+    "file-watches",
+    "watch-revisions",
 ];
 
 pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {

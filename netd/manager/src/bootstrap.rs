@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use cluster::state::{InitCluster, NewNode, Secret};
+use cluster::state::{InitCluster, NewNode, Secret, wall_clock};
 use ipnet::{IpNet, Ipv6Net};
 use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, api::CallerRole, intent::Role};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
@@ -67,7 +67,10 @@ pub fn found(
             .to_map()?
             .into_iter()
             .filter_map(|(k, v)| Some((k, Secret(v?))))
-            .chain([crate::worker_access::stored(worker_access)])
+            .chain([
+                crate::worker_access::stored(worker_access),
+                wall_clock(crate::wall_clock::unix_ms()),
+            ])
             .collect(),
     };
     let unlock = secrets.unlock;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use cluster::{
     state::{Applied, Command, Note},
-    view::{Release, known_to_managers},
+    view::{Release, known_to_managers, name_known_to_all},
 };
 use model::{ApiError, Code};
 
@@ -74,7 +74,30 @@ impl Manager {
         )
     }
 
-    fn all_upgraded(&self, what: &str) -> Result<(), ApiError> {
+    /// Refuses a command that a node of release 0.1 could not read. The log keeps even those that it refuses.
+    fn check_releases(&self, command: &Command) -> Result<(), ApiError> {
+        for name in command.names().filter(|name| name.is_newer()) {
+            name_known_to_all(&self.node.intent(), &self.node.facts(), name)?;
+        }
+        match command {
+            Command::Annotated { .. } => self.all_upgraded("an annotation or a network's label"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the object's entity tag if `tags` has its version. `apply` must not depend on stamps.
+    fn resolve_version(&self, mut tags: Vec<String>, command: &Command) -> Vec<String> {
+        let current = self.store.with(|state| {
+            let key = command.object()?;
+            state
+                .tag(&key)
+                .filter(|tag| !tags.contains(tag) && tags.contains(&state.intent().meta(&key).version.to_string()))
+        });
+        tags.extend(current);
+        tags
+    }
+
+    pub(crate) fn all_upgraded(&self, what: &str) -> Result<(), ApiError> {
         known_to_managers(&self.node.intent(), &self.node.facts(), Release(0, 2), what)
     }
 
@@ -107,11 +130,12 @@ impl Manager {
         if let Some(first) = remembered() {
             return first;
         }
-        let command = match (prepare.await, condition) {
+        let checked = |command| Ok(self.check_releases(&command).map(|()| command)?);
+        let command = match (prepare.await.and_then(checked), condition) {
             // A concurrent try of this request may have overtaken the checks.
             (Err(e), _) => return remembered().unwrap_or(Err(e)),
             (Ok(command), Condition::Tags(tags)) => Command::IfMatch {
-                tags: tags.clone(),
+                tags: self.resolve_version(tags.clone(), &command),
                 command: Box::new(command),
             },
             (Ok(command), _) => command,

@@ -209,10 +209,16 @@ fn admit_first_release(state: &cluster::state::State, node: &Newcomer) -> Result
             .chain([&service.spec])
             .any(model::ServiceSpec::has_further_fields)
     };
-    let subject = match state.intent().services.iter().find(|(_, service)| is_newer(service)) {
-        Some((name, _)) => format!("service {name}"),
-        None if node.role == Role::Manager && state.has_newer_commands() => "the managers' log".to_owned(),
-        None => return Ok(()),
+    let intent = state.intent();
+    let service = intent
+        .services
+        .iter()
+        .find(|(name, service)| name.is_newer() || is_newer(service));
+    let subject = match (service, intent.networks.keys().find(|name| name.is_newer())) {
+        (Some((name, _)), _) => format!("service {name}"),
+        (_, Some(name)) => format!("network {name}"),
+        _ if node.role == Role::Manager && state.has_newer_commands() => "the managers' log".to_owned(),
+        _ => return Ok(()),
     };
     Err(ApiError::new(
         model::Code::Unsupported,

@@ -26,6 +26,7 @@ pub mod store;
 mod task_check;
 mod task_pages;
 mod task_trouble;
+mod wall_clock;
 mod worker_access;
 
 use std::{
@@ -90,6 +91,7 @@ pub struct Manager {
     pub leader_client: LeaderClient,
     known: IntentWatch,
     pub(crate) clock: LogClock,
+    wall_clock: Mutex<Option<wall_clock::ClockReading>>,
     tls: Arc<Tls>,
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
@@ -155,6 +157,7 @@ impl Manager {
             clock: LogClock::new(&store),
             tls: tls.clone(),
             board: Mutex::default(),
+            wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
@@ -227,7 +230,7 @@ impl Manager {
             let failed = match now {
                 Leader::Other { node, addr } => self.pass_on(node, &addr, request, &command).await,
                 // This manager may have just been elected without knowing it yet.
-                Leader::Me | Leader::Nobody => self.store.propose_as(request, command.clone()).await,
+                Leader::Me | Leader::Nobody => self.propose_here(request, command.clone()).await,
             };
             let e = match failed {
                 Ok((revision, applied)) => {

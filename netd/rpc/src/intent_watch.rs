@@ -31,7 +31,9 @@ impl IntentWatch {
     /// delays.
     pub fn offer(&self, intent: &Arc<Intent>) -> bool {
         self.0.intent.send_if_modified(|old| {
-            let newer = intent.revision > old.revision;
+            // Release 0.1 stored the intent without its records.
+            let rank = |intent: &Intent| (intent.revision, !intent.records.is_empty());
+            let newer = rank(intent) > rank(old);
             if newer {
                 *old = intent.clone();
             }

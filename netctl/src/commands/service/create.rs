@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn slips_are_told() {
         for (line, word) in [
-            ("we_b", "hyphens"),
+            ("we.b", "hyphens"),
             ("web --publish 0", "65535"),
             ("web --publish 80/dccp", "tcp nor udp nor sctp"),
             ("web --env A", "NAME=VALUE"),

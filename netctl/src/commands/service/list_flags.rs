@@ -6,7 +6,7 @@ use clap::Args;
 use ipnet::IpNet;
 use model::{ApiError, Code, Name, PortSpec, ServiceSpec};
 
-use super::flags::{Pair, Ports, constraint, put, spread_key};
+use super::flags::{Pair, Ports, aliases::Alias, constraint, put, spread_key};
 
 /// Each list has a flag to add an item and one to remove it.
 #[derive(Debug, Args)]
@@ -36,6 +36,9 @@ pub(super) struct ListFlags {
     /// Leave a network.
     #[arg(long, value_name = "NAME")]
     network_rm: Vec<Name>,
+    /// Remove a DNS name that --alias has added.
+    #[arg(long, value_name = "[NETWORK:]NAME")]
+    alias_rm: Vec<Alias>,
     /// Add a placement constraint.
     #[arg(long, value_name = "KEY==VALUE", value_parser = constraint)]
     constraint_add: Vec<String>,
@@ -119,6 +122,13 @@ impl ListFlags {
                 }
             }
             map.extend(add.iter().map(|Pair(k, v)| (k.clone(), v.clone())));
+        }
+        if let Some(alias) = self.alias_rm.iter().find(|alias| !alias.remove_from(spec)) {
+            let has = spec
+                .aliases
+                .iter()
+                .flat_map(|(network, all)| all.names().iter().map(move |alias| format!("{network}:{alias}")));
+            return Err(missing(name, "alias", &alias.name, has.collect()));
         }
         for port in self.publish_rm.iter().flat_map(|Ports(p)| p) {
             let before = spec.publish.len();

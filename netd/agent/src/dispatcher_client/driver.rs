@@ -76,8 +76,13 @@ struct ClientDriver {
 
 /// Runs until the last handle is dropped.
 pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, outputs: ClientOutputs) {
+    let mut machine = ClientMachine::new(config.me, rand::random());
+    // Release 0.1 stored the intent without its records.
+    if config.intent.now().records.is_empty() {
+        machine.require_snapshot();
+    }
     let mut driver = ClientDriver {
-        machine: ClientMachine::new(config.me, rand::random()),
+        machine,
         credentials: config.tls.replaced(),
         config,
         inputs,

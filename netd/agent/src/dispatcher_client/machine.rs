@@ -135,7 +135,7 @@ pub(super) struct ClientMachine {
     rng: StdRng,
     phase: ClientPhase,
     backoff: Duration,
-    /// A delta did not apply, so the next stream starts from revision 0.
+    /// Streams start from revision 0 until a snapshot has arrived.
     needs_snapshot: bool,
     last_heard: Option<Instant>,
     announced_leader: Option<SocketAddr>,
@@ -256,8 +256,12 @@ impl ClientMachine {
         self.last_heard.is_some_and(|at| now.time < at + TRUST_ROLES)
     }
 
+    pub(super) fn require_snapshot(&mut self) {
+        self.needs_snapshot = true;
+    }
+
     fn open(&mut self, now: &ClientNow, manager: Option<RemoteManager>) {
-        let base = match std::mem::take(&mut self.needs_snapshot) {
+        let base = match self.needs_snapshot {
             true => Arc::default(),
             false => now.intent.clone(),
         };
@@ -318,6 +322,7 @@ impl ClientMachine {
             );
             return self.fail(now, Error::other(why));
         }
+        self.needs_snapshot = false;
         self.actions.push(ClientAction::PublishIntent {
             intent: stream.base.clone(),
             snapshot: from == 0,

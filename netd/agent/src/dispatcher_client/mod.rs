@@ -201,6 +201,10 @@ impl DispatcherClient {
         *self.leader.borrow()
     }
 
+    pub fn leader_changes(&self) -> watch::Receiver<Option<NodeId>> {
+        self.leader.clone()
+    }
+
     /// Whether a manager is reached.
     pub fn connected(&self) -> watch::Receiver<bool> {
         self.connected.clone()

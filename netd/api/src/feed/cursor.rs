@@ -15,8 +15,10 @@ pub(super) struct Cursor {
     snapshot: Option<Snapshot>,
     /// The last change that was sent, or that the snapshot contains.
     sequence: u64,
-    /// Changes that were skipped since the last `synced`; `None` before the first.
+    /// Changes that were skipped since the last `synced`; `None` if one is due.
     skipped: Option<usize>,
+    /// For `synced`, if the watcher asked for it.
+    revision: Option<u64>,
 }
 
 struct Snapshot {
@@ -36,6 +38,14 @@ impl Cursor {
             }),
             sequence: after.unwrap_or(log.end.sequence),
             skipped: None,
+            revision: None,
+        }
+    }
+
+    /// Makes the next lines end with a `synced` if the revision is new. The log that is read next must have it.
+    pub(super) fn announce(&mut self, revision: u64) {
+        if self.revision.replace(revision) != Some(revision) {
+            self.skipped = None;
         }
     }
 
@@ -64,9 +74,16 @@ impl Cursor {
             }
         }
         if self.skipped.is_none_or(|n| n >= SKIPPED) {
+            let revision = self.revision.map(|n| format!(r#","revision":{n}"#)).unwrap_or_default();
             write(
                 &mut out,
-                &[r#"{"type":"synced","position":""#, &log.end.to_string(), "\"}\n"],
+                &[
+                    r#"{"type":"synced","position":""#,
+                    &log.end.to_string(),
+                    "\"",
+                    &revision,
+                    "}\n",
+                ],
             );
             self.skipped = Some(0);
         }

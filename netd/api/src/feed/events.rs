@@ -6,7 +6,11 @@ use std::{
 };
 
 use cluster::view::each_difference;
-use model::api::{Event, EventAction, NodeHealth, TaskInfo};
+use model::{
+    Intent,
+    api::{Event, EventAction, FileKind, NodeHealth, TaskInfo},
+    intent::ObjectKey,
+};
 use serde::Serialize;
 
 use super::{
@@ -14,7 +18,7 @@ use super::{
     objects::{Sources, changed_nodes, each_changed_row},
 };
 use crate::{
-    labels::{self, Labels, NO_LABELS},
+    labels::{self, Labels},
     watch::endpoint,
 };
 
@@ -27,19 +31,21 @@ fn action<T>(old: Option<T>, new: Option<T>) -> Option<(EventAction, T)> {
     }
 }
 
+/// The name of a state in JSON.
+fn word(state: impl Serialize) -> Option<String> {
+    serde_json::to_value(state).ok()?.as_str().map(str::to_owned)
+}
+
 fn event(kind: &str, name: impl Display, action: EventAction, state: impl Serialize) -> Event {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let state = serde_json::to_value(state).unwrap_or_default();
     Event {
         at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
         kind: kind.to_owned(),
         name: name.to_string(),
         action,
         node: None,
-        state: state
-            .as_str()
-            .filter(|_| action != EventAction::Removed)
-            .map(str::to_owned),
+        id: None,
+        state: word(state).filter(|_| action != EventAction::Removed),
         message: String::new(),
     }
 }
@@ -51,7 +57,7 @@ fn encode(event: Event, labels: &Labels) -> Change {
 
 /// Events of everything but tasks.
 pub(super) fn between(before: &Sources, now: &Sources) -> Vec<Change> {
-    [nodes, networks, services, endpoints]
+    [nodes, networks, files, services, endpoints]
         .into_iter()
         .flat_map(|of| of(before, now))
         .collect()
@@ -61,10 +67,33 @@ fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
     let events = changed_nodes(before, now).into_iter().filter_map(|id| {
         let (old, new) = (before.intent.nodes.get(&id), now.intent.nodes.get(&id));
         let health = Some(now.health(id)).filter(|h| *h != before.health(id) && *h != NodeHealth::Unknown);
-        let (action, node) = action(old, new).filter(|_| old != new || health.is_some())?;
+        let [was, is] = [before, now].map(|view| view.intent.meta(&ObjectKey::Node(id)));
+        let (action, node) = action(old, new).filter(|_| old != new || was != is || health.is_some())?;
         let mut event = event("node", &node.hostname, action, health);
-        event.node = Some(id);
+        (event.node, event.id) = (Some(id), Some(is.id));
         Some(encode(event, &node.labels))
+    });
+    events.collect()
+}
+
+/// The actions that lead from the old to the new object, each with the object's last value and its intent. A name that
+/// was reused in between gives two.
+fn actions<'a, T>(
+    key: &ObjectKey,
+    [before, now]: [&'a Sources; 2],
+    old: Option<T>,
+    new: Option<T>,
+) -> Vec<(Event, T, &'a Intent)> {
+    let [old, new] =
+        [(old, before), (new, now)].map(|(object, view)| Some((object?, view.intent.meta(key).id, &*view.intent)));
+    let steps = match (old, new) {
+        (Some(old), Some(new)) if old.1 != new.1 => [action(Some(old), None), action(None, Some(new))],
+        (old, new) => [action(old, new), None],
+    };
+    let events = steps.into_iter().flatten().map(|(action, (object, id, intent))| {
+        let mut event = event(key.kind(), key.name(), action, ());
+        event.id = Some(id);
+        (event, object, intent)
     });
     events.collect()
 }
@@ -73,27 +102,43 @@ fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
     let mut events = Vec::new();
     if !before.intent.networks.same(&now.intent.networks) {
         each_difference(&before.intent.networks, &now.intent.networks, |name, old, new| {
-            events.extend(action(old, new).map(|(action, _)| encode(event("network", name, action, ()), &NO_LABELS)));
+            for (event, _, intent) in actions(&ObjectKey::Network(name.clone()), [before, now], old, new) {
+                events.push(encode(event, labels::of_network(intent, name)));
+            }
         });
     }
     events
 }
 
+fn files(before: &Sources, now: &Sources) -> Vec<Change> {
+    let mut events = Vec::new();
+    for kind in [FileKind::Secret, FileKind::Config] {
+        for (name, [old, new]) in before.intent.changed_records(&now.intent, kind.noun()) {
+            let all = actions(&ObjectKey::File(kind, name.to_owned()), [before, now], old, new);
+            events.extend(all.into_iter().map(|(event, record, _)| encode(event, &record.labels)));
+        }
+    }
+    events
+}
+
 fn services(before: &Sources, now: &Sources) -> Vec<Change> {
-    let events = before
-        .intent
-        .services
-        .diff(&now.intent.services)
-        .filter_map(|(name, old, new)| {
-            let [was, is] = [old, new].map(|s| s.and_then(|s| s.rollout.as_ref()).map(|r| &r.state));
-            // The steps of a rolling update are events of its tasks.
-            let [had, has] = [old, new].map(|s| s.map(|s| (s.changed, &s.spec, &s.problem)));
-            let (action, service) = action(old, new).filter(|_| was != is || had != has)?;
-            let mut event = event("service", name, action, is.filter(|_| was != is));
-            event.message = new.and_then(|s| s.problem.clone()).unwrap_or_default();
-            Some(encode(event, &service.spec.labels))
-        });
-    events.collect()
+    let mut events = Vec::new();
+    for (name, old, new) in before.intent.services.diff(&now.intent.services) {
+        let [was, is] = [old, new].map(|s| s.and_then(|s| s.rollout.as_ref()).map(|r| &r.state));
+        // The steps of a rolling update are events of its tasks.
+        let [had, has] = [old, new].map(|s| s.map(|s| (s.changed, &s.spec, &s.problem)));
+        if was == is && had == has {
+            continue;
+        }
+        for (mut event, service, _) in actions(&ObjectKey::Service(name.clone()), [before, now], old, new) {
+            if event.action != EventAction::Removed {
+                event.state = word(is.filter(|_| was != is));
+                event.message = service.problem.clone().unwrap_or_default();
+            }
+            events.push(encode(event, &service.spec.labels));
+        }
+    }
+    events
 }
 
 fn endpoints(before: &Sources, now: &Sources) -> Vec<Change> {

@@ -58,8 +58,12 @@ async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -
     let (mut intent, mut facts) = (c.intent_changes(), c.facts_changes());
     intent.mark_unchanged();
     facts.mark_unchanged();
-    let manager = c.manager_now().filter(|_| resource == Resource::Tasks);
+    let manager = c
+        .manager_now()
+        .filter(|_| matches!(resource, Resource::Tasks | Resource::Nodes));
     let (mut reports, mut leader) = manager.map(|m| (m.dispatcher.changed(), m.leader())).unzip();
+    let mut connected_to = c.to_manager.leader_changes();
+    connected_to.mark_unchanged();
     feeds.refresh(c, resource).await?;
     if resource == Resource::Events {
         feed.start_journal(c).await?;
@@ -67,11 +71,15 @@ async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -
     let on_leader = feed.writer.lock().await.baseline.on_leader();
     sleep(PACE + PACE_PER_WATCHER * u32::try_from(feed.log.receiver_count()).unwrap_or(0)).await;
     match on_leader {
-        Some(position) => task_mirror::wait(c, position).await,
+        Some(position) => {
+            let reached = *feed.reached.borrow();
+            task_mirror::wait(c, position, reached).await;
+        }
         None => tokio::select! {
             () = changed(Some(&mut intent)) => {}
             () = changed(Some(&mut facts)), if resource.follows_facts() => {}
-            () = changed(reports.as_mut()) => {}
+            () = changed(reports.as_mut()), if resource == Resource::Tasks => {}
+            () = changed(Some(&mut connected_to)), if resource == Resource::Nodes => {}
             () = changed(leader.as_mut()) => {}
         },
     }

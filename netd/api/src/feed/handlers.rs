@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::{StreamExt, stream};
-use model::api::{EndpointInfo, Event, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo, WatchLine};
+use model::api::{EndpointInfo, Event, FileInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo, WatchLine};
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
@@ -41,6 +41,9 @@ pub(crate) struct FeedQuery {
     #[serde(default)]
     #[schemars(with = "String")]
     label: Selector,
+    /// Sends `synced` with `revision` whenever the node's revision rises, so that a client can await its own change.
+    #[serde(default)]
+    revisions: bool,
 }
 
 type Watched<T> = Result<Lines<WatchLine<T>>, Fail>;
@@ -55,6 +58,14 @@ pub(crate) async fn networks(State(d): State<ApiState>, Query(q): Query<FeedQuer
 
 pub(crate) async fn nodes(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<NodeInfo> {
     Ok(Lines(open(&d, Resource::Nodes, q).await?.into()))
+}
+
+pub(crate) async fn secrets(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<FileInfo> {
+    Ok(Lines(open(&d, Resource::Secrets, q).await?.into()))
+}
+
+pub(crate) async fn configs(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<FileInfo> {
+    Ok(Lines(open(&d, Resource::Configs, q).await?.into()))
 }
 
 pub(crate) async fn tasks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskInfo> {
@@ -102,6 +113,7 @@ async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Resp
     let watcher = Watcher {
         cursor: Cursor::new(&log, resume.map(|position| position.sequence), query.label),
         changes,
+        reached: query.revisions.then(|| feeds.get(resource).reached.subscribe()),
         _tasks: (resource == Resource::Events).then(|| feeds.get(Resource::Tasks).subscribe()),
     };
     let chunks = stream::unfold(watcher, Watcher::next_chunk).take_until(async move { membership.changed().await });
@@ -110,6 +122,7 @@ async fn open(d: &ApiState, resource: Resource, query: FeedQuery) -> Result<Resp
 
 struct Watcher {
     cursor: Cursor,
+    reached: Option<watch::Receiver<u64>>,
     changes: watch::Receiver<Arc<ChangeLog>>,
     /// Keeps the feed of tasks running, which makes their events.
     _tasks: Option<watch::Receiver<Arc<ChangeLog>>>,
@@ -120,6 +133,10 @@ impl Watcher {
         // Lets short requests pass between the chunks of a snapshot.
         tokio::task::yield_now().await;
         loop {
+            // The log is published first, so one that is read later has this revision.
+            if let Some(reached) = &mut self.reached {
+                self.cursor.announce(*reached.borrow_and_update());
+            }
             let log = self.changes.borrow_and_update().clone();
             let mut chunk = self.cursor.read(&log)?;
             if !chunk.is_empty() {
@@ -127,7 +144,13 @@ impl Watcher {
                 return Some((chunk, self));
             }
             drop(log);
-            self.changes.changed().await.ok()?;
+            match &mut self.reached {
+                Some(reached) => tokio::select! {
+                    changed = reached.changed() => changed.ok()?,
+                    changed = self.changes.changed() => changed.ok()?,
+                },
+                None => self.changes.changed().await.ok()?,
+            }
         }
     }
 }
@@ -141,7 +164,11 @@ pub(crate) async fn task_changes(
     let (sources, end) = feeds.refresh(&c, Resource::Tasks).await?;
     let mut changes = feeds.get(Resource::Tasks).subscribe();
     if query.wait && query.resume == Some(end.to_string()) {
-        let _ = timeout(LONG_POLL, changes.wait_for(|log| log.end != end)).await;
+        let mut intent = c.intent_changes();
+        tokio::select! {
+            _ = timeout(LONG_POLL, changes.wait_for(|log| log.end != end)) => {}
+            _ = intent.wait_for(|i| query.revision.is_some_and(|known| i.revision > known)) => {}
+        }
     }
     let log = changes.borrow().clone();
     Ok(Answer(task_mirror::answer(

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use model::ApiError;
+use model::{ApiError, api::FileKind};
 use netd_lifecycle::ClusterMember;
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard, watch};
 
@@ -46,16 +46,20 @@ pub(crate) enum Resource {
     Tasks,
     Endpoints,
     Events,
+    Secrets,
+    Configs,
 }
 
 impl Resource {
-    const ALL: [Resource; 6] = [
+    const ALL: [Resource; 8] = [
         Self::Services,
         Self::Networks,
         Self::Nodes,
         Self::Tasks,
         Self::Endpoints,
         Self::Events,
+        Self::Secrets,
+        Self::Configs,
     ];
 
     fn name(self) -> &'static str {
@@ -66,6 +70,8 @@ impl Resource {
             Self::Tasks => "tasks",
             Self::Endpoints => "endpoints",
             Self::Events => "events",
+            Self::Secrets => "secrets",
+            Self::Configs => "configs",
         }
     }
 
@@ -80,15 +86,27 @@ impl Resource {
             Self::Nodes => objects::nodes(before, now),
             Self::Tasks => objects::tasks(before, now),
             Self::Endpoints => objects::endpoints(before, now),
+            Self::Secrets => objects::files(FileKind::Secret, before, now),
+            Self::Configs => objects::files(FileKind::Config, before, now),
             // The objects that exist when netd starts are no news.
             Self::Events if before.intent.revision == 0 => Vec::new(),
             Self::Events => events::between(before, now),
         }
     }
 
-    /// Costs O(1); `false` does not mean that anything differs.
+    /// Cheap; `false` does not mean that anything differs.
     fn unchanged(self, before: &Sources, now: &Sources) -> bool {
         match self {
+            _ if before
+                .intent
+                .changed_records(&now.intent, self.name().trim_end_matches('s'))
+                .next()
+                .is_some() =>
+            {
+                false
+            }
+            Self::Secrets | Self::Configs => true,
+            Self::Nodes if before.leader != now.leader => false,
             Self::Services => before.intent.services.same(&now.intent.services),
             Self::Networks => before.intent.networks.same(&now.intent.networks),
             Self::Tasks => false,
@@ -100,6 +118,8 @@ impl Resource {
 struct Feed {
     /// Each receiver counts as a watcher.
     log: watch::Sender<Arc<ChangeLog>>,
+    /// The log has all changes up to this revision. It rises also when the resource does not change.
+    reached: watch::Sender<u64>,
     subscribed: Notify,
     writer: Arc<Mutex<Writer>>,
 }
@@ -172,6 +192,7 @@ impl Feeds {
             Feed {
                 log,
                 subscribed: Notify::new(),
+                reached: watch::Sender::new(0),
                 writer,
             }
         };
@@ -194,7 +215,14 @@ impl Feeds {
         } else if !matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
             let now = now.clone();
             writer = blocking(writer, |w| w.advance(now)).await?;
+        } else {
+            // Keeps the next comparison short.
+            writer.baseline = Baseline::Local(now.clone());
+            writer.reached = now.intent.revision;
         }
+        self.get(resource)
+            .reached
+            .send_if_modified(|old| std::mem::replace(old, writer.reached) != writer.reached);
         Ok((now, writer.log().end))
     }
 

@@ -2,31 +2,30 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    str::FromStr,
     sync::Arc,
 };
 
 use cluster::{
     rows::Facts,
-    view::{each_difference, service_of},
+    view::{each_difference, node_row, service_of},
 };
 use model::{
     EndpointId, Intent, Name, NodeId, Row, RowKey, ServiceSpec,
-    api::{NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
-    intent::Service,
+    api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
+    intent::{ObjectKey, Service},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 
 use super::change_log::{Change, Object};
-use crate::{
-    labels::{self, NO_LABELS},
-    watch::endpoint,
-};
+use crate::{labels, watch::endpoint};
 
 /// This node's knowledge at one moment.
 #[derive(Clone, Default)]
 pub(crate) struct Sources {
     me: Option<NodeId>,
+    pub(super) leader: Option<NodeId>,
     pub(crate) intent: Arc<Intent>,
     pub(crate) facts: Arc<Facts>,
     /// Filled for the leader's tasks only.
@@ -37,6 +36,7 @@ impl Sources {
     pub(crate) fn of(c: &ClusterMember) -> Sources {
         Sources {
             me: Some(c.me),
+            leader: c.leader(),
             intent: c.intent(),
             facts: c.facts(),
             reports: BTreeMap::new(),
@@ -60,39 +60,76 @@ pub(crate) fn unmarked(service: &Service) -> Service {
     service
 }
 
+/// The objects of one kind whose records differ.
+fn restamped<K: FromStr + Ord>(kind: &str, before: &Sources, now: &Sources) -> BTreeSet<K> {
+    let records = before.intent.changed_records(&now.intent, kind);
+    records.filter_map(|(name, _)| name.parse().ok()).collect()
+}
+
 pub(super) fn services(before: &Sources, now: &Sources) -> Vec<Change> {
-    let changes = before
-        .intent
-        .services
-        .diff(&now.intent.services)
-        .map(|(name, _, service)| {
-            let info = service.map(|s| ServiceInfo {
-                name: name.clone(),
-                service: unmarked(s),
-            });
-            (
-                name.to_string(),
-                info.map(|info| Object::encode(&info, &info.service.spec.labels, 0)),
-            )
+    let mut names: BTreeSet<Name> = restamped("service", before, now);
+    names.extend(
+        before
+            .intent
+            .services
+            .diff(&now.intent.services)
+            .map(|(name, ..)| name.clone()),
+    );
+    let changes = names.into_iter().map(|name| {
+        let info = now.intent.services.get(&name).map(|s| ServiceInfo {
+            name: name.clone(),
+            service: unmarked(s),
+            meta: now.intent.meta(&ObjectKey::Service(name.clone())),
         });
+        (
+            name.to_string(),
+            info.map(|info| Object::encode(&info, &info.service.spec.labels, 0)),
+        )
+    });
     changes.collect()
 }
 
 pub(super) fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
-    let mut changes = Vec::new();
-    each_difference(&before.intent.networks, &now.intent.networks, |name, _, network| {
-        let info = network.map(|n| NetworkInfo {
+    let mut names: BTreeSet<Name> = restamped("network", before, now);
+    each_difference(&before.intent.networks, &now.intent.networks, |name, _, _| {
+        _ = names.insert(name.clone())
+    });
+    let changes = names.into_iter().map(|name| {
+        let key = ObjectKey::Network(name.clone());
+        let record = now.intent.record(&key);
+        let info = now.intent.networks.get(&name).map(|n| NetworkInfo {
             name: name.clone(),
             network: n.clone(),
+            meta: now.intent.meta(&key),
+            labels: record.labels.clone(),
+            annotations: record.annotations.clone(),
         });
-        changes.push((name.to_string(), info.map(|info| Object::encode(&info, &NO_LABELS, 0))));
+        (
+            name.to_string(),
+            info.map(|info| Object::encode(&info, &info.labels, 0)),
+        )
     });
-    changes
+    changes.collect()
+}
+
+pub(super) fn files(kind: FileKind, before: &Sources, now: &Sources) -> Vec<Change> {
+    let records = before.intent.changed_records(&now.intent, kind.noun());
+    let changes = records.map(|(name, [_, record])| {
+        let info = record.map(|record| FileInfo {
+            name: name.to_owned(),
+            meta: now.intent.meta(&ObjectKey::File(kind, name.to_owned())),
+            labels: record.labels.clone(),
+            annotations: record.annotations.clone(),
+            template: record.template,
+        });
+        (name.to_owned(), info.map(|info| Object::encode(&info, &info.labels, 0)))
+    });
+    changes.collect()
 }
 
 /// The nodes whose configuration or health differs.
 pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId> {
-    let mut ids = BTreeSet::new();
+    let mut ids = restamped("node", before, now);
     if !before.intent.nodes.same(&now.intent.nodes) {
         each_difference(&before.intent.nodes, &now.intent.nodes, |id, _, _| _ = ids.insert(*id));
     }
@@ -103,7 +140,16 @@ pub(super) fn changed_nodes(before: &Sources, now: &Sources) -> BTreeSet<NodeId>
 }
 
 pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
-    let changes = changed_nodes(before, now).into_iter().map(|id| {
+    let mut ids = changed_nodes(before, now);
+    if before.leader != now.leader {
+        ids.extend(before.leader.into_iter().chain(now.leader));
+    }
+    if !Arc::ptr_eq(&before.facts, &now.facts) {
+        let owners = replaced(&before.facts.rows, &now.facts.rows).map(|(id, _)| id);
+        ids.extend(owners.filter(|id| node_row(&before.facts, *id) != node_row(&now.facts, *id)));
+    }
+    let changes = ids.into_iter().map(|id| {
+        let (key, row) = (ObjectKey::Node(id), node_row(&now.facts, id));
         let info = now.intent.nodes.get(&id).map(|node| NodeInfo {
             id,
             hostname: node.hostname.clone(),
@@ -113,6 +159,12 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
             labels: node.labels.clone(),
             max_tasks: node.max_tasks,
             machine: node.machine.clone(),
+            meta: now.intent.meta(&key),
+            annotations: now.intent.record(&key).annotations.clone(),
+            addr: row.map(|row| row.gossip.ip().to_string()),
+            manager_addr: node.rpc.clone(),
+            leader: now.leader == Some(id),
+            version: row.map(|row| row.version.clone()),
         });
         (
             id.0.to_string(),

@@ -24,6 +24,8 @@ pub(crate) struct MirrorQuery {
     /// Asks for no changes, but for an answer as soon as there are some.
     #[serde(default)]
     pub(super) wait: bool,
+    /// Also ends the wait when the leader's revision exceeds this.
+    pub(super) revision: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -74,10 +76,10 @@ async fn ask(c: &ClusterMember, parameters: &str) -> Result<MirrorAnswer, ApiErr
         })
 }
 
-/// Returns when the leader's log has left `position`, or after a few seconds.
-pub(super) async fn wait(c: &ClusterMember, position: Position) {
+/// Returns when the leader's log has left `position` or its intent `revision`, or after a few seconds.
+pub(super) async fn wait(c: &ClusterMember, position: Position, revision: u64) {
     // The next fetch meets the same error.
-    let _ = ask(c, &format!("resume={position}&wait=true")).await;
+    let _ = ask(c, &format!("resume={position}&wait=true&revision={revision}")).await;
 }
 
 /// The changes after `position` in the leader's log, or else all tasks. Also returns the new position.

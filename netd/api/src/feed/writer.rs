@@ -45,6 +45,8 @@ pub(super) struct Writer {
     pub(super) journaled: bool,
     failed_at: Option<Instant>,
     pub(super) loaded: bool,
+    /// The newest revision of any batch, even of one without effect.
+    pub(super) reached: u64,
     pub(super) baseline: Baseline,
 }
 
@@ -63,6 +65,7 @@ impl Writer {
             journaled: false,
             failed_at: None,
             loaded: false,
+            reached: 0,
             baseline: Baseline::None,
         }
     }
@@ -102,6 +105,7 @@ impl Writer {
 
     pub(super) fn commit(&mut self, batch: Batch) {
         let mut log = ChangeLog::clone(&self.log());
+        self.reached = self.reached.max(batch.revision);
         let before = log.end;
         let batch = log.apply(batch);
         if log.end != before {

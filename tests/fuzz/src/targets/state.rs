@@ -134,6 +134,7 @@ fn job_with_a_secret() -> [Command; 5] {
             kind,
             name: name(),
             spec: FileSpec {
+                annotations: Default::default(),
                 data: Payload(template.into()),
                 labels: BTreeMap::new(),
                 template: true,

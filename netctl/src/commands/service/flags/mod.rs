@@ -1,5 +1,6 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 
+pub(super) mod aliases;
 mod env_file;
 mod files;
 mod health;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, str::FromStr, time::Duration};
 use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
-use super::{env_file, health::HealthFlag, twice};
+use super::{aliases::Alias, env_file, health::HealthFlag, twice};
 use crate::context::duration;
 
 #[derive(Debug, Args)]
@@ -13,6 +13,9 @@ pub(super) struct TaskFlags {
     /// Network to join; may be repeated; default: the network `default`.
     #[arg(long = "network", value_name = "NAME")]
     networks: Vec<Name>,
+    /// Further DNS name of the service, on one of its networks or on all; may be repeated.
+    #[arg(long, value_name = "[NETWORK:]NAME")]
+    alias: Vec<Alias>,
     /// Number of tasks; default: 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     replicas: Option<u32>,
@@ -100,6 +103,7 @@ impl TaskFlags {
         if !self.networks.is_empty() {
             spec.networks.clone_from(&self.networks);
         }
+        self.alias.iter().try_for_each(|alias| alias.add_to(spec))?;
         spec.replicas = self.replicas.unwrap_or(spec.replicas);
         if let Some(name) = &self.runner {
             spec.runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then(|| name.clone());

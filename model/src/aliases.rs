@@ -1,4 +1,4 @@
-//! DNS names of a single endpoint.
+//! DNS names of an endpoint, and further names of a service.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ const MAX_NAME: usize = 189;
 /// Characters of all names with a separator each. The largest row must still fit into one datagram.
 const MAX_TOTAL: usize = 480;
 
-/// DNS names of an endpoint, in lower case: labels of letters, digits, `-` and `_`, joined by dots. Each has at most 189
+/// DNS names, in lower case: labels of letters, digits, `-` and `_`, joined by dots. Each has at most 189
 /// characters, and all together 480, counting a separator for each. Reverse queries get the first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -38,18 +38,25 @@ impl Aliases {
             return Ok(());
         }
         if self.0.iter().chain([&name]).map(|n| n.len() + 1).sum::<usize>() > MAX_TOTAL {
-            let why = "exceeds the 480 characters of an endpoint's aliases";
+            let why = "exceeds the 480 characters of all aliases on one network";
             return Err(BadValue::new("alias", &name, why, "fewer or shorter aliases"));
         }
         self.0.push(name);
         Ok(())
     }
 
-    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+    /// Returns whether the name was present.
+    pub fn remove(&mut self, name: &str) -> bool {
+        let before = self.0.len();
+        self.0.retain(|other| other != name);
+        self.0.len() < before
+    }
+
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         (!self.0.is_empty()).then(|| self.0.join(" ").into_bytes())
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Aliases> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Aliases> {
         let names: Vec<String> = str::from_utf8(bytes).ok()?.split(' ').map(str::to_owned).collect();
         names.try_into().ok()
     }

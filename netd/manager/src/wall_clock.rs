@@ -1,0 +1,67 @@
+//! Tells the log the time of day, from which it stamps objects.
+//!
+//! Log time runs evenly within a term. So one entry a term is enough, and another if the clock is set.
+
+use std::{
+    sync::PoisonError,
+    time::{Instant, SystemTime, UNIX_EPOCH},
+};
+
+use cluster::state::{Applied, Command, State, wall_clock};
+
+use crate::{Manager, store::ProposeError};
+
+/// Largest tolerated difference between stamps and the leader's clock.
+const MAX_DRIFT_MS: u128 = 500;
+
+/// The time that this manager last wrote to the log.
+#[derive(Clone, Copy)]
+pub(crate) struct ClockReading {
+    term: u64,
+    unix_ms: u64,
+    at: Instant,
+}
+
+impl ClockReading {
+    fn predicts(&self, later: &ClockReading) -> bool {
+        let expected = u128::from(self.unix_ms) + later.at.saturating_duration_since(self.at).as_millis();
+        self.term == later.term && expected.abs_diff(later.unix_ms.into()) <= MAX_DRIFT_MS
+    }
+}
+
+pub(crate) fn unix_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Manager {
+    /// Proposes a command to this manager's own log, after the time if the command needs it.
+    pub async fn propose_here(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
+        if command.object().is_some() || matches!(command, Command::Join { .. }) {
+            self.write_clock().await?;
+        }
+        self.store.propose_as(request, command).await
+    }
+
+    async fn write_clock(&self) -> Result<(), ProposeError> {
+        let written = || self.wall_clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let term = self.store.watch_status().borrow().term;
+        let now = ClockReading {
+            term,
+            unix_ms: unix_ms(),
+            at: Instant::now(),
+        };
+        if written().is_some_and(|last| last.predicts(&now)) {
+            return Ok(());
+        }
+        // All managers must begin to stamp at the same entry.
+        if self.store.with(State::has_clock) || self.all_upgraded("the time").is_ok() {
+            let (name, time) = wall_clock(now.unix_ms);
+            self.store
+                .propose(Command::SetSecrets([(name, Some(time))].into()))
+                .await?;
+            *written() = Some(now);
+        }
+        Ok(())
+    }
+}
