@@ -34,6 +34,8 @@ fn systemd_finds_no_fault_with_them() {
     let files = [
         "netd.service",
         "netd-run.service",
+        "netd-docker-api.service",
+        "netd-docker-api.socket",
         "netd-docker-driver.service",
         "netd-tasks.service",
     ]

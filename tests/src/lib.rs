@@ -4,6 +4,7 @@
 
 pub mod containers;
 mod dns;
+pub mod docker_api;
 pub mod exec;
 pub mod load;
 pub mod managers;

@@ -95,7 +95,7 @@ fn build() -> anyhow::Result<PathBuf> {
         .args([
             "build", "--quiet", "-p", "netd", "-p", "netctl", "-p", "runner", "-p", "lab",
         ])
-        .args(["-p", "netd-docker-driver"])
+        .args(["-p", "netd-docker-driver", "-p", "netd-docker-api"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .status()
         .context("running cargo build")?;

@@ -14,6 +14,7 @@ pub(crate) const LAB: &[Programs] = &[("lab", &["lab-anchor", "lab-tool"])];
 pub(crate) const ALL: &[Programs] = &[
     ("lab", &["lab-anchor", "lab-tool"]),
     ("netd", &["netd"]),
+    ("netd-docker-api", &["netd-docker-api"]),
     ("netd-docker-driver", &["netd-docker-driver"]),
     ("netctl", &["netctl"]),
     ("runner", &["netd-run", "netd-runc"]),

@@ -97,8 +97,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         .into_iter()
         .partition(|t| t.folder.ends_with("tests"));
     if !args.unit && stories.iter().any(TestProgram::needs_docker) {
-        // The registry comes with 20.
-        engines::ensure(&[Engine::V20, Engine::of_environment()?])?;
+        // The registry comes with 20, and the default client with 28.
+        engines::ensure(&Engine::ALL)?;
     }
     lab::sweep();
     for unit in units.iter().filter(|_| !args.e2e) {

@@ -1,9 +1,11 @@
 //! Swarm's objects as netd's, and back.
 
+pub mod cluster;
 mod error;
 mod filters;
 mod ids;
 pub mod json;
+pub mod node;
 pub mod time;
 
 pub use error::{Error, Result};

@@ -21,10 +21,15 @@ impl Engine {
     pub const VARIABLE: &str = "NETD_LAB_DOCKER";
 
     pub fn of_environment() -> anyhow::Result<Engine> {
-        match std::env::var(Engine::VARIABLE).as_deref() {
-            Err(_) | Ok("20") => Ok(Engine::V20),
+        Engine::of_variable(Engine::VARIABLE, Engine::V20)
+    }
+
+    pub fn of_variable(variable: &str, default: Engine) -> anyhow::Result<Engine> {
+        match std::env::var(variable).as_deref() {
+            Err(_) => Ok(default),
+            Ok("20") => Ok(Engine::V20),
             Ok("28") => Ok(Engine::V28),
-            Ok(other) => bail!("{}={other} names no engine; try: 20 or 28", Engine::VARIABLE),
+            Ok(other) => bail!("{variable}={other} names no engine; try: 20 or 28"),
         }
     }
 

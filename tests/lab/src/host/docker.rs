@@ -52,6 +52,7 @@ pub(crate) struct Docker {
     has_image: bool,
     dockerd: Option<Process>,
     containerd: Option<Process>,
+    api: Option<Process>,
 }
 
 impl Docker {
@@ -59,6 +60,7 @@ impl Docker {
         self.dockerd
             .iter_mut()
             .chain(&mut self.containerd)
+            .chain(&mut self.api)
             .for_each(Process::detach);
     }
 }
@@ -212,7 +214,42 @@ impl Host {
             .with_context(|| format!("no dockerd on {}", self.name()))?)
     }
 
-    fn path_from_outside(&self, path: &str) -> PathBuf {
+    /// Starts netd-docker-driver, which runs until the lab ends.
+    pub fn start_docker_driver(&self) -> anyhow::Result<()> {
+        let mut driver = self.spawn("netd-docker-driver", &["netd-docker-driver"])?;
+        driver.line("ready on", READY)?;
+        self.keep(driver)
+    }
+
+    /// Starts netd-docker-api and waits for its socket.
+    pub fn start_docker_api(&self) -> anyhow::Result<()> {
+        self.start_docker_api_with(&[])
+    }
+
+    pub fn start_docker_api_with(&self, flags: &[&str]) -> anyhow::Result<()> {
+        let mut api = self.spawn("netd-docker-api", &[&["netd-docker-api"], flags].concat())?;
+        api.line("ready on", READY)?;
+        self.docker_state()?.api = Some(api);
+        Ok(())
+    }
+
+    /// Sends SIGKILL to netd-docker-api.
+    pub fn kill_docker_api(&self) -> anyhow::Result<()> {
+        let api = self.docker_state()?.api.take();
+        end(&mut api.context("netd-docker-api does not run")?, Signal::SIGKILL)
+    }
+
+    /// netd-docker-api's pid in the lab owner's namespace.
+    pub fn docker_api_pid(&self) -> anyhow::Result<u32> {
+        self.docker_state()?
+            .api
+            .as_ref()
+            .context("netd-docker-api does not run")?
+            .pid()
+    }
+
+    /// A path of this host, as the lab's owner reaches it.
+    pub fn path_from_outside(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.init_pid()).into()
     }
 

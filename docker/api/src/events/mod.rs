@@ -1,0 +1,118 @@
+//! `/events`: Swarm's events and dockerd's in one stream.
+
+mod local;
+
+use std::{future::ready, io, ops::RangeInclusive, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use netd_swarm::{Error, Filters, Result, time};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::{
+    api::Api,
+    event_log::{Cursor, Event, now_nanos},
+    http::{Answer, Query, Request, Response},
+};
+
+/// The filters that name an actor, by its id or name.
+const ACTORS: [&str; 9] = [
+    "config",
+    "container",
+    "daemon",
+    "network",
+    "node",
+    "plugin",
+    "secret",
+    "service",
+    "volume",
+];
+/// Time for the last events before `until` to arrive.
+const LAST_EVENTS: Duration = Duration::from_millis(200);
+
+pub(crate) async fn stream(api: &Api, request: Request) -> Answer {
+    let filters = parse_filters(request.query.text("filters"))?;
+    let now = now_nanos();
+    let period = period(&request.query, now)?;
+    let (since, until) = (*period.start(), *period.end());
+    let wanted = move |event: &Event| period.contains(&event.nanos) && matches(event, &filters);
+
+    let (past, cursor) = api.events.open(&wanted);
+    let mut past: Vec<Value> = past.iter().map(Event::to_docker).collect();
+    if since < now {
+        let local = local::past(&api.dockerd, &request, since, until.min(now - 1)).await?;
+        past.extend(local.into_iter().filter_map(|event| local_event(api, event)));
+        past.sort_by_key(local::nanos);
+    }
+
+    let api = api.clone();
+    let local = local::follow(api.dockerd.clone(), request, since.max(now))
+        .filter(move |event| ready(local::nanos(event) <= until))
+        .filter_map(move |event| ready(local_event(&api, event).map(Ok)));
+    let rest = until
+        .checked_sub(now)
+        .map_or(Duration::ZERO, |rest| Duration::from_nanos(rest) + LAST_EVENTS);
+    let live = stream::select(follow_swarm(cursor, wanted), local).take_until(sleep(rest));
+    let lines = stream::iter(past)
+        .map(Ok)
+        .chain(live)
+        .map(|event| Ok(Bytes::from(format!("{}\n", event?))));
+    Ok(Response::stream("application/json", lines))
+}
+
+/// One of dockerd's events as clients see it, unless it is hidden.
+fn local_event(_api: &Api, event: Value) -> Option<Value> {
+    // dockerd may be in a swarm of its own.
+    (event["scope"] != "swarm").then_some(event)
+}
+
+fn follow_swarm(cursor: Cursor, wanted: impl Fn(&Event) -> bool) -> impl Stream<Item = io::Result<Value>> {
+    stream::try_unfold((cursor, wanted), |(mut cursor, wanted)| async move {
+        while let Some(event) = cursor.next().await {
+            if wanted(&event) {
+                return Ok(Some((event.to_docker(), (cursor, wanted))));
+            }
+        }
+        Err(io::Error::other("the client reads its events too slowly"))
+    })
+}
+
+/// Unlike lists, dockerd's events ignore unknown filters.
+fn parse_filters(text: &str) -> Result<Filters> {
+    let given: serde_json::Map<String, Value> = serde_json::from_str(text).unwrap_or_default();
+    Filters::parse(text, &given.keys().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// In nanoseconds since 1970.
+fn period(query: &Query, now: u64) -> Result<RangeInclusive<u64>> {
+    let read = |key| {
+        query
+            .get(key)
+            .filter(|text| !text.is_empty())
+            .map(time::parse)
+            .transpose()
+    };
+    match (read("since")?, read("until")?) {
+        (Some(since), Some(until)) if since > until => {
+            let (since, until) = (query.text("since"), query.text("until"));
+            Err(Error::invalid(format!(
+                "`since` time ({since}) cannot be after `until` time ({until})"
+            )))
+        }
+        (None, None) => Ok(now..=u64::MAX),
+        (since, until) => Ok(since.unwrap_or(0)..=until.unwrap_or(u64::MAX)),
+    }
+}
+
+fn matches(event: &Event, filters: &Filters) -> bool {
+    let name = event.attributes.get("name").map_or("", String::as_str);
+    filters.exact("scope", "swarm")
+        && filters.exact("type", event.kind)
+        && filters.exact("event", event.action)
+        && filters.labels("label", &event.attributes)
+        && filters.values("image").is_empty()
+        && ACTORS
+            .iter()
+            .all(|key| filters.prefix(key, &event.id) || filters.prefix(key, name))
+}

@@ -1,0 +1,37 @@
+//! Notices that a client is gone, without reading from it. A client that has only stopped writing is not gone.
+
+use std::{io, os::fd::AsFd, sync::Arc, time::Duration};
+
+use tokio::{io::Interest, net::UnixStream};
+
+/// The default has no client and never fires.
+#[derive(Clone, Default)]
+pub(super) struct Hangup(Option<Arc<UnixStream>>);
+
+impl Hangup {
+    pub(super) fn of(stream: &UnixStream) -> io::Result<Hangup> {
+        // A second descriptor has its own readiness, which can be cleared without stalling the writer.
+        let socket = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+        Ok(Hangup(Some(Arc::new(socket))))
+    }
+
+    /// Runs `work` until the client has been gone for `grace`.
+    pub(super) async fn limit<T>(&self, grace: Duration, work: impl Future<Output = T>) -> io::Result<T> {
+        let Some(socket) = &self.0 else {
+            return Ok(work.await);
+        };
+        let gone = async {
+            while let Ok(ready) = socket.ready(Interest::WRITABLE).await
+                && !ready.is_write_closed()
+            {
+                // Clears the readiness, so that the next wait ends only with a new event.
+                let _ = socket.try_io::<()>(Interest::WRITABLE, || Err(io::ErrorKind::WouldBlock.into()));
+            }
+            tokio::time::sleep(grace).await;
+        };
+        tokio::select! {
+            done = work => Ok(done),
+            () = gone => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client is gone")),
+        }
+    }
+}

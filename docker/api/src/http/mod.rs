@@ -1,0 +1,20 @@
+//! HTTP/1.1 as dockerd speaks it.
+//!
+//! hyper does not fit: it ends request targets at 64 KiB, and cannot turn a connection raw after a status of 200.
+
+mod body;
+mod client;
+mod framing;
+mod hangup;
+mod head;
+mod request;
+mod response;
+mod server;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use body::Body;
+pub(crate) use client::exchange;
+pub(crate) use request::{Query, Request, Version, escape};
+pub(crate) use response::{Answer, Response};
+pub(crate) use server::serve;

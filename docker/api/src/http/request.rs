@@ -1,0 +1,190 @@
+//! A request, with the version of Docker's API taken out of its path.
+
+use std::{fmt, io, mem};
+
+use bytes::Bytes;
+use netd_swarm::{Error, Result};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde_json::Value;
+
+use super::{
+    body::Body,
+    hangup::Hangup,
+    head::{Headers, MAX_HEADERS, malformed},
+};
+
+/// Largest body that a handler reads into memory, bytes. Uploads to dockerd have no limit.
+const MAX_BODY: usize = 8 << 20;
+
+/// The version 1.N of Docker's API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Version(pub(crate) u32);
+
+impl Version {
+    pub(crate) const OLDEST: Version = Version(24);
+    pub(crate) const NEWEST: Version = Version(51);
+
+    pub(crate) fn parse(text: &str) -> Option<Version> {
+        let minor = text.strip_prefix("1.")?;
+        minor.strip_suffix(".0").unwrap_or(minor).parse().ok().map(Version)
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "1.{}", self.0)
+    }
+}
+
+pub(crate) struct Request {
+    pub(crate) method: String,
+    /// As sent, without the version.
+    pub(crate) path: String,
+    pub(crate) version: Option<Version>,
+    pub(crate) query: Query,
+    pub(crate) headers: Headers,
+    pub(crate) body: Body,
+    pub(super) http_1_0: bool,
+    pub(super) hangup: Hangup,
+}
+
+impl Request {
+    pub(crate) fn new(method: &str, target: &str) -> Request {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let path = match path.strip_prefix("http://") {
+            Some(rest) => rest.find('/').map_or("/", |start| &rest[start..]),
+            None => path,
+        };
+        let versioned = path.strip_prefix("/v").and_then(|rest| {
+            let (version, path) = rest.split_at(rest.find('/')?);
+            Some((Version::parse(version)?, path))
+        });
+        Request {
+            method: method.to_owned(),
+            path: versioned.map_or(path, |(_, path)| path).to_owned(),
+            version: versioned.map(|(version, _)| version),
+            query: Query::parse(query),
+            headers: Headers::default(),
+            body: Body::default(),
+            http_1_0: false,
+            hangup: Hangup::default(),
+        }
+    }
+
+    pub(super) fn parse(head: &[u8]) -> io::Result<Request> {
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut parsed = httparse::Request::new(&mut headers);
+        let complete = parsed.parse(head).map_err(malformed)?.is_complete();
+        let (true, Some(method), Some(target)) = (complete, parsed.method, parsed.path) else {
+            return Err(malformed("no request line"));
+        };
+        let mut request = Request::new(method, target);
+        if !request.path.starts_with('/') {
+            return Err(malformed("the path does not begin with /"));
+        }
+        request.headers = Headers::parsed(parsed.headers);
+        request.http_1_0 = parsed.version == Some(0);
+        Ok(request)
+    }
+
+    pub(super) fn first_line(&self) -> String {
+        let version = self.version.map(|version| format!("/v{version}")).unwrap_or_default();
+        let joint = if self.query.raw.is_empty() { "" } else { "?" };
+        format!(
+            "{} {version}{}{joint}{} HTTP/1.1",
+            self.method, self.path, self.query.raw
+        )
+    }
+
+    pub(crate) fn with_json(mut self, body: &Value) -> Request {
+        self.headers.set("Content-Type", "application/json");
+        self.body = Body::Full(body.to_string().into());
+        self
+    }
+
+    pub(crate) fn without_body(&self) -> Request {
+        Request {
+            method: self.method.clone(),
+            path: self.path.clone(),
+            query: self.query.clone(),
+            headers: self.headers.clone(),
+            body: Body::default(),
+            hangup: self.hangup.clone(),
+            ..*self
+        }
+    }
+
+    /// Decodes before it splits, as dockerd's router does.
+    pub(crate) fn segments(&self) -> Vec<String> {
+        let path = percent_decode_str(&self.path).decode_utf8_lossy();
+        path.split('/').filter(|s| !s.is_empty()).map(str::to_owned).collect()
+    }
+
+    pub(crate) fn minor(&self) -> u32 {
+        self.version.unwrap_or(Version::NEWEST).0
+    }
+
+    /// Reads the whole body. The request can still be forwarded.
+    pub(crate) async fn bytes(&mut self) -> Result<Bytes> {
+        let bytes = mem::take(&mut self.body).collect(MAX_BODY).await;
+        let bytes = bytes.map_err(|e| Error::invalid(format!("cannot read the request's body: {e}")))?;
+        self.body = Body::Full(bytes.clone());
+        Ok(bytes)
+    }
+
+    /// An empty body is null.
+    pub(crate) async fn json(&mut self) -> Result<Value> {
+        match self.bytes().await?.trim_ascii() {
+            [] => Ok(Value::Null),
+            text => serde_json::from_slice(text).map_err(|e| Error::invalid(format!("invalid JSON: {e}"))),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Query {
+    /// dockerd gets these bytes, which need not decode to UTF-8.
+    raw: String,
+    pairs: Vec<(String, String)>,
+}
+
+impl Query {
+    fn parse(raw: &str) -> Query {
+        Query {
+            raw: raw.to_owned(),
+            pairs: form_urlencoded::parse(raw.as_bytes()).into_owned().collect(),
+        }
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+        self.pairs.iter().find(|(has, _)| has == key).map(|(_, value)| &**value)
+    }
+
+    pub(crate) fn text(&self, key: &str) -> &str {
+        self.get(key).unwrap_or_default()
+    }
+
+    pub(crate) fn flag(&self, key: &str) -> bool {
+        !matches!(
+            &*self.text(key).trim().to_lowercase(),
+            "" | "0" | "no" | "false" | "none"
+        )
+    }
+
+    pub(crate) fn set(&mut self, key: &str, value: impl ToString) {
+        self.remove(key);
+        let joint = if self.raw.is_empty() { "" } else { "&" };
+        *self = Query::parse(&format!("{}{joint}{key}={}", self.raw, escape(&value.to_string())));
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) {
+        let other = |pair: &&str| form_urlencoded::parse(pair.as_bytes()).any(|(has, _)| has != key);
+        *self = Query::parse(&self.raw.split('&').filter(other).collect::<Vec<_>>().join("&"));
+    }
+}
+
+/// Escapes a segment of a path, or a value in a query.
+pub(crate) fn escape(text: &str) -> String {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+    utf8_percent_encode(text, RESERVED).to_string()
+}

@@ -1,0 +1,109 @@
+//! A response, from a handler or from dockerd.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use netd_swarm::{Error, Result};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{
+    body::Body,
+    head::{Headers, MAX_HEADERS, malformed},
+};
+
+/// Largest answer of dockerd that is read into memory, bytes.
+const MAX_JSON: usize = 64 << 20;
+
+pub(crate) type Answer = Result<Response>;
+
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    pub(crate) headers: Headers,
+    pub(crate) body: Body,
+}
+
+impl Response {
+    fn new(status: u16, content_type: &str, body: Body) -> Response {
+        let mut headers = Headers::default();
+        if !content_type.is_empty() {
+            headers.set("Content-Type", content_type);
+        }
+        Response { status, headers, body }
+    }
+
+    pub(crate) fn empty(status: u16) -> Response {
+        Response::new(status, "", Body::default())
+    }
+
+    pub(crate) fn bytes(status: u16, content_type: &str, bytes: impl Into<Bytes>) -> Response {
+        Response::new(status, content_type, Body::Full(bytes.into()))
+    }
+
+    pub(crate) fn json(status: u16, value: &impl Serialize) -> Response {
+        match serde_json::to_string(value) {
+            // With a charset in the type, the docker command would print errors as raw JSON.
+            Ok(text) => Response::bytes(status, "application/json", text + "\n"),
+            Err(e) => Error::new(500, format!("cannot write the answer as JSON: {e}")).into(),
+        }
+    }
+
+    pub(crate) fn ok(value: &impl Serialize) -> Response {
+        Response::json(200, value)
+    }
+
+    /// The head and each piece are sent at once. The stream is dropped when the client goes.
+    pub(crate) fn stream(
+        content_type: &str,
+        pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Response {
+        Response::new(200, content_type, Body::stream(None, pieces))
+    }
+
+    /// A refusal becomes an error with its status and message. An empty body is null.
+    pub(crate) async fn into_json(self) -> Result<Value> {
+        let bytes = self.body.collect(MAX_JSON).await;
+        let bytes = bytes.map_err(|e| Error::new(502, format!("cannot read dockerd's answer: {e}")))?;
+        let value = serde_json::from_slice::<Value>(if bytes.is_empty() { b"null" } else { &bytes });
+        if self.status < 400 {
+            return value.map_err(|e| Error::new(502, format!("dockerd's answer is no JSON: {e}")));
+        }
+        let (value, text) = (value.unwrap_or_default(), String::from_utf8_lossy(&bytes));
+        Err(Error::new(
+            self.status,
+            value["message"].as_str().unwrap_or(text.trim()),
+        ))
+    }
+
+    pub(super) fn parse(head: &[u8]) -> io::Result<Response> {
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut parsed = httparse::Response::new(&mut headers);
+        match (parsed.parse(head).map_err(malformed)?.is_complete(), parsed.code) {
+            (true, Some(status)) => Ok(Response {
+                headers: Headers::parsed(parsed.headers),
+                ..Response::empty(status)
+            }),
+            _ => Err(malformed("no status line")),
+        }
+    }
+
+    pub(super) fn encode_head(&self) -> Vec<u8> {
+        let known = hyper::StatusCode::from_u16(self.status).ok();
+        let reason = match self.status {
+            101 if self.headers.has_word("Upgrade", "tcp") => "UPGRADED",
+            _ => known.and_then(|status| status.canonical_reason()).unwrap_or_default(),
+        };
+        self.headers.encode(&format!("HTTP/1.1 {} {reason}", self.status))
+    }
+
+    pub(super) fn has_body(&self, method: &str) -> bool {
+        method != "HEAD" && !matches!(self.status, 204 | 304)
+    }
+}
+
+impl From<Error> for Response {
+    fn from(error: Error) -> Response {
+        Response::json(error.status, &json!({"message": error.message}))
+    }
+}

@@ -1,0 +1,234 @@
+//! `/swarm/init`, `join`, `leave` and `unlock`: this node's place in a cluster.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use model::{
+    ApiError, Code,
+    api::{ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterUnlock},
+    intent::{Availability, Role},
+};
+use netd_client::Client;
+use netd_swarm::{Error, Result, cluster::Spec, json::from_slice, node};
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::{
+    api::Api,
+    http::{Answer, Request, Response},
+    mirror::{Cluster, Kind},
+    swarm,
+};
+
+/// A join may try several managers, and a leave clears the kernel.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest wait for the mirror to show a new membership.
+const SHOW_TIMEOUT: Duration = Duration::from_secs(20);
+/// Clients send this unless the user names an address. netd's configuration then applies.
+const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
+
+/// The body of an init or a join.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Entry {
+    listen_addr: String,
+    advertise_addr: String,
+    data_path_addr: String,
+    availability: String,
+    remote_addrs: Vec<String>,
+    join_token: String,
+    force_new_cluster: bool,
+    auto_lock_managers: bool,
+    data_path_port: u32,
+    default_addr_pool: Vec<String>,
+    subnet_size: u32,
+    spec: Spec,
+}
+
+fn given(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+impl Entry {
+    fn listen_addr(&self) -> Option<String> {
+        given(&self.listen_addr).filter(|addr| addr != DEFAULT_LISTEN)
+    }
+
+    fn availability(&self) -> Result<Availability> {
+        given(&self.availability).map_or(Ok(Availability::Active), |text| node::parse_availability(&text))
+    }
+
+    fn settings(&self) -> Result<BTreeMap<String, String>> {
+        self.spec.check(None)?;
+        let mut settings = self.spec.settings();
+        let mut set = |key: &str, value: String| settings.insert(key.to_owned(), value);
+        if self.auto_lock_managers {
+            set("autolock", true.to_string());
+        }
+        if self.data_path_port > 0 {
+            set("data-path-port", self.data_path_port.to_string());
+        }
+        if let [_, second, ..] = &self.default_addr_pool[..] {
+            return Err(Error::invalid(format!(
+                "netd has one default address pool; try: without {second}"
+            )));
+        }
+        // The docker command always sends a size, which Swarm heeds only with a pool.
+        if let Some(pool) = self.default_addr_pool.first() {
+            set("default-addr-pool", pool.clone());
+            let size = if self.subnet_size == 0 { 24 } else { self.subnet_size };
+            set("default-addr-pool-mask-length", size.to_string());
+        }
+        Ok(settings)
+    }
+}
+
+pub(crate) async fn init(api: &Api, mut request: Request) -> Answer {
+    let entry: Entry = from_slice(&request.bytes().await?)?;
+    match is_in_cluster(api).await? {
+        false => create(api, &entry).await?,
+        true if entry.force_new_cluster => {
+            let _: IgnoredAny = patient(api).post("/v1/cluster/recover", &json!({})).await?;
+        }
+        true => return Err(already_in_cluster()),
+    }
+    await_role(api, Role::Manager).await;
+    let cluster = api.mirror.manager().await?;
+    Ok(Response::ok(&cluster.me().map(node::id)))
+}
+
+async fn create(api: &Api, entry: &Entry) -> Result<()> {
+    let availability = entry.availability()?;
+    let init = ClusterInit {
+        advertise_addr: given(&entry.advertise_addr),
+        listen_addr: entry.listen_addr(),
+        data_path_addr: given(&entry.data_path_addr),
+        settings: entry.settings()?,
+        ..ClusterInit::default()
+    };
+    let made: ClusterInitAnswer = patient(api).post("/v1/cluster/init", &init).await.map_err(refusal)?;
+    if availability != Availability::Active {
+        let path = format!("/v1/nodes/@{}", made.node.0);
+        let _: IgnoredAny = api.netd.post(&path, &json!({"availability": availability})).await?;
+    }
+    let view = swarm::view(api).await?;
+    let mut rest = entry.spec.update(&view);
+    rest.set.clear();
+    swarm::apply(api, &view, rest, entry.spec.rotation(&view)).await
+}
+
+pub(crate) async fn join(api: &Api, mut request: Request) -> Answer {
+    let entry: Entry = from_slice(&request.bytes().await?)?;
+    if is_in_cluster(api).await? {
+        return Err(already_in_cluster());
+    }
+    let mut error = Error::invalid("at least 1 RemoteAddr is required to join");
+    for addr in &entry.remote_addrs {
+        let join = ClusterJoin {
+            token: entry.join_token.clone(),
+            addr: addr.clone(),
+            advertise_addr: given(&entry.advertise_addr),
+            listen_addr: entry.listen_addr(),
+            data_path_addr: given(&entry.data_path_addr),
+            availability: entry.availability()?,
+            discover: None,
+            gossip_port: None,
+            announce: None,
+        };
+        match patient(api).post::<ClusterJoinAnswer>("/v1/cluster/join", &join).await {
+            Ok(joined) => {
+                await_role(api, joined.role).await;
+                return Ok(Response::empty(200));
+            }
+            Err(e) if e.code == Code::Unavailable => error = e.into(),
+            Err(e) => return Err(refusal(e)),
+        }
+    }
+    Err(error)
+}
+
+pub(crate) async fn leave(api: &Api, request: Request) -> Answer {
+    if !is_in_cluster(api).await? {
+        return Err(Error::new(503, "This node is not part of a swarm"));
+    }
+    let force = request.query.flag("force");
+    if !force {
+        refuse_manager(&*api.mirror.member().await?)?;
+    }
+    let _: IgnoredAny = patient(api).post("/v1/cluster/leave", &ClusterLeave { force }).await?;
+    api.mirror.sync(&[Kind::Nodes]).await;
+    Ok(Response::empty(200))
+}
+
+fn refuse_manager(cluster: &Cluster) -> Result<()> {
+    let effect = match cluster.managers().count() {
+        _ if !cluster.is_manager() => return Ok(()),
+        1 => "Removing the last manager erases all current state of the swarm.".to_owned(),
+        all => format!("Removing this node leaves {} managers out of {all}.", all - 1),
+    };
+    let text = format!(
+        "You are attempting to leave the swarm on a node that is participating as a manager. {effect} \
+         Use `--force` to ignore this message. "
+    );
+    Err(Error::new(503, text))
+}
+
+pub(crate) async fn unlock(api: &Api, mut request: Request) -> Answer {
+    let body = request.json().await?;
+    let key = netd_swarm::json::field(&body, "UnlockKey")
+        .as_str()
+        .unwrap_or_default()
+        .to_owned();
+    if !is_in_cluster(api).await? {
+        return Err(Error::no_swarm());
+    }
+    let unlocked = patient(api)
+        .post::<IgnoredAny>("/v1/cluster/unlock", &ClusterUnlock { key })
+        .await;
+    unlocked.map_err(|e| match e.code {
+        Code::Invalid | Code::Forbidden => Error::new(401, "swarm could not be unlocked: invalid key provided"),
+        Code::Conflict => Error::new(409, "swarm is not locked"),
+        _ => e.into(),
+    })?;
+    await_role(api, Role::Manager).await;
+    Ok(Response::empty(200))
+}
+
+fn patient(api: &Api) -> Client {
+    api.netd.clone().with_timeout(CHANGE_TIMEOUT)
+}
+
+async fn is_in_cluster(api: &Api) -> Result<bool> {
+    match api.netd.get::<IgnoredAny>("/v1/cluster").await {
+        Err(e) if e.code == Code::NoCluster => Ok(false),
+        Err(e) if e.code == Code::Unreachable => Err(e.into()),
+        _ => Ok(true),
+    }
+}
+
+/// The client reads its role and its address right after the answer.
+async fn await_role(api: &Api, role: Role) {
+    api.mirror.sync(&[Kind::Nodes]).await;
+    let shown =
+        |c: &Cluster| c.is_member() && (role == Role::Worker || c.me().is_some_and(|me| me.manager_addr.is_some()));
+    // The change is made, even if it shows later.
+    let _ = timeout(SHOW_TIMEOUT, api.mirror.changes().wait_for(|c| shown(c))).await;
+}
+
+fn refusal(e: ApiError) -> Error {
+    match e.code {
+        // The docker command adds its advice to these words.
+        Code::Ambiguous => Error::invalid(format!("could not choose an IP address to advertise: {e}")),
+        Code::Invalid if e.message.starts_with("the token ") => Error::new(500, "invalid join token"),
+        Code::Forbidden if e.reason.is_empty() => {
+            Error::invalid_argument(format!("A valid join token is necessary to join this cluster: {e}"))
+        }
+        _ => e.into(),
+    }
+}
+
+fn already_in_cluster() -> Error {
+    let text =
+        "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+    Error::new(503, text)
+}

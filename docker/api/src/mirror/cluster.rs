@@ -1,0 +1,102 @@
+//! One version of the mirror.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ApiError, Code, Map, NodeId,
+    api::{EndpointInfo, FileInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo},
+    intent::Role,
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Nodes,
+    Services,
+    Networks,
+    Endpoints,
+    Tasks,
+    Secrets,
+    Configs,
+}
+
+impl Kind {
+    pub(super) const COUNT: usize = Kind::Configs as usize + 1;
+    pub(super) const ON_MEMBERS: [Kind; 4] = [Kind::Nodes, Kind::Services, Kind::Networks, Kind::Endpoints];
+    /// A watch of tasks on every worker would load the leader.
+    pub(super) const ON_MANAGERS: [Kind; 3] = [Kind::Tasks, Kind::Secrets, Kind::Configs];
+
+    pub(super) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+/// The maps have the keys of netd's watches. A clone shares them.
+#[derive(Clone, Default)]
+pub(crate) struct Cluster {
+    pub(crate) nodes: Map<String, NodeInfo>,
+    pub(crate) services: Map<String, ServiceInfo>,
+    pub(crate) networks: Map<String, NetworkInfo>,
+    pub(crate) endpoints: Map<String, EndpointInfo>,
+    pub(crate) tasks: Map<String, TaskInfo>,
+    pub(crate) secrets: Map<String, FileInfo>,
+    pub(crate) configs: Map<String, FileInfo>,
+    pub(super) me: Option<NodeId>,
+    pub(super) loaded: BTreeSet<Kind>,
+    /// The watches that are down. Their maps keep the last objects.
+    pub(super) failures: BTreeMap<Kind, ApiError>,
+}
+
+impl Cluster {
+    pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
+        self.nodes.get(&id.0.to_string())
+    }
+
+    pub(crate) fn me(&self) -> Option<&NodeInfo> {
+        self.node(self.me?)
+    }
+
+    pub(crate) fn managers(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.nodes.values().filter(|node| node.role == Role::Manager)
+    }
+
+    pub(crate) fn is_manager(&self) -> bool {
+        self.me().is_some_and(|me| me.role == Role::Manager)
+    }
+
+    /// Whether netd is in a cluster, and this version is up to date.
+    pub(crate) fn is_member(&self) -> bool {
+        Kind::ON_MEMBERS.iter().all(|kind| self.is_current(*kind))
+    }
+
+    /// Whether a whole snapshot of this kind has arrived.
+    pub(crate) fn has(&self, kind: Kind) -> bool {
+        self.loaded.contains(&kind)
+    }
+
+    fn is_current(&self, kind: Kind) -> bool {
+        self.has(kind) && !self.failures.contains_key(&kind)
+    }
+
+    /// The watch of nodes decides on the others.
+    pub(super) fn follows(&self, kind: Kind) -> bool {
+        kind == Kind::Nodes || (self.is_current(Kind::Nodes) && (self.is_manager() || Kind::ON_MEMBERS.contains(&kind)))
+    }
+
+    pub(super) fn fail(&mut self, kind: Kind, error: ApiError) {
+        if kind == Kind::Nodes && error.code == Code::NoCluster {
+            *self = Cluster::default();
+        }
+        self.failures.insert(kind, error);
+    }
+
+    pub(super) fn failure(&self) -> ApiError {
+        let loading = || {
+            ApiError::new(
+                Code::Unavailable,
+                "netd has not sent the cluster's state",
+                "netctl status",
+            )
+        };
+        self.failures.values().next().cloned().unwrap_or_else(loading)
+    }
+}

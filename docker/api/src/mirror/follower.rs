@@ -1,0 +1,200 @@
+//! Copies one watch of netd into the mirror.
+//!
+//! netd answers a new watch with all that it knows, then `synced`. So a follower catches up on request by reopening its
+//! watch at the last position, which costs only the changes.
+
+use std::{sync::Arc, time::Duration};
+
+use model::{
+    ApiError, Code, Map,
+    api::{LineKind, NodeView, WatchLine},
+};
+use netd_client::{Client, WatchEvent};
+use serde::de::DeserializeOwned;
+use tokio::{sync::watch, time::sleep};
+
+use super::cluster::{Cluster, Kind};
+
+/// Pause after a watch has failed, unless a request needs it sooner.
+const RETRY: Duration = Duration::from_millis(500);
+
+type Observer = dyn Fn(&Cluster, &Cluster) + Send + Sync;
+type Field<T> = fn(&mut Cluster) -> &mut Map<String, T>;
+
+pub(super) struct Shared {
+    pub(super) netd: Client,
+    pub(super) cluster: watch::Sender<Arc<Cluster>>,
+    pub(super) syncs: [Syncs; Kind::COUNT],
+    pub(super) observer: Box<Observer>,
+}
+
+impl Shared {
+    fn change(&self, edit: impl FnOnce(&mut Cluster)) {
+        self.cluster.send_modify(|cluster| {
+            let before = cluster.clone();
+            edit(Arc::make_mut(cluster));
+            (self.observer)(&before, cluster);
+        });
+    }
+
+    async fn until_follows(&self, kind: Kind, follows: bool) {
+        let _ = self.cluster.subscribe().wait_for(|c| c.follows(kind) == follows).await;
+    }
+}
+
+/// Counts the requests to catch up. One reopened watch serves all that came before it.
+#[derive(Default)]
+pub(super) struct Syncs {
+    requested: watch::Sender<u64>,
+    served: watch::Sender<u64>,
+}
+
+impl Syncs {
+    pub(super) async fn request(&self) {
+        self.requested.send_modify(|count| *count += 1);
+        let ticket = *self.requested.borrow();
+        let _ = self.served.subscribe().wait_for(|served| *served >= ticket).await;
+    }
+
+    async fn serve_and_await_next(&self, ticket: u64) {
+        self.served.send_replace(ticket);
+        let _ = self.requested.subscribe().wait_for(|count| *count > ticket).await;
+    }
+}
+
+pub(super) struct Follower<T> {
+    shared: Arc<Shared>,
+    kind: Kind,
+    field: Field<T>,
+    objects: Map<String, T>,
+    /// `None` until a snapshot is complete.
+    position: Option<String>,
+}
+
+impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
+    pub(super) fn start(shared: &Arc<Shared>, kind: Kind, field: Field<T>) {
+        let follower = Follower {
+            shared: shared.clone(),
+            kind,
+            field,
+            objects: Map::new(),
+            position: None,
+        };
+        tokio::spawn(follower.run());
+    }
+
+    async fn run(mut self) {
+        let (shared, kind) = (self.shared.clone(), self.kind);
+        let syncs = &shared.syncs[kind as usize];
+        loop {
+            let ticket = *syncs.requested.borrow();
+            tokio::select! {
+                biased;
+                () = shared.until_follows(kind, false) => {
+                    self.suspend();
+                    tokio::select! {
+                        () = syncs.serve_and_await_next(ticket) => {}
+                        () = shared.until_follows(kind, true) => {}
+                    }
+                }
+                followed = self.follow(syncs, ticket) => if let Err(error) = followed {
+                    // A lost position, or a stream that ends with the membership, says nothing of netd's state now.
+                    if self.position.take().is_some() {
+                        continue;
+                    }
+                    self.fail(error);
+                    tokio::select! {
+                        () = syncs.serve_and_await_next(ticket) => {}
+                        () = sleep(RETRY) => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns when a request newer than `ticket` waits.
+    async fn follow(&mut self, syncs: &Syncs, ticket: u64) -> Result<(), ApiError> {
+        let path = format!("/v1/watch/{}", self.kind.name());
+        let mut watch = self.shared.netd.watch(&path, WatchLine::<T>::resume);
+        if let Some(position) = &self.position {
+            watch = watch.resume_from(position);
+        }
+        let mut synced = false;
+        loop {
+            let event = tokio::select! {
+                biased;
+                () = syncs.serve_and_await_next(ticket), if synced => return Ok(()),
+                event = watch.next() => event,
+            };
+            match event {
+                WatchEvent::Up if self.kind == Kind::Nodes && self.position.is_none() => self.identify().await?,
+                WatchEvent::Up => {}
+                WatchEvent::Down(error) => return Err(error),
+                WatchEvent::Item(line) => {
+                    synced |= line.kind == LineKind::Synced;
+                    self.apply(line);
+                }
+            }
+        }
+    }
+
+    async fn identify(&self) -> Result<(), ApiError> {
+        let nodes: Vec<NodeView> = self.shared.netd.get("/v1/nodes").await?;
+        let me = nodes.iter().find(|node| node.me).ok_or_else(|| {
+            ApiError::new(
+                Code::Unavailable,
+                "the cluster does not list this node",
+                "netctl status",
+            )
+        })?;
+        self.shared.change(|cluster| cluster.me = Some(me.id));
+        Ok(())
+    }
+
+    fn apply(&mut self, line: WatchLine<T>) {
+        match (line.kind, line.key, line.object) {
+            (LineKind::Reset, ..) => self.objects.clear(),
+            (LineKind::Put, Some(key), Some(object)) => drop(self.objects.insert(key, object)),
+            (LineKind::Remove, Some(key), _) => drop(self.objects.remove(&key)),
+            (LineKind::Synced, ..) if self.position != line.position => {}
+            _ => return,
+        }
+        self.position = line.position;
+        if self.position.is_some() {
+            self.publish();
+        }
+    }
+
+    fn publish(&self) {
+        self.shared.change(|cluster| {
+            *(self.field)(cluster) = self.objects.clone();
+            cluster.loaded.insert(self.kind);
+            cluster.failures.remove(&self.kind);
+        });
+    }
+
+    fn fail(&self, error: ApiError) {
+        let cluster = self.shared.cluster.borrow().clone();
+        if cluster
+            .failures
+            .get(&self.kind)
+            .is_none_or(|last| last.message != error.message)
+        {
+            tracing::info!("cannot watch netd's {}: {error}", self.kind.name());
+            self.shared.change(|cluster| cluster.fail(self.kind, error));
+        }
+    }
+
+    /// Keeps the objects while netd is away, and drops them after the node has left or was demoted.
+    fn suspend(&mut self) {
+        self.position = None;
+        self.objects.clear();
+        self.shared.change(|cluster| match cluster.failures.get(&Kind::Nodes) {
+            Some(error) if error.code != Code::NoCluster => cluster.fail(self.kind, error.clone()),
+            _ => {
+                (self.field)(cluster).clear();
+                cluster.loaded.remove(&self.kind);
+            }
+        });
+    }
+}

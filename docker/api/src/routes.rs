@@ -1,0 +1,63 @@
+//! Chooses the handler of a request.
+
+use netd_swarm::Error;
+
+use crate::{
+    api::Api,
+    events,
+    http::{Answer, Request, Response, Version},
+    membership, nodes, swarm, system,
+};
+
+pub(crate) async fn answer(api: &Api, request: Request) -> Response {
+    let mut response = match refuse_version(&request) {
+        Some(refusal) => refusal,
+        None => route(api, request).await.unwrap_or_else(Response::from),
+    };
+    system::add_headers(api, &mut response);
+    response
+}
+
+async fn route(api: &Api, request: Request) -> Answer {
+    let (method, segments) = (request.method.clone(), request.segments());
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    match (method.as_str(), segments.as_slice()) {
+        ("GET" | "HEAD", ["_ping"]) => system::ping(api).await,
+        ("GET", ["version"]) => system::version(api, request).await,
+        ("GET", ["info"]) => system::info(api, request).await,
+        ("GET", ["events"]) => events::stream(api, request).await,
+
+        ("GET", ["swarm"]) => swarm::inspect(api).await,
+        ("POST", ["swarm", "update"]) => swarm::update(api, request).await,
+        ("GET", ["swarm", "unlockkey"]) => swarm::unlock_key(api).await,
+        ("POST", ["swarm", "init"]) => membership::init(api, request).await,
+        ("POST", ["swarm", "join"]) => membership::join(api, request).await,
+        ("POST", ["swarm", "leave"]) => membership::leave(api, request).await,
+        ("POST", ["swarm", "unlock"]) => membership::unlock(api, request).await,
+
+        ("GET", ["nodes"]) => nodes::list(api, request).await,
+        ("GET", ["nodes", name]) => nodes::inspect(api, name).await,
+        ("POST", ["nodes", name, "update"]) => nodes::update(api, request, name).await,
+        ("DELETE", ["nodes", name]) => nodes::remove(api, request, name).await,
+
+        // dockerd may be in a swarm of its own, which must stay out of reach.
+        (_, ["swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", ..]) => {
+            Err(Error::new(404, "page not found"))
+        }
+        _ => api.dockerd.forward(request).await,
+    }
+}
+
+fn refuse_version(request: &Request) -> Option<Response> {
+    let (version, oldest, newest) = (request.version?, Version::OLDEST, Version::NEWEST);
+    if version < oldest {
+        // These clients read no errors in JSON.
+        let text = format!(
+            "client version {version} is too old. Minimum supported API version is {oldest}, \
+             please upgrade your client to a newer version\n"
+        );
+        return Some(Response::bytes(400, "text/plain; charset=utf-8", text));
+    }
+    let text = || format!("client version {version} is too new. Maximum supported API version is {newest}");
+    (version > newest).then(|| Error::invalid(text()).into())
+}

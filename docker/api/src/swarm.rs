@@ -1,0 +1,107 @@
+//! `/swarm`: the cluster's settings, tokens and keys.
+
+use std::time::{Duration, Instant};
+
+use model::{
+    api::{CaRotate, ChangeAnswer, ClusterUpdate, ClusterView, CustodyView, TokenAnswer, TokenRotate, UnlockKeyAnswer},
+    intent::Role,
+};
+use netd_swarm::{
+    Error, Result,
+    cluster::{self, Spec},
+    json::from_slice,
+    parse_version,
+};
+use serde_json::json;
+
+use crate::{
+    api::Api,
+    http::{Answer, Request, Response},
+};
+
+/// Longest wait for a rotation of the CA to end, or to show.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
+const ROTATION_POLL: Duration = Duration::from_millis(100);
+
+/// A manager answers this from its memory.
+pub(crate) async fn view(api: &Api) -> Result<ClusterView> {
+    Ok(api.netd.get("/v1/cluster").await?)
+}
+
+pub(crate) async fn inspect(api: &Api) -> Answer {
+    api.mirror.manager().await?;
+    let mut swarm = cluster::to_docker(&view(api).await?);
+    for (key, role) in [("Worker", "worker"), ("Manager", "manager")] {
+        let answer: TokenAnswer = api.netd.get(&format!("/v1/cluster/token?role={role}")).await?;
+        swarm["JoinTokens"][key] = json!(answer.token);
+    }
+    Ok(Response::ok(&swarm))
+}
+
+pub(crate) async fn update(api: &Api, mut request: Request) -> Answer {
+    api.mirror.manager().await?;
+    let spec: Spec = from_slice(&request.bytes().await?)?;
+    let version = parse_version("swarm", request.query.text("version"))?;
+    let before = view(api).await?;
+    spec.check(Some(&before))?;
+    if version != before.meta.version {
+        return Err(Error::out_of_sequence());
+    }
+    apply(api, &before, spec.update(&before), spec.rotation(&before)).await?;
+    for (flag, role) in [
+        ("rotateWorkerToken", Role::Worker),
+        ("rotateManagerToken", Role::Manager),
+    ] {
+        if request.query.flag(flag) {
+            let _: TokenAnswer = api.netd.post("/v1/cluster/token", &TokenRotate { role }).await?;
+        }
+    }
+    if request.query.flag("rotateManagerUnlockKey") && view(api).await?.settings.autolock {
+        let _: UnlockKeyAnswer = api.netd.post("/v1/cluster/unlock-key", &json!({})).await?;
+    }
+    Ok(Response::empty(200))
+}
+
+/// Fails if the settings have changed since `before`.
+pub(crate) async fn apply(
+    api: &Api,
+    before: &ClusterView,
+    update: ClusterUpdate,
+    rotation: Option<CaRotate>,
+) -> Result<()> {
+    if !update.set.is_empty() || !update.annotations.is_empty() {
+        let netd = api
+            .netd
+            .with_header("If-Match", &format!("\"{}\"", before.meta.version));
+        let _: ChangeAnswer = netd.post("/v1/cluster/update", &update).await?;
+    }
+    if let Some(rotation) = rotation {
+        // Swarm takes a rotation during another, and netd does not.
+        let old = poll(api, |view| !view.ca_rotating).await?;
+        let _: CustodyView = api.netd.post("/v1/cluster/ca/rotate", &rotation).await?;
+        // The client would take the old root, with no rotation in progress, for the result.
+        poll(api, |view| view.ca_rotating || view.root != old.root).await?;
+    }
+    Ok(())
+}
+
+/// Returns the first view that is `wanted`, or the last one at the timeout.
+async fn poll(api: &Api, wanted: impl Fn(&ClusterView) -> bool) -> Result<ClusterView> {
+    let start = Instant::now();
+    loop {
+        let view = view(api).await?;
+        if wanted(&view) || start.elapsed() > ROTATION_TIMEOUT {
+            return Ok(view);
+        }
+        tokio::time::sleep(ROTATION_POLL).await;
+    }
+}
+
+pub(crate) async fn unlock_key(api: &Api) -> Answer {
+    api.mirror.manager().await?;
+    let key = match view(api).await?.settings.autolock {
+        true => api.netd.get::<UnlockKeyAnswer>("/v1/cluster/unlock-key").await?.key,
+        false => String::new(),
+    };
+    Ok(Response::ok(&json!({"UnlockKey": key})))
+}

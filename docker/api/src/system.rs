@@ -1,0 +1,147 @@
+//! `/_ping`, `/version` and `/info`. They answer without dockerd too, since clients begin Swarm's commands with them.
+
+use std::time::Duration;
+
+use model::Code;
+use netd_swarm::{Error, Result, cluster, node};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::{
+    api::Api,
+    dockerd::within,
+    http::{Answer, Request, Response, Version},
+    swarm,
+};
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// Every command begins with a ping, and systemd keeps the socket of a starting dockerd open but silent.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+const INFO_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Adds the headers that dockerd puts on every response.
+pub(crate) fn add_headers(api: &Api, response: &mut Response) {
+    let version = offered_version(api, response.headers.get("Api-Version"));
+    response.headers.set("Api-Version", version);
+    response.headers.set("Ostype", "linux");
+    response.headers.set("Server", format!("Docker/netd-{RELEASE} (linux)"));
+    if response.headers.get("Docker-Experimental").is_none() {
+        response.headers.set("Docker-Experimental", false);
+    }
+}
+
+/// A version above dockerd's would let clients ask for features that it ignores.
+fn offered_version(api: &Api, of_dockerd: Option<&str>) -> Version {
+    let known = || api.dockerd.known_versions().map(|versions| *versions.end());
+    let version = of_dockerd.and_then(Version::parse).or_else(known);
+    version.map_or(Version::NEWEST, |version| version.min(Version::NEWEST))
+}
+
+pub(crate) async fn ping(api: &Api) -> Answer {
+    let (below, member) = tokio::join!(
+        within(PING_TIMEOUT, api.dockerd.forward(Request::new("HEAD", "/_ping"))),
+        timeout(PING_TIMEOUT, api.mirror.member()),
+    );
+    let mut response = Response::bytes(200, "text/plain; charset=utf-8", "OK");
+    if let Ok(below) = below {
+        response.headers = below.headers;
+    }
+    let state = match member {
+        Ok(Ok(cluster)) if cluster.is_manager() => "active/manager",
+        Ok(Ok(_)) => "active/worker",
+        Ok(Err(error)) => node_state(&error),
+        Err(_) => "pending",
+    };
+    response.headers.set("Swarm", state);
+    Ok(response)
+}
+
+fn node_state(error: &Error) -> &'static str {
+    match error.cause.as_ref().map(|cause| cause.code) {
+        Some(Code::NoCluster) => "inactive",
+        Some(Code::Locked) => "locked",
+        Some(Code::Unavailable) => "pending",
+        _ => "error",
+    }
+}
+
+/// dockerd's object, or `substitute` if dockerd does not answer. Its refusals pass.
+async fn ask_dockerd(api: &Api, request: Request, substitute: impl FnOnce(Error) -> Value) -> Result<Value> {
+    match within(INFO_TIMEOUT, async {
+        api.dockerd.forward(request).await?.into_json().await
+    })
+    .await
+    {
+        Ok(told) if !told.is_object() => Err(Error::new(502, "dockerd's answer is no JSON object")),
+        Err(error) if error.status >= 502 => Ok(substitute(error)),
+        answer => answer,
+    }
+}
+
+pub(crate) async fn version(api: &Api, request: Request) -> Answer {
+    let substitute = |_| json!({"Version": format!("netd-{RELEASE}"), "Os": "linux", "Components": []});
+    let mut version = ask_dockerd(api, request, substitute).await?;
+    version["ApiVersion"] = json!(offered_version(api, version["ApiVersion"].as_str()).to_string());
+    version["MinAPIVersion"] = json!(Version::OLDEST.to_string());
+    if let Some(Value::Array(components)) = version.get_mut("Components") {
+        let details = json!({"ApiVersion": Version::NEWEST.to_string(), "MinAPIVersion": Version::OLDEST.to_string()});
+        components.push(json!({"Name": "netd-docker-api", "Version": RELEASE, "Details": details}));
+    }
+    Ok(Response::ok(&version))
+}
+
+pub(crate) async fn info(api: &Api, request: Request) -> Answer {
+    let (info, swarm) = tokio::join!(
+        ask_dockerd(api, request, |e| info_without_dockerd(api, &e)),
+        swarm_info(api)
+    );
+    let mut info = info?;
+    info["Swarm"] = swarm.unwrap_or_else(|error| {
+        let state = node_state(&error);
+        json!({
+            "NodeID": "",
+            "NodeAddr": "",
+            "LocalNodeState": state,
+            "ControlAvailable": false,
+            "Error": if state == "inactive" { "" } else { &error.message },
+            "RemoteManagers": null,
+        })
+    });
+    Ok(Response::ok(&info))
+}
+
+fn info_without_dockerd(api: &Api, error: &Error) -> Value {
+    let capacity = api.mirror.last().me().map(|me| me.machine.capacity).unwrap_or_default();
+    json!({
+        "Name": nix::unistd::gethostname().unwrap_or_default().to_string_lossy(),
+        "ServerVersion": format!("netd-{RELEASE}"),
+        "OSType": "linux",
+        "Architecture": std::env::consts::ARCH,
+        "NCPU": capacity.cpu_milli / 1000,
+        "MemTotal": capacity.memory,
+        "Warnings": [format!("WARNING: {error}")],
+    })
+}
+
+async fn swarm_info(api: &Api) -> Result<Value> {
+    let cluster = api.mirror.member().await?;
+    let me = cluster.me().ok_or_else(Error::no_swarm)?;
+    let managers: Vec<Value> = cluster
+        .managers()
+        .map(|m| json!({"NodeID": m.meta.id, "Addr": m.manager_addr.as_deref().unwrap_or_default()}))
+        .collect();
+    let mut info = json!({
+        "NodeID": me.meta.id,
+        "NodeAddr": node::address(me),
+        "LocalNodeState": "active",
+        "ControlAvailable": cluster.is_manager(),
+        "Error": "",
+        "RemoteManagers": managers,
+    });
+    if cluster.is_manager() {
+        info["Nodes"] = json!(cluster.nodes.len());
+        info["Managers"] = json!(managers.len());
+        info["Cluster"] = cluster::to_docker(&swarm::view(api).await?);
+    }
+    Ok(info)
+}

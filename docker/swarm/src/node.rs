@@ -1,0 +1,151 @@
+//! Swarm's nodes.
+
+use std::collections::BTreeMap;
+
+use model::{
+    api::{NodeChange, NodeHealth, NodeInfo},
+    intent::{Availability, Role},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{Error, Filters, Result, lookup, time};
+
+pub const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label"];
+/// The annotation that holds `Spec.Name`.
+const NAME: &str = "docker.name";
+
+pub fn id(node: &NodeInfo) -> String {
+    node.meta.id.clone()
+}
+
+pub fn find<'a>(nodes: impl IntoIterator<Item = &'a NodeInfo>, term: &str) -> Result<&'a NodeInfo> {
+    lookup(
+        "node",
+        term,
+        nodes.into_iter().map(|node| (&node.meta.id, &node.hostname, node)),
+    )
+}
+
+pub fn state(node: &NodeInfo) -> &'static str {
+    match node.health {
+        NodeHealth::Ready => "ready",
+        NodeHealth::DaemonDown | NodeHealth::Down => "down",
+        NodeHealth::Unknown => "unknown",
+    }
+}
+
+/// `None` for a worker.
+pub fn reachability(node: &NodeInfo) -> Option<&'static str> {
+    (node.role == Role::Manager).then_some(match node.health {
+        NodeHealth::Ready => "reachable",
+        NodeHealth::DaemonDown | NodeHealth::Down => "unreachable",
+        NodeHealth::Unknown => "unknown",
+    })
+}
+
+pub fn address(node: &NodeInfo) -> String {
+    let reported = || node.machine.address.map(|address| address.to_string());
+    node.addr.clone().or_else(reported).unwrap_or_default()
+}
+
+pub fn check_filters(filters: &Filters) -> Result<()> {
+    for (key, known) in [("role", ["manager", "worker"]), ("membership", ["accepted", "pending"])] {
+        if let Some(bad) = filters
+            .values(key)
+            .iter()
+            .find(|v| !known.contains(&&*v.to_lowercase()))
+        {
+            return Err(Error::invalid(format!("Invalid {key} filter: '{bad}'")));
+        }
+    }
+    Ok(())
+}
+
+pub fn matches(node: &NodeInfo, filters: &Filters) -> bool {
+    filters.prefix("id", &node.meta.id)
+        && filters.prefix("name", &node.hostname)
+        && filters.any("role", |wanted| parse_role(wanted) == Ok(node.role))
+        && filters.any("membership", |wanted| wanted.eq_ignore_ascii_case("accepted"))
+        && filters.labels("node.label", &node.labels)
+        // These are the engine's labels, which netd does not know.
+        && filters.values("label").is_empty()
+}
+
+/// `tls` is the cluster's `TLSInfo`.
+pub fn to_docker(node: &NodeInfo, tls: &Value) -> Value {
+    let (meta, machine) = (&node.meta, &node.machine);
+    let mut object = json!({
+        "ID": meta.id,
+        "Version": {"Index": meta.version},
+        "CreatedAt": time::format(meta.created_ms),
+        "UpdatedAt": time::format(meta.updated_ms),
+        "Spec": {"Labels": node.labels, "Role": node.role, "Availability": node.availability},
+        "Description": {
+            "Hostname": node.hostname,
+            "Platform": {"Architecture": machine.arch, "OS": machine.os},
+            "Resources": {
+                "NanoCPUs": machine.capacity.cpu_milli.saturating_mul(1_000_000),
+                "MemoryBytes": machine.capacity.memory,
+            },
+            "Engine": {
+                "EngineVersion": format!("netd-{}", node.version.as_deref().unwrap_or("unknown")),
+                "Plugins": [{"Type": "Network", "Name": "overlay"}, {"Type": "Volume", "Name": "local"}],
+            },
+            "TLSInfo": tls,
+        },
+        "Status": {"State": state(node), "Addr": address(node)},
+    });
+    if let Some(name) = node.annotations.get(NAME) {
+        object["Spec"]["Name"] = json!(name);
+    }
+    match node.health {
+        NodeHealth::DaemonDown => object["Status"]["Message"] = json!("netd is silent, but its tasks still serve"),
+        NodeHealth::Down => object["Status"]["Message"] = json!("heartbeat failure"),
+        NodeHealth::Ready | NodeHealth::Unknown => {}
+    }
+    if let Some(reachability) = reachability(node) {
+        let address = node.manager_addr.as_deref().unwrap_or_default();
+        object["ManagerStatus"] = json!({"Reachability": reachability, "Addr": address});
+        if node.leader {
+            object["ManagerStatus"]["Leader"] = json!(true);
+        }
+    }
+    object
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Spec {
+    name: String,
+    labels: BTreeMap<String, String>,
+    role: String,
+    availability: String,
+}
+
+/// The change and the role that give `node` a new `Spec`.
+pub fn from_docker(node: &NodeInfo, spec: &Value) -> Result<(NodeChange, Role)> {
+    let spec: Spec = crate::json::from_value(spec)?;
+    let role = parse_role(&spec.role)?;
+    let removed = node.labels.keys().map(|key| (key.clone(), None));
+    let set = spec.labels.into_iter().map(|(key, value)| (key, Some(value)));
+    let mut change = NodeChange {
+        availability: Some(parse_availability(&spec.availability)?),
+        labels: removed.chain(set).collect(),
+        ..NodeChange::default()
+    };
+    let name = Some(spec.name).filter(|name| !name.is_empty());
+    if name.as_ref() != node.annotations.get(NAME) {
+        change.annotations.insert(NAME.to_owned(), name);
+    }
+    Ok((change, role))
+}
+
+fn parse_role(text: &str) -> Result<Role> {
+    Role::deserialize(json!(text.to_lowercase())).map_err(|_| Error::invalid(format!("invalid Role: {text:?}")))
+}
+
+pub fn parse_availability(text: &str) -> Result<Availability> {
+    Availability::deserialize(json!(text.to_lowercase()))
+        .map_err(|_| Error::invalid(format!("invalid Availability: {text:?}")))
+}
