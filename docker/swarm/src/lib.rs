@@ -5,6 +5,7 @@ mod error;
 mod filters;
 mod ids;
 pub mod json;
+pub mod network;
 pub mod node;
 pub mod time;
 

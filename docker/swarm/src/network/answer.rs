@@ -1,0 +1,128 @@
+//! netd's network in Docker's two forms: that of `/networks`, and that within a task.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
+use ipnet::IpNet;
+use model::api::NetworkInfo;
+use serde_json::{Value, json};
+
+use super::{
+    kept::{Kept, MTU_OPTION, Pool, VNI_OPTION, is_attachable},
+    target::{Target, is_ingress, name},
+};
+use crate::time;
+
+pub fn to_docker(info: &NetworkInfo) -> Value {
+    let kept = Kept::read(&info.annotations).unwrap_or_default();
+    let ipam_options = Some(&kept.ipam.options).filter(|options| !options.is_empty());
+    json!({
+        "Name": name(info),
+        "Id": info.meta.id,
+        "Created": time::format(info.meta.created_ms),
+        "Scope": "swarm",
+        "Driver": "overlay",
+        "EnableIPv4": true,
+        "EnableIPv6": info.network.subnet6.is_some(),
+        "IPAM": {"Driver": "default", "Options": ipam_options, "Config": pools(info, &kept)},
+        "Internal": info.network.internal,
+        "Attachable": is_attachable(info),
+        "Ingress": is_ingress(info),
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": false,
+        "Containers": {},
+        "Options": options(info, &kept),
+        "Labels": info.labels,
+    })
+}
+
+impl Target<'_> {
+    pub fn to_docker(&self) -> Value {
+        if let Some(info) = self.info() {
+            return to_docker(info);
+        }
+        let (id, name) = self.id_and_name();
+        json!({
+            "Name": name,
+            "Id": id,
+            "Created": time::format(0),
+            "Scope": "swarm",
+            "Driver": name,
+            "EnableIPv4": true,
+            "EnableIPv6": false,
+            "IPAM": {"Driver": "", "Config": []},
+            "Internal": false,
+            "Attachable": false,
+            "Ingress": false,
+            "ConfigFrom": {"Network": ""},
+            "ConfigOnly": false,
+            "Labels": {"com.docker.swarm.predefined": "true"},
+        })
+    }
+}
+
+/// `NetworksAttachments[].Network` of a task.
+pub fn in_task(info: &NetworkInfo) -> Value {
+    let kept = Kept::read(&info.annotations).unwrap_or_default();
+    let ipam = json!({"Driver": {"Name": "default"}, "Configs": pools(info, &kept)});
+    let mut spec = json!({
+        "Name": name(info),
+        "Labels": info.labels,
+        "DriverConfiguration": {"Name": "overlay"},
+        "IPAMOptions": ipam,
+        "Scope": "swarm",
+    });
+    let flags = [
+        ("IPv6Enabled", info.network.subnet6.is_some()),
+        ("Internal", info.network.internal),
+        ("Attachable", is_attachable(info)),
+        ("Ingress", is_ingress(info)),
+    ];
+    for (key, _) in flags.into_iter().filter(|(_, set)| *set) {
+        spec[key] = true.into();
+    }
+    json!({
+        "ID": info.meta.id,
+        "Version": {"Index": info.meta.version},
+        "CreatedAt": time::format(info.meta.created_ms),
+        "UpdatedAt": time::format(info.meta.updated_ms),
+        "Spec": spec,
+        "DriverState": {"Name": "overlay", "Options": options(info, &kept)},
+        "IPAMOptions": ipam,
+    })
+}
+
+/// The addresses with the prefix lengths of their subnets.
+pub fn addresses(info: &NetworkInfo, v4: Option<Ipv4Addr>, v6: Option<Ipv6Addr>) -> Vec<String> {
+    let v4 = v4.map(|address| format!("{address}/{}", info.network.subnet.prefix_len()));
+    let v6 = v6.zip(info.network.subnet6);
+    let v6 = v6.map(|(address, subnet)| format!("{address}/{}", subnet.prefix_len()));
+    v4.into_iter().chain(v6).collect()
+}
+
+fn pools(info: &NetworkInfo, kept: &Kept) -> Vec<Pool> {
+    let subnets = [
+        Some(IpNet::V4(info.network.subnet)),
+        info.network.subnet6.map(IpNet::V6),
+    ];
+    let pool = |subnet: IpNet| {
+        let asked = kept.ipam.config.iter().find(|pool| pool.subnet.parse() == Ok(subnet));
+        let mut pool = asked.cloned().unwrap_or_default();
+        pool.subnet = subnet.to_string();
+        if pool.gateway.is_empty() {
+            // Clients expect a gateway inside the subnet. netd has none there, and never assigns this address.
+            pool.gateway = subnet.network().to_string();
+        }
+        pool
+    };
+    subnets.into_iter().flatten().map(pool).collect()
+}
+
+fn options(info: &NetworkInfo, kept: &Kept) -> BTreeMap<String, String> {
+    let mut options = kept.options.clone();
+    options.insert(VNI_OPTION.into(), info.network.vni.get().to_string());
+    options.extend(info.network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string())));
+    options
+}

@@ -1,0 +1,72 @@
+//! The fields of Docker's network that netd keeps in an annotation.
+
+use std::collections::BTreeMap;
+
+use model::{Annotations, Name, api::NetworkInfo};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::json::is_default;
+
+const KEPT: &str = "docker.network";
+/// The name as typed, if it has capitals.
+pub(super) const TYPED_NAME: &str = "docker.name";
+/// netd's name of the network that appears as `ingress`.
+pub(super) const DEFAULT: &str = "default";
+
+pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+pub(super) const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Kept {
+    pub(super) attachable: bool,
+    pub(super) options: BTreeMap<String, String>,
+    #[serde(rename = "IPAM")]
+    pub(super) ipam: Ipam,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Ipam {
+    pub(super) driver: String,
+    pub(super) options: BTreeMap<String, String>,
+    pub(super) config: Vec<Pool>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Pool {
+    pub(super) subnet: String,
+    #[serde(rename = "IPRange", skip_serializing_if = "is_default")]
+    pub(super) range: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) gateway: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) auxiliary_addresses: BTreeMap<String, String>,
+}
+
+impl Kept {
+    pub(super) fn read(annotations: &Annotations) -> Option<Kept> {
+        serde_json::from_str(annotations.get(KEPT)?).ok()
+    }
+
+    pub(super) fn annotations(&self) -> Annotations {
+        [(KEPT.to_owned(), json!(self).to_string())].into()
+    }
+}
+
+/// Whether plain containers may join. Networks from netctl have no such flag, and accept them.
+pub fn is_attachable(info: &NetworkInfo) -> bool {
+    Kept::read(&info.annotations).map_or(info.name.as_str() != DEFAULT, |kept| kept.attachable)
+}
+
+/// The warning for a network that asks for encryption. Swarm ignores the option's value.
+pub fn unmet_protection(name: &Name, annotations: &Annotations) -> Option<String> {
+    Kept::read(annotations)?.options.contains_key("encrypted").then(|| {
+        format!(
+            "network {name} has the option encrypted, but netd does not encrypt; \
+             use IPsec between the hosts, and create the network without the option"
+        )
+    })
+}

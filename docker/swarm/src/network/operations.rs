@@ -1,0 +1,65 @@
+//! Lists, creates and removes networks through netd's socket.
+
+use model::api::{ChangeAnswer, NetworkInfo, NetworkView, ServiceInfo};
+use netd_client::Client;
+use serde_json::Value;
+
+use super::{
+    request::{Creation, exists, from_docker},
+    target::is_ingress,
+};
+use crate::{Error, Result};
+
+/// How long a removal waits for the tasks of removed services. `docker stack rm` expects a quick answer.
+const GRACE_MS: u64 = 1000;
+
+#[derive(Debug, Clone)]
+pub struct Created {
+    pub id: String,
+    pub warnings: Vec<String>,
+}
+
+pub async fn list(netd: &Client) -> Result<Vec<NetworkInfo>> {
+    Ok(netd.get("/v1/networks").await?)
+}
+
+pub async fn create(netd: &Client, body: &Value) -> Result<Created> {
+    let Creation { name, spec, warnings } = from_docker(body)?;
+    let path = format!("/v1/networks/{name}");
+    match netd.put::<ChangeAnswer>(&path, &spec).await {
+        Err(e) if e.reason == "exists" => return Err(exists(name.as_str())),
+        answer => answer?,
+    };
+    let id = netd.get::<NetworkInfo>(&path).await?.meta.id;
+    Ok(Created { id, warnings })
+}
+
+pub async fn remove(netd: &Client, info: &NetworkInfo) -> Result<()> {
+    if is_ingress(info) {
+        let text = "ingress cannot be removed: it is netd's network default, which services without a network join";
+        return Err(Error::failed_precondition(text));
+    }
+    let path = format!("/v1/networks/{}", info.name);
+    let Err(refusal) = netd
+        .delete::<ChangeAnswer>(&format!("{path}?grace_ms={GRACE_MS}"))
+        .await
+    else {
+        return Ok(());
+    };
+    if refusal.reason == "in_use"
+        && let Some(service) = first_user(netd, &path).await
+    {
+        let text = format!("network {} is in use by service {}", info.meta.id, service.meta.id);
+        return Err(Error {
+            cause: Some(Box::new(refusal)),
+            ..Error::failed_precondition(text)
+        });
+    }
+    Err(refusal.into())
+}
+
+async fn first_user(netd: &Client, path: &str) -> Option<ServiceInfo> {
+    let view: NetworkView = netd.get(path).await.ok()?;
+    let path = format!("/v1/services/{}", view.services.first()?);
+    netd.get(&path).await.ok()
+}

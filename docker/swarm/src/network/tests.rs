@@ -1,0 +1,81 @@
+use model::{Meta, api::NetworkInfo, intent::Network};
+use serde_json::json;
+
+use super::*;
+
+fn stored(Creation { name, spec, .. }: Creation) -> NetworkInfo {
+    NetworkInfo {
+        name,
+        network: Network {
+            vni: spec.vni.unwrap(),
+            subnet: spec.subnet.unwrap(),
+            subnet6: spec.subnet6,
+            internal: spec.internal,
+            mtu: spec.mtu,
+        },
+        meta: Meta {
+            id: "k".repeat(25),
+            ..Meta::default()
+        },
+        labels: spec.labels,
+        annotations: spec.annotations,
+    }
+}
+
+#[test]
+fn every_field_comes_back() {
+    let body = json!({
+        "Name": "Shop_back", "Driver": "overlay", "Internal": true, "Attachable": false, "EnableIPv6": true,
+        "Labels": {"a": "b"},
+        "Options": {"encrypted": "", kept::MTU_OPTION: "1400", kept::VNI_OPTION: "77"},
+        "IPAM": {"Driver": "default", "Options": {"x": "y"}, "Config": [
+            {"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.128/25", "Gateway": "10.9.0.1"},
+            {"Subnet": "fd09::/64", "Gateway": "fd09::1"},
+        ]},
+    });
+    let creation = from_docker(&body).unwrap();
+    assert_eq!((creation.name.as_str(), creation.spec.mtu), ("shop_back", Some(1400)));
+    assert!(creation.warnings[0].contains("does not encrypt") && creation.warnings[1].contains("--ip-range"));
+    let answer = to_docker(&stored(creation));
+    for (key, value) in body.as_object().unwrap() {
+        assert_eq!(&answer[key], value, "{key}");
+    }
+    assert_eq!(
+        from_docker(&answer).unwrap().spec.vni,
+        None,
+        "an import takes a free VNI"
+    );
+}
+
+#[test]
+fn refusals_name_the_value() {
+    let pools = |pools| json!({"name": "a", "ipam": {"config": pools}});
+    for (body, status, text) in [
+        (json!({}), 400, "name is empty"),
+        (json!({"Name": "Default"}), 403, "pre-defined"),
+        (json!({"Name": "a", "Ingress": true}), 409, "already present"),
+        (json!({"Name": "a", "Driver": "macvlan"}), 400, "macvlan"),
+        (
+            json!({"Name": "a", "Options": {kept::MTU_OPTION: "70000"}}),
+            400,
+            "70000",
+        ),
+        (pools(json!([{"Subnet": "bad"}])), 400, "invalid subnet bad"),
+        (
+            pools(json!([{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.1/24"}])),
+            400,
+            "10.9.0.1/24",
+        ),
+        (
+            pools(json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}])),
+            400,
+            "one subnet",
+        ),
+    ] {
+        let error = from_docker(&body).unwrap_err();
+        assert!(
+            error.status == status && error.message.contains(text),
+            "{body}: {error:?}"
+        );
+    }
+}
