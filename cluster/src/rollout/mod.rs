@@ -51,6 +51,8 @@ pub struct ObservedTask {
     pub generation: u64,
     /// Its endpoint takes new flows.
     pub ready: bool,
+    /// It is ready, or lacks only a published port that other tasks have served.
+    pub fit: bool,
     /// Restarts so far.
     pub restarts: u32,
     /// Its process id, if known.
@@ -184,8 +186,7 @@ impl RolloutMemory {
         for slot in earlier.keys() {
             self.moving.entry(*slot).or_insert(now);
         }
-        let rules = plan::rules(service, rollout);
-        let monitor = rules.monitor(rollout.is_rollback());
+        let monitor = plan::monitor(service, rollout);
         let mut there = BTreeSet::new();
         let mut out = Vec::new();
         // A leaving slot without a new node counts on its old one.
@@ -196,7 +197,9 @@ impl RolloutMemory {
             let pending = rollout.is_pending(p.slot);
             let (_, generation) = service.template(p.slot);
             let current = p.seen.as_ref().filter(|s| s.generation == generation);
-            let here = current.is_some_and(|s| s.ready && s.state == TaskState::Running) && p.alive;
+            let excused = service.spec.ports_optional && self.watched.get(&p.slot).is_some_and(|w| w.is_overdue(now));
+            let here =
+                current.is_some_and(|s| (s.ready || (s.fit && excused)) && s.state == TaskState::Running) && p.alive;
             let mut slot = SlotStatus {
                 slot: p.slot,
                 surge: rollout.surge.contains(p.slot),

@@ -15,12 +15,23 @@ use crate::{
     state::{Command, RolloutEnd, SURGE_OF_NODE},
 };
 
+/// With `monitor_overlaps`, a batch is watched this long before the next. That still stops a task that fails at once.
+const OVERLAP_AFTER: Duration = Duration::from_secs(1);
+
 /// The update or rollback settings that apply.
-pub(super) fn rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingUpdate {
+fn rules<'a>(service: &'a Service, rollout: &Rollout) -> &'a RollingUpdate {
     match rollout.is_rollback() {
         true => &service.spec.rollback,
         false => &service.spec.update,
     }
+}
+
+pub(super) fn monitor(service: &Service, rollout: &Rollout) -> Monitor {
+    let mut monitor = rules(service, rollout).monitor(rollout.is_rollback());
+    if service.spec.monitor_overlaps {
+        monitor.between = monitor.between.min(OVERLAP_AFTER);
+    }
+    monitor
 }
 
 pub(super) fn plan(
@@ -55,7 +66,8 @@ pub(super) fn plan(
     // Tolerated failures do not block the rollout.
     let reached = || slots.iter().filter(|s| !s.pending && !s.failed);
     memory.tried |= reached().next().is_some() && reached().all(|s| s.tested);
-    let passed = |s: &SlotStatus| if memory.tried { s.settled } else { s.tested };
+    let brief = memory.tried || service.spec.monitor_overlaps;
+    let passed = |s: &SlotStatus| if brief { s.settled } else { s.tested };
     let waiting = reached().filter(|s| !passed(s)).count();
     if main().all(|s| !s.pending && (s.tested || s.failed)) {
         let message = if memory.failed.is_empty() {
@@ -65,7 +77,7 @@ pub(super) fn plan(
         };
         return end(RolloutEnd::Completed, message);
     }
-    step.next = timer(memory, now, service, rules.monitor(rollout.is_rollback()));
+    step.next = timer(memory, now, service, monitor(service, rollout));
     if waiting > 0 {
         memory.idle_since = None;
     } else {

@@ -127,9 +127,13 @@ impl SlotWatch {
         }
     }
 
+    pub(super) fn is_overdue(&self, now: Duration) -> bool {
+        now >= self.until
+    }
+
     /// Describes why the task is not ready, once its deadline has passed.
     pub(super) fn late(&self, now: Duration, seen: Option<&ObservedTask>) -> Option<String> {
-        let late = self.ready_since.is_none() && now >= self.until;
+        let late = self.ready_since.is_none() && self.is_overdue(now);
         late.then(|| {
             let told = seen.map(|s| s.message.as_str()).filter(|m| !m.is_empty());
             format!(

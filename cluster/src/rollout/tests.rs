@@ -468,3 +468,37 @@ proptest! {
         prop_assert_eq!(w.running(&command), replicas);
     }
 }
+
+#[test]
+fn an_update_waits_for_an_optional_port_but_does_not_fail_on_it() {
+    for (ports_optional, end) in [(false, RolloutState::Paused), (true, RolloutState::Completed)] {
+        let mut w = World::new(1, spec("a"));
+        w.run(5_000);
+        w.replace(ServiceSpec {
+            ports_optional,
+            ..spec("portless")
+        });
+        w.run(60_000);
+        assert_eq!(rollout(&w).state, RolloutState::Updating);
+        w.run(40_000);
+        assert_eq!(rollout(&w).state, end);
+    }
+}
+
+#[test]
+fn overlapping_monitoring_delays_the_end_but_no_batch() {
+    let update = RollingUpdate {
+        monitor_ms: 60_000,
+        ..RollingUpdate::default()
+    };
+    for (monitor_overlaps, replaced) in [(false, 1), (true, 3)] {
+        let mut w = World::new(1, with("a", 3, update.clone()));
+        w.run(5_000);
+        w.replace(ServiceSpec {
+            monitor_overlaps,
+            ..with("b", 3, update.clone())
+        });
+        w.run(30_000);
+        assert_eq!((w.running("b"), rollout(&w).state), (replaced, RolloutState::Updating));
+    }
+}

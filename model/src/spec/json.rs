@@ -58,6 +58,10 @@ json! {
     #[serde(skip_serializing_if = "is_default")]
     names_before_ready: bool,
     #[serde(skip_serializing_if = "is_default")]
+    ports_optional: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    monitor_overlaps: bool,
+    #[serde(skip_serializing_if = "is_default")]
     runner: Option<Name>,
     #[serde(skip_serializing_if = "is_default")]
     limits: Limits,
@@ -99,6 +103,8 @@ impl From<Json> for ServiceSpec {
             drain_timeout_ms: json.drain_timeout_ms,
             attachable: json.attachable,
             names_before_ready: json.names_before_ready,
+            ports_optional: json.ports_optional,
+            monitor_overlaps: json.monitor_overlaps,
             runner: json.runner.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER),
             limits: json.limits,
             run: json.run.filter(|run| !is_default(run)),

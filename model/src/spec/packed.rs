@@ -38,6 +38,8 @@ macro_rules! packed {
                     s.job.map(Further::Job),
                     (!s.annotations.is_empty()).then_some(Further::Annotations(s.annotations)),
                     (!s.aliases.is_empty()).then_some(Further::Aliases(s.aliases)),
+                    s.ports_optional.then_some(Further::PortsOptional),
+                    s.monitor_overlaps.then_some(Further::MonitorOverlaps),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -58,6 +60,7 @@ macro_rules! packed {
                 let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
                 let (mut run, mut job) = (None, None);
                 let (mut annotations, mut aliases) = (BTreeMap::new(), BTreeMap::new());
+                let (mut ports_optional, mut monitor_overlaps) = (false, false);
                 for field in further {
                     match field {
                         Further::NamesBeforeReady => names_before_ready = true,
@@ -67,6 +70,8 @@ macro_rules! packed {
                         Further::Job(set) => job = Some(set),
                         Further::Annotations(set) => annotations = set,
                         Further::Aliases(set) => aliases = set,
+                        Further::PortsOptional => ports_optional = true,
+                        Further::MonitorOverlaps => monitor_overlaps = true,
                     }
                 }
                 ServiceSpec {
@@ -77,6 +82,8 @@ macro_rules! packed {
                     job,
                     annotations,
                     aliases,
+                    ports_optional,
+                    monitor_overlaps,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -131,6 +138,8 @@ enum Further {
     Job(Job),
     Annotations(BTreeMap<String, String>),
     Aliases(BTreeMap<Name, Aliases>),
+    PortsOptional,
+    MonitorOverlaps,
 }
 
 fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
@@ -306,5 +315,14 @@ mod tests {
             }
         );
         assert!(serde_json::from_str::<ServiceSpec>(r#"{"replica":2}"#).is_err());
+    }
+
+    #[test]
+    fn the_rules_of_readiness_and_monitoring_are_stored() {
+        for key in ["ports_optional", "monitor_overlaps"] {
+            let spec: ServiceSpec = serde_json::from_value(serde_json::json!({ key: true })).unwrap();
+            assert_ne!(spec, ServiceSpec::default());
+            assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&spec).unwrap()), Ok(spec));
+        }
     }
 }

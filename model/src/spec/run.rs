@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{FileReference, Mount};
 use crate::defaults::is_default;
 
-/// How each task runs. Any change replaces the tasks.
+/// How each task runs. Any change replaces the tasks, except that of `registry_secret`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
@@ -104,6 +104,17 @@ pub struct RunSpec {
     /// Runs the containers in their host's network namespace. The service cannot publish ports.
     #[serde(skip_serializing_if = "is_default")]
     pub host_network: bool,
+}
+
+impl RunSpec {
+    /// Compares all but the registry's credentials, which a running task no longer needs.
+    pub fn runs_like(&self, other: &RunSpec) -> bool {
+        *self
+            == RunSpec {
+                registry_secret: self.registry_secret.clone(),
+                ..other.clone()
+            }
+    }
 }
 
 /// A limit of setrlimit(2). -1 means no limit.

@@ -81,6 +81,12 @@ pub struct ServiceSpec {
     /// use ready tasks only.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub names_before_ready: bool,
+    /// Whether a task is ready without listening on a published port. Each port still waits for its listener.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub ports_optional: bool,
+    /// Whether the next batch of an update starts after a second, while earlier ones are still being watched.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub monitor_overlaps: bool,
     /// Name of the program that starts the tasks. Default: `netd-run`. Other runners need no `command`.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub runner: Option<Name>,
@@ -151,7 +157,7 @@ impl ServiceSpec {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
-            || self.run() != new.run()
+            || !self.run().runs_like(new.run())
             || lead_elsewhere(&self.publish, &new.publish)
     }
 
@@ -210,6 +216,8 @@ impl Default for ServiceSpec {
             drain_timeout_ms: 10_000,
             attachable: true,
             names_before_ready: false,
+            ports_optional: false,
+            monitor_overlaps: false,
             runner: None,
             limits: Limits::default(),
             run: None,

@@ -181,6 +181,10 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
         let what = "a service with an image, a user, mounts or the like";
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
     }
+    if (spec.ports_optional && !had.ports_optional) || (spec.monitor_overlaps && !had.monitor_overlaps) {
+        let what = "a service with ports_optional or monitor_overlaps";
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
+    }
     if spec.job.is_some() && had.job.is_none() {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a job")?;
     }

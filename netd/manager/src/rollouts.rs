@@ -189,7 +189,7 @@ fn slot_nodes(
                     node: *node,
                     leaving,
                     alive,
-                    seen: status.map(|s| seen(intent.services.get(name), s, ready)),
+                    seen: status.map(|s| seen(intent.services.get(name), s, ready, ports.is_some())),
                 }
             }));
         }
@@ -197,12 +197,13 @@ fn slot_nodes(
     out
 }
 
-fn seen(service: Option<&Service>, status: &TaskStatus, ready: bool) -> ObservedTask {
+fn seen(service: Option<&Service>, status: &TaskStatus, ready: bool, fit: bool) -> ObservedTask {
     let once = service.is_some_and(|s| s.spec.restart.condition == Condition::None);
     ObservedTask {
         state: status.state,
         generation: status.generation,
         ready,
+        fit,
         restarts: status.restarts,
         process: status.pid,
         declined: status.is_declined(),

@@ -31,7 +31,7 @@ impl TaskOrder {
             return false;
         };
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
-            && self.task.run == new.task.run
+            && self.task.run.runs_like(&new.task.run)
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }

@@ -355,7 +355,8 @@ impl World {
                                 Life::Failed => TaskState::Failed,
                             },
                             generation: t.generation,
-                            ready: t.state == Life::Ready,
+                            ready: t.state == Life::Ready && t.command != "portless",
+                            fit: t.state == Life::Ready,
                             // A replacement is counted when it is started, as netd-run does it.
                             restarts: t.restarts + u32::from(t.state != Life::Starting || t.at <= self.now + 100),
                             process: Some(t.process as u32),

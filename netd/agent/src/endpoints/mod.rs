@@ -383,9 +383,13 @@ impl Endpoint {
         self.running != Some(false) && self.health().unwrap_or(!asks || self.slot.is_none())
     }
 
-    /// Whether it listens on at least one published port, if its service has any. Each other port waits for its own
-    /// listener.
+    /// Whether it listens on at least one published port, if its service requires that. Each other port waits for its
+    /// own listener.
     pub fn serves(&self, intent: &Intent) -> bool {
+        let service = self.service.as_ref().and_then(|s| intent.services.get(s));
+        if service.is_some_and(|s| s.spec.ports_optional) {
+            return true;
+        }
         let published = self.published(intent);
         published.is_empty() || !published.is_disjoint(&self.listening) || (self.served && !self.listening.is_empty())
     }

@@ -68,6 +68,7 @@ impl World {
                 state: TaskState::Running,
                 generation: e.generation(),
                 ready: true,
+                fit: true,
                 restarts: 0,
                 process: None,
                 declined: false,
