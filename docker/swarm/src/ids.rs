@@ -1,6 +1,9 @@
 //! How clients refer to objects and their versions.
 
-use ring::digest::{SHA256, digest};
+use ring::{
+    digest::{SHA256, digest},
+    rand::{SystemRandom, generate},
+};
 
 use crate::{Error, Result};
 
@@ -39,6 +42,11 @@ pub fn derived_id(parts: &[&str]) -> String {
     digits
         .filter_map(|byte| char::from_digit(u32::from(byte % 36), 36))
         .collect()
+}
+
+pub(crate) fn random_id() -> Result<String> {
+    let random = generate(&SystemRandom::new()).map_err(|_| Error::new(500, "the kernel gave no random numbers"))?;
+    Ok(derived_id(&[&u128::from_le_bytes(random.expose()).to_string()]))
 }
 
 /// Reads the parameter `version` of an update.

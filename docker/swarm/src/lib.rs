@@ -2,13 +2,17 @@
 
 pub mod cluster;
 mod error;
+pub mod file;
 mod filters;
 mod ids;
 pub mod json;
 pub mod network;
 pub mod node;
+mod outcome;
+pub mod service;
 pub mod time;
 
 pub use error::{Error, Result};
 pub use filters::Filters;
 pub use ids::{derived_id, lookup, parse_version};
+pub use outcome::Outcome;

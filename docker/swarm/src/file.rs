@@ -1,0 +1,182 @@
+//! Swarm's secrets and configs.
+
+use std::collections::BTreeMap;
+
+use model::{
+    Code, Name,
+    api::{ChangeAnswer, FileInfo, FileKind, FileName, FilePatch, FileSpec, FileView, Payload},
+};
+use netd_client::Client;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{Error, Outcome, Result, json, time};
+
+/// Begins the names of the secrets that hold registry credentials.
+pub(crate) const HIDDEN_PREFIX: &str = "netd.registry-auth.";
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Spec {
+    name: String,
+    labels: BTreeMap<String, String>,
+    data: Payload,
+    driver: Driver,
+    templating: Driver,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Driver {
+    name: String,
+}
+
+/// Whether Docker's clients must neither see nor use this secret.
+pub fn is_hidden(name: &str) -> bool {
+    name.starts_with(HIDDEN_PREFIX)
+}
+
+/// The answer of `GET /secrets/ID`, or with `data` of `GET /configs/ID`.
+pub fn to_docker(file: &FileInfo, data: Option<&Payload>) -> Value {
+    let mut answer = json!({
+        "ID": file.meta.id,
+        "Version": {"Index": file.meta.version},
+        "CreatedAt": time::format(file.meta.created_ms),
+        "UpdatedAt": time::format(file.meta.updated_ms),
+        "Spec": {"Name": file.name, "Labels": file.labels},
+    });
+    if file.template {
+        answer["Spec"]["Templating"] = json!({"Name": "golang"});
+    }
+    if let Some(data) = data {
+        answer["Spec"]["Data"] = json!(data);
+    }
+    answer
+}
+
+fn check(kind: FileKind, spec: &Spec) -> Result<()> {
+    let refusal = if spec.name.parse::<FileName>().is_err() {
+        "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]"
+            .into()
+    } else if is_hidden(&spec.name) {
+        format!("names that begin with {HIDDEN_PREFIX} are reserved for registry credentials")
+    } else if !spec.driver.name.is_empty() {
+        format!(
+            "netd has no {kind} driver {:?}; give the data instead",
+            spec.driver.name
+        )
+    } else if !matches!(spec.templating.name.as_str(), "" | "golang") {
+        format!("netd has no template driver {:?}; use golang", spec.templating.name)
+    } else if !(1..=kind.max_size()).contains(&spec.data.0.len()) {
+        format!(
+            "{kind} data must be larger than 0 and less than {} bytes",
+            kind.max_size() + 1
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid_argument(refusal))
+}
+
+fn path(kind: FileKind, name: &str) -> String {
+    format!("/v1/{kind}s/{name}")
+}
+
+/// Includes the data of a config.
+pub async fn read(netd: &Client, kind: FileKind, name: &str) -> Result<FileView> {
+    if name.parse::<FileName>().is_ok() && !is_hidden(name) {
+        match netd.get(&path(kind, name)).await {
+            Err(e) if e.code == Code::NotFound => {}
+            result => return Ok(result?),
+        }
+    }
+    Err(Error::not_found(kind.noun(), name))
+}
+
+pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
+    let spec: Spec = json::from_value(body)?;
+    check(kind, &spec)?;
+    let Spec { name, labels, data, .. } = spec;
+    let file = FileSpec {
+        data,
+        labels,
+        template: !spec.templating.name.is_empty(),
+        ..FileSpec::default()
+    };
+    let answer = match netd
+        .with_header("if-none-match", "*")
+        .put(&path(kind, &name), &file)
+        .await
+    {
+        Err(e) if e.reason == "exists" => return Err(Error::already_exists(format!("{kind} {name} already exists"))),
+        result => result?,
+    };
+    let id = read(netd, kind, &name).await?.meta.id;
+    Ok(Outcome {
+        created: true,
+        ..Outcome::new(id, name, &answer)
+    })
+}
+
+/// Replaces the labels. The body may repeat the data, as each `docker stack deploy` does.
+pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, version: Option<u64>) -> Result<Outcome> {
+    let spec: Spec = json::from_value(body)?;
+    let stored = read(netd, kind, name).await?;
+    if spec.name != name || !(spec.data.0.is_empty() || has_data(netd, kind, &stored, spec.data).await?) {
+        return Err(Error::invalid_argument("only updates to Labels are allowed"));
+    }
+    let removed = stored.labels.into_keys().map(|key| (key, None));
+    let labels = removed
+        .chain(spec.labels.into_iter().map(|(key, value)| (key, Some(value))))
+        .collect();
+    let patch = FilePatch {
+        labels,
+        ..FilePatch::default()
+    };
+    let netd = netd.with_header("if-match", &version.unwrap_or(stored.meta.version).to_string());
+    let answer = netd.patch(&path(kind, name), &patch).await?;
+    Ok(Outcome::new(stored.meta.id, name, &answer))
+}
+
+/// netd never returns a secret, but accepts the identical one again.
+async fn has_data(netd: &Client, kind: FileKind, stored: &FileView, data: Payload) -> Result<bool> {
+    if let Some(known) = &stored.data {
+        return Ok(*known == data);
+    }
+    let file = FileSpec {
+        data,
+        labels: stored.labels.clone(),
+        template: stored.template,
+        annotations: stored.annotations.clone(),
+    };
+    match netd.put::<ChangeAnswer>(&path(kind, &stored.name), &file).await {
+        Err(e) if e.reason == "exists" => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// Creates the secret or config, or updates it if it exists.
+pub async fn apply(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
+    let name = json::field(body, "Name").as_str().unwrap_or_default();
+    match update(netd, kind, name, body, None).await {
+        Err(e) if e.status == 404 => create(netd, kind, body).await,
+        result => result,
+    }
+}
+
+pub async fn remove(netd: &Client, kind: FileKind, name: &str) -> Result<Outcome> {
+    let stored = read(netd, kind, name).await?;
+    if !stored.services.is_empty() {
+        let noun = if stored.services.len() == 1 {
+            "service"
+        } else {
+            "services"
+        };
+        let users = Vec::from_iter(stored.services.iter().map(Name::as_str)).join(", ");
+        return Err(Error::invalid_argument(format!(
+            "{kind} '{name}' is in use by the following {noun}: {users}"
+        )));
+    }
+    let answer = netd.delete(&path(kind, name)).await?;
+    Ok(Outcome::new(stored.meta.id, name, &answer))
+}

@@ -1,0 +1,188 @@
+//! The part of a specification that both Swarm and netd can express. Networks go by netd's names.
+
+use std::num::NonZeroU32;
+
+use model::{
+    Name, PortSpec, PublishMode, ServiceSpec,
+    spec::{Job, Mode, Order},
+};
+
+use super::{
+    container,
+    placement::{self, Node},
+    policies,
+    wire::{
+        self, Attachment, Driver, EndpointSpec, Global, Port, Replicated, ReplicatedJob, Spec, TaskTemplate, from_word,
+        given, to_word,
+    },
+};
+use crate::{
+    Result,
+    network::{BRIDGE_ID, HOST_ID},
+};
+
+/// Whether this is the network that netd gives to services without one. Docker's clients see it as `ingress`.
+pub(super) fn is_implicit(network: &Name) -> bool {
+    network.as_str() == "default"
+}
+
+pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
+    let task = swarm.task_template;
+    let (placement, limits) = placement::to_netd(
+        task.placement.unwrap_or_default(),
+        task.resources.unwrap_or_default(),
+        nodes,
+    )?;
+    let mut spec = ServiceSpec {
+        labels: swarm.labels,
+        restart: policies::restart_to_netd(task.restart_policy)?,
+        update: policies::update_to_netd(swarm.update_config)?,
+        rollback: policies::update_to_netd(swarm.rollback_config)?,
+        placement,
+        limits,
+        ports_optional: true,
+        monitor_overlaps: true,
+        ..container::to_netd(task.container_spec)?
+    };
+    let log = task.log_driver.unwrap_or_default();
+    spec.run_mut().log_driver = given(log.name);
+    spec.run_mut().log_options = log.options;
+    set_mode(&mut spec, swarm.mode);
+    for attachment in task.networks {
+        attach(&mut spec, attachment)?;
+    }
+    if let Some(endpoint) = &swarm.endpoint_spec {
+        set_endpoint(&mut spec, endpoint)?;
+    }
+    Ok(spec)
+}
+
+fn set_mode(spec: &mut ServiceSpec, mode: wire::Mode) {
+    if let Some(replicated) = mode.replicated {
+        spec.replicas = replicated.replicas.unwrap_or(1);
+    } else if let Some(job) = mode.replicated_job {
+        spec.replicas = job.total_completions.unwrap_or(1);
+        spec.job = Some(Job {
+            max_concurrent: job.max_concurrent.and_then(NonZeroU32::new),
+        });
+    } else {
+        spec.mode = Mode::Global;
+        spec.job = mode.global_job.map(|_| Job::default());
+    }
+}
+
+fn attach(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
+    match attachment.target.as_str() {
+        HOST_ID => spec.run_mut().host_network = true,
+        // It gives a task only the way out, which netd's networks have themselves.
+        BRIDGE_ID => {}
+        name => {
+            let name: Name = name.parse()?;
+            if let Some(aliases) = given(attachment.aliases) {
+                spec.aliases.insert(name.clone(), aliases.try_into()?);
+            }
+            spec.networks.push(name);
+        }
+    }
+    Ok(())
+}
+
+fn set_endpoint(spec: &mut ServiceSpec, endpoint: &EndpointSpec) -> Result<()> {
+    spec.endpoint_mode = from_word(&endpoint.mode, "invalid resolution mode")?;
+    for port in &endpoint.ports {
+        let port = PortSpec {
+            mode: from_word(&port.publish_mode, "invalid PublishMode")?,
+            ..PortSpec::new(port.published_port, port.target_port, port.protocol.parse()?)
+        };
+        if port.mode == PublishMode::Host {
+            (spec.update.order, spec.rollback.order) = (Order::StopFirst, Order::StopFirst);
+        }
+        if !spec.run().host_network && !spec.publish.contains(&port) {
+            spec.publish.push(port);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
+    let (placement, resources) = placement::to_swarm(spec);
+    let run = spec.run();
+    Spec {
+        name: name.to_owned(),
+        labels: spec.labels.clone(),
+        task_template: TaskTemplate {
+            container_spec: container::to_swarm(spec),
+            resources: Some(resources),
+            restart_policy: policies::restart_to_swarm(&spec.restart),
+            placement: Some(placement),
+            networks: attachments(spec),
+            log_driver: given(Driver {
+                name: run.log_driver.clone().unwrap_or_default(),
+                options: run.log_options.clone(),
+            }),
+            force_update: 0,
+            runtime: "container".into(),
+        },
+        mode: mode(spec),
+        update_config: policies::update_to_swarm(&spec.update).filter(|_| spec.job.is_none()),
+        rollback_config: policies::update_to_swarm(&spec.rollback),
+        networks: Vec::new(),
+        endpoint_spec: Some(EndpointSpec {
+            mode: to_word(spec.endpoint_mode),
+            ports: ports(&spec.publish),
+        }),
+    }
+}
+
+fn mode(spec: &ServiceSpec) -> wire::Mode {
+    let (mut mode, replicas) = (wire::Mode::default(), Some(spec.replicas));
+    match (spec.mode, spec.job) {
+        (Mode::Replicated, None) => mode.replicated = Some(Replicated { replicas }),
+        (Mode::Global, None) => mode.global = Some(Global {}),
+        (Mode::Global, Some(_)) => mode.global_job = Some(Global {}),
+        (Mode::Replicated, Some(job)) => {
+            let max_concurrent = job.max_concurrent.map(u32::from).or(replicas);
+            mode.replicated_job = Some(ReplicatedJob {
+                max_concurrent,
+                total_completions: replicas,
+            });
+        }
+    }
+    mode
+}
+
+fn attachments(spec: &ServiceSpec) -> Vec<Attachment> {
+    let attachment = |target: &str, aliases: &[String]| Attachment {
+        target: target.to_owned(),
+        aliases: aliases.to_vec(),
+        ..Attachment::default()
+    };
+    let named = spec.networks.iter().filter(|name| !is_implicit(name));
+    let named = named.map(|name| attachment(name.as_str(), spec.aliases.get(name).map_or(&[], |all| all.names())));
+    named
+        .chain(spec.run().host_network.then(|| attachment(HOST_ID, &[])))
+        .collect()
+}
+
+/// Lists a port once, even if netd publishes it on several addresses.
+fn ports(publish: &[PortSpec]) -> Vec<Port> {
+    let mut seen = std::collections::BTreeSet::new();
+    let distinct = publish.iter().filter(|port| seen.insert(port_identity(port)));
+    let port = |port: &PortSpec| Port {
+        name: String::new(),
+        protocol: port.proto.to_string(),
+        target_port: port.target,
+        published_port: port.published,
+        publish_mode: to_word(port.mode),
+    };
+    distinct.map(port).collect()
+}
+
+/// The fields by which Swarm tells the ports of a service apart.
+pub(super) fn port_identity(port: &PortSpec) -> (u16, model::Proto, Option<(u16, PublishMode)>) {
+    (
+        port.published,
+        port.proto,
+        port.is_auto().then_some((port.target, port.mode)),
+    )
+}

@@ -1,0 +1,116 @@
+//! Registry credentials. Each service keeps its own in secrets that Docker's clients do not see.
+
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use model::{
+    Code, Name,
+    api::{ChangeAnswer, FileSpec, Payload, ServiceInfo},
+    intent::Service,
+    spec::image,
+};
+use netd_client::Client;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    Error, Result,
+    file::HIDDEN_PREFIX,
+    ids::random_id,
+    json::{self, is_default},
+};
+
+/// The label of such a secret that names its service.
+const OWNER: &str = "netd.registry-auth";
+
+/// The content of `X-Registry-Auth`.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Login {
+    username: String,
+    password: String,
+    auth: String,
+    identitytoken: String,
+    registrytoken: String,
+    serveraddress: String,
+}
+
+/// The secrets that a service pulls with, now or after a rollback.
+pub fn credentials_of(service: &Service) -> impl Iterator<Item = &String> {
+    let pending = service
+        .rollout
+        .iter()
+        .flat_map(|rollout| &rollout.pending)
+        .map(|pending| &*pending.spec);
+    let specs = pending.chain(service.previous.as_deref()).chain([&service.spec]);
+    specs.filter_map(|spec| spec.run().registry_secret.as_ref())
+}
+
+/// `None` for an empty login, which clients send when they have none.
+fn decode(header: &str, image: &str) -> Result<Option<Payload>> {
+    let text = header.trim_end_matches('=').replace('+', "-").replace('/', "_");
+    // The decoders' errors quote their input.
+    let login = BASE64_URL_SAFE_NO_PAD
+        .decode(text)
+        .ok()
+        .and_then(|bytes| json::from_slice(&bytes).ok());
+    let mut login: Login = login.ok_or_else(|| Error::invalid("invalid X-Registry-Auth header: not JSON in base64"))?;
+    login.serveraddress.clear();
+    if is_default(&login) {
+        return Ok(None);
+    }
+    // Nodes then withhold the login if the image moves to another registry.
+    login.serveraddress = image::registry(image).to_owned();
+    Ok(Some(Payload(json!(login).to_string().into())))
+}
+
+/// Returns the name of the secret with this login: `current` if that is equal, else a new one.
+pub(super) async fn store(
+    netd: &Client,
+    service: &Name,
+    header: &str,
+    image: &str,
+    current: Option<String>,
+) -> Result<Option<String>> {
+    let Some(data) = decode(header, image)? else {
+        return Ok(None);
+    };
+    let secret = FileSpec {
+        data,
+        labels: [(OWNER.into(), service.to_string())].into(),
+        ..FileSpec::default()
+    };
+    if let Some(name) = current {
+        match netd.put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &secret).await {
+            Err(e) if e.reason == "exists" => {}
+            result => return Ok(result.map(|_| Some(name))?),
+        }
+    }
+    // A hash in the name would help to guess the password.
+    let name = format!("{HIDDEN_PREFIX}{}", random_id()?);
+    netd.put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &secret)
+        .await?;
+    Ok(Some(name))
+}
+
+/// Removes those of `candidates` that the service no longer needs. Returns a warning if that fails.
+pub(super) async fn release(netd: &Client, service: &Name, mut candidates: Vec<String>) -> Option<String> {
+    candidates.retain(|name| crate::file::is_hidden(name));
+    if candidates.is_empty() {
+        return None;
+    }
+    let failure = remove_unused(netd, service, candidates).await.err()?;
+    Some(format!(
+        "old registry credentials of {service} stay stored for now: {failure}"
+    ))
+}
+
+async fn remove_unused(netd: &Client, service: &Name, mut candidates: Vec<String>) -> Result<()> {
+    match netd.get::<ServiceInfo>(&format!("/v1/services/{service}")).await {
+        Ok(now) => candidates.retain(|name| credentials_of(&now.service).all(|used| used != name)),
+        Err(e) if e.code == Code::NotFound => {}
+        Err(e) => return Err(e.into()),
+    }
+    for name in candidates {
+        netd.delete::<ChangeAnswer>(&format!("/v1/secrets/{name}")).await?;
+    }
+    Ok(())
+}

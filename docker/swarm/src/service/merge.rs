@@ -1,0 +1,61 @@
+//! Applies a client's edit to netd's specification, and leaves alone whatever the client cannot see.
+
+use std::collections::BTreeSet;
+
+use model::{PortSpec, ServiceSpec};
+use serde_json::{Value, json};
+
+use super::convert::{is_implicit, port_identity};
+use crate::{Error, Result};
+
+/// Changes `stored` where `wanted` differs from `shown`, which is `stored` after a trip through Swarm's form.
+pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceSpec) -> Result<ServiceSpec> {
+    let mut merged = json!(stored);
+    edit(&mut merged, &json!(shown), &json!(wanted));
+    let mut spec: ServiceSpec = serde_json::from_value(merged).map_err(Error::invalid_argument)?;
+    if wanted.run().no_healthcheck {
+        spec.health = None;
+    }
+    if shown.publish != wanted.publish {
+        spec.publish = wanted
+            .publish
+            .iter()
+            .flat_map(|port| on_same_addresses(port, &stored.publish))
+            .collect();
+    }
+    if shown.networks != wanted.networks && stored.networks.len() > 1 {
+        spec.networks
+            .extend(stored.networks.iter().find(|name| is_implicit(name)).cloned());
+    }
+    if shown.run().security_options != wanted.run().security_options {
+        let unseen = stored
+            .run()
+            .security_options
+            .iter()
+            .filter(|option| !shown.run().security_options.contains(option));
+        // First, since Docker takes the last option of a kind.
+        spec.run_mut().security_options.splice(..0, unseen.cloned());
+    }
+    spec.aliases.retain(|network, _| spec.networks.contains(network));
+    Ok(spec)
+}
+
+fn edit(target: &mut Value, shown: &Value, wanted: &Value) {
+    match (target, shown, wanted) {
+        _ if shown == wanted => {}
+        (Value::Object(fields), Value::Object(before), Value::Object(after)) => {
+            for key in BTreeSet::from_iter(before.keys().chain(after.keys())) {
+                edit(fields.entry(key).or_insert(Value::Null), &shown[key], &wanted[key]);
+            }
+            fields.retain(|_, value| !value.is_null());
+        }
+        (target, ..) => target.clone_from(wanted),
+    }
+}
+
+/// A port that netctl has bound to some addresses must not open on all.
+fn on_same_addresses(port: &PortSpec, stored: &[PortSpec]) -> Vec<PortSpec> {
+    let same = stored.iter().filter(|old| port_identity(old) == port_identity(port));
+    let bound: Vec<_> = same.map(|old| PortSpec { on: old.on, ..*port }).collect();
+    if bound.is_empty() { vec![*port] } else { bound }
+}

@@ -1,0 +1,28 @@
+//! Swarm's services.
+//!
+//! Neither specification can express all of the other. `remainder` keeps the part that only Swarm has, and `merge` the
+//! part that only netd has.
+
+mod check;
+mod container;
+mod convert;
+mod credentials;
+mod defaults;
+mod merge;
+mod mounts;
+mod operations;
+mod placement;
+mod policies;
+mod privileges;
+mod remainder;
+mod render;
+mod request;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub use credentials::credentials_of;
+pub use defaults::insert_defaults;
+pub use operations::{Options, apply, create, remove, rollback, update};
+pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
+pub use request::translate;

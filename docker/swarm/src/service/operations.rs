@@ -1,0 +1,223 @@
+//! Creates, changes and removes services in netd from Swarm's JSON.
+
+use model::{
+    ApiError, Code, Name, PublishMode, ServiceSpec,
+    api::{ChangeAnswer, Replace, ServiceInfo},
+};
+use netd_client::Client;
+use serde_json::Value;
+
+use super::{
+    check,
+    credentials::{self, credentials_of},
+    render, request,
+    wire::Spec,
+};
+use crate::{
+    Error, Outcome, Result,
+    ids::random_id,
+    json::{self, is_default},
+    network,
+};
+
+/// Holds the version that an update was based on. netd ignores an identical specification, whereas Swarm's clients
+/// expect a new version, no old `UpdateStatus`, and another run of a job.
+const BASED_ON: &str = "docker.based-on";
+
+#[derive(Clone, Default)]
+pub struct Options {
+    /// The header `X-Registry-Auth`. Without it, an update keeps the credentials.
+    pub registry_auth: Option<String>,
+    /// Keeps the credentials of the previous specification instead.
+    pub auth_from_previous: bool,
+    /// The version that an update is based on. Default: the current one.
+    pub version: Option<u64>,
+    /// Lets netd check the image and pin its digest, which takes up to 4 s.
+    pub resolve_image: bool,
+}
+
+pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
+    let mut swarm = request::read(body)?;
+    if swarm.name.is_empty() {
+        swarm.name = format!("service_{:.8}", random_id()?);
+    }
+    write(netd, &check::name(&swarm.name)?, swarm, None, options).await
+}
+
+pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) -> Result<Outcome> {
+    let mut swarm = request::read(body)?;
+    let stored = read(netd, name, options.version).await?;
+    if swarm.name.is_empty() {
+        swarm.name = render::name(&stored.name, &stored.service.spec);
+    }
+    write(netd, &stored.name, swarm, Some(&stored), options).await
+}
+
+/// Creates the service, or updates it if it exists.
+pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
+    match read(
+        netd,
+        json::field(body, "Name").as_str().unwrap_or_default(),
+        options.version,
+    )
+    .await
+    {
+        Ok(stored) => write(netd, &stored.name, request::read(body)?, Some(&stored), options).await,
+        Err(e) if e.status == 404 => create(netd, body, options).await,
+        Err(e) => Err(e),
+    }
+}
+
+pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result<Outcome> {
+    let ServiceInfo { name, service, meta } = read(netd, name, version).await?;
+    if service.previous.is_none() {
+        return Err(Error::failed_precondition(format!(
+            "service {} does not have a previous spec",
+            meta.id
+        )));
+    }
+    let netd = netd.with_header("if-match", &meta.version.to_string());
+    let answer = netd.post(&format!("/v1/services/{name}/rollback"), &()).await?;
+    Ok(Outcome::new(meta.id, name, &answer))
+}
+
+pub async fn remove(netd: &Client, name: &str) -> Result<Outcome> {
+    let ServiceInfo { name, service, meta } = read(netd, name, None).await?;
+    let answer = netd.delete(&format!("/v1/services/{name}")).await?;
+    let secrets = credentials_of(&service).cloned().collect();
+    let warnings = Vec::from_iter(credentials::release(netd, &name, secrets).await);
+    Ok(Outcome {
+        warnings,
+        ..Outcome::new(meta.id, name, &answer)
+    })
+}
+
+async fn read(netd: &Client, name: &str, version: Option<u64>) -> Result<ServiceInfo> {
+    let missing = || Error::not_found("service", name);
+    let name: Name = name.parse().map_err(|_| missing())?;
+    match netd.get::<ServiceInfo>(&format!("/v1/services/{name}")).await {
+        Ok(info) if !render::is_visible(&info.service.spec) => Err(missing()),
+        Ok(info) if version.is_some_and(|version| version != info.meta.version) => Err(Error::out_of_sequence()),
+        Err(e) if e.code == Code::NotFound => Err(missing()),
+        result => Ok(result?),
+    }
+}
+
+async fn write(
+    netd: &Client,
+    name: &Name,
+    mut swarm: Spec,
+    stored: Option<&ServiceInfo>,
+    options: &Options,
+) -> Result<Outcome> {
+    let mut spec = specification(netd, name, &mut swarm, stored).await?;
+    let run = spec.run_mut();
+    if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
+        let image = &swarm.task_template.container_spec.image;
+        run.registry_secret = credentials::store(netd, name, header, image, run.registry_secret.take()).await?;
+    } else if options.auth_from_previous {
+        let previous = stored.and_then(|stored| stored.service.previous.as_ref());
+        let previous = previous.ok_or_else(|| Error::new(500, "service does not have a previous spec"))?;
+        run.registry_secret.clone_from(&previous.run().registry_secret);
+    }
+    let mut secrets = Vec::from_iter(run.registry_secret.clone());
+    secrets.extend(
+        stored
+            .iter()
+            .flat_map(|stored| credentials_of(&stored.service))
+            .cloned(),
+    );
+    let result = send(netd, name, spec, stored, options).await;
+    let mut warnings = check::warnings(&swarm);
+    warnings.extend(credentials::release(netd, name, secrets).await);
+    let answer = match result {
+        Ok(answer) => answer,
+        Err(refusal) => return Err(reword(netd, &swarm.name, refusal).await),
+    };
+    let id = match stored {
+        Some(stored) => stored.meta.id.clone(),
+        None => read(netd, name.as_str(), None).await?.meta.id,
+    };
+    Ok(Outcome {
+        created: stored.is_none(),
+        warnings,
+        ..Outcome::new(id, name, &answer)
+    })
+}
+
+/// Reads networks and nodes only for a service that depends on them.
+async fn specification(
+    netd: &Client,
+    name: &Name,
+    swarm: &mut Spec,
+    stored: Option<&ServiceInfo>,
+) -> Result<ServiceSpec> {
+    if !swarm.task_template.networks.is_empty() {
+        request::resolve_networks(swarm, &network::list(netd).await?)?;
+    }
+    let task = &swarm.task_template;
+    let reserves = !task.resources.iter().flat_map(|r| &r.reservations).all(is_default);
+    let nodes = match reserves || !task.placement.iter().all(is_default) {
+        true => netd.list("/v1/nodes").await?.items,
+        false => Vec::new(),
+    };
+    request::specification(name, swarm, stored.map(|stored| &stored.service), &nodes)
+}
+
+async fn send(
+    netd: &Client,
+    name: &Name,
+    mut spec: ServiceSpec,
+    stored: Option<&ServiceInfo>,
+    options: &Options,
+) -> Result<ChangeAnswer, ApiError> {
+    let query = format!("resolve_image={}", options.resolve_image);
+    let Some(ServiceInfo { service, .. }) = stored else {
+        let netd = netd.with_header("if-none-match", "*");
+        return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;
+    };
+    if options.version.is_some() || spec.job.is_some() {
+        spec.annotations.insert(BASED_ON.into(), service.changed.to_string());
+    }
+    netd.post(
+        &format!("/v1/services/{name}/update?{query}"),
+        &Replace::new(service, spec),
+    )
+    .await
+}
+
+/// Gives netd's refusal the status and text of Swarm's.
+async fn reword(netd: &Client, name: &str, refusal: ApiError) -> Error {
+    let swarms = match (refusal.reason.as_str(), &refusal.about) {
+        ("exists", _) => Some(Error::already_exists(format!(
+            "name conflicts with an existing object: service {name} already exists"
+        ))),
+        ("port_held", Some(port)) => port_conflict(netd, name, &port.name).await,
+        // A secret or config is missing. After a 404, clients would take the service for gone.
+        _ if refusal.code == Code::NotFound => Some(Error::invalid_argument(&refusal.message)),
+        _ => None,
+    };
+    match swarms {
+        Some(error) => Error {
+            cause: Some(Box::new(refusal)),
+            ..error
+        },
+        None => refusal.into(),
+    }
+}
+
+async fn port_conflict(netd: &Client, name: &str, key: &str) -> Option<Error> {
+    let services = netd.list::<ServiceInfo>("/v1/services").await.ok()?.items;
+    let mut others = services
+        .iter()
+        .filter(|other| !other.name.as_str().eq_ignore_ascii_case(name));
+    let (holder, port) = others.find_map(|other| Some((other, other.service.ports.get(key)?.spec)))?;
+    let kind = match port.mode {
+        PublishMode::Ingress => "an ingress",
+        PublishMode::Host => "a host-published",
+    };
+    Some(Error::invalid_argument(format!(
+        "port '{}' is already in use by service '{}' ({}) as {kind} port",
+        port.published, holder.name, holder.meta.id
+    )))
+}

@@ -1,0 +1,117 @@
+//! The policies of restarts, updates and health checks, in both directions.
+
+use model::{
+    ServiceSpec,
+    spec::{Health, Probe, Restart, RollingUpdate},
+};
+
+use super::{
+    defaults::{self, HEALTH_NS, HEALTH_RETRIES, MONITOR_NS, RESTART_DELAY_NS},
+    wire::{Healthcheck, RestartPolicy, UpdateConfig, from_word, given, to_ms, to_ns, to_word},
+};
+use crate::{Error, Result};
+
+// netd's limits. Swarm has none, and its users write large numbers to say "never".
+const MAX_ATTEMPTS: u32 = 1000;
+const MAX_RETRIES: u32 = 100;
+const MAX_MS: u64 = 24 * 3600 * 1000;
+const MIN_INTERVAL_MS: u64 = 100;
+
+pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> {
+    let policy = policy.unwrap_or_else(defaults::restart_policy);
+    Ok(Restart {
+        condition: from_word(&policy.condition, "invalid RestartCondition")?,
+        delay_ms: to_ms(policy.delay.unwrap_or(RESTART_DELAY_NS)),
+        max_attempts: u32::try_from(policy.max_attempts)
+            .ok()
+            .filter(|n| (1..=MAX_ATTEMPTS).contains(n)),
+        window_ms: policy.window.map_or(0, to_ms).min(MAX_MS),
+    })
+}
+
+pub(super) fn restart_to_swarm(restart: &Restart) -> Option<RestartPolicy> {
+    let policy = RestartPolicy {
+        condition: to_word(restart.condition),
+        delay: Some(to_ns(restart.delay_ms)),
+        max_attempts: restart.max_attempts.map_or(0, u64::from),
+        window: given(to_ns(restart.window_ms)),
+    };
+    (policy != defaults::restart_policy()).then_some(policy)
+}
+
+pub(super) fn update_to_netd(config: Option<UpdateConfig>) -> Result<RollingUpdate> {
+    let config = config.unwrap_or_else(defaults::update_config);
+    let mut update = RollingUpdate {
+        parallelism: config.parallelism,
+        delay_ms: to_ms(config.delay),
+        order: from_word(&config.order, "unrecognized update order")?,
+        max_failure_permille: (config.max_failure_ratio * 1000.0).round() as u16,
+        failure_action: from_word(&config.failure_action, "unrecognized update failure action")?,
+        ..RollingUpdate::default()
+    };
+    update.watch_for(to_ms(given(config.monitor).unwrap_or(MONITOR_NS)));
+    Ok(update)
+}
+
+pub(super) fn update_to_swarm(update: &RollingUpdate) -> Option<UpdateConfig> {
+    let config = UpdateConfig {
+        parallelism: update.parallelism,
+        delay: to_ns(update.delay_ms),
+        failure_action: to_word(update.failure_action),
+        monitor: to_ns(update.monitor_ms),
+        max_failure_ratio: f64::from(update.max_failure_permille) / 1000.0,
+        order: to_word(update.order),
+    };
+    (config != defaults::update_config()).then_some(config)
+}
+
+pub(super) fn health_to_netd(check: Healthcheck, spec: &mut ServiceSpec) -> Result<()> {
+    let mut words = check.test.into_iter();
+    let command = match words.next().as_deref() {
+        None => return Ok(()),
+        Some("NONE") => {
+            spec.run_mut().no_healthcheck = true;
+            return Ok(());
+        }
+        Some("CMD") => words.collect(),
+        Some("CMD-SHELL") => ["/bin/sh".into(), "-c".into()].into_iter().chain(words).collect(),
+        Some(other) => {
+            let text = format!("the health check begins with {other:?}; use CMD, CMD-SHELL or NONE");
+            return Err(Error::invalid_argument(text));
+        }
+    };
+    let time = |ns| to_ms(given(ns).unwrap_or(HEALTH_NS)).min(MAX_MS);
+    spec.health = Some(Health {
+        probe: Probe::Command(command),
+        interval_ms: time(check.interval).max(MIN_INTERVAL_MS),
+        timeout_ms: time(check.timeout),
+        retries: given(check.retries).unwrap_or(HEALTH_RETRIES).min(MAX_RETRIES),
+        start_period_ms: to_ms(check.start_period).min(MAX_MS),
+    });
+    Ok(())
+}
+
+/// Swarm has no form for netd's HTTP and TCP probes.
+pub(super) fn health_to_swarm(spec: &ServiceSpec) -> Option<Healthcheck> {
+    let Some(health) = &spec.health else {
+        let disabled = Healthcheck {
+            test: vec!["NONE".into()],
+            ..Healthcheck::default()
+        };
+        return spec.run().no_healthcheck.then_some(disabled);
+    };
+    let Probe::Command(words) = &health.probe else {
+        return None;
+    };
+    Some(Healthcheck {
+        test: match words.as_slice() {
+            [shell, flag, line] if shell == "/bin/sh" && flag == "-c" => vec!["CMD-SHELL".into(), line.clone()],
+            words => [&["CMD".to_owned()], words].concat(),
+        },
+        interval: to_ns(health.interval_ms),
+        timeout: to_ns(health.timeout_ms),
+        start_period: to_ns(health.start_period_ms),
+        start_interval: 0,
+        retries: health.retries,
+    })
+}
