@@ -49,7 +49,7 @@ fn compose_starts_containers_at_once_on_several_networks() {
             "services": {
                 "api": service(json!({"app": {"driver_opts": {"netd.service": "front"}}, "back": {}})),
                 "store": service(json!(["back"])),
-                "proxy": service(json!({"app": {"driver_opts": {"netd.ports": "ignore"}}, "default": {}})),
+                "proxy": service(json!(["app", "default"])),
             },
             "networks": {"app": {"external": true}, "back": {"driver": "netd", "internal": true, "ipam": ipam}},
         });
@@ -207,7 +207,6 @@ fn refusals(n1: &Host) -> Result<()> {
         (format!("{CREATE} network=app --internal x"), "is not internal"),
         (run("fixed --ip 10.77.99.9"), "leave out --ip"),
         (run("app --mac-address 02:00:00:00:00:09"), "leave out --mac-address"),
-        (run("app -p 8080:80"), "--network app -p 8080:80"),
         (run("name=app,driver-opt=netd.service=absent"), "no service absent"),
     ] {
         let said = n1.docker(&line)?;

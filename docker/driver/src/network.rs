@@ -55,6 +55,8 @@ pub(crate) struct Join {
     #[serde(rename = "EndpointID")]
     id: String,
     sandbox_key: PathBuf,
+    #[serde(default)]
+    options: Value,
 }
 
 #[derive(Deserialize)]
@@ -103,7 +105,7 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
     let offer = ipam::take_offer(driver, address.into())?
         .filter(|offer| v6.is_none() || v6 == offer.reservation.v6)
         .ok_or_else(|| interrupted(&format!("the address {address}")))?;
-    check_options(&request, &offer.network)?;
+    check_options(&request)?;
     let service: Option<Name> = request.options["netd.service"].as_str().map(str::parse).transpose()?;
     if let Some(service) = &service {
         check_service(driver, service, &offer.network).await?;
@@ -125,7 +127,7 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
     Ok(json!({"Interface": {"MacAddress": offer.reservation.mac}}))
 }
 
-fn check_options(request: &CreateEndpoint, network: &Name) -> Result<(), ApiError> {
+fn check_options(request: &CreateEndpoint) -> Result<(), ApiError> {
     if !request.interface.mac_address.is_empty() {
         return Err(invalid(
             "netd derives the MAC from the IP address",
@@ -137,34 +139,10 @@ fn check_options(request: &CreateEndpoint, network: &Name) -> Result<(), ApiErro
         .as_object()
         .into_iter()
         .flat_map(|options| options.keys());
-    if let Some(key) = keys.find(|key| {
-        key.strip_prefix("netd.")
-            .is_some_and(|k| k != "service" && k != "ports")
-    }) {
-        return Err(invalid(
-            format!("the driver has no option {key}"),
-            "netd.service=NAME or netd.ports=ignore",
-        ));
+    match keys.find(|key| key.starts_with("netd.") && *key != "netd.service") {
+        Some(key) => Err(invalid(format!("the driver has no option {key}"), "netd.service=NAME")),
+        None => Ok(()),
     }
-    let port = &request.options["com.docker.network.portmap"][0];
-    let Some(target) = port["Port"]
-        .as_u64()
-        .filter(|_| request.options["netd.ports"] != "ignore")
-    else {
-        return Ok(());
-    };
-    let published = port["HostPort"].as_u64().filter(|port| *port > 0).unwrap_or(target);
-    let proto = match port["Proto"].as_u64() {
-        Some(17) => "/udp",
-        Some(132) => "/sctp",
-        _ => "",
-    };
-    let hint = format!(
-        "netctl service create NAME --network {network} -p {published}:{target}{proto}\n\
-         then --network name={network},driver-opt=netd.service=NAME in place of -p. \
-         If a bridge network publishes the port, use driver-opt=netd.ports=ignore"
-    );
-    Err(invalid("-p cannot publish a port on a network of netd", hint))
 }
 
 /// netd checks this too, but on Docker 20.10 only after the last call that can fail.
@@ -182,8 +160,10 @@ async fn check_service(driver: &Driver, name: &Name, network: &Name) -> Result<(
 
 pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {
     attach::begin(driver, endpoint_id(&request.id), request.sandbox_key).await?;
+    // Docker publishes ports on a bridge. Its gateway service adds `docker_gwbridge` to a container without one.
+    let publishes = request.options["com.docker.network.portmap"][0].is_object();
     // Without `SrcName` Docker moves no device. Its live-restore finds ours by address, and expects this prefix.
-    Ok(json!({"InterfaceName": {"SrcName": "", "DstPrefix": "netd"}, "DisableGatewayService": true}))
+    Ok(json!({"InterfaceName": {"SrcName": "", "DstPrefix": "netd"}, "DisableGatewayService": !publishes}))
 }
 
 /// Succeeds while netd is away: the removal is then repeated.
