@@ -11,10 +11,12 @@ mod http;
 mod listen;
 mod membership;
 mod mirror;
+mod networks;
 mod nodes;
 mod routes;
 mod swarm;
 mod system;
+mod twins;
 
 use std::{
     io::{self, IsTerminal},
@@ -59,6 +61,7 @@ async fn main() -> anyhow::Result<()> {
         cli.docker_socket.display()
     );
     let api = Api::start(Client::new(cli.socket), Dockerd::new(&cli.docker_socket));
+    tokio::spawn(twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
     http::serve(listener, |_| {
         let api = api.clone();

@@ -6,7 +6,7 @@ use crate::{
     api::Api,
     events,
     http::{Answer, Request, Response, Version},
-    membership, nodes, swarm, system,
+    membership, networks, nodes, swarm, system,
 };
 
 pub(crate) async fn answer(api: &Api, request: Request) -> Response {
@@ -39,6 +39,20 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("GET", ["nodes", name]) => nodes::inspect(api, name).await,
         ("POST", ["nodes", name, "update"]) => nodes::update(api, request, name).await,
         ("DELETE", ["nodes", name]) => nodes::remove(api, request, name).await,
+
+        ("GET", ["networks"] | ["networks", ""]) => networks::read::list(api, request).await,
+        ("GET", ["networks", name]) => networks::read::inspect(api, request, name).await,
+        ("POST", ["networks", "create"]) => networks::write::create(api, request).await,
+        ("POST", ["networks", "prune"]) => networks::write::prune(api, request).await,
+        ("DELETE", ["networks", name]) => networks::write::remove(api, request, name).await,
+        ("POST", ["networks", name, "connect"]) => networks::joining::connect(api, request, name).await,
+        ("POST", ["networks", name, "disconnect"]) => networks::joining::disconnect(api, request, name).await,
+
+        ("POST", ["containers", "create"]) => networks::joining::create_container(api, request).await,
+        ("POST", ["containers", name, "start"]) => networks::joining::start_container(api, request, name).await,
+        ("GET", ["containers", "json"]) => networks::containers::list(api, request).await,
+        ("GET", ["containers", _, "json"]) => networks::containers::inspect(api, request).await,
+        ("GET", ["containers", _, "stats"]) => networks::traffic::stats(api, request).await,
 
         // dockerd may be in a swarm of its own, which must stay out of reach.
         (_, ["swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", ..]) => {

@@ -14,6 +14,7 @@ use crate::{
     api::Api,
     event_log::{Cursor, Event, now_nanos},
     http::{Answer, Query, Request, Response},
+    twins,
 };
 
 /// The filters that name an actor, by its id or name.
@@ -31,8 +32,9 @@ const ACTORS: [&str; 9] = [
 /// Time for the last events before `until` to arrive.
 const LAST_EVENTS: Duration = Duration::from_millis(200);
 
-pub(crate) async fn stream(api: &Api, request: Request) -> Answer {
+pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
     let filters = parse_filters(request.query.text("filters"))?;
+    twins::widen_event_filter(&api.mirror.last(), &filters, &mut request.query);
     let now = now_nanos();
     let period = period(&request.query, now)?;
     let (since, until) = (*period.start(), *period.end());
@@ -62,9 +64,9 @@ pub(crate) async fn stream(api: &Api, request: Request) -> Answer {
 }
 
 /// One of dockerd's events as clients see it, unless it is hidden.
-fn local_event(_api: &Api, event: Value) -> Option<Value> {
+fn local_event(api: &Api, mut event: Value) -> Option<Value> {
     // dockerd may be in a swarm of its own.
-    (event["scope"] != "swarm").then_some(event)
+    (event["scope"] != "swarm" && twins::rewrite_event(&api.mirror.last(), &mut event)).then_some(event)
 }
 
 fn follow_swarm(cursor: Cursor, wanted: impl Fn(&Event) -> bool) -> impl Stream<Item = io::Result<Value>> {

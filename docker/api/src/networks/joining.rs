@@ -1,0 +1,119 @@
+//! Requests by which plain containers join and leave an overlay. dockerd gets them with the twin's name.
+
+use std::mem;
+
+use model::api::NetworkInfo;
+use netd_swarm::{Error, Result, network};
+use serde_json::Value;
+
+use super::{
+    containers,
+    lookup::{self, Found},
+};
+use crate::{
+    api::Api,
+    http::{Answer, Request, escape},
+    twins,
+};
+
+pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
+    let mut body = request.json().await?;
+    if let Some(Value::String(mode)) = field_mut(&mut body, &["HostConfig", "NetworkMode"])
+        && let Some(info) = prepare(api, mode).await?
+    {
+        *mode = network::name(&info).to_owned();
+    }
+    if let Some(Value::Object(endpoints)) = field_mut(&mut body, &["NetworkingConfig", "EndpointsConfig"]) {
+        for (mut term, mut settings) in mem::take(endpoints) {
+            if let Some(info) = prepare(api, &term).await? {
+                term = network::name(&info).to_owned();
+                forget_network_id(&mut settings);
+            }
+            endpoints.insert(term, settings);
+        }
+    }
+    api.dockerd.forward(request.with_json(&body)).await
+}
+
+/// The container may be older than its overlay, so its twins may be missing.
+pub(crate) async fn start_container(api: &Api, request: Request, container: &str) -> Answer {
+    let container = api
+        .dockerd
+        .get(&format!("/containers/{}/json", escape(container)))
+        .await?;
+    let names: Vec<&String> = containers::networks(&container).map(|(name, _)| name).collect();
+    let mut closed = None;
+    for name in names {
+        closed = closed.or(prepare(api, name).await?.filter(|info| !network::is_attachable(info)));
+    }
+    // dockerd must see the start fail: `docker run --rm` waits until it has removed the container.
+    let answer = api.dockerd.forward(request).await?;
+    match closed {
+        Some(info) if answer.status == 404 => Err(not_attachable(&info)),
+        _ => Ok(answer),
+    }
+}
+
+pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answer {
+    let Some(info) = prepare(api, term).await? else {
+        return api.dockerd.forward(request).await;
+    };
+    if !network::is_attachable(&info) {
+        return Err(not_attachable(&info));
+    }
+    let mut body = request.json().await?;
+    if let Some(settings) = field_mut(&mut body, &["EndpointConfig"]) {
+        forget_network_id(settings);
+    }
+    request.path = format!("/networks/{}/connect", network::name(&info));
+    api.dockerd.forward(request.with_json(&body)).await
+}
+
+pub(crate) async fn disconnect(api: &Api, mut request: Request, term: &str) -> Answer {
+    if let Some(info) = overlay(api, term).await? {
+        request.path = format!("/networks/{}/disconnect", network::name(&info));
+    }
+    api.dockerd.forward(request).await
+}
+
+/// For a container, a network of dockerd wins over an overlay of the same name.
+async fn overlay(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
+    if matches!(term, "" | "default" | "bridge" | "host" | "none") || term.starts_with("container:") {
+        return Ok(None);
+    }
+    let cluster = lookup::cluster(api).await;
+    Ok(match lookup::find(api, &cluster, term).await? {
+        Found::Overlay(info) => Some(info.clone()),
+        Found::Local | Found::Both => None,
+    })
+}
+
+/// Finds the overlay, and gives it a twin if it is attachable.
+async fn prepare(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
+    let found = overlay(api, term).await?;
+    if let Some(info) = found.as_ref().filter(|info| network::is_attachable(info)) {
+        twins::ensure(&api.dockerd, info).await?;
+    }
+    Ok(found)
+}
+
+fn not_attachable(info: &NetworkInfo) -> Error {
+    let name = network::name(info);
+    let cause = format!("rpc error: code = PermissionDenied desc = network {name} not manually attachable");
+    Error::new(500, format!("Could not attach to network {name}: {cause}"))
+}
+
+/// Tools that recreate a container send back the overlay's id, which dockerd would prefer to the name.
+fn forget_network_id(settings: &mut Value) {
+    if let Some(id) = field_mut(settings, &["NetworkID"]) {
+        *id = "".into();
+    }
+}
+
+/// Matches keys without case, as dockerd does.
+fn field_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
+    path.iter().try_fold(value, |value, wanted| {
+        let mut fields = value.as_object_mut()?.iter_mut();
+        fields.find_map(|(key, field)| key.eq_ignore_ascii_case(wanted).then_some(field))
+    })
+}

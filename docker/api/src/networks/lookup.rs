@@ -1,0 +1,57 @@
+//! Decides whether a name or an id means an overlay or a network of dockerd.
+
+use std::sync::Arc;
+
+use model::api::NetworkInfo;
+use netd_swarm::{Error, Result, network};
+use serde_json::Value;
+
+use crate::{api::Api, http::escape, mirror::Cluster, twins};
+
+pub(super) enum Found<'a> {
+    Overlay(&'a NetworkInfo),
+    /// dockerd has the network, or reports that nobody has it.
+    Local,
+    /// An overlay and a network of dockerd share the name.
+    Both,
+}
+
+/// A whole id wins over a name, and a name over a prefix. A twin's id stands for its overlay.
+pub(super) async fn find<'a>(api: &Api, cluster: &'a Cluster, term: &str) -> Result<Found<'a>> {
+    let overlay = network::find(cluster.networks.values(), term).map(|target| target.info());
+    if let Ok(Some(info)) = overlay
+        && info.meta.id == term
+    {
+        return Ok(Found::Overlay(info));
+    }
+    let local = local(api, term).await;
+    let twin = local.as_ref().and_then(|local| twins::overlay_of(cluster, local));
+    let visible = local.filter(|local| !twins::is_hidden(cluster, local));
+    Ok(match (twins::overlay_named(cluster, term).or(twin), visible, overlay) {
+        (Some(_), Some(local), _) if local["Name"] == term => Found::Both,
+        (Some(info), _, _) | (None, None, Ok(Some(info))) => Found::Overlay(info),
+        (None, None, Err(ambiguous)) if ambiguous.status != 404 => return Err(ambiguous),
+        _ => Found::Local,
+    })
+}
+
+/// Like [`find`], but refuses a shared name.
+pub(super) async fn overlay<'a>(api: &Api, cluster: &'a Cluster, term: &str) -> Result<Option<&'a NetworkInfo>> {
+    match find(api, cluster, term).await? {
+        Found::Overlay(info) => Ok(Some(info)),
+        Found::Local => Ok(None),
+        Found::Both => Err(Error::invalid(format!(
+            "network {term} is ambiguous (2 matches found based on name)"
+        ))),
+    }
+}
+
+/// `None` also without dockerd, since overlays do not need it.
+pub(super) async fn local(api: &Api, term: &str) -> Option<Value> {
+    api.dockerd.get(&format!("/networks/{}", escape(term))).await.ok()
+}
+
+/// The cluster, or what is left of it in the mirror: dockerd's networks need neither netd nor a cluster.
+pub(super) async fn cluster(api: &Api) -> Arc<Cluster> {
+    api.mirror.member().await.unwrap_or_else(|_| api.mirror.last())
+}

@@ -1,0 +1,65 @@
+//! `GET /containers/NAME/stats`, with the traffic of netd's interfaces, which dockerd does not count.
+
+use std::fs;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use serde_json::{Map, Value};
+
+use super::containers::{TASK_LABEL, names_overlay};
+use crate::{
+    api::Api,
+    http::{Answer, Request, Response},
+};
+
+/// Docker's names for columns of `/proc/PID/net/dev` (proc_pid_net(5)).
+const COLUMNS: [(&str, usize); 8] = [
+    ("rx_bytes", 0),
+    ("rx_packets", 1),
+    ("rx_errors", 2),
+    ("rx_dropped", 3),
+    ("tx_bytes", 8),
+    ("tx_packets", 9),
+    ("tx_errors", 10),
+    ("tx_dropped", 11),
+];
+
+pub(crate) async fn stats(api: &Api, request: Request) -> Answer {
+    let answer = api.dockerd.forward(request).await?;
+    if answer.status != 200 {
+        return Ok(answer);
+    }
+    let api = api.clone();
+    let samples = answer.body.lines().and_then(move |line| {
+        let api = api.clone();
+        async move { Ok(with_traffic(&api, &line).await.unwrap_or(line)) }
+    });
+    Ok(Response::stream("application/json", samples))
+}
+
+/// Inspects the container for each sample, since it may restart or join an overlay during the stream.
+async fn with_traffic(api: &Api, line: &[u8]) -> Option<Bytes> {
+    let mut sample: Value = serde_json::from_slice(line).ok()?;
+    let path = format!("/containers/{}/json", sample["id"].as_str()?);
+    let container = api.dockerd.get(&path).await.ok()?;
+    let is_task = container["Config"]["Labels"][TASK_LABEL].is_string();
+    let prefix = match is_task && container["HostConfig"]["NetworkMode"] == "none" {
+        true => "eth",
+        false => names_overlay(&api.mirror.last(), &container).then_some("netd")?,
+    };
+    let table = fs::read_to_string(format!("/proc/{}/net/dev", container["State"]["Pid"].as_u64()?)).ok()?;
+    for (name, counters) in table.lines().filter_map(interface) {
+        if name.starts_with(prefix) {
+            sample["networks"][name] = counters.into();
+        }
+    }
+    Some(format!("{sample}\n").into())
+}
+
+fn interface(line: &str) -> Option<(&str, Map<String, Value>)> {
+    let (name, numbers) = line.split_once(':')?;
+    let numbers: Vec<&str> = numbers.split_whitespace().collect();
+    let counter =
+        |(key, column): (&str, usize)| Some((key.to_owned(), numbers.get(column)?.parse::<u64>().ok()?.into()));
+    Some((name.trim(), COLUMNS.into_iter().map(counter).collect::<Option<_>>()?))
+}

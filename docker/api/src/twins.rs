@@ -1,0 +1,165 @@
+//! Twins: the local networks of netd-docker-driver through which plain containers join an overlay.
+//!
+//! A twin has its overlay's name, so only ids differ between dockerd's answers and the client's.
+
+use std::time::Duration;
+
+use model::api::NetworkInfo;
+use netd_swarm::{Error, Filters, Result, network};
+use serde_json::{Map, Value, json};
+use tokio::{sync::Mutex, time::timeout};
+
+use crate::{
+    dockerd::Dockerd,
+    http::{Query, escape},
+    mirror::{Cluster, Mirror},
+};
+
+const DRIVER: &str = "netd";
+/// Holds the overlay's id.
+pub(crate) const LABEL: &str = "netd.twin";
+/// Pause after a removal that failed.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Docker 20.10 lets concurrent requests create two networks of one name.
+static CHANGING: Mutex<()> = Mutex::const_new(());
+
+/// The overlay that Docker's clients know by exactly this name.
+pub(crate) fn overlay_named<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a NetworkInfo> {
+    let key = if name == "ingress" { "default" } else { name };
+    let info = cluster.networks.get(&key.to_ascii_lowercase())?;
+    (network::name(info) == name).then_some(info)
+}
+
+/// The overlay of which dockerd's network is the twin. A user may have made the twin by hand, without the label.
+pub(crate) fn overlay_of<'a>(cluster: &'a Cluster, local: &Value) -> Option<&'a NetworkInfo> {
+    overlay_named(cluster, local["Name"].as_str()?).filter(|info| is_twin(local, info))
+}
+
+fn is_twin(local: &Value, info: &NetworkInfo) -> bool {
+    match owner(local) {
+        Some(id) => id == info.meta.id,
+        None => local["Driver"] == DRIVER && local["IPAM"]["Options"]["network"] == info.name.as_str(),
+    }
+}
+
+fn owner(local: &Value) -> Option<&str> {
+    local["Labels"][LABEL].as_str().filter(|_| local["Driver"] == DRIVER)
+}
+
+/// Hides twins, and during an import the swarm's networks that the cluster has too.
+pub(crate) fn is_hidden(cluster: &Cluster, local: &Value) -> bool {
+    let overlay = local["Name"].as_str().and_then(|name| overlay_named(cluster, name));
+    owner(local).is_some() || overlay.is_some_and(|info| is_twin(local, info) || local["Scope"] == "swarm")
+}
+
+/// dockerd's networks of the driver.
+pub(crate) async fn list(dockerd: &Dockerd) -> Result<Vec<Value>> {
+    let filters = escape(&json!({"driver": [DRIVER]}).to_string());
+    let all = dockerd.get(&format!("/networks?filters={filters}")).await?;
+    Ok(serde_json::from_value(all).unwrap_or_default())
+}
+
+pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
+    let name = network::name(info);
+    let _alone = CHANGING.lock().await;
+    match list(dockerd).await?.iter().find(|local| local["Name"] == name) {
+        Some(local) if is_twin(local, info) => return Ok(()),
+        Some(stale) if owner(stale).is_some() => remove(dockerd, stale).await?,
+        _ => {}
+    }
+    let twin = json!({
+        "Name": name,
+        "CheckDuplicate": true,
+        "Driver": DRIVER,
+        "IPAM": {"Driver": DRIVER, "Options": {"network": info.name}},
+        "EnableIPv6": info.network.subnet6.is_some(),
+        "Internal": info.network.internal,
+        "Labels": {LABEL: info.meta.id},
+    });
+    dockerd.post("/networks/create", &twin).await.map(drop).map_err(|e| {
+        let hint = match e.status {
+            404 => "; try: systemctl enable --now netd-docker-driver",
+            _ => "",
+        };
+        // After a 404, `docker run` would pull the image.
+        Error::new(500, format!("Could not attach to network {name}: {e}{hint}"))
+    })
+}
+
+async fn remove(dockerd: &Dockerd, twin: &Value) -> Result<()> {
+    let path = format!("/networks/{}", twin["Id"].as_str().unwrap_or_default());
+    match dockerd.delete(&path).await {
+        Err(e) if e.status != 404 => Err(e),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the twins whose overlay is gone.
+pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
+    let _alone = CHANGING.lock().await;
+    let twins = list(dockerd).await?;
+    let cluster = match mirror.member().await {
+        Ok(cluster) => cluster,
+        Err(e) if e.message == Error::no_swarm().message => mirror.last(),
+        Err(e) => return Err(e),
+    };
+    let mut swept = Ok(());
+    for twin in &twins {
+        if owner(twin).is_some() && overlay_of(&cluster, twin).is_none() {
+            swept = swept.and(remove(dockerd, twin).await);
+        }
+    }
+    swept
+}
+
+/// Sweeps at the start, and after each change of the cluster's networks.
+pub(crate) async fn keep_swept(dockerd: Dockerd, mirror: Mirror) {
+    let (mut changes, mut reported) = (mirror.changes(), None);
+    loop {
+        let seen = changes.borrow_and_update().networks.clone();
+        let failure = sweep(&dockerd, &mirror).await.err().map(|e| e.message);
+        if let Some(failure) = failure.as_ref().filter(|_| failure != reported) {
+            tracing::info!("twins of removed networks stay for now: {failure}");
+        }
+        reported = failure;
+        let pause = if reported.is_some() { RETRY } else { Duration::MAX };
+        let changed = changes.wait_for(|cluster| cluster.networks.diff(&seen).next().is_some());
+        if matches!(timeout(pause, changed).await, Ok(Err(_))) {
+            return;
+        }
+    }
+}
+
+/// Adds the names of overlays to a filter of events by their ids, which dockerd does not know.
+pub(crate) fn widen_event_filter(cluster: &Cluster, filters: &Filters, query: &mut Query) {
+    let terms = filters.values("network").iter().map(String::as_str);
+    let overlays = terms
+        .clone()
+        .filter_map(|term| network::find(cluster.networks.values(), term).ok()?.info());
+    let wanted: Vec<&str> = overlays.map(network::name).chain(terms).collect();
+    let given: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
+    if !wanted.is_empty() {
+        let mut all: Value = given.keys().map(|key| (key, filters.values(key))).collect();
+        all["network"] = wanted.into();
+        query.set("filters", all);
+    }
+}
+
+/// Turns dockerd's event about a twin into one about the overlay. Returns false if clients must not see it.
+pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
+    let attributes = &event["Actor"]["Attributes"];
+    if event["Type"] != "network" || attributes["type"] != DRIVER {
+        return true;
+    }
+    let Some(info) = attributes["name"]
+        .as_str()
+        .and_then(|name| overlay_named(cluster, name))
+    else {
+        // A twin is destroyed after its overlay, and the event has no labels.
+        return event["Action"] != "destroy";
+    };
+    event["Actor"]["ID"] = network::id(info).into();
+    event["Actor"]["Attributes"]["type"] = "overlay".into();
+    !matches!(event["Action"].as_str(), Some("create" | "destroy"))
+}
