@@ -133,7 +133,8 @@ fn roles(host: &Host) -> anyhow::Result<()> {
         );
         ask(host, enough, request, 200)?;
     }
-    Ok(())
+    let line = r#"POST /v1/audit -d '{"via":"a","method":"POST","path":"/"}'"#;
+    ask(host, ADMINISTRATOR, line, 403).map(drop)
 }
 
 fn audit_log(host: &Host) -> anyhow::Result<()> {
@@ -242,7 +243,7 @@ fn the_leader_knows_the_caller(lab: &Lab, worker: &Host) -> anyhow::Result<()> {
         ask(
             host,
             OPERATOR,
-            &format!(r#"PUT {path} -H 'netd-caller: {{"uid":0}}'"#),
+            &format!(r#"PUT {path} -H 'netd-caller: {{"uid":0}}' -H 'netd-for: {{"uid":0}}'"#),
             200,
         )?;
         let mut entry = json!({"path": path, "status": 200, "uid": 65534, "node": status(host)?.me});

@@ -3,7 +3,10 @@
 //! The program knows the sockets of these two daemons and stores nothing.
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
+mod access;
+mod all_nodes;
 mod api;
+mod audit;
 mod dockerd;
 mod event_log;
 mod events;
@@ -14,6 +17,7 @@ mod mirror;
 mod networks;
 mod nodes;
 mod routes;
+mod sockets;
 mod swarm;
 mod system;
 mod twins;
@@ -28,7 +32,7 @@ use clap::Parser;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::{api::Api, dockerd::Dockerd};
+use crate::{all_nodes::AllNodes, api::Api, audit::AuditLog, dockerd::Dockerd, sockets::Server};
 
 /// Serves Docker's Engine API, with netd in Swarm's place
 #[derive(Parser)]
@@ -43,6 +47,15 @@ struct Cli {
     /// The socket for Docker's clients
     #[arg(long, default_value = "/run/netd/docker.sock")]
     listen: PathBuf,
+    /// A group that may use that socket. Its members are root on this node
+    #[arg(long, value_parser = access::parse_group)]
+    group: Option<u32>,
+    /// The socket with the containers of all nodes
+    #[arg(long, default_value = "/run/netd/docker-all.sock")]
+    listen_all: PathBuf,
+    /// A group that may use that socket. Its members are root on all nodes
+    #[arg(long, value_parser = access::parse_group)]
+    all_group: Option<u32>,
 }
 
 #[tokio::main(worker_threads = 2)]
@@ -54,22 +67,32 @@ async fn main() -> anyhow::Result<()> {
         .init();
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
-    let listener = listen::open(&cli.listen)?;
-    ensure!(
-        cli.docker_socket.canonicalize().ok() != Some(cli.listen.canonicalize()?),
-        "{} is this program's own socket; try: --docker-socket with dockerd's",
-        cli.docker_socket.display()
-    );
-    let api = Api::start(Client::new(cli.socket), Dockerd::new(&cli.docker_socket));
+    let for_this_node = access::listen(&cli.listen, cli.group)?;
+    let for_all_nodes = access::listen(&cli.listen_all, cli.all_group)?;
+    let from_nodes = access::listen(&all_nodes::stream_socket(&cli.socket), None)?;
+    for own in [&cli.listen, &cli.listen_all] {
+        ensure!(
+            cli.docker_socket.canonicalize().ok() != Some(own.canonicalize()?),
+            "{} is this program's own socket; try: --docker-socket with dockerd's",
+            cli.docker_socket.display()
+        );
+    }
+    let api = Api::start(Client::new(&cli.socket), Dockerd::new(&cli.docker_socket));
     tokio::spawn(twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
-    http::serve(listener, |_| {
-        let api = api.clone();
-        move |request| {
-            let api = api.clone();
-            async move { Ok(routes::answer(&api, request).await) }
-        }
-    })
-    .await;
+    let local = Server {
+        audit: AuditLog::start(api.netd.clone()),
+        api,
+        all_nodes: None,
+    };
+    let all = Server {
+        all_nodes: Some(AllNodes::new(&cli.socket)),
+        ..local.clone()
+    };
+    tokio::join!(
+        local.serve_clients(for_this_node, "docker.sock"),
+        all.serve_clients(for_all_nodes, "docker-all.sock"),
+        local.serve_nodes(from_nodes),
+    );
     Ok(())
 }

@@ -12,6 +12,7 @@ mod response;
 mod server;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tunnel;
 
 pub(crate) use body::Body;
 pub(crate) use client::exchange;

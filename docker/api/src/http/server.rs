@@ -33,7 +33,7 @@ const MAX_CONNECTIONS: usize = 2048;
 /// From the first byte of a head to its last. Idle connections and bodies have no limit, as in dockerd.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a container to take the input that its client left behind.
-const LINGER: Duration = Duration::from_secs(30);
+pub(super) const LINGER: Duration = Duration::from_secs(30);
 /// Pause after `accept` has failed, as it does without free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -204,7 +204,7 @@ async fn splice(reader: Reader, writer: OwnedWriteHalf, upstream: impl Io, hangu
     sent?.and(received?)
 }
 
-async fn copy(mut from: impl AsyncBufRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+pub(super) async fn copy(mut from: impl AsyncBufRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let copied = tokio::io::copy_buf(&mut from, &mut to).await;
     copied.and(to.shutdown().await)
 }

@@ -1,0 +1,126 @@
+//! `GET /containers/json`, merged from all nodes.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use futures_util::StreamExt;
+use netd_swarm::{Filters, Result};
+use serde_json::{Map, Value, json};
+
+use super::{
+    engines::{ASK_TIMEOUT, Engines, NODE_LABEL, Node},
+    locate::Locations,
+    placeholder,
+};
+use crate::http::{Answer, Query, Request, Response};
+
+/// For `size=1`, an engine walks each container's files.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Names the nodes whose containers the list lacks.
+const MISSING_HEADER: &str = "Netd-Missing-Nodes";
+
+pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut request: Request) -> Answer {
+    let named = take_node_filter(&mut request.query)?;
+    let nodes = select(engines, &named)?;
+    let (asked, patience) = (
+        nodes.len(),
+        if request.query.flag("size") {
+            SIZE_TIMEOUT
+        } else {
+            ASK_TIMEOUT
+        },
+    );
+    let (mut rows, mut missing) = (Vec::new(), Vec::new());
+    let mut answers = engines.ask(nodes, &request, patience);
+    while let Some((node, answer)) = answers.next().await {
+        match answer {
+            Ok(Value::Array(containers)) => {
+                for mut container in containers {
+                    locations.remember(&container, node);
+                    node.add_label(&mut container);
+                    rows.push(container);
+                }
+            }
+            Ok(_) => missing.push((node, format!("node {}: its answer is no list", node.name))),
+            Err(e) if e.status == 400 || !named.is_empty() || missing.len() + 1 == asked => return Err(e),
+            Err(e) => missing.push((node, e.message)),
+        }
+    }
+    Ok(merge(rows, missing, &request.query))
+}
+
+fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Response {
+    qualify_clashing_names(&mut rows);
+    rows.sort_by_cached_key(|row| (Reverse(row["Created"].as_i64()), row["Labels"][NODE_LABEL].to_string()));
+    missing.sort_by_key(|(node, _)| node.remote);
+    // Scripts act on each row of a narrowed list, so it gets no placeholders.
+    if let Ok(limit @ 1..) = query.text("limit").parse::<usize>() {
+        rows.truncate(limit);
+    } else if query.get("filters").is_none() {
+        rows.extend(missing.iter().map(|(node, why)| placeholder::row(node, why)));
+    }
+    let mut response = Response::ok(&rows);
+    if !missing.is_empty() {
+        let names: Vec<&str> = missing.iter().map(|(node, _)| node.name.as_str()).collect();
+        response.headers.set(MISSING_HEADER, names.join(", "));
+    }
+    response
+}
+
+fn select<'a>(engines: &'a Engines<'_>, names: &[String]) -> Result<Vec<&'a Node>> {
+    let named = names
+        .iter()
+        .map(|name| Ok(engines.find(name)?.remote))
+        .collect::<Result<Vec<_>>>()?;
+    Ok(engines
+        .nodes
+        .iter()
+        .filter(|node| named.is_empty() || named.contains(&node.remote))
+        .collect())
+}
+
+/// Removes `node=X` and `label=netd.node=X`, which no engine knows, and returns each X.
+fn take_node_filter(query: &mut Query) -> Result<Vec<String>> {
+    // The engines judge the other keys.
+    let given: Map<String, Value> = serde_json::from_str(query.text("filters")).unwrap_or_default();
+    let keys: Vec<&str> = given.keys().map(String::as_str).collect();
+    let filters = Filters::parse(query.text("filters"), &keys)?;
+    let (mut nodes, mut rest) = (Vec::new(), Value::Null);
+    for key in keys {
+        for value in filters.values(key) {
+            match (key, value.split_once('=')) {
+                ("node", _) => nodes.push(value.clone()),
+                ("label", Some((NODE_LABEL, node))) => nodes.push(node.to_owned()),
+                ("label", None) if value == NODE_LABEL => {}
+                _ => rest[key][value] = json!(true),
+            }
+        }
+    }
+    match rest {
+        Value::Null => query.remove("filters"),
+        rest => query.set("filters", rest),
+    }
+    Ok(nodes)
+}
+
+/// A name that several nodes have becomes `/NODE/NAME`.
+fn qualify_clashing_names(rows: &mut [Value]) {
+    let mut counts = BTreeMap::<String, usize>::new();
+    for name in rows
+        .iter()
+        .filter_map(|row| row["Names"].as_array())
+        .flatten()
+        .filter_map(Value::as_str)
+    {
+        *counts.entry(name.to_owned()).or_default() += 1;
+    }
+    for row in rows {
+        let prefix = format!("/{}", row["Labels"][NODE_LABEL].as_str().unwrap_or_default());
+        for name in row.get_mut("Names").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Value::String(name) = name
+                && counts.get(name) > Some(&1)
+            {
+                name.insert_str(0, &prefix);
+            }
+        }
+    }
+}
