@@ -2,7 +2,10 @@
 
 use netd_client::Client;
 
-use crate::{dockerd::Dockerd, event_log::EventLog, mirror::Mirror};
+use crate::{
+    config_contents::ConfigContents, dockerd::Dockerd, event_log::EventLog, mirror::Mirror, orphaned_credentials,
+    rendered_services::RenderedServices,
+};
 
 #[derive(Clone)]
 pub(crate) struct Api {
@@ -10,6 +13,8 @@ pub(crate) struct Api {
     pub(crate) dockerd: Dockerd,
     pub(crate) mirror: Mirror,
     pub(crate) events: EventLog,
+    pub(crate) services: RenderedServices,
+    pub(crate) configs: ConfigContents,
 }
 
 impl Api {
@@ -18,11 +23,14 @@ impl Api {
         let events = EventLog::default();
         let log = events.clone();
         let mirror = Mirror::start(netd.clone(), move |before, after| log.record(before, after));
+        tokio::spawn(orphaned_credentials::sweep(netd.clone(), mirror.clone()));
         Api {
             netd,
             dockerd,
             mirror,
             events,
+            services: RenderedServices::default(),
+            configs: ConfigContents::default(),
         }
     }
 }

@@ -201,7 +201,11 @@ fn of_service(info: &ServiceInfo) -> Option<Actor> {
         "replicas": (spec.mode == Mode::Replicated).then_some(spec.replicas),
         "updatestate": info.service.rollout.as_ref().map(|rollout| rollout.state),
     });
-    Some(Actor::new(&info.meta, &info.name, fields))
+    Some(Actor::new(
+        &info.meta,
+        netd_swarm::service::name(&info.name, spec),
+        fields,
+    ))
 }
 
 fn of_network(info: &NetworkInfo) -> Option<Actor> {
@@ -209,5 +213,5 @@ fn of_network(info: &NetworkInfo) -> Option<Actor> {
 }
 
 fn of_file(info: &FileInfo) -> Option<Actor> {
-    Some(Actor::new(&info.meta, &info.name, json!({})))
+    (!netd_swarm::file::is_hidden(&info.name)).then(|| Actor::new(&info.meta, &info.name, json!({})))
 }

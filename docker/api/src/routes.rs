@@ -1,12 +1,13 @@
 //! Chooses the handler of a request.
 
+use model::api::FileKind::{Config, Secret};
 use netd_swarm::Error;
 
 use crate::{
     api::Api,
-    events,
+    events, files,
     http::{Answer, Request, Response, Version},
-    membership, networks, nodes, swarm, system,
+    membership, networks, nodes, services, swarm, system,
 };
 
 pub(crate) async fn answer(api: &Api, request: Request) -> Response {
@@ -53,6 +54,24 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("GET", ["containers", "json"]) => networks::containers::list(api, request).await,
         ("GET", ["containers", _, "json"]) => networks::containers::inspect(api, request).await,
         ("GET", ["containers", _, "stats"]) => networks::traffic::stats(api, request).await,
+
+        ("GET", ["services"]) => services::list(api, request).await,
+        ("POST", ["services", "create"]) => services::create(api, request).await,
+        ("GET", ["services", name]) => services::inspect(api, request, name).await,
+        ("POST", ["services", name, "update"]) => services::update(api, request, name).await,
+        ("DELETE", ["services", name]) => services::remove(api, name).await,
+
+        ("GET", ["secrets"]) => files::list(api, Secret, request).await,
+        ("POST", ["secrets", "create"]) => files::create(api, Secret, request).await,
+        ("GET", ["secrets", name]) => files::inspect(api, Secret, name).await,
+        ("POST", ["secrets", name, "update"]) => files::update(api, Secret, request, name).await,
+        ("DELETE", ["secrets", name]) => files::remove(api, Secret, name).await,
+
+        ("GET", ["configs"]) => files::list(api, Config, request).await,
+        ("POST", ["configs", "create"]) => files::create(api, Config, request).await,
+        ("GET", ["configs", name]) => files::inspect(api, Config, name).await,
+        ("POST", ["configs", name, "update"]) => files::update(api, Config, request, name).await,
+        ("DELETE", ["configs", name]) => files::remove(api, Config, name).await,
 
         // dockerd may be in a swarm of its own, which must stay out of reach.
         (_, ["swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", ..]) => {

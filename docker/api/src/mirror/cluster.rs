@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Map, NodeId,
-    api::{EndpointInfo, FileInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo},
+    api::{EndpointInfo, FileInfo, FileKind, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo},
     intent::Role,
 };
 
@@ -49,6 +49,13 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.get(&id.0.to_string())
+    }
+
+    pub(crate) fn files(&self, kind: FileKind) -> &Map<String, FileInfo> {
+        match kind {
+            FileKind::Secret => &self.secrets,
+            FileKind::Config => &self.configs,
+        }
     }
 
     pub(crate) fn me(&self) -> Option<&NodeInfo> {

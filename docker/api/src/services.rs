@@ -1,0 +1,128 @@
+//! `/services`
+
+use model::api::ServiceInfo;
+use netd_swarm::{
+    Error, Filters, Outcome, Result, lookup, parse_version,
+    service::{self, Options},
+};
+use serde_json::json;
+
+use crate::{
+    api::Api,
+    http::{Answer, Request, Response},
+    mirror::{Cluster, Kind},
+    rendered_services::render,
+};
+
+/// From this version of the API on, clients pin images themselves.
+const CLIENTS_PIN: u32 = 30;
+
+fn visible(cluster: &Cluster) -> impl Iterator<Item = &ServiceInfo> {
+    cluster
+        .services
+        .values()
+        .filter(|info| service::is_visible(&info.service.spec))
+}
+
+pub(crate) fn find<'c>(cluster: &'c Cluster, reference: &str) -> Result<&'c ServiceInfo> {
+    lookup(
+        "service",
+        reference,
+        visible(cluster).map(|info| (&info.meta.id, info.name.as_str(), info)),
+    )
+}
+
+fn matches(filters: &Filters, info: &ServiceInfo) -> bool {
+    filters.prefix("name", info.name.as_str())
+        && filters.prefix("id", &info.meta.id)
+        && filters.labels("label", &info.service.spec.labels)
+        && filters.exact("mode", service::mode(&info.service.spec))
+        && filters.exact("runtime", "container")
+}
+
+pub(crate) async fn list(api: &Api, request: Request) -> Answer {
+    api.mirror.manager().await?;
+    let filters = Filters::parse(
+        request.query.text("filters"),
+        &["id", "label", "mode", "name", "runtime"],
+    )?;
+    let mut body = String::from("[");
+    api.services.with(&api.mirror, |cluster, texts| {
+        for info in visible(cluster).filter(|info| matches(&filters, info)) {
+            body.extend([if body.len() > 1 { "," } else { "" }, texts.of(info)]);
+        }
+    });
+    Ok(Response::bytes(200, "application/json", body + "]\n"))
+}
+
+pub(crate) async fn inspect(api: &Api, request: Request, reference: &str) -> Answer {
+    let cluster = api.mirror.manager().await?;
+    if request.query.flag("insertDefaults") {
+        let mut answer = render(&cluster, find(&cluster, reference)?);
+        service::insert_defaults(&mut answer);
+        return Ok(Response::ok(&answer));
+    }
+    api.services.with(&api.mirror, |cluster, texts| {
+        let text = texts.of(find(cluster, reference)?);
+        Ok(Response::bytes(200, "application/json", format!("{text}\n")))
+    })
+}
+
+fn options(request: &Request) -> Options {
+    Options {
+        registry_auth: request.headers.get("x-registry-auth").map(str::to_owned),
+        resolve_image: request.minor() < CLIENTS_PIN,
+        ..Options::default()
+    }
+}
+
+/// Null without any, as in Docker's answers.
+fn warnings(outcome: &Outcome) -> Option<&[String]> {
+    (!outcome.warnings.is_empty()).then_some(&outcome.warnings)
+}
+
+async fn sync(api: &Api) {
+    api.mirror.sync(&[Kind::Services, Kind::Tasks]).await;
+}
+
+pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
+    api.mirror.manager().await?;
+    let (options, body) = (options(&request), request.json().await?);
+    let outcome = service::create(&api.netd, &body, &options).await?;
+    sync(api).await;
+    Ok(Response::json(
+        201,
+        &json!({"ID": outcome.id, "Warnings": warnings(&outcome)}),
+    ))
+}
+
+pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> Answer {
+    let body = request.json().await?;
+    let options = Options {
+        version: Some(parse_version("service", request.query.text("version"))?),
+        auth_from_previous: match request.query.text("registryAuthFrom") {
+            "" | "spec" => false,
+            "previous-spec" => true,
+            other => return Err(Error::invalid(format!("unsupported registryAuthFrom value {other}"))),
+        },
+        ..options(&request)
+    };
+    let cluster = api.mirror.manager().await?;
+    let name = find(&cluster, reference)?.name.as_str();
+    let outcome = match request.query.text("rollback") {
+        "" | "none" => service::update(&api.netd, name, &body, &options).await,
+        "previous" => service::rollback(&api.netd, name, options.version).await,
+        other => return Err(Error::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    // A client that was out of sequence reads again, too.
+    sync(api).await;
+    Ok(Response::ok(&json!({"Warnings": warnings(&outcome?)})))
+}
+
+pub(crate) async fn remove(api: &Api, reference: &str) -> Answer {
+    let cluster = api.mirror.manager().await?;
+    let name = find(&cluster, reference)?.name.as_str();
+    service::remove(&api.netd, name).await?;
+    sync(api).await;
+    Ok(Response::empty(200))
+}
