@@ -41,6 +41,12 @@ fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
                 format!("{line:?}").replace(',', "")
             );
         };
+        if line.trim_end().contains('\r') {
+            refuse!(
+                "line {} contains a carriage return; end lines with LF or CRLF",
+                index + 1
+            );
+        }
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -55,4 +61,16 @@ fn parse(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
         all.extend(value.map(|value| (name.to_owned(), value.into())));
     }
     Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_endings_hide_no_variable() {
+        let read = |text: &str| parse(text.as_bytes(), &Variables::new());
+        assert_eq!(read("\u{feff}# why\r\nA=1\r\n").unwrap()["A"], "1");
+        assert!(read("# why\rA=1\r").unwrap_err().0.contains("carriage return"));
+    }
 }

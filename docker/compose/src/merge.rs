@@ -67,6 +67,9 @@ fn merge_service(base: &mut Value, over: &Value) {
     ];
     keyed.retain(|(list, _)| base[list].is_array());
     for (key, value) in entries(over) {
+        if key.starts_with("dns") && is_empty(value) {
+            continue;
+        }
         merge_at(&[key], &mut base[key], value);
     }
     for (list, key) in keyed {

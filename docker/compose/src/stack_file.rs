@@ -47,6 +47,9 @@ impl StackFile {
         let mut first_version = None;
         for content in contents {
             let mut document = yaml::parse(content.as_ref())?;
+            if document.as_str().is_some_and(|text| text.contains(":\u{a0}")) {
+                refuse!("top-level object must be a mapping; replace the no-break spaces after its colons");
+            }
             if !document.is_object() {
                 refuse!("top-level object must be a mapping");
             }

@@ -52,6 +52,8 @@ services:
       TAGGED: !!str 010
       DATE: 2024-01-31
       TIME: 2024-01-31T10:00:00Z
+      OFFSET: 2024-01-31T10:00:00.50+01:15
+      NO_ZONE: 2024-01-31T10:00:00
       FOLDED: >
         Grüße,
         世界

@@ -42,7 +42,6 @@ pub(super) fn spec(namespace: Namespace, service: &Value, image: &str) -> Result
         "CapabilityAdd": added,
         "CapabilityDrop": &capabilities(&service["cap_drop"]) - &added,
         "Ulimits": entries(&service["ulimits"]).map(ulimit).collect::<Value>(),
-        "OomScoreAdj": integer(&service["oom_score_adj"]),
     });
     Ok(omit_empty(
         &["Init", "StopGracePeriod", "Healthcheck", "DNSConfig"],

@@ -39,13 +39,20 @@ fn integer(text: &str) -> Option<Value> {
     }
 }
 
-/// Docker's client rewrites an unquoted date, or a time in UTC, in Go's notation.
+/// Docker's client rewrites an unquoted date or time in Go's notation.
 pub(super) fn timestamp(text: &str) -> Option<String> {
     static TIMESTAMP: LazyLock<Regex> = LazyLock::new(|| {
         let date = r"\d{4}-(?:0[1-9]|1[0-2])-(?:0[1-9]|[12]\d|3[01])";
-        Regex::new(&format!(r"^({date})(?:T(\d\d:\d\d:\d\d)Z| (\d\d:\d\d:\d\d))?$")).expect("a valid pattern")
+        let time = r"([T ])(\d\d:\d\d:\d\d)(\.\d{1,9})?(Z|[+-]\d\d:\d\d)?";
+        Regex::new(&format!("^({date})(?:{time})?$")).expect("a valid pattern")
     });
     let parts = TIMESTAMP.captures(text)?;
-    let time = parts.get(2).or(parts.get(3)).map_or("00:00:00", |time| time.as_str());
-    Some(format!("{} {time} +0000 UTC", &parts[1]))
+    let part = |index, default| parts.get(index).map_or(default, |part| part.as_str());
+    let zone = match (part(2, " "), part(5, "")) {
+        (" ", "") | ("T", "Z" | "+00:00") => "+0000 UTC".to_owned(),
+        ("T", offset) if !offset.is_empty() => format!("{offset} {offset}").replace(':', ""),
+        _ => return None,
+    };
+    let fraction = part(4, "").trim_end_matches(['0', '.']);
+    Some(format!("{} {}{fraction} {zone}", &parts[1], part(3, "00:00:00")))
 }
