@@ -44,9 +44,6 @@ const PHRASES: &[(&str, &str)] = &[
     ("join-token", "cluster token"),
     ("system info", "status"),
     ("info", "status"),
-    ("stack ls", "service ls"),
-    ("stack services", "service ls"),
-    ("stack ps", "task ls"),
     ("container ls", "task ls"),
     ("container ps", "task ls"),
     ("ps", "task ls"),
@@ -84,22 +81,12 @@ const NEAR: &[(&str, &str, &str)] = &[
         "service update",
         "update is a verb of nodes, services and the cluster",
     ),
-    (
-        "stack rm",
-        "service rm",
-        "netctl has no stacks: services are removed one by one",
-    ),
 ];
 
 const NO_FILES: &str = "netctl manages no images or volumes: each node pulls or creates those that its tasks need";
 
 /// Unsupported commands, each with a reason and advice.
 const ABSENT: &[(&str, &str, &str)] = &[
-    (
-        "stack",
-        "netctl reads no stack files: each service is created by a command",
-        "netctl service create NAME --network NETWORK --replicas 2 --publish 80:8080 -- COMMAND",
-    ),
     (
         "run",
         "netctl runs services, not single containers",
@@ -383,11 +370,6 @@ mod tests {
             ("version", "= --version"),
             ("rm web", "~ service rm web"),
             ("inspect web", "~ service inspect web"),
-            ("stack ls", "= service ls"),
-            (
-                "stack deploy -c web.yml web",
-                "- netctl service create NAME --network NETWORK --replicas 2 --publish 80:8080 -- COMMAND",
-            ),
             (
                 "network create --driver overlay --attachable app",
                 "= network create app",

@@ -122,9 +122,7 @@ pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outco
 pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, version: Option<u64>) -> Result<Outcome> {
     let spec: Spec = json::from_value(body)?;
     let stored = read(netd, kind, name).await?;
-    if spec.name != name || !(spec.data.0.is_empty() || has_data(netd, kind, &stored, spec.data).await?) {
-        return Err(Error::invalid_argument("only updates to Labels are allowed"));
-    }
+    check_unchanged(netd, kind, &stored, &spec).await?;
     let removed = stored.labels.into_keys().map(|key| (key, None));
     let labels = removed
         .chain(spec.labels.into_iter().map(|(key, value)| (key, Some(value))))
@@ -136,6 +134,13 @@ pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, ver
     let netd = netd.with_header("if-match", &version.unwrap_or(stored.meta.version).to_string());
     let answer = netd.patch(&path(kind, name), &patch).await?;
     Ok(Outcome::new(stored.meta.id, name, &answer))
+}
+
+async fn check_unchanged(netd: &Client, kind: FileKind, stored: &FileView, spec: &Spec) -> Result<()> {
+    if spec.name != stored.name || !(spec.data.0.is_empty() || has_data(netd, kind, stored, spec.data.clone()).await?) {
+        return Err(Error::invalid_argument("only updates to Labels are allowed"));
+    }
+    Ok(())
 }
 
 /// netd never returns a secret, but accepts the identical one again.
@@ -161,6 +166,16 @@ pub async fn apply(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcom
     match update(netd, kind, name, body, None).await {
         Err(e) if e.status == 404 => create(netd, kind, body).await,
         result => result,
+    }
+}
+
+/// Makes the checks of [`apply`], and no change.
+pub async fn dry_run(netd: &Client, kind: FileKind, body: &Value) -> Result<()> {
+    let spec: Spec = json::from_value(body)?;
+    check(kind, &spec)?;
+    match read(netd, kind, &spec.name).await {
+        Err(e) if e.status == 404 => Ok(()),
+        stored => check_unchanged(netd, kind, &stored?, &spec).await,
     }
 }
 

@@ -16,6 +16,7 @@ mod network;
 mod node;
 mod service;
 mod settings;
+mod stack;
 mod status;
 mod task;
 
@@ -67,6 +68,9 @@ pub(crate) enum Noun {
     /// Manage services: tasks that share a name, a virtual address and published ports.
     #[command(subcommand)]
     Service(service::Verb),
+    /// Deploy and manage stacks: the services of a Compose file.
+    #[command(subcommand)]
+    Stack(stack::Verb),
     /// Manage secrets: files that only the tasks of chosen services can read.
     #[command(subcommand)]
     Secret(files::Verb),
@@ -107,6 +111,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Network(verb) => network::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,
+        Noun::Stack(verb) => stack::run(&context, verb).await,
         Noun::Secret(verb) => files::run(&context, FileKind::Secret, verb).await,
         Noun::Config(verb) => files::run(&context, FileKind::Config, verb).await,
         Noun::Task(verb) => task::run(&context, verb).await,

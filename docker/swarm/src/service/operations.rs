@@ -68,6 +68,18 @@ pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Out
     }
 }
 
+/// The specification that [`apply`] would send. Its networks must be given by name, and need not exist yet.
+pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)> {
+    let swarm = request::read_with_network_names(body)?;
+    let name = check::name(&swarm.name)?;
+    let stored = match read(netd, name.as_str(), None).await {
+        Err(e) if e.status == 404 => None,
+        stored => Some(stored?),
+    };
+    let spec = specification(netd, &name, &swarm, stored.as_ref()).await?;
+    Ok((name, spec))
+}
+
 pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result<Outcome> {
     let ServiceInfo { name, service, meta } = read(netd, name, version).await?;
     if service.previous.is_none() {
@@ -110,7 +122,10 @@ async fn write(
     stored: Option<&ServiceInfo>,
     options: &Options,
 ) -> Result<Outcome> {
-    let mut spec = specification(netd, name, &mut swarm, stored).await?;
+    if !swarm.task_template.networks.is_empty() {
+        request::resolve_networks(&mut swarm, &network::list(netd).await?)?;
+    }
+    let mut spec = specification(netd, name, &swarm, stored).await?;
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
         let image = &swarm.task_template.container_spec.image;
@@ -145,16 +160,8 @@ async fn write(
     })
 }
 
-/// Reads networks and nodes only for a service that depends on them.
-async fn specification(
-    netd: &Client,
-    name: &Name,
-    swarm: &mut Spec,
-    stored: Option<&ServiceInfo>,
-) -> Result<ServiceSpec> {
-    if !swarm.task_template.networks.is_empty() {
-        request::resolve_networks(swarm, &network::list(netd).await?)?;
-    }
+/// Reads the nodes only for a service that depends on them.
+async fn specification(netd: &Client, name: &Name, swarm: &Spec, stored: Option<&ServiceInfo>) -> Result<ServiceSpec> {
     let task = &swarm.task_template;
     let reserves = !task.resources.iter().flat_map(|r| &r.reservations).all(is_default);
     let nodes = match reserves || !task.placement.iter().all(is_default) {

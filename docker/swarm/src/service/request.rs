@@ -17,15 +17,21 @@ use crate::{
 
 /// Checks and converts a service without a cluster, and returns its warnings too. Networks must be given by name.
 pub fn translate(body: &Value) -> Result<(Name, ServiceSpec, Vec<String>)> {
+    let swarm = read_with_network_names(body)?;
+    let name = check::name(&swarm.name)?;
+    let spec = specification(&name, &swarm, None, &[])?;
+    Ok((name, spec, check::warnings(&swarm)))
+}
+
+/// Takes each network but `host` and `bridge` for the name of an overlay, which need not exist.
+pub(super) fn read_with_network_names(body: &Value) -> Result<Spec> {
     let mut swarm = read(body)?;
     for attachment in &mut swarm.task_template.networks {
         if let Ok(predefined) = network::find([], &attachment.target) {
             attachment.target = predefined.id();
         }
     }
-    let name = check::name(&swarm.name)?;
-    let spec = specification(&name, &swarm, None, &[])?;
-    Ok((name, spec, check::warnings(&swarm)))
+    Ok(swarm)
 }
 
 pub(super) fn read(body: &Value) -> Result<Spec> {

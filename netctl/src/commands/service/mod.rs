@@ -12,6 +12,7 @@ mod run_lists;
 mod update;
 
 pub(super) use flags::Pair;
+pub(super) use remove::tasks_ended;
 
 use std::str::FromStr;
 
@@ -306,7 +307,7 @@ const COLUMNS: &[Column] = &[
     wide("COMMAND"),
 ];
 
-fn table(services: &[ServiceView]) -> Table {
+pub(super) fn table(services: &[ServiceView]) -> Table {
     let mut table = Table::new(COLUMNS);
     for s in services {
         let networks: Vec<&str> = s.service.spec.networks.iter().map(Name::as_str).collect();

@@ -21,14 +21,14 @@ pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> Run {
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::everywhere(cx, wait, changed.revision, &mut progress).await?;
-        ended(cx, name, wait, &mut progress).await?;
+        tasks_ended(cx, name, wait, &mut progress).await?;
     }
     cx.out.done(&changed.message, name.as_str(), &changed)
 }
 
 /// Waits until a removed service's tasks have stopped. The timeout restarts whenever one stops. Lists tasks on
 /// unreachable nodes on standard error instead of waiting for them.
-async fn ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progress) -> Run {
+pub(crate) async fn tasks_ended(cx: &Context, name: &Name, args: &WaitArgs, progress: &mut Progress) -> Run {
     let path = format!("/v1/services/{name}/ending");
     let mut poller = Poller::new(args.timeout);
     let mut last = usize::MAX;

@@ -1,0 +1,61 @@
+//! The cluster's objects, and the stacks that they belong to.
+
+use std::collections::BTreeMap;
+
+use model::{
+    ApiError, Name,
+    api::{FileKind, FileView, NetworkInfo, ServiceInfo},
+};
+use netd_client::Client;
+use netd_compose::STACK_LABEL;
+
+pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
+    labels.get(STACK_LABEL).map(String::as_str)
+}
+
+pub(super) struct Inventory {
+    pub(super) services: Vec<ServiceInfo>,
+    pub(super) networks: Vec<NetworkInfo>,
+    pub(super) files: Vec<(FileKind, FileView)>,
+}
+
+impl Inventory {
+    pub(super) async fn read(netd: &Client) -> Result<Self, ApiError> {
+        let mut files = Vec::new();
+        for kind in [FileKind::Secret, FileKind::Config] {
+            let listed: Vec<FileView> = netd.get(&format!("/v1/{kind}s")).await?;
+            files.extend(listed.into_iter().map(|file| (kind, file)));
+        }
+        Ok(Inventory {
+            services: netd.get("/v1/services").await?,
+            networks: netd.get("/v1/networks").await?,
+            files,
+        })
+    }
+
+    pub(super) fn only(mut self, stack: &str) -> Self {
+        self.services
+            .retain(|info| stack_of(&info.service.spec.labels) == Some(stack));
+        self.networks.retain(|network| stack_of(&network.labels) == Some(stack));
+        self.files.retain(|(_, file)| stack_of(&file.labels) == Some(stack));
+        self
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.networks.is_empty() && self.files.is_empty()
+    }
+
+    pub(super) fn service(&self, name: &Name) -> Option<&ServiceInfo> {
+        self.services.iter().find(|service| service.name == *name)
+    }
+
+    pub(super) fn network(&self, name: &Name) -> Option<&NetworkInfo> {
+        self.networks.iter().find(|network| network.name == *name)
+    }
+
+    pub(super) fn has_file(&self, kind: FileKind, name: &str) -> bool {
+        self.files
+            .iter()
+            .any(|(its_kind, file)| *its_kind == kind && file.name == name)
+    }
+}

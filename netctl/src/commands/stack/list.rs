@@ -1,0 +1,79 @@
+//! `netctl stack ls`, `services` and `ps`
+
+use std::collections::BTreeMap;
+
+use model::{
+    ApiError, Code,
+    api::{ServiceView, TaskView},
+};
+use serde::Serialize;
+
+use super::inventory::stack_of;
+use crate::{
+    Run,
+    commands::service,
+    context::{Context, ListArgs},
+    output::{Cell, Column, Table, Tone, cell, column},
+    wait::service_progress,
+};
+
+const COLUMNS: &[Column] = &[column("NAME"), column("SERVICES"), column("HEALTHY")];
+
+#[derive(Default, Serialize)]
+struct Summary<'a> {
+    name: &'a str,
+    services: usize,
+    healthy: usize,
+    wanted: usize,
+}
+
+pub(super) async fn stacks(cx: &Context, list: &ListArgs) -> Run {
+    let services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    let mut stacks = BTreeMap::new();
+    for view in &services {
+        if let Some(name) = stack_of(&view.service.spec.labels) {
+            let stack = stacks.entry(name).or_insert(Summary {
+                name,
+                ..Summary::default()
+            });
+            let tasks = service_progress(view, &[]);
+            stack.services += 1;
+            stack.healthy += tasks.ready;
+            stack.wanted += tasks.wanted;
+        }
+    }
+    let mut table = Table::new(COLUMNS);
+    for (name, stack) in &stacks {
+        let tone = if stack.healthy == stack.wanted {
+            Tone::Good
+        } else {
+            Tone::Warn
+        };
+        let health = Cell::toned(format!("{}/{}", stack.healthy, stack.wanted), tone);
+        table.row(name, vec![cell(name), cell(stack.services), health], stack);
+    }
+    cx.out.table(&table, &list.filter)
+}
+
+pub(super) async fn services(cx: &Context, stack: &str, list: &ListArgs) -> Run {
+    cx.out
+        .table(&service::table(&services_of(cx, stack).await?), &list.filter)
+}
+
+pub(super) async fn tasks(cx: &Context, stack: &str, list: &ListArgs) -> Run {
+    let mut tasks: Vec<TaskView> = Vec::new();
+    for view in services_of(cx, stack).await? {
+        tasks.append(&mut cx.client.get(&format!("/v1/services/{}/tasks", view.name)).await?);
+    }
+    cx.out.table(&service::tasks_table(&tasks), &list.filter)
+}
+
+async fn services_of(cx: &Context, stack: &str) -> Result<Vec<ServiceView>, ApiError> {
+    let mut services: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    services.retain(|view| stack_of(&view.service.spec.labels) == Some(stack));
+    if services.is_empty() {
+        let message = format!("nothing found in stack: {stack}");
+        return Err(ApiError::new(Code::NotFound, message, "netctl stack ls"));
+    }
+    Ok(services)
+}

@@ -1,0 +1,78 @@
+//! `netctl stack ...`. A stack is the objects that bear its name in a label, as in Swarm.
+
+mod deploy;
+mod files;
+mod inventory;
+mod list;
+mod plan;
+mod remove;
+mod report;
+
+use clap::Subcommand;
+
+use crate::{
+    Run,
+    context::{Context, ListArgs, WaitArgs},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create or update a stack from Compose files.
+    #[command(
+        visible_alias = "up",
+        after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop"
+    )]
+    Deploy(deploy::Deploy),
+    /// List the stacks.
+    #[command(visible_alias = "list", after_help = "Example:\n  netctl stack ls")]
+    Ls(ListArgs),
+    /// List the current and past tasks of a stack.
+    #[command(after_help = "Example:\n  netctl stack ps shop --filter wanted=yes")]
+    Ps {
+        /// Stack name.
+        stack: String,
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// List the services of a stack.
+    #[command(after_help = "Example:\n  netctl stack services shop")]
+    Services {
+        /// Stack name.
+        stack: String,
+        #[command(flatten)]
+        list: ListArgs,
+    },
+    /// Remove the services, secrets, configs and networks of stacks. Volumes stay.
+    #[command(visible_aliases = ["remove", "down"], after_help = "Example:\n  netctl stack rm shop")]
+    #[command(mut_arg("detach", deploy::with_optional_value))]
+    Rm {
+        /// Stack names.
+        #[arg(required = true, value_name = "STACK")]
+        stacks: Vec<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Print Compose files merged into one, with variables replaced. Needs no netd.
+    #[command(after_help = "Example:\n  netctl stack config -c compose.yml -c production.yml")]
+    Config {
+        #[command(flatten)]
+        files: files::Files,
+        /// Do not replace variables.
+        #[arg(long)]
+        skip_interpolation: bool,
+    },
+}
+
+pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
+    match verb {
+        Verb::Deploy(args) => deploy::run(cx, &args).await,
+        Verb::Ls(list) => list::stacks(cx, &list).await,
+        Verb::Ps { stack, list } => list::tasks(cx, &stack, &list).await,
+        Verb::Services { stack, list } => list::services(cx, &stack, &list).await,
+        Verb::Rm { stacks, wait } => remove::run(cx, &stacks, &wait).await,
+        Verb::Config {
+            files,
+            skip_interpolation,
+        } => files.print(cx, skip_interpolation),
+    }
+}

@@ -1,0 +1,210 @@
+//! Checks a whole stack against the cluster, without changing anything.
+
+use model::{
+    ApiError, Code, Name, PortSpec, PublishMode, ServiceSpec,
+    api::{FileKind, PlacementView, Preview, ServiceInfo},
+};
+use netd_client::Client;
+use netd_compose::Requests;
+use netd_swarm::{file, network, service};
+use serde_json::Value;
+
+use super::{
+    inventory::{Inventory, stack_of},
+    report::about,
+};
+use crate::{Run, output::stderr};
+
+/// The steps of a deployment, in their order. Bodies are Swarm's JSON.
+pub(super) struct Plan<'a> {
+    pub(super) networks: Vec<(Name, &'a Value)>,
+    pub(super) files: Vec<(FileKind, &'a Value)>,
+    pub(super) pruned: Vec<&'a Name>,
+    pub(super) services: Vec<PlannedService<'a>>,
+}
+
+pub(super) struct PlannedService<'a> {
+    pub(super) name: Name,
+    pub(super) body: &'a Value,
+    pub(super) stored: Option<&'a ServiceInfo>,
+    spec: ServiceSpec,
+}
+
+pub(super) fn name_in(body: &Value) -> &str {
+    body["Name"].as_str().unwrap_or_default()
+}
+
+pub(super) struct Planner<'a> {
+    pub(super) netd: &'a Client,
+    pub(super) stack: &'a str,
+    pub(super) requests: &'a Requests,
+    pub(super) cluster: &'a Inventory,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) async fn plan(&self, prune: bool) -> Result<Plan<'a>, ApiError> {
+        self.check_external_networks()?;
+        let mut plan = Plan {
+            networks: self.missing_networks()?,
+            files: self.files().await?,
+            pruned: Vec::new(),
+            services: self.services().await?,
+        };
+        let mut ports = Vec::new();
+        for info in &self.cluster.services {
+            if plan.services.iter().any(|planned| planned.name == info.name) {
+                continue;
+            }
+            match prune && stack_of(&info.service.spec.labels) == Some(self.stack) {
+                true => plan.pruned.push(&info.name),
+                false => ports.extend(info.service.ports.values().map(|port| (&info.name, port.spec))),
+            }
+        }
+        check_ports(&plan.services, ports)?;
+        Ok(plan)
+    }
+
+    fn check_external_networks(&self) -> Run {
+        let mut names = self.requests.external_networks.iter();
+        let Some(name) = names.find(|name| network::find(&self.cluster.networks, name).is_err()) else {
+            return Ok(());
+        };
+        let message = format!(
+            "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped \
+             network before the stack is deployed"
+        );
+        Err(ApiError::new(
+            Code::NotFound,
+            message,
+            format!("netctl network create {name}"),
+        ))
+    }
+
+    fn missing_networks(&self) -> Result<Vec<(Name, &'a Value)>, ApiError> {
+        let mut missing = Vec::new();
+        for body in &self.requests.networks {
+            let network::Creation { name, spec, .. } =
+                network::from_docker(body).map_err(about("network", name_in(body)))?;
+            match self.cluster.network(&name) {
+                None => missing.push((name, body)),
+                Some(info) if stack_of(&info.labels) != Some(self.stack) => return Err(self.taken("network", &name)),
+                Some(info) if info.network.internal != spec.internal => stderr(&format!(
+                    "warning: network {name} keeps internal: {}; to change that, remove the stack first\n",
+                    info.network.internal
+                )),
+                Some(_) => {}
+            }
+        }
+        Ok(missing)
+    }
+
+    fn taken(&self, kind: &str, name: &Name) -> ApiError {
+        let message = format!("{kind} {name} already exists, and is not part of stack {}", self.stack);
+        ApiError::new(Code::Conflict, message, format!("netctl {kind} inspect {name}"))
+    }
+
+    async fn files(&self) -> Result<Vec<(FileKind, &'a Value)>, ApiError> {
+        let mut files = Vec::new();
+        for (kind, bodies) in [
+            (FileKind::Secret, &self.requests.secrets),
+            (FileKind::Config, &self.requests.configs),
+        ] {
+            for body in bodies {
+                file::dry_run(self.netd, kind, body)
+                    .await
+                    .map_err(about(kind.noun(), name_in(body)))?;
+                files.push((kind, body));
+            }
+        }
+        Ok(files)
+    }
+
+    async fn services(&self) -> Result<Vec<PlannedService<'a>>, ApiError> {
+        let mut services: Vec<PlannedService> = Vec::new();
+        for body in &self.requests.services {
+            let (name, spec) = service::dry_run(self.netd, body)
+                .await
+                .map_err(about("service", name_in(body)))?;
+            let stored = self.cluster.service(&name);
+            if stored.is_some_and(|info| stack_of(&info.service.spec.labels) != Some(self.stack)) {
+                return Err(self.taken("service", &name));
+            }
+            if services.iter().any(|other| other.name == name) {
+                let message = format!("two services are named {name}, since netd ignores case");
+                return Err(ApiError::new(Code::Invalid, message, "rename one of them"));
+            }
+            self.preview(&name, spec.clone())
+                .await
+                .map_err(about("service", &name))?;
+            services.push(PlannedService {
+                name,
+                body,
+                stored,
+                spec,
+            });
+        }
+        // A service must give up a port before another takes it.
+        services.sort_by_cached_key(|planned| {
+            planned
+                .spec
+                .publish
+                .iter()
+                .any(|port| self.is_held(port, &planned.name))
+        });
+        Ok(services)
+    }
+
+    fn is_held(&self, port: &PortSpec, except: &Name) -> bool {
+        let others = self.cluster.services.iter().filter(|info| info.name != *except);
+        others
+            .flat_map(|info| info.service.ports.values())
+            .any(|held| clash(&held.spec, port))
+    }
+
+    /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
+    async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Run {
+        spec.networks.retain(|network| self.cluster.network(network).is_some());
+        spec.aliases.retain(|network, _| spec.networks.contains(network));
+        spec.publish.retain(|port| !self.is_held(port, name));
+        let run = spec.run_mut();
+        for (kind, references, own) in [
+            (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
+            (FileKind::Config, &mut run.configs, &self.requests.configs),
+        ] {
+            references.retain(|reference| own.iter().all(|body| name_in(body) != reference.source));
+            let mut external = references.iter().map(|reference| &reference.source);
+            if let Some(absent) = external.find(|source| !self.cluster.has_file(kind, source)) {
+                let hint = format!("netctl {kind} create {absent} FILE");
+                return Err(ApiError::new(
+                    Code::NotFound,
+                    format!("{kind} not found: {absent}"),
+                    hint,
+                ));
+            }
+        }
+        let (path, change) = (format!("/v1/services/{name}/preview"), Preview::Spec(Box::new(spec)));
+        self.netd.post::<PlacementView>(&path, &change).await.map(drop)
+    }
+}
+
+/// `held` lists the ports of the services that the plan leaves alone.
+fn check_ports<'a>(services: &'a [PlannedService], mut held: Vec<(&'a Name, PortSpec)>) -> Run {
+    for PlannedService { name, spec, .. } in services {
+        for port in &spec.publish {
+            if let Some((holder, _)) = held.iter().find(|(_, other)| clash(other, port)) {
+                let message = format!(
+                    "service {name}: port '{}' is already in use by service '{holder}'",
+                    port.published
+                );
+                return Err(ApiError::new(Code::Conflict, message, "publish another port"));
+            }
+            held.push((name, *port));
+        }
+    }
+    Ok(())
+}
+
+/// Placement keeps two ports in host mode apart.
+fn clash(a: &PortSpec, b: &PortSpec) -> bool {
+    !a.is_auto() && a.meets(b) && [a.mode, b.mode].contains(&PublishMode::Ingress)
+}

@@ -1,0 +1,27 @@
+//! Stack files, with the `docker` command and with `netctl stack`.
+//!
+//! `NETD_LAB_STACKS=FOLDER` replaces the files in `stacks`.
+
+mod adapt;
+mod cluster;
+mod life_cycle;
+mod netctl;
+mod recorder;
+mod same_requests;
+
+#[test]
+fn the_reader_sends_and_refuses_as_dockers_client_does() {
+    tests::in_lab("stack-bodies", 1, same_requests::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn each_file_deploys_scales_updates_and_goes() {
+    tests::in_lab("stack-files", 3, life_cycle::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn netctl_manages_a_stack() {
+    tests::in_lab("stack-netctl", 2, netctl::story);
+}
