@@ -87,7 +87,7 @@ fn errors_say_what_why_and_what_to_try() {
             ("network rm app", 1, &["web", "try:"]),
             ("service create web --network app", 1, &["web", "try:"]),
             ("service create x --network nosuch", 1, &["nosuch", "try:"]),
-            ("service create UPPER_case --network app", 2, &["UPPER_case"]),
+            ("service create UPPER.case --network app", 2, &["UPPER.case"]),
             ("service inspect nosuch", 1, &["nosuch", "try:"]),
             ("service rm nosuch", 1, &["nosuch", "try:"]),
             ("service scale nosuch=2", 1, &["nosuch", "try:"]),

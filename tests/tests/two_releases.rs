@@ -109,7 +109,26 @@ fn old_programs_meet_a_new_cluster() {
             "{refused:?}"
         );
         n1.netctl("service rm vm")?.ok()?;
+        for kind in ["service", "network"] {
+            n1.netctl(&format!("{kind} create a_b"))?.ok()?;
+            let refused = n2.join(n1, &n1.join_token()?)?;
+            ensure!(
+                refused.stderr.contains(&format!("{kind} a_b needs netd 0.2")),
+                "{refused:?}"
+            );
+            n1.netctl(&format!("{kind} rm a_b"))?.ok()?;
+        }
         n2.join(n1, &n1.join_token()?)?.ok()?;
+        for line in [
+            "network create a_b",
+            "service create a_b",
+            "service create a --network a_b",
+            "service create a --alias b",
+        ] {
+            let refused = n1.netctl(line)?;
+            ensure!(refused.stderr.contains("upgrade netd on n2"), "{refused:?}");
+        }
+        n1.netctl("network create labelled --label a=b")?.ok()?;
         let refused = n1.netctl("service create vm --user 7 -- sleep 1")?;
         ensure!(refused.stderr.contains("upgrade netd on n2"), "{refused:?}");
 
@@ -128,7 +147,19 @@ fn old_programs_meet_a_new_cluster() {
             let output = n1.netctl(line)?;
             ensure!(output.code == code, "{output:?}");
         }
-        Ok(())
+
+        n2.stop_netd()?;
+        n2.use_programs(None)?;
+        start_netd(n2, false)?;
+        eventually(
+            "the upgraded worker to get the labels that 0.1 ignored",
+            SETTLED,
+            || {
+                let network: serde_json::Value = n2.netctl("network inspect labelled")?.json()?;
+                Ok(network["labels"]["a"] == "b")
+            },
+        )
+        .map(drop)
     });
 }
 
@@ -147,7 +178,10 @@ fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
 fn old_runner_gets_plain_tasks_only(node: &Host) -> anyhow::Result<()> {
     node.use_programs(Some(&old_programs()?))?;
     node.start_runner()?;
+    let newer = |method, body| tests::managers::http(&node.socket(), method, "/v1/services/a_b", None, body);
+    ensure!(newer("PUT", r#"{"command":["sleep","600"]}"#)?.0 == 200);
     node.netctl("service create first -- sleep 600")?.ok()?;
+    newer("DELETE", "")?;
     node.use_programs(None)?;
     node.netctl("service create confined --detach --user 7 -- sleep 601")?
         .ok()?;

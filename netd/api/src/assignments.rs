@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct RunnerWatch {
     runner: RunnerName,
     /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
-    /// container's command on the host as root.
+    /// container's command on the host as root. It cannot parse a name with an underscore.
     plain_tasks_only: bool,
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
@@ -91,7 +91,8 @@ impl RunnerWatch {
         let mut tasks = Vec::new();
         for (name, service, slot) in intent.tasks_on(c.me) {
             let spec = service.template(slot).0;
-            let is_plain = spec.run.is_none() && spec.limits == Limits::default();
+            let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
+            let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
             if spec.runner != self.runner || (self.plain_tasks_only && !is_plain) {
                 continue;
             }

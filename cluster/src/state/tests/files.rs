@@ -5,7 +5,6 @@ use super::*;
 
 fn secret(name: &str, data: &str) -> Command {
     let spec = FileSpec {
-        annotations: Default::default(),
         data: Payload(data.into()),
         template: data.contains("{{"),
         ..FileSpec::default()

@@ -7,6 +7,7 @@ mod moving;
 mod placing;
 mod ports;
 mod properties;
+mod records;
 mod refill;
 mod services;
 mod settings;

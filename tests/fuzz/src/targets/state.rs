@@ -157,7 +157,8 @@ fn job_with_a_secret() -> [Command; 5] {
             kind,
             name: name(),
             labels: BTreeMap::from([("a".into(), Some("b".into()))]),
-        },
+        }
+        .annotated([("c".into(), Some("d".into()))].into()),
         Command::RemoveFile { kind, name: name() },
     ]
 }
