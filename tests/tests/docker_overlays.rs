@@ -113,7 +113,9 @@ fn twins(host: &Host) -> Result<String> {
 fn connects_and_events(n2: &Host, id: &str) -> Result<()> {
     say(n2, &format!("run -d --name late {SERVER}"))?;
     refused(n2, "network connect closed late", "not manually attachable")?;
-    let body = json!({"container": "late", "endpointConfig": {"NetworkID": id, "Aliases": ["other"]}});
+    let mut copied = get(n2, "/containers/plain/json")?["NetworkSettings"]["Networks"]["Front"].take();
+    copied["Aliases"] = json!(["other"]);
+    let body = json!({"container": "late", "endpointConfig": copied});
     let (status, answer) = request(n2, "POST", &format!("/networks/{id}/connect"), Some(&body))?;
     ensure!(status == 200, "{answer}");
     reaches(n2, "plain", "other")?;

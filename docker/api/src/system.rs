@@ -141,6 +141,11 @@ async fn swarm_info(api: &Api) -> Result<Value> {
     if cluster.is_manager() {
         info["Nodes"] = json!(cluster.nodes.len());
         info["Managers"] = json!(managers.len());
+        if managers.len() == 2 {
+            info["Warnings"] = json!([
+                "WARNING: the cluster has two managers, and accepts no changes if either fails. Use one or three."
+            ]);
+        }
         info["Cluster"] = cluster::to_docker(&swarm::view(api).await?);
     }
     Ok(info)

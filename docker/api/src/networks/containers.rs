@@ -115,6 +115,7 @@ fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     let twin = twins.iter().find(|twin| twin["Id"] == settings["NetworkID"]);
     if let Some(info) = twin.and_then(|twin| twins::overlay_of(cluster, twin)) {
         settings["NetworkID"] = network::id(info).into();
+        settings["IPAMConfig"] = json!({"IPv4Address": settings["IPAddress"]});
     }
 }
 

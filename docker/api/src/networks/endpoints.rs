@@ -73,24 +73,27 @@ fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-fn on<'a>(cluster: &'a Cluster, info: &'a NetworkInfo) -> impl Iterator<Item = &'a EndpointInfo> {
-    cluster.endpoints.values().filter(|e| e.vni == info.network.vni)
-}
-
-/// The nodes with an endpoint on the network. Every node takes part in `ingress`.
-pub(super) fn peers(cluster: &Cluster, info: &NetworkInfo) -> Vec<Value> {
-    let present: BTreeSet<NodeId> = on(cluster, info).map(|e| e.at.node).collect();
-    let nodes = cluster.nodes.values();
-    nodes
-        .filter(|node| present.contains(&node.id) || network::is_ingress(info))
-        .filter_map(|node| Some(json!({"Name": node.hostname, "IP": node.addr.as_ref()?})))
-        .collect()
+/// Returns a function that describes an overlay with its `Peers`: the nodes that have an endpoint on it.
+pub(super) fn with_peers(cluster: &Cluster) -> impl Fn(&NetworkInfo) -> Value {
+    let present: BTreeSet<(Vni, NodeId)> = cluster.endpoints.values().map(|e| (e.vni, e.at.node)).collect();
+    move |info| {
+        let nodes = cluster.nodes.values();
+        let peers: Vec<Value> = nodes
+            .filter(|node| present.contains(&(info.network.vni, node.id)) || network::is_ingress(info))
+            .filter_map(|node| Some(json!({"Name": node.hostname, "IP": node.addr.as_ref()?})))
+            .collect();
+        let mut answer = network::to_docker(info);
+        if !peers.is_empty() {
+            answer["Peers"] = peers.into();
+        }
+        answer
+    }
 }
 
 /// `Services` of a verbose answer. Endpoints without a service stand under the empty name.
 pub(super) fn services(cluster: &Cluster, info: &NetworkInfo) -> Map<String, Value> {
     let mut tasks: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for endpoint in on(cluster, info) {
+    for endpoint in cluster.endpoints.values().filter(|e| e.vni == info.network.vni) {
         let own = endpoint.at.id.as_str();
         let alias = endpoint.extras.aliases.names().first().map(String::as_str);
         let host = cluster.node(endpoint.at.node).and_then(|node| node.addr.as_ref());

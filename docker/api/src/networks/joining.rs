@@ -3,7 +3,7 @@
 use std::mem;
 
 use model::api::NetworkInfo;
-use netd_swarm::{Error, Result, network};
+use netd_swarm::{Error, Result, json::field, network};
 use serde_json::Value;
 
 use super::{
@@ -27,7 +27,7 @@ pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer 
         for (mut term, mut settings) in mem::take(endpoints) {
             if let Some(info) = prepare(api, &term).await? {
                 term = network::name(&info).to_owned();
-                forget_network_id(&mut settings);
+                forget_assigned(&mut settings);
             }
             endpoints.insert(term, settings);
         }
@@ -63,7 +63,7 @@ pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answ
     }
     let mut body = request.json().await?;
     if let Some(settings) = field_mut(&mut body, &["EndpointConfig"]) {
-        forget_network_id(settings);
+        forget_assigned(settings);
     }
     request.path = format!("/networks/{}/connect", network::name(&info));
     api.dockerd.forward(request.with_json(&body)).await
@@ -103,10 +103,16 @@ fn not_attachable(info: &NetworkInfo) -> Error {
     Error::new(500, format!("Could not attach to network {name}: {cause}"))
 }
 
-/// Tools that recreate a container send back the overlay's id, which dockerd would prefer to the name.
-fn forget_network_id(settings: &mut Value) {
-    if let Some(id) = field_mut(settings, &["NetworkID"]) {
-        *id = "".into();
+/// Tools that recreate a container send back what they inspected. dockerd does not know the overlay's id, and the driver
+/// would refuse the old addresses.
+fn forget_assigned(settings: &mut Value) {
+    if field(settings, "NetworkID").as_str().is_none_or(str::is_empty) {
+        return;
+    }
+    for key in ["NetworkID", "IPAMConfig", "MacAddress"] {
+        if let Some(value) = field_mut(settings, &[key]) {
+            *value = Value::Null;
+        }
     }
 }
 

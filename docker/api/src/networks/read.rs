@@ -51,7 +51,7 @@ fn overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
     Ok(all
         .filter(|info| name(network::name(info)) && id(&info.meta.id) && filters.labels("label", &info.labels))
         .filter(|info| dangling != Some(used.contains(&info.network.vni)))
-        .map(network::to_docker)
+        .map(endpoints::with_peers(cluster))
         .collect())
 }
 
@@ -87,14 +87,10 @@ pub(crate) async fn inspect(api: &Api, request: Request, term: &str) -> Answer {
 }
 
 async fn details(api: &Api, cluster: &Cluster, info: &NetworkInfo, verbose: bool) -> Value {
-    let mut answer = network::to_docker(info);
+    let mut answer = endpoints::with_peers(cluster)(info);
     answer["Containers"] = containers::members(api, info).await.unwrap_or_default().into();
-    let peers = endpoints::peers(cluster, info);
-    if !peers.is_empty() {
-        answer["Peers"] = peers.into();
-        if verbose {
-            answer["Services"] = endpoints::services(cluster, info).into();
-        }
+    if verbose {
+        answer["Services"] = endpoints::services(cluster, info).into();
     }
     answer
 }
