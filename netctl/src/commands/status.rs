@@ -200,6 +200,11 @@ fn problems(text: &mut String, s: &Status, out: Output) {
     for p in all {
         text.push_str(&format!("  {}\n", paint(&p, Tone::Bad, out.color)));
     }
+    for view in &s.networks {
+        if let Some(warning) = netd_swarm::network::unmet_protection(&view.name, &view.annotations) {
+            text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
+        }
+    }
 }
 
 /// One line for each problem.
