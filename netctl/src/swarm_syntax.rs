@@ -115,10 +115,7 @@ enum Flag {
 const SERVICE_FLAGS: &[(&str, Flag)] = &[
     ("--stop-grace-period", Flag::Is("--stop-grace")),
     ("--replicas-max-per-node", Flag::Is("--max-per-node")),
-    (
-        "--log-driver",
-        Flag::None(true, "logs are files of each node, which netctl service logs reads"),
-    ),
+    ("--isolation", Flag::None(true, "it is a setting of Windows")),
 ];
 const JOIN_FLAGS: &[(&str, Flag)] = &[("--token", Flag::Is(""))];
 const INIT_FLAGS: &[(&str, Flag)] = &[("--force-new-cluster", Flag::Is("--force-new"))];
@@ -385,7 +382,7 @@ mod tests {
             ("service create web --mode global -- ./server", "taken"),
             ("service create web --mode dnsrr -- ./server", "taken"),
             (
-                "service create web --log-driver syslog -- ./server",
+                "service create web --isolation process -- ./server",
                 "~ service create web -- ./server",
             ),
             (

@@ -204,7 +204,7 @@ fn command(words: &[String], at: &CheckedTask, limit: Duration) -> Result<(), St
         ));
     }
     let end = crate::process::ending(status);
-    match (end.well, said.last_line()) {
+    match (end.succeeded(), said.last_line()) {
         (true, _) => Ok(()),
         (false, said) if said.is_empty() => Err(end.how),
         (false, said) => Err(format!("{}: {said}", end.how)),

@@ -19,6 +19,7 @@ mod pidfd;
 mod process;
 mod record;
 mod report;
+mod run;
 mod secret_files;
 mod socket;
 mod supervisor;
@@ -127,7 +128,12 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
     let store = record::RecordStore::open(&cli.state_dir)?;
-    let engine = container::Engine::new(docker::Docker::new(cli.docker_socket), &cli.state_dir, cli.pull_timeout)?;
+    let engine = container::Engine::new(
+        docker::Docker::new(cli.docker_socket),
+        &cli.state_dir,
+        cli.pull_timeout,
+        &cli.socket,
+    )?;
     let logs = logs::Logs::open(&cli.log_dir)?;
     let processes = process::Processes::new(cli.processes, &cli.state_dir, cli.state_dir.join(secret_files::FOLDER))?;
     let checker = check::TaskChecker {

@@ -17,6 +17,7 @@ use crate::{
     container::ContainerRecord,
     files::{self, Files},
     process::ProcessMarks,
+    run::Run,
     task::TaskOrder,
 };
 
@@ -40,6 +41,9 @@ pub(crate) struct TaskRecord {
     /// Its container, from before the creation until the end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) container: Option<ContainerRecord>,
+    /// The identity of its last container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) run: Option<Run>,
     /// Restarts so far.
     pub(crate) restarts: u32,
     /// Restarts that count towards the restart policy.

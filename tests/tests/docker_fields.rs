@@ -44,6 +44,8 @@ const FIELDS: &[[&str; 4]] = &[
     ["dns_options", "--dns-option attempts:4", "grep ^options /etc/resolv.conf | grep -o attempts:.", "attempts:4"],
     ["secrets", "--secret source=key,uid=1000,gid=50,mode=0440", "cd /run/secrets; cat key; stat -c '%u:%g %a' key; stat -fc %T key", "sesame 1000:50 440 tmpfs"],
     ["configs", "--config source=site,target=/etc/site.conf", "cat /etc/site.conf", "colour=blue"],
+    ["oom_score_adj", "--oom-score-adj 321", "cat /proc/1/oom_score_adj", "321"],
+    ["mounts: executable", "--mount type=tmpfs,dst=/tools,tmpfs-exec", "cp /bin/echo /tools && /tools/echo runs", "runs"],
     ["health", "--health 'cmd:touch /given/checked,interval=1s'", "stat -c %U /given/checked", "app"],
 ];
 
@@ -54,6 +56,19 @@ const FIELDS_ON_HOST: &[[&str; 4]] = &[
     ["stop_signal", "--stop-signal SIGUSR1", "cat /run/given/signal", "USR1"],
     ["stop grace", "--stop-grace 2s", "cat /run/given/survived", "0.5s"],
 ];
+
+/// Like [`FIELDS`], with templates for `docker inspect`.
+#[rustfmt::skip]
+const FIELDS_IN_DOCKER: &[[&str; 4]] = &[
+    ["log_driver", "--log-driver local", "{{.HostConfig.LogConfig.Type}}", "local"],
+    ["log_options", "--log-opt max-size=3m", "{{.HostConfig.LogConfig.Config}}", "map[max-size:3m]"],
+    ["open_stdin", "--open-stdin", "{{.Config.OpenStdin}}", "true"],
+    ["security_options", "--security-opt label=disable", "{{index .HostConfig.SecurityOpt 0}}", "label=disable"],
+];
+
+fn rows() -> impl Iterator<Item = &'static [&'static str; 4]> {
+    FIELDS.iter().chain(FIELDS_ON_HOST).chain(FIELDS_IN_DOCKER)
+}
 
 /// Survives its stop signal, and records for how long.
 const COMMAND: &str =
@@ -82,6 +97,10 @@ fn each_field_is_seen_from_inside() {
         eventually("the task's output", SOON, || {
             Ok(n3.netctl("service logs all")?.ok()?.stdout.contains("started"))
         })?;
+        for row in FIELDS_IN_DOCKER {
+            let script = format!("docker inspect -f '{}' $(docker ps -qf name=all.1.)", row[2]);
+            wrong.extend(compare(row, n2.run(&["sh", "-c", &script])?.all().trim()));
+        }
         n1.netctl("service rm all")?.ok()?;
         wait_for_containers(lab, 3)?;
         for row in FIELDS_ON_HOST {
@@ -96,8 +115,8 @@ fn every_field_has_a_row(host: &Host) -> anyhow::Result<()> {
     let description: Value = serde_json::from_str(&fresh(host, "/v1/openapi.json")?)?;
     let fields = description["components"]["schemas"]["RunSpec"]["properties"].as_object();
     for field in fields.context("the API describes no RunSpec")?.keys() {
-        // `--no-healthcheck` contradicts `--health`, so `create_plain` has it.
-        let covered = field == "no_healthcheck" || FIELDS.iter().chain(FIELDS_ON_HOST).any(|row| row[0] == field);
+        // `--no-healthcheck` contradicts `--health`, so `create_plain` has it. docker_api_tasks.rs has `--host-network`.
+        let covered = matches!(field.as_str(), "no_healthcheck" | "host_network") || rows().any(|row| row[0] == field);
         ensure!(covered, "the table has no row for {field}");
     }
     Ok(())
@@ -132,7 +151,7 @@ fn create_with_all_fields(lab: &Lab) -> anyhow::Result<()> {
     let registry = client.start_registry()?;
     n1.import_image(&format!("{registry}/fields:1"), &[], &["ENV OF_IMAGE=fields"])?;
     n1.docker_login(&registry)?;
-    let flags: Vec<&str> = FIELDS.iter().chain(FIELDS_ON_HOST).map(|row| row[1]).collect();
+    let flags: Vec<&str> = rows().map(|row| row[1]).collect();
     let script = format!(
         "REGISTRY=$1 RESOLVER=$2
         docker push $REGISTRY/fields:1

@@ -1,17 +1,19 @@
 //! Secrets and configs as managers hold them, and the files that a task gets from them.
 
+mod task_context;
 pub(crate) mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, EndpointId, Intent, Map, Name, NodeId, ServiceSpec, Shared,
-    api::{FileKind, FileSpec, Payload, TaskFile, TaskFiles},
+    api::{FileKind, FileSpec, Payload, TaskFile, TaskFiles, TaskIds},
     intent::Service,
-    spec::{FileReference, template::Fill},
+    spec::FileReference,
 };
 use serde::{Deserialize, Serialize};
 
+pub use task_context::TaskContext;
 use template::Term;
 
 /// Most bytes in the files of one task. They travel in one message.
@@ -31,27 +33,6 @@ pub struct StoredFile {
 pub struct Files {
     secrets: Map<String, StoredFile>,
     configs: Map<String, StoredFile>,
-}
-
-/// A task as templates see it.
-pub(crate) struct TaskContext<'a> {
-    pub(crate) intent: &'a Intent,
-    pub(crate) service: &'a Name,
-    pub(crate) spec: &'a ServiceSpec,
-    pub(crate) slot: u32,
-    pub(crate) node: NodeId,
-}
-
-impl TaskContext<'_> {
-    fn fill(&self, text: &str) -> String {
-        let fill = Fill {
-            service: self.service,
-            slot: self.slot,
-            node: self.node,
-            hostname: self.intent.nodes.get(&self.node).map_or("", |node| &node.hostname),
-        };
-        model::spec::template::fill(text, &fill)
-    }
 }
 
 impl Files {
@@ -136,7 +117,6 @@ impl Files {
 
     /// Returns `None` for a file that the task does not reference.
     fn value(&self, task: &TaskContext<'_>, term: Term) -> Option<Vec<u8>> {
-        let machine = task.intent.nodes.get(&task.node).map(|node| &node.machine);
         let text = match term {
             Term::File(kind, name) => {
                 let own = || {
@@ -148,14 +128,18 @@ impl Files {
                 let reference = by_target.or_else(|| own().find(|r| r.source == name))?;
                 return Some(self.of(kind).get(&reference.source)?.spec.data.0.clone());
             }
-            Term::Text(text) => Some(text),
-            Term::Field(field) => Some(task.fill(&field)),
+            Term::Text(text) => return Some(text.into_bytes()),
+            Term::TaskName => task.value(Term::TaskId),
             Term::Env(name) => task.spec.env.get(&name).map(|value| task.fill(value)),
-            Term::Label(name) => task.spec.labels.get(&name).cloned(),
-            Term::Os => machine.map(|m| m.os.clone()),
-            Term::Architecture => machine.map(|m| m.arch.clone()),
+            other => task.value(other),
         };
-        Some(text.unwrap_or_default().into_bytes())
+        // The files outlast a run, so they name the slot in its place.
+        let id = EndpointId::task(task.service, task.slot);
+        Some(
+            text.unwrap_or_default()
+                .replace(TaskIds::RUN_PLACEHOLDER, id.as_str())
+                .into_bytes(),
+        )
     }
 }
 

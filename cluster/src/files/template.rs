@@ -1,6 +1,6 @@
-//! Templates in secrets and configs: the substitutions of Go's text/template, with Swarm's fields and functions.
+//! Templates in secrets, configs and the settings of containers: the substitutions of Go's text/template, with Swarm's fields and functions.
 
-use model::{ApiError, Code, api::FileKind};
+use model::{ApiError, BadValue, Code, api::FileKind};
 
 /// The content of one `{{ }}`. It has no `Debug`, since it may be part of a secret.
 pub(crate) enum Term {
@@ -10,6 +10,12 @@ pub(crate) enum Term {
     File(FileKind, String),
     Env(String),
     Label(String),
+    Labels,
+    ServiceId,
+    NodeId,
+    TaskId,
+    TaskName,
+    TaskSlot,
     Os,
     Architecture,
 }
@@ -73,6 +79,19 @@ pub(crate) fn expand(
     Ok(out)
 }
 
+/// Checks the template of a container's setting. Returns it with `x` for each field.
+pub(crate) fn sample(text: &str) -> Result<String, BadValue> {
+    let value = |term| match term {
+        Term::File(..) | Term::Env(_) => None,
+        Term::Text(text) => Some(text.into_bytes()),
+        _ => Some(b"x".to_vec()),
+    };
+    let hint = r#"a field such as {{.Node.Hostname}} or {{.Task.Slot}}; write {{"{{"}} for two braces"#;
+    expand(text.as_bytes(), usize::MAX, value)
+        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        .map_err(|_| BadValue::new("template", text, "has an unknown field or a {{ without its }}", hint))
+}
+
 /// Returns the term at the start of `text`, and the text after it.
 fn term(text: &str) -> Option<(Term, &str)> {
     if let Some(comment) = text.strip_prefix("/*") {
@@ -95,18 +114,21 @@ fn field(word: &str) -> Option<Term> {
     if let Some(label) = word.strip_prefix(".Service.Labels.") {
         return Some(Term::Label(label.to_owned()));
     }
-    let word = match word {
-        ".Node.Platform.OS" => return Some(Term::Os),
-        ".Node.Platform.Architecture" => return Some(Term::Architecture),
-        // Names are the ids of services and tasks.
-        ".Service.ID" => ".Service",
-        ".Task.ID" => ".Task",
-        _ => word,
-    };
-    let field = ["{{", word, "}}"].concat();
-    model::spec::template::check(&field)
-        .is_ok()
-        .then_some(Term::Field(field))
+    Some(match word {
+        ".Node.Platform.OS" => Term::Os,
+        ".Node.Platform.Architecture" => Term::Architecture,
+        ".Node.ID" => Term::NodeId,
+        ".Service.ID" => Term::ServiceId,
+        ".Service.Labels" => Term::Labels,
+        ".Task.ID" => Term::TaskId,
+        ".Task.Name" => Term::TaskName,
+        ".Task.Slot" => Term::TaskSlot,
+        _ => {
+            let field = ["{{", word, "}}"].concat();
+            model::spec::template::check(&field).ok()?;
+            Term::Field(field)
+        }
+    })
 }
 
 /// Reads a string in double quotes or backquotes.

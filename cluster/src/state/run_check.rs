@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use model::{
     ServiceSpec,
-    spec::{Limits, Mount, MountKind, RunSpec, linux, template},
+    spec::{Limits, Mount, MountKind, Probe, RunSpec, linux, template},
 };
 
 use super::CommandRefusal;
+use crate::files::template::sample;
 
 /// Most entries of each list.
 const MAX_ENTRIES: usize = 256;
@@ -44,9 +45,11 @@ pub fn check_run(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     privileges(run)?;
     kernel_settings(run)?;
     names(run)?;
+    engine_settings(run)?;
+    host_network(spec)?;
     let mut targets = BTreeSet::new();
     for one in &run.mounts {
-        mount(one)?;
+        mount(one, run.image.is_some())?;
         let target = &one.target;
         require!(
             targets.insert(parts(target)),
@@ -103,6 +106,8 @@ fn lengths(run: &RunSpec) -> Checked {
         ("--dns-search", run.dns_search.len()),
         ("--dns-option", run.dns_options.len()),
         ("--container-label", run.container_labels.len()),
+        ("--log-opt", run.log_options.len()),
+        ("--security-opt", run.security_options.len()),
     ] {
         require!(
             count <= MAX_ENTRIES,
@@ -216,6 +221,58 @@ fn kernel_settings(run: &RunSpec) -> Checked {
     Ok(())
 }
 
+fn engine_settings(run: &RunSpec) -> Checked {
+    let score = run.oom_score_adj;
+    require!(
+        (-1000..=1000).contains(&score),
+        "the OOM score {score} is outside -1000 to 1000",
+        "--oom-score-adj 500"
+    );
+    if let Some(driver) = &run.log_driver {
+        require!(
+            is_word(driver, "._-/:@"),
+            "{driver:?} is not the name of a log driver",
+            "--log-driver local"
+        );
+    }
+    for option in &run.security_options {
+        let (kind, value) = option.split_once('=').unwrap_or_default();
+        require!(
+            matches!(kind, "seccomp" | "apparmor" | "label") && !value.is_empty(),
+            "the security option {option:.64} is not seccomp=, apparmor= or label= with a value",
+            "--security-opt apparmor=unconfined"
+        );
+    }
+    Ok(())
+}
+
+/// Refuses the settings that need the task's own network namespace.
+fn host_network(spec: &ServiceSpec) -> Checked {
+    let connects = spec
+        .health
+        .as_ref()
+        .is_some_and(|h| !matches!(h.probe, Probe::Command(_)));
+    for (what, used) in [
+        ("a published port", !spec.publish.is_empty()),
+        (
+            "another network",
+            spec.networks.iter().any(|name| name.as_str() != "default"),
+        ),
+        ("a TCP or HTTP health check", connects),
+        (
+            "a sysctl below net",
+            spec.run().sysctls.keys().any(|key| key.starts_with("net.")),
+        ),
+    ] {
+        require!(
+            !(used && spec.run().host_network),
+            "a service in the host's network cannot have {what}",
+            "leave it out, or use --host-network=false"
+        );
+    }
+    Ok(())
+}
+
 fn names(run: &RunSpec) -> Checked {
     for (name, addresses) in &run.hosts {
         require!(
@@ -241,7 +298,7 @@ fn names(run: &RunSpec) -> Checked {
     Ok(())
 }
 
-fn mount(mount: &Mount) -> Checked {
+fn mount(mount: &Mount, of_container: bool) -> Checked {
     let Mount { source, target, .. } = mount;
     let below_root = is_absolute(target) && !parts(target).is_empty() && !parts(target).contains(&"..");
     require!(
@@ -250,7 +307,7 @@ fn mount(mount: &Mount) -> Checked {
         "write it as target=/data"
     );
     require!(
-        template::check(source).is_ok(),
+        template::check(source).is_ok() || (of_container && sample(source).is_ok()),
         "the mount source {source:?} has a bad template",
         "write it as source=data-{{.Slot}}"
     );
@@ -283,9 +340,17 @@ fn mount_options(mount: &Mount) -> Checked {
     let target = &mount.target;
     let of_volume = mount.no_copy || mount.driver.is_some() || mount.driver_options.len() + mount.labels.len() > 0;
     for (kind, name, used) in [
-        (MountKind::Bind, "bind", mount.propagation.is_some()),
-        (MountKind::Volume, "volume", of_volume),
-        (MountKind::Tmpfs, "tmpfs", mount.size > 0 || mount.mode.is_some()),
+        (
+            MountKind::Bind,
+            "bind",
+            mount.propagation.is_some() || mount.non_recursive,
+        ),
+        (MountKind::Volume, "volume", of_volume || mount.subpath.is_some()),
+        (
+            MountKind::Tmpfs,
+            "tmpfs",
+            mount.size > 0 || mount.mode.is_some() || mount.exec,
+        ),
     ] {
         require!(
             !used || mount.kind == kind,
@@ -299,6 +364,14 @@ fn mount_options(mount: &Mount) -> Checked {
             known,
             "{text:?} is not a mount propagation",
             "use rprivate, rslave or rshared"
+        );
+    }
+    if let Some(path) = &mount.subpath {
+        let inside = !mount.source.is_empty() && !path.starts_with('/') && !parts(path).contains(&"..");
+        require!(
+            inside,
+            "{path:?} is not a relative path within a named volume",
+            "write it as volume-subpath=logs"
         );
     }
     let mode = mount.mode.unwrap_or_default();
@@ -318,6 +391,14 @@ fn process(run: &RunSpec) -> Checked {
         ("an entry point", run.entrypoint.is_some()),
         ("shared mount propagation", run.mounts.iter().any(shared)),
         ("a volume driver", run.mounts.iter().any(driver)),
+        ("volume-subpath", run.mounts.iter().any(|m| m.subpath.is_some())),
+        ("bind-nonrecursive", run.mounts.iter().any(|m| m.non_recursive)),
+        ("tmpfs-exec", run.mounts.iter().any(|m| m.exec)),
+        ("a log driver", run.log_driver.is_some() || !run.log_options.is_empty()),
+        ("an open standard input", run.open_stdin),
+        ("an OOM score", run.oom_score_adj != 0),
+        ("a security option", !run.security_options.is_empty()),
+        ("the host's network", run.host_network),
     ] {
         require!(
             !used,

@@ -6,6 +6,7 @@ use model::{
 };
 
 use super::CommandRefusal;
+use crate::files::template::sample;
 
 /// Upper limit of any duration in a task's settings.
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -25,9 +26,9 @@ fn bad(e: BadValue) -> CommandRefusal {
 }
 
 pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    spec.env.values().try_for_each(|v| template::check(v)).map_err(bad)?;
-    if let Some(hostname) = &spec.hostname {
-        template::check_hostname(hostname, name).map_err(bad)?;
+    match spec.run().image {
+        Some(_) => container_templates(spec).map_err(bad)?,
+        None => process_templates(name, spec).map_err(bad)?,
     }
     if spec.labels.len() > MAX_LABELS.0 {
         return Err(CommandRefusal::invalid(
@@ -47,6 +48,37 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
     }
     restart(&spec.restart)?;
     spec.health.as_ref().map_or(Ok(()), health)
+}
+
+fn process_templates(name: &Name, spec: &ServiceSpec) -> Result<(), BadValue> {
+    spec.env.values().try_for_each(|v| template::check(v))?;
+    spec.hostname
+        .iter()
+        .try_for_each(|text| template::check_hostname(text, name))
+}
+
+fn container_templates(spec: &ServiceSpec) -> Result<(), BadValue> {
+    let mounts = spec.run().mounts.iter();
+    let of_mounts = mounts.flat_map(|m| m.labels.values().chain(m.driver_options.values()).chain([&m.target]));
+    spec.env
+        .values()
+        .chain(of_mounts)
+        .try_for_each(|text| sample(text).map(drop))?;
+    let Some(text) = &spec.hostname else {
+        return Ok(());
+    };
+    let name = sample(text)?;
+    let sound = name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    if sound && (1..=template::MAX_HOSTNAME).contains(&name.len()) {
+        return Ok(());
+    }
+    let why = "is not 1 to 64 letters, digits, hyphens, underscores and dots";
+    Err(BadValue::new(
+        "host name",
+        text,
+        why,
+        "--hostname '{{.Service}}-{{.Slot}}'",
+    ))
 }
 
 fn restart(r: &Restart) -> Result<(), CommandRefusal> {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -23,6 +24,8 @@ use crate::{
 
 /// Delay before a report, to coalesce a burst of changes.
 const REPORTS_APART: Duration = Duration::from_millis(5);
+/// Most bytes in the texts of a run, which every report repeats.
+const MAX_RUN_TEXT: usize = 1024;
 
 impl Agent {
     /// Reports the kernel's progress and the task states to the managers.
@@ -144,8 +147,9 @@ impl Agent {
     }
 
     /// Records a runner's task report, which decides whether the task's endpoints get new connections.
-    pub fn task_reported(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
+    pub fn task_reported(&self, id: EndpointId, mut status: TaskStatus) -> Result<(), ApiError> {
         self.check_known(&id)?;
+        self.complete_run(&id, &mut status)?;
         let runner = self.acting_runner(&id);
         let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
         let mut taken = Ok(());
@@ -165,6 +169,38 @@ impl Agent {
         self.ended_jobs
             .record(&self.intent(), self.me, &id, &status)
             .map_err(|e| ApiError::internal("storing the end of a job's task", e))
+    }
+
+    /// Checks a report's run, and adds the task's addresses.
+    fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
+        let intent = self.intent();
+        // A manager of 0.1 could not read the report. None exists beside a service with `run`.
+        let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
+        status
+            .run
+            .take_if(|_| service.is_none_or(|service| service.spec.run.is_none()));
+        let Some(run) = &mut status.run else {
+            return Ok(());
+        };
+        let is_id = run.id.len() == 25 && run.id.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
+        if !is_id || run.service_id.len() + run.image.len() + run.container_id.len() > MAX_RUN_TEXT {
+            return Err(ApiError::new(
+                Code::Invalid,
+                format!(
+                    "{id}: the run {:.32} has a bad id, or more than {MAX_RUN_TEXT} bytes of text",
+                    run.id
+                ),
+                "use 25 characters of a-z0-9 as its id",
+            ));
+        }
+        let endpoints = self.endpoints().group(id);
+        let addresses = endpoints.into_values().filter_map(|endpoint| {
+            let (network, offset) = (intent.networks.get(&endpoint.network)?, endpoint.offset);
+            let both = [Some(IpAddr::V4(network.v4(offset))), network.v6(offset).map(IpAddr::V6)];
+            Some((endpoint.network, both.into_iter().flatten().collect()))
+        });
+        run.addresses = addresses.collect();
+        Ok(())
     }
 
     /// Whether a task is running, according to its runner.

@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use axum::extract::{Path, State};
+use cluster::files::TaskContext;
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{Assignment, Assignments, CallerRole, Done, RunnerStatus, TaskStatus},
     intent::Service,
-    spec::{
-        Limits,
-        template::{self, Fill},
-    },
+    spec::Limits,
 };
 use netd_agent::{
     assignments::AssignmentWatch,
@@ -114,17 +112,22 @@ impl RunnerWatch {
 }
 
 fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot: u32) -> Assignment {
-    let hostname = intent.nodes.get(&me).map(|n| n.hostname.as_str()).unwrap_or_default();
     let (spec, generation) = service.template(slot);
-    let fill = Fill {
+    let task = TaskContext {
+        intent,
         service: name,
+        spec,
         slot,
         node: me,
-        hostname,
     };
+    let ids = task.ids().map(Box::new);
     let mut run = Box::new(spec.run().clone());
     for mount in &mut run.mounts {
-        mount.source = template::fill(&mount.source, &fill);
+        let further = mount.labels.values_mut().chain(mount.driver_options.values_mut());
+        let further = further.chain([&mut mount.target]).filter(|_| ids.is_some());
+        further
+            .chain([&mut mount.source])
+            .for_each(|text| *text = task.fill(text));
     }
     Assignment {
         id: EndpointId::task(name, slot),
@@ -132,9 +135,9 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         slot,
         networks: spec.networks.clone(),
         command: spec.command.clone(),
-        env: filled(&spec.env, &fill),
+        env: filled(&spec.env, &task),
         published: spec.job.is_none().then(|| spec.publish.clone()),
-        hostname: spec.hostname.as_deref().map(|h| template::hostname(h, &fill)),
+        hostname: task.hostname(),
         // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
         restart: cluster::job::restart_policy(&service.spec),
         health: spec.health.clone(),
@@ -146,13 +149,13 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         reserve: service.spec.placement.reserve,
         limits: spec.limits,
         run,
-        ids: None,
+        ids,
     }
 }
 
-fn filled(env: &BTreeMap<String, String>, fill: &Fill<'_>) -> BTreeMap<String, String> {
+fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
     let own = env.iter().filter(|(k, _)| *k != ServiceSpec::RULES);
-    let pairs = own.map(|(k, v)| (k.clone(), template::fill(v, fill)));
+    let pairs = own.map(|(k, v)| (k.clone(), task.fill(v)));
     pairs.collect()
 }
 

@@ -107,6 +107,8 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/watch/secrets", View, Read, feed::handlers::secrets, "Follow secrets, without content"),
         route("GET /v1/watch/configs", View, Read, feed::handlers::configs, "Follow configs, without content"),
         route("GET /v1/watch/tasks", View, Read, feed::handlers::tasks, "Follow tasks"),
+        route("GET /v1/watch/task-history", View, Read, feed::handlers::task_history, "Follow the runs of containers"),
+        route("GET /v1/watch/jobs", View, Read, feed::handlers::jobs, "Follow the progress of jobs"),
         route("GET /v1/watch/endpoints", View, Read, feed::handlers::endpoints, "Follow all nodes' endpoints"),
         route("GET /v1/watch/events", View, Read, feed::handlers::events, "Follow events"),
         route("GET /v1/tasks", Reports, Read, tasks::list, "List tasks"),

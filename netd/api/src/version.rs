@@ -29,6 +29,7 @@ const FEATURES: &[&str] = &[
     "runners",
     "runner-status",
     "containers",
+    "task-history",
     "exec",
     "streams",
     "proxies",

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use model::spec::{Mount, MountKind};
+use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
 use serde_json::{Value, json};
 
 use super::{engine::OWNER_LABEL, runtime::EngineInfo};
@@ -32,7 +32,20 @@ impl ContainerStart {
     fn hostname(&self) -> String {
         let task = &self.order.task;
         let default = || format!("{:.52}-{}", task.service.as_str(), task.slot);
-        task.hostname.clone().unwrap_or_else(default)
+        let fit = |c: char| {
+            if c.is_ascii_alphanumeric() || "._".contains(c) {
+                c
+            } else {
+                '-'
+            }
+        };
+        task.hostname
+            .clone()
+            .unwrap_or_else(default)
+            .chars()
+            .map(fit)
+            .take(MAX_HOSTNAME)
+            .collect()
     }
 
     /// The text of its `/etc/hosts`.
@@ -52,15 +65,17 @@ impl ContainerStart {
     pub(super) fn config(&self, info: &EngineInfo, owner: &str, hosts: &Path) -> Value {
         let (task, run) = (&self.order.task, &self.order.task.run);
         let mut env = self.order.environment();
-        // netd-runc reads and removes it.
-        env.insert("NETD_NETNS".into(), self.netns.display().to_string());
+        if !run.host_network {
+            // netd-runc reads and removes it.
+            env.insert("NETD_NETNS".into(), self.netns.display().to_string());
+        }
         let mut labels = run.container_labels.clone();
         labels.insert(OWNER_LABEL.into(), owner.into());
         labels.insert("netd.service".into(), task.service.to_string());
         labels.insert("netd.task".into(), task.id.to_string());
         // One empty word clears the image's entry point.
         let cleared = vec![String::new()];
-        json!({
+        let mut config = json!({
             "Image": run.image,
             "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
             "Cmd": (!task.command.is_empty()).then_some(&task.command),
@@ -70,6 +85,7 @@ impl ContainerStart {
             "User": run.user,
             "WorkingDir": run.workdir,
             "Tty": run.tty,
+            "OpenStdin": run.open_stdin,
             "StopSignal": run.stop_signal,
             "StopTimeout": task.stop_grace_ms.div_ceil(1000),
             // netd-run probes by itself. Docker would wait a whole interval before its first probe.
@@ -77,7 +93,29 @@ impl ContainerStart {
             // Spares Docker the setup of a network sandbox.
             "NetworkDisabled": true,
             "HostConfig": self.host_config(info, hosts),
-        })
+        });
+        if run.host_network {
+            self.use_host_network(&mut config);
+        }
+        config
+    }
+
+    /// Docker's own runtime then starts it, with copies of the host's name and files.
+    fn use_host_network(&self, config: &mut Value) {
+        let (task, run) = (&self.order.task, &self.order.task.run);
+        config["NetworkDisabled"] = json!(false);
+        config["Hostname"] = json!(task.hostname.as_ref().map(|_| self.hostname()));
+        let hosts = run
+            .hosts
+            .iter()
+            .flat_map(|(name, all)| all.iter().map(move |address| format!("{name}:{address}")));
+        let config = &mut config["HostConfig"];
+        config["NetworkMode"] = json!("host");
+        config["Runtime"] = Value::Null;
+        config["ExtraHosts"] = hosts.collect();
+        config["Dns"] = json!(run.dns);
+        config["DnsSearch"] = json!(run.dns_search);
+        config["DnsOptions"] = json!(run.dns_options);
     }
 
     fn host_config(&self, info: &EngineInfo, hosts: &Path) -> Value {
@@ -85,20 +123,29 @@ impl ContainerStart {
         let ulimits = run.ulimits.iter();
         let ulimits = ulimits.map(|(name, limit)| json!({"Name": name, "Soft": limit.soft, "Hard": limit.hard}));
         let sysctls: BTreeMap<_, _> = run.sysctls.iter().filter(|(key, _)| !is_device_sysctl(key)).collect();
-        // By default json-file grows without bound. Drivers that send the output elsewhere keep a readable copy.
-        let log = matches!(info.logging_driver.as_str(), "json-file" | "none")
-            .then(|| json!({"Type": "json-file", "Config": {"max-size": "16m", "max-file": "2"}}));
+        let security = run.security_options.iter().map(String::as_str);
+        let security: Vec<_> = security
+            .chain(run.no_new_privileges.then_some("no-new-privileges"))
+            .collect();
+        let tmpfs: BTreeMap<_, _> = run
+            .mounts
+            .iter()
+            .filter(|m| m.exec)
+            .map(|m| (&m.target, executable_tmpfs(m)))
+            .collect();
         json!({
             "NetworkMode": "none",
             "Runtime": info.runtime().ok(),
             "RestartPolicy": {"Name": "no"},
-            "LogConfig": log,
+            "LogConfig": log_config(run, info),
+            "Tmpfs": tmpfs,
+            "OomScoreAdj": run.oom_score_adj,
             "Mounts": self.mounts(hosts),
             "ReadonlyRootfs": run.read_only,
             "GroupAdd": run.groups,
             "CapAdd": run.cap_add,
             "CapDrop": run.cap_drop,
-            "SecurityOpt": run.no_new_privileges.then_some(["no-new-privileges"]),
+            "SecurityOpt": security,
             "Init": run.init.then_some(true),
             "Ulimits": ulimits.collect::<Vec<_>>(),
             "Sysctls": sysctls,
@@ -110,13 +157,13 @@ impl ContainerStart {
 
     fn mounts(&self, hosts: &Path) -> Vec<Value> {
         let run = &self.order.task.run;
-        let mut mounts: Vec<Value> = run.mounts.iter().map(mount).collect();
+        let mut mounts: Vec<Value> = run.mounts.iter().filter(|m| !m.exec).map(mount).collect();
         let files = [
             (&*self.resolv_conf, "/etc/resolv.conf", true),
             (hosts, "/etc/hosts", run.read_only),
         ];
         for (source, target, read_only) in files {
-            if !run.mounts.iter().any(|m| m.target == target) {
+            if !run.host_network && !run.mounts.iter().any(|m| m.target == target) {
                 let source = source.to_string_lossy();
                 mounts.push(json!({"Type": "bind", "Source": source, "Target": target, "ReadOnly": read_only}));
             }
@@ -125,15 +172,44 @@ impl ContainerStart {
     }
 }
 
+/// Drivers that send the output elsewhere keep a readable copy.
+fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
+    let driver = run.log_driver.as_deref().unwrap_or(match info.logging_driver.as_str() {
+        "none" => "json-file",
+        default => default,
+    });
+    let mut options = run.log_options.clone();
+    if driver == "json-file" {
+        // By default it grows without bound. With one file, a rotation drops lines that are not copied yet.
+        options.entry("max-size".into()).or_insert_with(|| "16m".into());
+        options.entry("max-file".into()).or_insert_with(|| "2".into());
+    }
+    json!({"Type": driver, "Config": options})
+}
+
+/// Before engine 27, only this older form of a tmpfs takes `exec`.
+fn executable_tmpfs(m: &Mount) -> String {
+    let size = if m.size == 0 {
+        "50%".to_owned()
+    } else {
+        m.size.to_string()
+    };
+    let access = if m.read_only { "ro" } else { "rw" };
+    format!("exec,{access},size={size},mode={:o}", m.mode.unwrap_or(0o1777))
+}
+
 fn mount(m: &Mount) -> Value {
     let (key, options) = match m.kind {
-        MountKind::Bind => ("BindOptions", json!({"Propagation": m.propagation})),
+        MountKind::Bind => (
+            "BindOptions",
+            json!({"Propagation": m.propagation, "NonRecursive": m.non_recursive}),
+        ),
         MountKind::Tmpfs => ("TmpfsOptions", json!({"SizeBytes": m.size, "Mode": m.mode})),
         MountKind::Volume => {
             let driver = json!({"Name": m.driver, "Options": m.driver_options});
             (
                 "VolumeOptions",
-                json!({"NoCopy": m.no_copy, "Labels": m.labels, "DriverConfig": driver}),
+                json!({"NoCopy": m.no_copy, "Labels": m.labels, "DriverConfig": driver, "Subpath": m.subpath}),
             )
         }
     };

@@ -42,6 +42,8 @@ pub(super) struct Shared {
     pub(super) folder: PathBuf,
     /// A pull fails after this long without progress.
     pub(super) pull_timeout: Duration,
+    /// The socket of netd-docker-api, which may be absent.
+    pub(super) api_socket: PathBuf,
     pub(super) starts: Semaphore,
     pub(super) released: Notify,
     state: Mutex<EngineState>,
@@ -52,7 +54,7 @@ pub(super) struct EngineState {
     pub(super) info: Option<EngineInfo>,
     pub(super) has_answered: bool,
     pub(super) away_since: Option<Instant>,
-    /// Names of the containers in use, each with the reason why its output is not being copied.
+    /// Names of the containers in use, each with its current problem.
     pub(super) claimed: BTreeMap<String, Option<String>>,
     /// One lock for each image that is being pulled.
     pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
@@ -75,12 +77,18 @@ impl Drop for Claim {
 }
 
 impl Engine {
-    pub(crate) fn new(docker: Docker, state_dir: &Path, pull_timeout: Duration) -> io::Result<Engine> {
+    pub(crate) fn new(
+        docker: Docker,
+        state_dir: &Path,
+        pull_timeout: Duration,
+        netd_socket: &Path,
+    ) -> io::Result<Engine> {
         let state_dir = fs::canonicalize(state_dir)?;
         let shared = Arc::new(Shared {
             owner: state_dir.display().to_string(),
             folder: state_dir.join("containers"),
             pull_timeout,
+            api_socket: std::path::absolute(netd_socket.with_file_name("docker.sock"))?,
             starts: Semaphore::new(STARTS),
             released: Notify::new(),
             state: Mutex::default(),
@@ -102,6 +110,12 @@ impl Engine {
     pub(crate) fn claim_new(&self, purpose: &str) -> Claim {
         let random = RandomState::new().hash_one(purpose) >> 32;
         self.claim(format!("netd-{purpose}-{random:08x}"))
+    }
+
+    pub(super) fn set_problem(&self, name: &str, problem: Option<String>) {
+        if let Some(known) = self.state().claimed.get_mut(name) {
+            *known = problem;
+        }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, EngineState> {

@@ -23,6 +23,8 @@ const STOPPED: Duration = Duration::from_secs(2);
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ContainerState {
+    #[serde(skip)]
+    pub(super) id: String,
     pub(super) status: String,
     /// 0 unless it runs.
     pub(super) pid: u32,
@@ -37,7 +39,7 @@ pub(super) async fn stop_requested(stop: &watch::Receiver<bool>) {
 
 fn failure(how: &str) -> ProcessEnd {
     let how = how.to_owned();
-    ProcessEnd { how, well: false }
+    ProcessEnd { how, code: None }
 }
 
 impl Engine {
@@ -45,10 +47,14 @@ impl Engine {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Container {
+            id: String,
             state: ContainerState,
         }
         let container: Container = self.docker.get(&format!("/containers/{name}/json")).await?;
-        Ok(container.state)
+        Ok(ContainerState {
+            id: container.id,
+            ..container.state
+        })
     }
 
     /// Signals a container's first process. Only real-time signals need Docker.
@@ -99,14 +105,16 @@ impl Engine {
         let code = &exit["StatusCode"];
         let how = format!("exit status {code}");
         if *code == 0 {
-            return Ok(ProcessEnd { how, well: true });
+            return Ok(ProcessEnd { how, code: Some(0) });
         }
         let state = self.container_state(name).await?;
-        Ok(match state.status.as_str() {
-            "removing" | "dead" => failure("its container was removed"),
-            _ if state.oom_killed => failure(&format!("out of memory ({how})")),
-            _ => failure(&how),
-        })
+        let how = match state.status.as_str() {
+            "removing" | "dead" => "its container was removed".to_owned(),
+            _ if state.oom_killed => format!("out of memory ({how})"),
+            _ => how,
+        };
+        let code = code.as_i64().and_then(|code| code.try_into().ok());
+        Ok(ProcessEnd { how, code })
     }
 }
 

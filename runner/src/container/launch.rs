@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     config::{ContainerStart, is_device_sysctl},
     engine::{Engine, PATIENCE, RETRY},
-    exit::stop_requested,
+    exit::{ContainerState, stop_requested},
     image::Image,
     runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
 };
@@ -38,6 +38,7 @@ pub(crate) struct ContainerRecord {
 
 pub(crate) struct Launched {
     pub(crate) record: ContainerRecord,
+    pub(crate) container_id: String,
     /// The container's first process; `None` if it has exited already.
     pub(crate) process: Option<Process>,
 }
@@ -121,7 +122,10 @@ impl Engine {
     fn write_files(&self, name: &str, start: &ContainerStart) -> io::Result<()> {
         fs::create_dir_all(self.folder(name))?;
         files::put(&self.folder(name).join("hosts"), &start.hosts())?;
-        self.begin_log(name, &start.log, start.order.task.run.tty)
+        match start.order.task.run.log_driver.as_deref() {
+            Some("none") => Ok(()),
+            _ => self.begin_log(name, &start.log, start.order.task.run.tty),
+        }
     }
 
     async fn try_launch(
@@ -139,13 +143,14 @@ impl Engine {
         let (info, image) = prepared?;
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, &info).await?;
-        let pid = self.container_state(name).await?.pid;
-        if process::lives_elsewhere(pid, &start.netns) {
+        let ContainerState { pid, id, .. } = self.container_state(name).await?;
+        if !start.order.task.run.host_network && process::lives_elsewhere(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
             return Err(StartError::Failed(why.into()));
         }
         let (run, image) = (&start.order.task.run, image.config.unwrap_or_default());
         Ok(Launched {
+            container_id: id,
             process: Process::open(pid).map_err(|e| StartError::Failed(process::why(&e)))?,
             record: ContainerRecord {
                 name: name.to_owned(),
@@ -162,6 +167,12 @@ impl Engine {
     ) -> Result<(EngineInfo, Image), StartError> {
         let info = self.info().await?;
         info.runtime().map_err(StartError::Unfit)?;
+        // An older engine would mount the whole volume.
+        if info.major() < 26 && start.order.task.run.mounts.iter().any(|m| m.subpath.is_some()) {
+            return Err(StartError::Unfit(
+                "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
+            ));
+        }
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
         let progress = |why| drop(delay.send_replace(Delay { why, move_away: false }));
         Ok((info, self.image(reference, start.auth.as_deref(), progress).await?))

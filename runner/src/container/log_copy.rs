@@ -88,7 +88,7 @@ impl Engine {
             if let Err(e) = self.copy_log(name, true).await
                 && !e.is::<DockerError>()
             {
-                self.set_log_problem(name, Some(format!("{e:#}")));
+                self.set_problem(name, Some(format!("{e:#}")));
             }
             sleep(RETRY).await;
         }
@@ -98,12 +98,6 @@ impl Engine {
     pub(crate) async fn finish_log(&self, name: &str) {
         if let Ok(Ok(())) = timeout(LAST_OUTPUT, self.copy_log(name, false)).await {
             let _ = fs::remove_file(self.cursor_path(name));
-        }
-    }
-
-    fn set_log_problem(&self, name: &str, problem: Option<String>) {
-        if let Some(known) = self.state().claimed.get_mut(name) {
-            *known = problem;
         }
     }
 
@@ -122,7 +116,7 @@ impl Engine {
             if !output.is_empty() {
                 let appended = cursor.append(&path, &output, decoder.position);
                 appended.with_context(|| format!("cannot write {}", cursor.log.display()))?;
-                self.set_log_problem(name, None);
+                self.set_problem(name, None);
             }
             if chunk.is_none() {
                 return Ok(());

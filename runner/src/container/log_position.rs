@@ -1,5 +1,6 @@
 //! Decodes Docker's log stream, and skips the messages that an earlier stream delivered.
 
+use model::stamps::STDERR_MARK;
 use serde::{Deserialize, Serialize};
 
 use crate::docker::split_frame;
@@ -52,7 +53,16 @@ impl LogDecoder {
         let (mut rest, mut output) = (bytes.as_slice(), Vec::new());
         let split = if self.tty { split_line } else { split_frame };
         while let Some((stream, message)) = split(&mut rest) {
-            output.extend_from_slice(self.accept(stream, message).unwrap_or_default());
+            let text = self.accept(stream, message).unwrap_or_default();
+            match text.strip_suffix(b"\n").filter(|_| stream == 2) {
+                Some(line) => output.extend(
+                    line.strip_suffix(b"\r")
+                        .unwrap_or(line)
+                        .iter()
+                        .chain(&[STDERR_MARK, b'\n']),
+                ),
+                None => output.extend_from_slice(text),
+            }
         }
         if self.tty && chunk.is_none() {
             output.extend_from_slice(self.accept(1, rest).unwrap_or_default());
@@ -135,7 +145,7 @@ mod tests {
             let mut output = first.decode(Some(&bytes[..cut]));
             let mut second = LogDecoder::new(first.position, false);
             output.extend(bytes.chunks(7).flat_map(|chunk| second.decode(Some(chunk))));
-            assert_eq!(output, b"aab\nc\nd", "cut at {cut}");
+            assert_eq!(output, b"aab\x1f\nc\nd", "cut at {cut}");
         }
     }
 

@@ -3,6 +3,7 @@
 //! Docker creates containers, stores their output and knows their exit status. netd-run watches and signals their first
 //! process itself, so neither traffic nor a stop depends on dockerd.
 
+mod api_socket;
 mod check;
 mod config;
 mod engine;
@@ -17,6 +18,7 @@ mod runtime;
 mod setup;
 mod sweep;
 
+pub(crate) use api_socket::api_mounts;
 pub(crate) use check::ImageCheck;
 pub(crate) use config::ContainerStart;
 pub(crate) use engine::{Claim, Engine};

@@ -1,6 +1,10 @@
 //! Removes the containers that no task claims, and watches whether the engine answers.
 
-use std::{collections::BTreeSet, fs, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    time::Duration,
+};
 
 use serde::Deserialize;
 use serde_json::json;
@@ -21,6 +25,16 @@ const SWEEP_AGAIN: Duration = Duration::from_secs(30);
 #[serde(rename_all = "PascalCase")]
 struct Listed {
     names: Option<Vec<String>>,
+    labels: Option<BTreeMap<String, String>>,
+}
+
+impl Listed {
+    /// A task's container has the name that its label gives.
+    fn task_name(&self) -> Option<String> {
+        let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
+        let named = !name.contains('/') && self.names.as_ref()?.contains(&format!("/{name}"));
+        named.then(|| name.clone())
+    }
 }
 
 impl Engine {
@@ -82,6 +96,7 @@ impl Engine {
         // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
         let names = listed.iter().flat_map(|c| c.names.iter().flatten());
         let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
+        names.extend(listed.iter().filter_map(Listed::task_name));
         let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
         names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
         names.retain(|name| !self.state().claimed.contains_key(name));

@@ -25,6 +25,8 @@ use tokio::{net::UnixStream, time::timeout};
 const API: &str = "/v1.41";
 /// Engine 29 refuses older APIs than this one.
 const NEWER_API: &str = "/v1.44";
+/// The first API that mounts a folder of a volume.
+const SUBPATH_API: &str = "/v1.45";
 /// Longest duration of a call that is no stream.
 const CALL: Duration = Duration::from_secs(120);
 
@@ -88,7 +90,11 @@ impl Docker {
     /// A client for an engine whose release is known. Only the newer API makes the submounts of a read-only bind
     /// read-only too.
     pub(crate) fn for_release(&self, major: u32) -> Docker {
-        let api = if major >= 25 { NEWER_API } else { API };
+        let api = match major {
+            ..25 => API,
+            25 => NEWER_API,
+            _ => SUBPATH_API,
+        };
         Docker { api, ..self.clone() }
     }
 

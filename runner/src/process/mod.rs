@@ -159,7 +159,7 @@ impl Stat {
 pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
     let Some(status) = status else {
         let how = "ended (it was started by an earlier netd-run, so its exit status is not known)".into();
-        return ProcessEnd { how, well: false };
+        return ProcessEnd { how, code: None };
     };
     let number = status.signal().unwrap_or_default();
     let how = match (status.code(), Signal::try_from(number)) {
@@ -169,7 +169,7 @@ pub(crate) fn ending(status: Option<ExitStatus>) -> ProcessEnd {
     };
     ProcessEnd {
         how,
-        well: status.success(),
+        code: status.code(),
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
     fn endings() {
         let told = |raw| {
             let end = ending(Some(ExitStatus::from_raw(raw)));
-            (end.how, end.well)
+            (end.how, end.succeeded())
         };
         assert_eq!(told(0), ("exit status 0".into(), true));
         assert_eq!(told(3 << 8), ("exit status 3".into(), false));

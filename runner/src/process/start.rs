@@ -97,7 +97,7 @@ impl Processes {
 
     /// Adds to a failure that the task ran out of memory.
     pub(crate) fn explain(&self, id: &EndpointId, mut end: ProcessEnd) -> ProcessEnd {
-        if !end.well && self.cgroup(id.as_str()).ran_out_of_memory() {
+        if !end.succeeded() && self.cgroup(id.as_str()).ran_out_of_memory() {
             end.how = format!("out of memory: {}", end.how);
         }
         end

@@ -60,6 +60,7 @@ impl Supervisor {
                 });
             }
             TaskAction::Report(mut status) => {
+                slot.identify(&mut status);
                 status.log = Some(self.logs.path(&id).display().to_string());
                 if status.at == 0 {
                     status.at = slot.since(status.state, status.restarts);
@@ -73,6 +74,7 @@ impl Supervisor {
             }
             TaskAction::Probe { number, health } => self.probe(id, number, *health),
             TaskAction::Remember { recent, done } => {
+                slot.container = None;
                 slot.recent = recent;
                 slot.done = done.map(|done| TaskStatus {
                     at: slot.since(done.state, done.restarts),

@@ -53,6 +53,8 @@ impl Supervisor {
         slot.netns.clone_from(&record.netns);
         slot.resolv_conf.clone_from(&record.resolv_conf);
         slot.restarts = record.restarts;
+        slot.reported_restarts = Some(record.restarts);
+        slot.run = record.run;
         slot.recent = record.recent;
         slot.addresses.clone_from(&record.addresses);
         slot.draining = record.draining;
@@ -106,6 +108,7 @@ impl Supervisor {
             resolv_conf: slot.resolv_conf.clone(),
             process,
             container: slot.container.as_ref().map(|c| c.record.clone()),
+            run: slot.run.clone(),
             restarts: slot.restarts,
             recent: slot.recent,
             addresses: slot.addresses.clone(),

@@ -17,7 +17,7 @@ use super::{
     slot::{Container, TaskSlot},
 };
 use crate::{
-    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched},
+    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched, api_mounts},
     messages::{SupervisorMessage, send},
     pidfd,
     task::{ProcessEnd, TaskEvent, TaskOrder},
@@ -29,13 +29,9 @@ const DELAYS_APART: Duration = Duration::from_secs(1);
 impl TaskSlot {
     /// Chooses the container for a start. A start that the previous run began keeps its container.
     pub(super) fn name_container(&mut self, engine: &Engine, order: &TaskOrder) {
-        let same = self
-            .order
-            .as_ref()
-            .is_some_and(|o| o.task.generation == order.task.generation);
-        if self.container.is_none() || !same {
-            let new = |_| Container::new(engine.claim_new(&order.task.id.to_string()), ContainerRecord::default());
-            self.container = order.task.run.image.as_ref().map(new);
+        let name = self.run.as_ref().map(|run| run.container_name(&order.task));
+        if self.container.as_ref().map(|c| &c.record.name) != name.as_ref() {
+            self.container = name.map(|name| Container::new(engine.claim(name), ContainerRecord::default()));
         }
     }
 
@@ -53,10 +49,11 @@ impl TaskSlot {
 }
 
 impl Supervisor {
-    pub(super) fn start_container(&self, id: EndpointId, order: TaskOrder, auth: Option<Payload>) {
+    pub(super) fn start_container(&self, id: EndpointId, mut order: TaskOrder, auth: Option<Payload>) {
         let Some(
             slot @ TaskSlot {
                 container: Some(container),
+                run: Some(run),
                 ..
             },
         ) = self.slots.get(&id)
@@ -65,6 +62,8 @@ impl Supervisor {
         };
         let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
         let (logs, task, identity) = (self.logs.clone(), id.clone(), order.task.identity.clone());
+        run.complete(&mut order.task);
+        self.engine.redirect_api_mounts(&mut order.task.run);
         let start = ContainerStart {
             order,
             netns: slot.netns.clone(),
@@ -94,7 +93,11 @@ impl Supervisor {
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
-        let Launched { record, process } = match launched {
+        let Launched {
+            record,
+            process,
+            container_id,
+        } = match launched {
             Ok(launched) => *launched,
             Err(why) => {
                 tracing::warn!("{id}: {why}");
@@ -106,6 +109,10 @@ impl Supervisor {
         tracing::info!(pid, container = record.name, "{id}: started");
         if let Some(container) = &mut slot.container {
             container.record = record;
+        }
+        if let Some(run) = &mut slot.run {
+            run.details.container_id = container_id;
+            run.enter(TaskState::Running);
         }
         slot.process = process;
         slot.since(TaskState::Running, slot.restarts);
@@ -127,6 +134,8 @@ impl Supervisor {
             return;
         };
         let (name, stop) = (container.record.name.clone(), container.stop.subscribe());
+        let leader = slot.process.as_ref().map(|p| (p.pid(), p.start()));
+        let sockets = slot.order.as_ref().map(|o| api_mounts(&o.task.run)).unwrap_or_default();
         let exit = slot.process.as_ref().map(pidfd::exit);
         let (id, engine, sender) = (id.clone(), self.engine.clone(), self.sender.clone());
         tokio::spawn(async move {
@@ -142,6 +151,7 @@ impl Supervisor {
             let end = tokio::select! {
                 end = ended => end,
                 never = engine.follow_log(&name) => match never {},
+                never = engine.renew_api_mounts(&name, leader, sockets) => match never {},
             };
             engine.finish_log(&name).await;
             send(&sender, SupervisorMessage::ContainerEnded(id, end)).await;
@@ -150,6 +160,9 @@ impl Supervisor {
 
     pub(super) fn container_ended(&mut self, id: &EndpointId, end: ProcessEnd) {
         tracing::info!("{id}: {}", end.how);
+        if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
+            run.details.exit_code = end.code;
+        }
         self.feed(id, TaskEvent::Exited(end));
         let Some(slot) = self.slots.get_mut(id) else {
             return;

@@ -268,7 +268,8 @@ impl Supervisor {
         let (v4, v6) = (view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6));
         slot.addresses = v4.into_iter().chain(v6).collect();
         let elsewhere = |p: &Process| process::lives_elsewhere(p.pid(), &slot.netns);
-        let same = !slot.process.as_ref().is_some_and(elsewhere);
+        let on_host = slot.order.as_ref().is_some_and(|order| order.task.run.host_network);
+        let same = on_host || !slot.process.as_ref().is_some_and(elsewhere);
         let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
         if let Err(e) = self.store.save_resolv_conf(id, &text) {
             return self.feed(id, TaskEvent::NotAttached(format!("its resolv.conf: {e}")));

@@ -1,10 +1,6 @@
 //! Everything that the supervisor holds for one task.
 
-use std::{
-    net::IpAddr,
-    path::PathBuf,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{net::IpAddr, path::PathBuf};
 
 use kernel::netns::{NetnsId, Process};
 use model::api::{TaskState, TaskStatus};
@@ -14,6 +10,7 @@ use crate::{
     container::{Claim, ContainerRecord},
     files::Own,
     netd::Turn,
+    run::{Run, unix_ms},
     task::{Task, TaskOrder},
 };
 
@@ -57,6 +54,9 @@ pub(super) struct TaskSlot {
     /// The main process, also of a container.
     pub(super) process: Option<Process>,
     pub(super) container: Option<Container>,
+    pub(super) run: Option<Run>,
+    /// The number of restarts in the last report. Another number begins another run.
+    pub(super) reported_restarts: Option<u32>,
     pub(super) session: Option<u32>,
     pub(super) draining: bool,
     pub(super) drain: Option<JoinHandle<()>>,
@@ -81,6 +81,8 @@ impl TaskSlot {
             since: (TaskState::New, 0, 0),
             process: None,
             container: None,
+            run: None,
+            reported_restarts: None,
             session: None,
             draining: false,
             drain: None,
@@ -92,9 +94,27 @@ impl TaskSlot {
     /// When it came into a state, seconds since 1970.
     pub(super) fn since(&mut self, state: TaskState, restarts: u32) -> u64 {
         if (self.since.0, self.since.1) != (state, restarts) {
-            self.since = (state, restarts, unix_s());
+            self.since = (state, restarts, unix_ms() / 1000);
         }
         self.since.2
+    }
+
+    /// Adds a container's identity to a report.
+    pub(super) fn identify(&mut self, status: &mut TaskStatus) {
+        // A start that the previous netd-run began keeps its container, and so its id.
+        let same = self
+            .order
+            .as_ref()
+            .is_some_and(|o| o.task.generation == status.generation);
+        let resumed = same && self.container.is_some() && self.run.is_some();
+        if self.reported_restarts.replace(status.restarts) != Some(status.restarts) && !resumed {
+            self.run = self.task.current().and_then(|order| Run::begin(&order.task));
+        }
+        if let Some(run) = &mut self.run {
+            run.enter(status.state);
+            run.details.stopping = self.task.is_stopping();
+            status.run = Some(Box::new(run.details.clone()));
+        }
     }
 
     pub(super) fn own(&self) -> Own {
@@ -104,11 +124,4 @@ impl TaskSlot {
             run: self.order.as_ref().map(|o| o.task.run.clone()).unwrap_or_default(),
         }
     }
-}
-
-fn unix_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
 }

@@ -89,8 +89,14 @@ pub(crate) enum TaskEvent {
 pub(crate) struct ProcessEnd {
     /// A description for display.
     pub(crate) how: String,
-    /// It exited with status 0.
-    pub(crate) well: bool,
+    /// Its exit status, if it has a known one.
+    pub(crate) code: Option<i32>,
+}
+
+impl ProcessEnd {
+    pub(crate) fn succeeded(&self) -> bool {
+        self.code == Some(0)
+    }
 }
 
 /// A task found from a previous run of netd-run.

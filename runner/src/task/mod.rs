@@ -8,11 +8,13 @@
 //!                                                                +- from any other phase, when it is not wanted
 //! ```
 
+mod adopt;
 mod backoff;
 mod checks;
 mod events;
 mod follow;
 mod policy;
+mod results;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -26,16 +28,13 @@ use model::{
 };
 
 pub(crate) use backoff::Backoff;
-use checks::{CheckResult, Checks};
+use checks::Checks;
 pub(crate) use events::{Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
-use policy::{AfterEnd, RestartPolicy};
+use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
 const KILL_AGAIN: Duration = Duration::from_secs(5);
-
-/// How long a task that was found dead waits for netd before it is started again without it.
-const ASK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 enum Phase {
@@ -131,46 +130,6 @@ impl Task {
             found_draining: false,
             last: None,
         }
-    }
-
-    /// Adopts a task from a previous run. Its assignment stands until netd says otherwise.
-    pub(crate) fn found(now: Duration, found: Leftover) -> Self {
-        let Leftover { order, pid, .. } = found;
-        let mut task = Task::new(order.task.id.clone());
-        let checks = order.task.health.clone().or(found.image_check.clone());
-        task.image_check = found.image_check;
-        task.wanted = Some(order.clone());
-        task.current = Some(order);
-        task.restarts = found.restarts;
-        task.policy = RestartPolicy::found(now, found.recent);
-        task.begun_before = true;
-        task.attached = found.attached;
-        if let Some(status) = found.done {
-            task.last = Some(status.clone());
-            task.finished = Some(status);
-            task.phase = Phase::Done;
-            return task;
-        }
-        task.found_draining = found.draining;
-        task.asking = pid.is_none();
-        task.phase = match pid {
-            Some(pid) => {
-                task.open = true;
-                task.health = found.health;
-                // netd may have restarted too, so report at the first opportunity.
-                task.last = Some(task.status(TaskState::Running, "", Some(pid)));
-                let healthy = found.health == Some(true);
-                Phase::Running {
-                    pid,
-                    since: now,
-                    attach_at: None,
-                    checks: checks.map(|c| Checks::new(c, now, healthy)),
-                    trial: None,
-                }
-            }
-            None => Phase::Pause { until: now + ASK },
-        };
-        task
     }
 
     /// When `TaskEvent::Tick` is due.
@@ -343,90 +302,6 @@ impl Task {
         }
     }
 
-    /// Handles action results and process exits. Drops a result that does not fit the phase as stale.
-    fn answered(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<TaskAction>) {
-        match (&mut self.phase, event) {
-            (Phase::Attaching, TaskEvent::Attached { .. }) => {
-                self.attached = true;
-                self.attach_pause = Backoff::default();
-                if self.stale() {
-                    self.detach(out);
-                } else {
-                    self.start(out);
-                }
-            }
-            (Phase::Attaching, TaskEvent::NotAttached(why)) => {
-                if self.stale() {
-                    return self.detach(out);
-                }
-                self.attach_failed(now, &why, out);
-            }
-            (Phase::Running { .. }, TaskEvent::Attached { same: false }) => {
-                // The process is not in the namespace that netd serves, so it has no network.
-                out.push(TaskAction::Kill);
-            }
-            (Phase::Running { attach_at, .. }, TaskEvent::NotAttached(_)) => {
-                *attach_at = Some(now + self.attach_pause.fail());
-            }
-            (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
-                self.attach_pause = Backoff::default();
-            }
-            (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
-            (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
-            (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
-            (Phase::Starting, TaskEvent::NotStarted(why)) => {
-                // The namespace may be gone, so attach again before the next start.
-                self.attached = false;
-                let end = ProcessEnd { how: why, well: false };
-                self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
-            }
-            (Phase::Running { since, .. }, TaskEvent::Exiting) => {
-                self.phase = Phase::Exiting { since: *since };
-                self.report_exiting(out);
-            }
-            (Phase::Running { since, .. } | Phase::Exiting { since }, TaskEvent::Exited(end)) => {
-                let ran = now.saturating_sub(*since);
-                self.health = None;
-                self.phase = Phase::Ending {
-                    end,
-                    ran,
-                    kill_at: now + KILL_AGAIN,
-                };
-                out.push(TaskAction::Kill);
-            }
-            (Phase::Running { .. }, TaskEvent::Probed { number, answer }) => self.probed(now, number, answer, out),
-            (Phase::Ending { end, ran, .. }, TaskEvent::Empty) => {
-                let (end, ran) = (end.clone(), *ran);
-                self.ended(now, TaskState::Failed, &end, ran, out);
-            }
-            (Phase::Stopping { unhealthy, .. }, TaskEvent::Empty) if unhealthy.is_some() => {
-                let (how, ran) = unhealthy.take().unwrap_or_default();
-                self.ended(now, TaskState::Failed, &ProcessEnd { how, well: false }, ran, out);
-            }
-            (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
-            (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
-            (Phase::Detaching, TaskEvent::Detached) => {
-                self.found_draining = false;
-                self.attached = false;
-                self.attach_pause = Backoff::default();
-                if self.finished.is_some() && !self.stale() {
-                    self.phase = Phase::Done;
-                    return;
-                }
-                if std::mem::take(&mut self.open) {
-                    self.health = None;
-                    self.report(TaskState::Shutdown, "", None, out);
-                }
-                self.begin_again(now, out);
-            }
-            (Phase::Detaching, TaskEvent::NotDetached(_)) => {
-                let until = now + self.attach_pause.fail();
-                self.phase = Phase::DetachPause { until };
-            }
-            _ => {}
-        }
-    }
-
     /// Attaches if the task is wanted; otherwise forgets it.
     fn begin(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         let Some(wanted) = self.wanted.clone() else {
@@ -499,25 +374,6 @@ impl Task {
         });
     }
 
-    fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
-        let rules = self.current.as_ref().and_then(|o| o.task.health.clone());
-        if rules.is_none() && self.image_check.is_some() {
-            // netd knows of no check, so it would take a missing result for a good one.
-            self.health = Some(false);
-        }
-        let rules = rules.or(self.image_check.clone());
-        self.phase = Phase::Running {
-            pid,
-            since: now,
-            attach_at: None,
-            checks: rules.map(|r| Checks::new(r, now, false)),
-            trial: None,
-        };
-        self.report(TaskState::Running, "", Some(pid), out);
-        self.follow(now, out);
-        self.wish_changed(now, out);
-    }
-
     /// The stop signal, and SIGKILL after the grace.
     fn stop(&mut self, now: Duration, unhealthy: Option<(String, Duration)>, out: &mut Vec<TaskAction>) {
         let grace = self.current.as_ref().map_or(0, |o| o.task.stop_grace_ms);
@@ -528,70 +384,6 @@ impl Task {
             unhealthy,
         };
         out.push(TaskAction::Terminate);
-    }
-
-    fn probed(&mut self, now: Duration, number: u32, answer: Result<(), String>, out: &mut Vec<TaskAction>) {
-        if self.tried(now, number, &answer, out) {
-            return;
-        }
-        let Phase::Running {
-            pid,
-            since,
-            checks: Some(checks),
-            ..
-        } = &mut self.phase
-        else {
-            return;
-        };
-        let (pid, ran) = (*pid, now.saturating_sub(*since));
-        match checks.answer(now, number, answer) {
-            None => {}
-            Some(CheckResult::Healthy(doubt)) => {
-                self.health = Some(true);
-                self.report(TaskState::Running, &doubt.unwrap_or_default(), Some(pid), out);
-            }
-            Some(CheckResult::NotYet(why)) => self.report(TaskState::Running, &why, Some(pid), out),
-            Some(CheckResult::Unhealthy(why)) => {
-                let why = format!("unhealthy: {why}");
-                self.health = Some(false);
-                self.report(TaskState::Running, &why, Some(pid), out);
-                // Skip the drain, since the task does not respond.
-                self.stop(now, Some((why, ran)), out);
-            }
-        }
-    }
-
-    /// Handles a task that ended although it is still assigned.
-    fn ended(&mut self, now: Duration, failure: TaskState, end: &ProcessEnd, ran: Duration, out: &mut Vec<TaskAction>) {
-        self.health = None;
-        let Some(order) = self.current.as_ref().filter(|_| !self.stale()) else {
-            return self.detach(out);
-        };
-        self.open = false;
-        let next = self.policy.ended(&order.task.restart, now, ran, end.well);
-        let how = &end.how;
-        let (state, message) = match next {
-            AfterEnd::Again(pause) if pause.is_zero() => (failure, format!("{how}, tried again at once")),
-            AfterEnd::Again(pause) => (failure, format!("{how}, next try in {} s", pause.as_secs_f64())),
-            AfterEnd::Enough if end.well => (TaskState::Complete, String::new()),
-            AfterEnd::Enough => (failure, format!("{how}, not restarted")),
-            AfterEnd::UsedUp => (failure, format!("{how}, restarts on this node are used up")),
-        };
-        let mut status = self.status(state, &message, None);
-        status.exhausted = next == AfterEnd::UsedUp;
-        let recent = self.policy.recent();
-        self.tell(status.clone(), out);
-        if let AfterEnd::Again(pause) = next {
-            self.phase = Phase::Pause { until: now + pause };
-            out.push(TaskAction::Remember { recent, done: None });
-            return;
-        }
-        self.finished = Some(status.clone());
-        out.push(TaskAction::Remember {
-            recent,
-            done: Some(status),
-        });
-        self.detach(out);
     }
 
     fn detach(&mut self, out: &mut Vec<TaskAction>) {

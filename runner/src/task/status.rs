@@ -2,9 +2,18 @@
 
 use model::api::{TaskState, TaskStatus};
 
-use super::{Phase, Task, TaskAction};
+use super::{Phase, Task, TaskAction, TaskOrder};
 
 impl Task {
+    /// The assignment that the endpoint and process are made for.
+    pub(crate) fn current(&self) -> Option<&TaskOrder> {
+        self.current.as_ref()
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        matches!(self.phase, Phase::Draining | Phase::Stopping { .. })
+    }
+
     /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
     pub(super) fn report_delay(&mut self, why: &str, move_away: bool, out: &mut Vec<TaskAction>) {
         let mut status = self.status(TaskState::Starting, why, None);

@@ -18,7 +18,7 @@ use super::*;
 fn bad(how: &str) -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
         how: how.into(),
-        well: false,
+        code: None,
     })
 }
 
@@ -34,7 +34,7 @@ fn wanted(order: TaskOrder) -> TaskEvent {
 fn well() -> TaskEvent {
     TaskEvent::Exited(ProcessEnd {
         how: "exit status 0".into(),
-        well: true,
+        code: Some(0),
     })
 }
 

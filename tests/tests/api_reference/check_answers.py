@@ -153,7 +153,7 @@ def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
-            watch/secrets watch/configs?revisions=true
+            watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")
 

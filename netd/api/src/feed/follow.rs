@@ -60,7 +60,7 @@ async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -
     facts.mark_unchanged();
     let manager = c
         .manager_now()
-        .filter(|_| matches!(resource, Resource::Tasks | Resource::Nodes));
+        .filter(|_| resource.follows_reports() || resource == Resource::Nodes);
     let (mut reports, mut leader) = manager.map(|m| (m.dispatcher.changed(), m.leader())).unzip();
     let mut connected_to = c.to_manager.leader_changes();
     connected_to.mark_unchanged();
@@ -73,12 +73,12 @@ async fn update_and_wait(c: &ClusterMember, feeds: &Feeds, resource: Resource) -
     match on_leader {
         Some(position) => {
             let reached = *feed.reached.borrow();
-            task_mirror::wait(c, position, reached).await;
+            task_mirror::wait(c, resource, position, reached).await;
         }
         None => tokio::select! {
             () = changed(Some(&mut intent)) => {}
             () = changed(Some(&mut facts)), if resource.follows_facts() => {}
-            () = changed(reports.as_mut()), if resource == Resource::Tasks => {}
+            () = changed(reports.as_mut()), if resource.follows_reports() => {}
             () = changed(Some(&mut connected_to)), if resource == Resource::Nodes => {}
             () = changed(leader.as_mut()) => {}
         },

@@ -9,7 +9,9 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::{StreamExt, stream};
-use model::api::{EndpointInfo, Event, FileInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo, WatchLine};
+use model::api::{
+    EndpointInfo, Event, FileInfo, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory, TaskInfo, WatchLine,
+};
 use serde::Deserialize;
 use tokio::{sync::watch, time::timeout};
 
@@ -70,6 +72,14 @@ pub(crate) async fn configs(State(d): State<ApiState>, Query(q): Query<FeedQuery
 
 pub(crate) async fn tasks(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskInfo> {
     Ok(Lines(open(&d, Resource::Tasks, q).await?.into()))
+}
+
+pub(crate) async fn task_history(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<TaskHistory> {
+    Ok(Lines(open(&d, Resource::TaskHistory, q).await?.into()))
+}
+
+pub(crate) async fn jobs(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<JobInfo> {
+    Ok(Lines(open(&d, Resource::Jobs, q).await?.into()))
 }
 
 pub(crate) async fn endpoints(State(d): State<ApiState>, Query(q): Query<FeedQuery>) -> Watched<EndpointInfo> {
@@ -161,8 +171,13 @@ pub(crate) async fn task_changes(
 ) -> Result<Answer<MirrorAnswer>, Fail> {
     let c = d.cluster()?;
     let feeds = Feeds::of(&d, &c);
-    let (sources, end) = feeds.refresh(&c, Resource::Tasks).await?;
-    let mut changes = feeds.get(Resource::Tasks).subscribe();
+    let resource = if query.history {
+        Resource::TaskHistory
+    } else {
+        Resource::Tasks
+    };
+    let (sources, end) = feeds.refresh(&c, resource).await?;
+    let mut changes = feeds.get(resource).subscribe();
     if query.wait && query.resume == Some(end.to_string()) {
         let mut intent = c.intent_changes();
         tokio::select! {

@@ -10,6 +10,7 @@ pub(crate) mod handlers;
 mod journal;
 mod objects;
 mod position;
+mod task_history;
 mod task_mirror;
 #[cfg(test)]
 mod tests;
@@ -48,10 +49,12 @@ pub(crate) enum Resource {
     Events,
     Secrets,
     Configs,
+    TaskHistory,
+    Jobs,
 }
 
 impl Resource {
-    const ALL: [Resource; 8] = [
+    const ALL: [Resource; 10] = [
         Self::Services,
         Self::Networks,
         Self::Nodes,
@@ -60,6 +63,8 @@ impl Resource {
         Self::Events,
         Self::Secrets,
         Self::Configs,
+        Self::TaskHistory,
+        Self::Jobs,
     ];
 
     fn name(self) -> &'static str {
@@ -72,7 +77,14 @@ impl Resource {
             Self::Events => "events",
             Self::Secrets => "secrets",
             Self::Configs => "configs",
+            Self::TaskHistory => "task-history",
+            Self::Jobs => "jobs",
         }
+    }
+
+    /// Only the leader has the nodes' reports.
+    fn follows_reports(self) -> bool {
+        matches!(self, Self::Tasks | Self::TaskHistory)
     }
 
     fn follows_facts(self) -> bool {
@@ -85,6 +97,8 @@ impl Resource {
             Self::Networks => objects::networks(before, now),
             Self::Nodes => objects::nodes(before, now),
             Self::Tasks => objects::tasks(before, now),
+            Self::TaskHistory => task_history::histories(before, now),
+            Self::Jobs => task_history::jobs(before, now),
             Self::Endpoints => objects::endpoints(before, now),
             Self::Secrets => objects::files(FileKind::Secret, before, now),
             Self::Configs => objects::files(FileKind::Config, before, now),
@@ -109,7 +123,7 @@ impl Resource {
             Self::Nodes if before.leader != now.leader => false,
             Self::Services => before.intent.services.same(&now.intent.services),
             Self::Networks => before.intent.networks.same(&now.intent.networks),
-            Self::Tasks => false,
+            Self::Tasks | Self::TaskHistory => false,
             _ => Arc::ptr_eq(&before.intent, &now.intent) && Arc::ptr_eq(&before.facts, &now.facts),
         }
     }
@@ -210,8 +224,8 @@ impl Feeds {
     async fn refresh(&self, c: &ClusterMember, resource: Resource) -> Result<(Sources, Position), ApiError> {
         let mut writer = self.get(resource).writer(c).await?;
         let now = Sources::of(c);
-        if resource == Resource::Tasks {
-            writer = self.refresh_tasks(c, writer, now.clone()).await?;
+        if resource.follows_reports() {
+            writer = self.refresh_tasks(c, resource, writer, now.clone()).await?;
         } else if !matches!(&writer.baseline, Baseline::Local(before) if resource.unchanged(before, &now)) {
             let now = now.clone();
             writer = blocking(writer, |w| w.advance(now)).await?;
@@ -229,6 +243,7 @@ impl Feeds {
     async fn refresh_tasks(
         &self,
         c: &ClusterMember,
+        resource: Resource,
         mut writer: WriterGuard,
         mut now: Sources,
     ) -> Result<WriterGuard, ApiError> {
@@ -237,7 +252,7 @@ impl Feeds {
             now.reports = m.dispatcher.snapshot();
             writer = blocking(writer, |w| w.advance(now)).await?;
         } else {
-            let (batch, position) = task_mirror::fetch(c, writer.baseline.on_leader()).await?;
+            let (batch, position) = task_mirror::fetch(c, resource, writer.baseline.on_leader()).await?;
             if batch.revision < before.end.revision {
                 return Err(behind(batch.revision, before.end.revision));
             }
@@ -248,7 +263,7 @@ impl Feeds {
             writer = blocking(writer, step).await?;
         }
         let after = writer.log();
-        if after.end.sequence > before.end.sequence {
+        if resource == Resource::Tasks && after.end.sequence > before.end.sequence {
             let step = move |w: &mut Writer| {
                 w.commit(Batch {
                     changes: events::of_tasks(&before, &after),

@@ -175,7 +175,7 @@ pub(super) fn nodes(before: &Sources, now: &Sources) -> Vec<Change> {
 }
 
 /// The nodes whose value is not the very same in both maps, with both values.
-fn replaced<'a, T>(
+pub(super) fn replaced<'a, T>(
     before: &'a BTreeMap<NodeId, Arc<T>>,
     now: &'a BTreeMap<NodeId, Arc<T>>,
 ) -> impl Iterator<Item = (NodeId, [Option<&'a T>; 2])> {
@@ -256,7 +256,7 @@ pub(super) fn tasks(before: &Sources, now: &Sources) -> Vec<Change> {
 }
 
 /// The tasks whose placement or labels differ.
-fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId, NodeId)> {
+pub(super) fn moved_tasks(before: &Intent, now: &Intent) -> BTreeSet<(EndpointId, NodeId)> {
     let (mut tasks, none, relabelled) = (BTreeSet::new(), BTreeMap::new(), relabelled(before, now));
     for (old, new) in [(&before.placements, &now.placements), (&before.leaving, &now.leaving)] {
         let relabelled = relabelled.iter().map(|name| (*name, None, new.get(*name)));

@@ -7,6 +7,7 @@ use netd_lifecycle::ClusterMember;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Resource,
     change_log::{Batch, Change, ChangeLog},
     position::Position,
 };
@@ -24,6 +25,9 @@ pub(crate) struct MirrorQuery {
     /// Asks for no changes, but for an answer as soon as there are some.
     #[serde(default)]
     pub(super) wait: bool,
+    /// Asks about the log of `task-history`.
+    #[serde(default)]
+    pub(super) history: bool,
     /// Also ends the wait when the leader's revision exceeds this.
     pub(super) revision: Option<u64>,
 }
@@ -57,8 +61,9 @@ pub(super) fn answer(log: &ChangeLog, revision: u64, query: MirrorQuery) -> Resu
     })
 }
 
-async fn ask(c: &ClusterMember, parameters: &str) -> Result<MirrorAnswer, ApiError> {
-    from_manager(c, &format!("{TASK_CHANGES}?{parameters}"))
+async fn ask(c: &ClusterMember, resource: Resource, parameters: &str) -> Result<MirrorAnswer, ApiError> {
+    let history = resource == Resource::TaskHistory;
+    from_manager(c, &format!("{TASK_CHANGES}?history={history}&{parameters}"))
         .await
         .map_err(|e| match e.code {
             Code::NotFound => ApiError::new(
@@ -77,15 +82,19 @@ async fn ask(c: &ClusterMember, parameters: &str) -> Result<MirrorAnswer, ApiErr
 }
 
 /// Returns when the leader's log has left `position` or its intent `revision`, or after a few seconds.
-pub(super) async fn wait(c: &ClusterMember, position: Position, revision: u64) {
+pub(super) async fn wait(c: &ClusterMember, resource: Resource, position: Position, revision: u64) {
     // The next fetch meets the same error.
-    let _ = ask(c, &format!("resume={position}&wait=true&revision={revision}")).await;
+    let _ = ask(c, resource, &format!("resume={position}&wait=true&revision={revision}")).await;
 }
 
 /// The changes after `position` in the leader's log, or else all tasks. Also returns the new position.
-pub(super) async fn fetch(c: &ClusterMember, position: Option<Position>) -> Result<(Batch, Position), ApiError> {
+pub(super) async fn fetch(
+    c: &ClusterMember,
+    resource: Resource,
+    position: Option<Position>,
+) -> Result<(Batch, Position), ApiError> {
     if let Some(position) = position
-        && let Ok(MirrorAnswer { end, revision, changes }) = ask(c, &format!("resume={position}")).await
+        && let Ok(MirrorAnswer { end, revision, changes }) = ask(c, resource, &format!("resume={position}")).await
     {
         return Ok((
             Batch {
@@ -96,15 +105,15 @@ pub(super) async fn fetch(c: &ClusterMember, position: Option<Position>) -> Resu
             end,
         ));
     }
-    let mut page = ask(c, "after=").await?;
+    let mut page = ask(c, resource, "after=").await?;
     let (start, mut tasks) = (page.end, BTreeMap::new());
     while let Some((last, _)) = page.changes.last() {
         let parameters = format!("after={last}");
         tasks.extend(page.changes);
-        page = ask(c, &parameters).await?;
+        page = ask(c, resource, &parameters).await?;
     }
     // The pages are of different moments. The changes since the first bring them to one.
-    let MirrorAnswer { end, revision, changes } = ask(c, &format!("resume={start}")).await?;
+    let MirrorAnswer { end, revision, changes } = ask(c, resource, &format!("resume={start}")).await?;
     tasks.extend(changes);
     Ok((
         Batch {

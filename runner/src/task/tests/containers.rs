@@ -64,7 +64,7 @@ fn a_dead_task_gets_no_traffic_while_its_status_is_unknown() {
         ms(7),
         TaskEvent::Exited(ProcessEnd {
             how: "exit status 3".into(),
-            well: false,
+            code: None,
         }),
     );
     play(

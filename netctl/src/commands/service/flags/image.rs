@@ -1,7 +1,7 @@
 //! Flags for tasks that are containers.
 
 use clap::Args;
-use model::{ApiError, Code, ServiceSpec};
+use model::{ApiError, Code, ServiceSpec, spec::RunSpec};
 
 use super::task::{Pair, pairs};
 
@@ -22,6 +22,24 @@ pub(super) struct ImageFlags {
     /// Label to remove from the containers; may be repeated.
     #[arg(long, value_name = "NAME")]
     container_label_rm: Vec<String>,
+    /// Docker's logging driver, e.g. journald; drops the former options; "" restores the engine's.
+    #[arg(long, value_name = "DRIVER")]
+    log_driver: Option<String>,
+    /// Option of the logging driver; may be repeated.
+    #[arg(long, value_name = "NAME=VALUE")]
+    log_opt: Vec<Pair>,
+    /// Keep the standard input of the containers open.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    open_stdin: Option<bool>,
+    /// Make the kernel prefer or spare the containers when memory runs out, -1000 to 1000.
+    #[arg(long, allow_negative_numbers = true, value_name = "SCORE")]
+    oom_score_adj: Option<i32>,
+    /// Security option of Docker, e.g. seccomp=unconfined; may be repeated; replaces the former ones; "" removes all.
+    #[arg(long, value_name = "OPTION")]
+    security_opt: Vec<String>,
+    /// Run the containers in their host's network namespace.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    host_network: Option<bool>,
 }
 
 impl ImageFlags {
@@ -49,10 +67,25 @@ impl ImageFlags {
         run.container_labels
             .retain(|name, _| !self.container_label_rm.contains(name));
         pairs("--container-label", &self.container_label, &mut run.container_labels)?;
+        self.apply_engine_settings(&mut run)?;
         if run != *spec.run() {
             *spec.run_mut() = run;
         }
         Ok(())
+    }
+
+    fn apply_engine_settings(&self, run: &mut RunSpec) -> Result<(), ApiError> {
+        if let Some(driver) = &self.log_driver {
+            run.log_driver = Some(driver.clone()).filter(|driver| !driver.is_empty());
+            run.log_options.clear();
+        }
+        if !self.security_opt.is_empty() {
+            run.security_options = self.security_opt.iter().filter(|o| !o.is_empty()).cloned().collect();
+        }
+        run.open_stdin = self.open_stdin.unwrap_or(run.open_stdin);
+        run.oom_score_adj = self.oom_score_adj.unwrap_or(run.oom_score_adj);
+        run.host_network = self.host_network.unwrap_or(run.host_network);
+        pairs("--log-opt", &self.log_opt, &mut run.log_options)
     }
 }
 

@@ -7,7 +7,7 @@ use model::spec::{Mount, MountKind, Ulimit};
 use super::placement::size;
 
 const MOUNT_KEYS: &str = "type, source, target, readonly, bind-propagation, tmpfs-size, tmpfs-mode, volume-nocopy, \
-    volume-driver, volume-opt or volume-label";
+    bind-nonrecursive, tmpfs-exec, volume-subpath, volume-driver, volume-opt or volume-label";
 
 pub(crate) fn mount(text: &str) -> Result<Mount, String> {
     if let Some((source, rest)) = text.split_once(':').filter(|_| !text.contains('=')) {
@@ -68,6 +68,9 @@ fn set(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
             mount.mode = Some(mode.map_err(|_| format!("{value:?} is not an octal mode; use 1770"))?);
         }
         "volume-nocopy" => mount.no_copy = switch()?,
+        "volume-subpath" => mount.subpath = Some(value.into()),
+        "bind-nonrecursive" => mount.non_recursive = switch()?,
+        "tmpfs-exec" => mount.exec = switch()?,
         "volume-driver" => mount.driver = Some(value.into()),
         "volume-opt" => drop(mount.driver_options.insert(name.into(), setting.into())),
         "volume-label" => drop(mount.labels.insert(name.into(), setting.into())),

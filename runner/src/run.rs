@@ -1,0 +1,75 @@
+//! The identity of one start of a container.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use model::api::{Assignment, TaskIds, TaskRun, TaskState};
+use serde::{Deserialize, Serialize};
+
+const ID_LENGTH: usize = 25;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) details: TaskRun,
+    state: TaskState,
+}
+
+impl Run {
+    /// `None` for a process.
+    pub(crate) fn begin(task: &Assignment) -> Option<Run> {
+        let random = RandomState::new();
+        let digit = |at| char::from_digit((random.hash_one(at) % 36) as u32, 36);
+        let details = TaskRun {
+            image: task.run.image.clone()?,
+            id: (0..ID_LENGTH).filter_map(digit).collect(),
+            service_id: task.ids.clone().unwrap_or_default().service,
+            created_ms: unix_ms(),
+            ..TaskRun::default()
+        };
+        Some(Run {
+            details,
+            state: TaskState::New,
+        })
+    }
+
+    pub(crate) fn enter(&mut self, state: TaskState) {
+        if std::mem::replace(&mut self.state, state) != state {
+            self.details.updated_ms = unix_ms();
+        }
+    }
+
+    /// Swarm's form, by which tools recognise a task.
+    pub(crate) fn container_name(&self, task: &Assignment) -> String {
+        let slot = task.ids.clone().unwrap_or_default().slot;
+        format!("{}.{slot}.{}", task.service, self.details.id)
+    }
+
+    /// Puts the id into the task's templates, and adds Swarm's labels.
+    pub(crate) fn complete(&self, task: &mut Assignment) {
+        let (id, ids) = (&self.details.id, task.ids.clone().unwrap_or_default());
+        let labels = [
+            ("node.id", ids.node.clone()),
+            ("service.id", ids.service.clone()),
+            ("service.name", task.service.to_string()),
+            ("task", String::new()),
+            ("task.id", id.clone()),
+            ("task.name", self.container_name(task)),
+        ];
+        let labels = labels.map(|(key, value)| (format!("com.docker.swarm.{key}"), value));
+        task.run.container_labels.extend(labels);
+        let of_mounts = task.run.mounts.iter_mut().flat_map(|mount| {
+            let options = mount.labels.values_mut().chain(mount.driver_options.values_mut());
+            options.chain([&mut mount.source, &mut mount.target])
+        });
+        for text in task.env.values_mut().chain(&mut task.hostname).chain(of_mounts) {
+            *text = text.replace(TaskIds::RUN_PLACEHOLDER, id);
+        }
+    }
+}
+
+pub(crate) fn unix_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,180 @@
+//! Handles the results of a task's actions, and the end of its process.
+
+use std::time::Duration;
+
+use model::api::TaskState;
+
+use super::{
+    Backoff, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
+    checks::{CheckResult, Checks},
+    policy::AfterEnd,
+};
+
+impl Task {
+    /// Handles action results and process exits. Drops a result that does not fit the phase as stale.
+    pub(super) fn answered(&mut self, now: Duration, event: TaskEvent, out: &mut Vec<TaskAction>) {
+        match (&mut self.phase, event) {
+            (Phase::Attaching, TaskEvent::Attached { .. }) => {
+                self.attached = true;
+                self.attach_pause = Backoff::default();
+                if self.stale() {
+                    self.detach(out);
+                } else {
+                    self.start(out);
+                }
+            }
+            (Phase::Attaching, TaskEvent::NotAttached(why)) => {
+                if self.stale() {
+                    return self.detach(out);
+                }
+                self.attach_failed(now, &why, out);
+            }
+            (Phase::Running { .. }, TaskEvent::Attached { same: false }) => {
+                // The process is not in the namespace that netd serves, so it has no network.
+                out.push(TaskAction::Kill);
+            }
+            (Phase::Running { attach_at, .. }, TaskEvent::NotAttached(_)) => {
+                *attach_at = Some(now + self.attach_pause.fail());
+            }
+            (Phase::Running { .. }, TaskEvent::Attached { same: true }) => {
+                self.attach_pause = Backoff::default();
+            }
+            (Phase::Starting, TaskEvent::Delayed { why, move_away }) => self.report_delay(&why, move_away, out),
+            (Phase::Starting, TaskEvent::ImageCheck(check)) => self.image_check = check.map(|check| *check),
+            (Phase::Starting, TaskEvent::Started { pid }) => self.started(now, pid, out),
+            (Phase::Starting, TaskEvent::NotStarted(why)) => {
+                // The namespace may be gone, so attach again before the next start.
+                self.attached = false;
+                let end = ProcessEnd { how: why, code: None };
+                self.ended(now, TaskState::Rejected, &end, Duration::ZERO, out);
+            }
+            (Phase::Running { since, .. }, TaskEvent::Exiting) => {
+                self.phase = Phase::Exiting { since: *since };
+                self.report_exiting(out);
+            }
+            (Phase::Running { since, .. } | Phase::Exiting { since }, TaskEvent::Exited(end)) => {
+                let ran = now.saturating_sub(*since);
+                self.health = None;
+                self.phase = Phase::Ending {
+                    end,
+                    ran,
+                    kill_at: now + KILL_AGAIN,
+                };
+                out.push(TaskAction::Kill);
+            }
+            (Phase::Running { .. }, TaskEvent::Probed { number, answer }) => self.probed(now, number, answer, out),
+            (Phase::Ending { end, ran, .. }, TaskEvent::Empty) => {
+                let (end, ran) = (end.clone(), *ran);
+                self.ended(now, TaskState::Failed, &end, ran, out);
+            }
+            (Phase::Stopping { unhealthy, .. }, TaskEvent::Empty) if unhealthy.is_some() => {
+                let (how, ran) = unhealthy.take().unwrap_or_default();
+                self.ended(now, TaskState::Failed, &ProcessEnd { how, code: None }, ran, out);
+            }
+            (Phase::Draining | Phase::Stopping { .. }, TaskEvent::Empty) => self.detach(out),
+            (Phase::Draining, TaskEvent::Drained) => self.stop(now, None, out),
+            (Phase::Detaching, TaskEvent::Detached) => {
+                self.found_draining = false;
+                self.attached = false;
+                self.attach_pause = Backoff::default();
+                if self.finished.is_some() && !self.stale() {
+                    self.phase = Phase::Done;
+                    return;
+                }
+                if std::mem::take(&mut self.open) {
+                    self.health = None;
+                    self.report(TaskState::Shutdown, "", None, out);
+                }
+                self.begin_again(now, out);
+            }
+            (Phase::Detaching, TaskEvent::NotDetached(_)) => {
+                let until = now + self.attach_pause.fail();
+                self.phase = Phase::DetachPause { until };
+            }
+            _ => {}
+        }
+    }
+
+    fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
+        let rules = self.current.as_ref().and_then(|o| o.task.health.clone());
+        if rules.is_none() && self.image_check.is_some() {
+            // netd knows of no check, so it would take a missing result for a good one.
+            self.health = Some(false);
+        }
+        let rules = rules.or(self.image_check.clone());
+        self.phase = Phase::Running {
+            pid,
+            since: now,
+            attach_at: None,
+            checks: rules.map(|r| Checks::new(r, now, false)),
+            trial: None,
+        };
+        self.report(TaskState::Running, "", Some(pid), out);
+        self.follow(now, out);
+        self.wish_changed(now, out);
+    }
+
+    fn probed(&mut self, now: Duration, number: u32, answer: Result<(), String>, out: &mut Vec<TaskAction>) {
+        if self.tried(now, number, &answer, out) {
+            return;
+        }
+        let Phase::Running {
+            pid,
+            since,
+            checks: Some(checks),
+            ..
+        } = &mut self.phase
+        else {
+            return;
+        };
+        let (pid, ran) = (*pid, now.saturating_sub(*since));
+        match checks.answer(now, number, answer) {
+            None => {}
+            Some(CheckResult::Healthy(doubt)) => {
+                self.health = Some(true);
+                self.report(TaskState::Running, &doubt.unwrap_or_default(), Some(pid), out);
+            }
+            Some(CheckResult::NotYet(why)) => self.report(TaskState::Running, &why, Some(pid), out),
+            Some(CheckResult::Unhealthy(why)) => {
+                let why = format!("unhealthy: {why}");
+                self.health = Some(false);
+                self.report(TaskState::Running, &why, Some(pid), out);
+                // Skip the drain, since the task does not respond.
+                self.stop(now, Some((why, ran)), out);
+            }
+        }
+    }
+
+    /// Handles a task that ended although it is still assigned.
+    fn ended(&mut self, now: Duration, failure: TaskState, end: &ProcessEnd, ran: Duration, out: &mut Vec<TaskAction>) {
+        self.health = None;
+        let Some(order) = self.current.as_ref().filter(|_| !self.stale()) else {
+            return self.detach(out);
+        };
+        self.open = false;
+        let next = self.policy.ended(&order.task.restart, now, ran, end.succeeded());
+        let how = &end.how;
+        let (state, message) = match next {
+            AfterEnd::Again(pause) if pause.is_zero() => (failure, format!("{how}, tried again at once")),
+            AfterEnd::Again(pause) => (failure, format!("{how}, next try in {} s", pause.as_secs_f64())),
+            AfterEnd::Enough if end.succeeded() => (TaskState::Complete, String::new()),
+            AfterEnd::Enough => (failure, format!("{how}, not restarted")),
+            AfterEnd::UsedUp => (failure, format!("{how}, restarts on this node are used up")),
+        };
+        let mut status = self.status(state, &message, None);
+        status.exhausted = next == AfterEnd::UsedUp;
+        let recent = self.policy.recent();
+        self.tell(status.clone(), out);
+        if let AfterEnd::Again(pause) = next {
+            self.phase = Phase::Pause { until: now + pause };
+            out.push(TaskAction::Remember { recent, done: None });
+            return;
+        }
+        self.finished = Some(status.clone());
+        out.push(TaskAction::Remember {
+            recent,
+            done: Some(status),
+        });
+        self.detach(out);
+    }
+}
