@@ -14,6 +14,7 @@ mod events;
 mod files;
 mod http;
 mod listen;
+mod logs;
 mod membership;
 mod mirror;
 mod networks;
@@ -25,6 +26,7 @@ mod services;
 mod sockets;
 mod swarm;
 mod system;
+mod tasks;
 mod twins;
 
 use std::{

@@ -7,7 +7,7 @@ use crate::{
     api::Api,
     events, files,
     http::{Answer, Request, Response, Version},
-    membership, networks, nodes, services, swarm, system,
+    logs, membership, networks, nodes, services, swarm, system, tasks,
 };
 
 pub(crate) async fn answer(api: &Api, request: Request) -> Response {
@@ -60,6 +60,11 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("GET", ["services", name]) => services::inspect(api, request, name).await,
         ("POST", ["services", name, "update"]) => services::update(api, request, name).await,
         ("DELETE", ["services", name]) => services::remove(api, name).await,
+        ("GET", ["services", name, "logs"]) => logs::of_service(api, request, name).await,
+
+        ("GET", ["tasks"]) => tasks::list(api, request).await,
+        ("GET", ["tasks", name]) => tasks::inspect(api, name).await,
+        ("GET", ["tasks", name, "logs"]) => logs::of_task(api, request, name).await,
 
         ("GET", ["secrets"]) => files::list(api, Secret, request).await,
         ("POST", ["secrets", "create"]) => files::create(api, Secret, request).await,

@@ -2,7 +2,7 @@
 
 use model::api::ServiceInfo;
 use netd_swarm::{
-    Error, Filters, Outcome, Result, lookup, parse_version,
+    Error, Filters, Outcome, Result, parse_version,
     service::{self, Options},
 };
 use serde_json::json;
@@ -12,6 +12,7 @@ use crate::{
     http::{Answer, Request, Response},
     mirror::{Cluster, Kind},
     rendered_services::render,
+    tasks,
 };
 
 /// From this version of the API on, clients pin images themselves.
@@ -25,11 +26,7 @@ fn visible(cluster: &Cluster) -> impl Iterator<Item = &ServiceInfo> {
 }
 
 pub(crate) fn find<'c>(cluster: &'c Cluster, reference: &str) -> Result<&'c ServiceInfo> {
-    lookup(
-        "service",
-        reference,
-        visible(cluster).map(|info| (&info.meta.id, info.name.as_str(), info)),
-    )
+    tasks::of(cluster).service(reference)
 }
 
 fn matches(filters: &Filters, info: &ServiceInfo) -> bool {
@@ -50,6 +47,11 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     api.services.with(&api.mirror, |cluster, texts| {
         for info in visible(cluster).filter(|info| matches(&filters, info)) {
             body.extend([if body.len() > 1 { "," } else { "" }, texts.of(info)]);
+            if request.query.flag("status") {
+                body.pop();
+                let status = tasks::of(cluster).service_status(info).to_string();
+                body.extend([",\"ServiceStatus\":", &status, "}"]);
+            }
         }
     });
     Ok(Response::bytes(200, "application/json", body + "]\n"))

@@ -10,6 +10,7 @@ pub mod network;
 pub mod node;
 mod outcome;
 pub mod service;
+pub mod task;
 pub mod time;
 
 pub use error::{Error, Result};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Map, NodeId,
-    api::{EndpointInfo, FileInfo, FileKind, NetworkInfo, NodeInfo, ServiceInfo, TaskInfo},
+    api::{EndpointInfo, FileInfo, FileKind, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory},
     intent::Role,
 };
 
@@ -15,6 +15,7 @@ pub(crate) enum Kind {
     Networks,
     Endpoints,
     Tasks,
+    Jobs,
     Secrets,
     Configs,
 }
@@ -23,10 +24,13 @@ impl Kind {
     pub(super) const COUNT: usize = Kind::Configs as usize + 1;
     pub(super) const ON_MEMBERS: [Kind; 4] = [Kind::Nodes, Kind::Services, Kind::Networks, Kind::Endpoints];
     /// A watch of tasks on every worker would load the leader.
-    pub(super) const ON_MANAGERS: [Kind; 3] = [Kind::Tasks, Kind::Secrets, Kind::Configs];
+    pub(super) const ON_MANAGERS: [Kind; 4] = [Kind::Tasks, Kind::Jobs, Kind::Secrets, Kind::Configs];
 
     pub(super) fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        match self {
+            Kind::Tasks => "task-history".into(),
+            _ => format!("{self:?}").to_lowercase(),
+        }
     }
 }
 
@@ -37,7 +41,8 @@ pub(crate) struct Cluster {
     pub(crate) services: Map<String, ServiceInfo>,
     pub(crate) networks: Map<String, NetworkInfo>,
     pub(crate) endpoints: Map<String, EndpointInfo>,
-    pub(crate) tasks: Map<String, TaskInfo>,
+    pub(crate) tasks: Map<String, TaskHistory>,
+    pub(crate) jobs: Map<String, JobInfo>,
     pub(crate) secrets: Map<String, FileInfo>,
     pub(crate) configs: Map<String, FileInfo>,
     pub(super) me: Option<NodeId>,

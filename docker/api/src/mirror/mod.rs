@@ -33,6 +33,7 @@ impl Mirror {
         Follower::start(&shared, Kind::Networks, |cluster| &mut cluster.networks);
         Follower::start(&shared, Kind::Endpoints, |cluster| &mut cluster.endpoints);
         Follower::start(&shared, Kind::Tasks, |cluster| &mut cluster.tasks);
+        Follower::start(&shared, Kind::Jobs, |cluster| &mut cluster.jobs);
         Follower::start(&shared, Kind::Secrets, |cluster| &mut cluster.secrets);
         Follower::start(&shared, Kind::Configs, |cluster| &mut cluster.configs);
         Mirror(shared)

@@ -1,0 +1,215 @@
+//! The logs of services and tasks, read from netd a piece at a time as the client takes them.
+
+use std::{collections::VecDeque, io, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use model::{
+    Name,
+    api::{LogLine, Logs, LogsRequest, ServiceInfo},
+};
+use netd_swarm::{Error, Result, task::Task, time};
+use tokio::time::sleep;
+
+use crate::{
+    api::Api,
+    http::{Answer, Request, Response},
+    mirror::Kind,
+    tasks,
+};
+
+/// Pause between two reads of a followed log.
+const POLL: Duration = Duration::from_millis(200);
+const NANOS_PER_MS: u64 = 1_000_000;
+/// The first byte of a frame. The client ends with the text of an `ERROR`.
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const ERROR: u8 = 3;
+
+pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answer {
+    let cluster = api.mirror.manager().await?;
+    let reader = Reader::new(api, &request, tasks::of(&cluster).service(term)?)?;
+    reader.respond(request.minor()).await
+}
+
+pub(crate) async fn of_task(api: &Api, request: Request, term: &str) -> Answer {
+    let cluster = api.mirror.manager().await?;
+    let task = tasks::of(&cluster).find(term)?;
+    let mut reader = Reader::new(api, &request, task.service)?;
+    reader.path = format!("/v1/tasks/{}.{}/logs", task.service.name, task.slot);
+    reader.format.tty = task.spec().run().tty;
+    reader.run = task.run().map(|run| run.id.clone());
+    reader.next.since_ms = reader.next.since_ms.max(task.run().map(|run| run.created_ms));
+    if task.status.state.is_end() {
+        reader.next.follow = false;
+        reader.own_tail = reader.next.tail.take();
+    }
+    reader.respond(request.minor()).await
+}
+
+struct Format {
+    stdout: bool,
+    stderr: bool,
+    timestamps: bool,
+    details: bool,
+    tty: bool,
+}
+
+impl Format {
+    fn line(&self, task: &Task<'_>, line: &LogLine) -> Option<Vec<u8>> {
+        let (wanted, stream) = if line.stderr {
+            (self.stderr, STDERR)
+        } else {
+            (self.stdout, STDOUT)
+        };
+        let nanos = line.at_ms.unwrap_or(0).saturating_mul(NANOS_PER_MS);
+        let time = self.timestamps.then(|| time::format_nanos(nanos) + " ");
+        let details = self.details.then(|| {
+            let (node, service, task) = (task.node_id(), &task.service.meta.id, task.id());
+            format!(
+                "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
+            )
+        });
+        let end = if self.tty { "\r\n" } else { "\n" };
+        let text = format!(
+            "{}{}{}{end}",
+            time.unwrap_or_default(),
+            details.unwrap_or_default(),
+            line.line
+        );
+        wanted.then(|| self.frame(stream, &text))
+    }
+
+    fn frame(&self, stream: u8, text: &str) -> Vec<u8> {
+        let length = u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes();
+        let head = [stream, 0, 0, 0].into_iter().chain(length).filter(|_| !self.tty);
+        head.chain(text.bytes()).collect()
+    }
+
+    fn error(&self, why: &str) -> Vec<u8> {
+        self.frame(ERROR, &format!("the log is incomplete: {why}\n"))
+    }
+}
+
+struct Reader {
+    api: Api,
+    path: String,
+    service: Name,
+    service_id: String,
+    /// Only the lines of this run.
+    run: Option<String>,
+    format: Format,
+    next: LogsRequest,
+    /// The last lines of an ended run need not be the last of its log, so netd cannot select them.
+    own_tail: Option<u64>,
+    frames: VecDeque<Vec<u8>>,
+    /// Whether netd has further lines already.
+    more: bool,
+}
+
+impl Reader {
+    fn new(api: &Api, request: &Request, info: &ServiceInfo) -> Result<Reader> {
+        let query = &request.query;
+        let format = Format {
+            stdout: query.flag("stdout"),
+            stderr: query.flag("stderr"),
+            timestamps: query.flag("timestamps"),
+            details: query.flag("details"),
+            tty: info.service.spec.run().tty,
+        };
+        if !format.stdout && !format.stderr {
+            return Err(Error::invalid("Bad parameters: you must choose at least one stream"));
+        }
+        let since = query.get("since").filter(|text| !text.is_empty()).map(time::parse);
+        let next = LogsRequest {
+            tail: parse_tail(query.text("tail"))?,
+            since_ms: since.transpose()?.map(|nanos| nanos.div_ceil(NANOS_PER_MS)),
+            follow: query.flag("follow"),
+            ..LogsRequest::default()
+        };
+        Ok(Reader {
+            api: api.clone(),
+            path: format!("/v1/services/{}/logs", info.name),
+            service: info.name.clone(),
+            service_id: info.meta.id.clone(),
+            run: None,
+            format,
+            next,
+            own_tail: None,
+            frames: VecDeque::new(),
+            more: true,
+        })
+    }
+
+    async fn respond(mut self, minor: u32) -> Answer {
+        let content_type = match self.format.tty {
+            _ if minor < 42 => "",
+            true => "application/vnd.docker.raw-stream",
+            false => "application/vnd.docker.multiplexed-stream",
+        };
+        self.read().await?;
+        let chunks = stream::unfold(self, Reader::next_chunk).map(io::Result::Ok);
+        Ok(Response::stream(content_type, chunks))
+    }
+
+    async fn next_chunk(mut self) -> Option<(Bytes, Reader)> {
+        while self.frames.is_empty() || (self.more && self.own_tail.is_some()) {
+            match (std::mem::take(&mut self.more), self.next.follow) {
+                (true, _) => {}
+                (false, true) => sleep(POLL).await,
+                (false, false) => return None,
+            }
+            match self.read().await {
+                Ok(()) => {}
+                Err(error) if error.status == 404 => return None,
+                // The position outlasts a restart of netd and an election.
+                Err(error) if self.next.follow && error.cause.as_ref().is_some_and(|cause| cause.retryable) => {}
+                Err(error) => {
+                    self.frames.push_back(self.format.error(&error.message));
+                    self.next.follow = false;
+                }
+            }
+        }
+        let chunk = Vec::from(std::mem::take(&mut self.frames)).concat();
+        Some((chunk.into(), self))
+    }
+
+    async fn read(&mut self) -> Result<()> {
+        let mut logs: Logs = self.api.netd.post(&self.path, &self.next).await?;
+        // The run that wrote a line may be newer than the mirror.
+        let kinds: &[Kind] = if logs.lines.is_empty() { &[] } else { &[Kind::Tasks] };
+        let cluster = self.api.mirror.sync(kinds).await;
+        let info = cluster
+            .services
+            .get(self.service.as_str())
+            .filter(|info| info.meta.id == self.service_id);
+        let info = info.ok_or_else(|| Error::not_found("service", &self.service_id))?;
+        logs.lines.sort_by_key(|line| line.at_ms);
+        for line in &logs.lines {
+            let task = tasks::of(&cluster).writer(info, line);
+            let task = task.filter(|task| self.run.as_ref().is_none_or(|run| *run == task.id()));
+            self.frames.extend(task.and_then(|task| self.format.line(&task, line)));
+            if self.own_tail.is_some_and(|tail| self.frames.len() as u64 > tail) {
+                self.frames.pop_front();
+            }
+        }
+        // Tasks that start later show all their lines.
+        (self.next.after, self.next.tail, self.more) = (logs.after, None, logs.more);
+        // The problems that remain are silent nodes. A task that has not started has no log.
+        logs.problems
+            .retain(|problem| !problem.starts_with(&format!("{}.", self.service)));
+        if !(self.more || self.next.follow || logs.problems.is_empty()) {
+            self.frames.push_back(self.format.error(&logs.problems.join("; ")));
+        }
+        Ok(())
+    }
+}
+
+/// A negative number means all lines too.
+fn parse_tail(text: &str) -> Result<Option<u64>> {
+    match (text, text.parse::<i64>()) {
+        ("" | "all", _) => Ok(None),
+        (_, Ok(count)) => Ok(count.try_into().ok()),
+        _ => Err(Error::invalid(format!("tail is a number or \"all\", not {text:?}"))),
+    }
+}

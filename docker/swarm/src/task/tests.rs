@@ -1,0 +1,60 @@
+use model::{
+    Meta, ServiceSpec,
+    intent::{Service, SlotSet},
+    spec::Job,
+};
+
+use super::*;
+
+#[test]
+fn a_job_lists_the_ends_that_no_node_reports_and_its_waiting_slots() {
+    let spec = ServiceSpec {
+        replicas: 9,
+        job: Some(Job {
+            max_concurrent: 2.try_into().ok(),
+        }),
+        ..ServiceSpec::default()
+    };
+    let mut info = ServiceInfo {
+        name: "job".parse().unwrap(),
+        meta: Meta::default(),
+        service: Service {
+            spec,
+            ..Service::default()
+        },
+    };
+    let mut jobs = Map::new();
+    let job = JobInfo {
+        generation: 0,
+        completed: SlotSet::from_iter([1, 4]),
+        failed: SlotSet::from_iter([2]),
+        ran_on: Default::default(),
+    };
+    jobs.insert("job".to_owned(), job);
+    let states = |info: &ServiceInfo| -> Vec<_> {
+        let tasks = Tasks {
+            services: &Map::new(),
+            nodes: &Map::new(),
+            networks: &Map::new(),
+            histories: &Map::new(),
+            jobs: &jobs,
+        };
+        tasks
+            .listed(info)
+            .iter()
+            .map(|task| (task.slot, task.state()))
+            .collect()
+    };
+    assert_eq!(
+        states(&info),
+        [
+            (1, "complete"),
+            (4, "complete"),
+            (2, "failed"),
+            (3, "pending"),
+            (5, "pending")
+        ]
+    );
+    info.service.generation += 1;
+    assert_eq!(states(&info), [(1, "pending"), (2, "pending")]);
+}

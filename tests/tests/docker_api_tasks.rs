@@ -1,0 +1,298 @@
+//! Tasks and their logs through Docker's API, and containers as Swarm's tools expect them.
+
+use std::io::{BufRead, BufReader, Write};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, eventually};
+use serde_json::{Value, json};
+use tests::containers::in_task;
+use tests::docker_api::{SOCKET, connect, docker, form_cluster, get, request};
+use tests::in_lab;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Creates a service with netctl. The flags are for a shell.
+fn create(host: &Host, name: &str, flags: &str, script: &str) -> Result<()> {
+    let line = format!("netctl service create {name} -d --image lab:1 --stop-grace 0s {flags} -- sh -c \"$1\"");
+    host.script(&line, &[script]).map(drop)
+}
+
+fn target(filters: &Value) -> String {
+    let escaped: Vec<_> = filters.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect();
+    format!("/tasks?filters={}", escaped.concat())
+}
+
+fn tasks(host: &Host, filters: &Value) -> Result<Vec<Value>> {
+    Ok(serde_json::from_value(get(host, &target(filters))?)?)
+}
+
+/// Waits for `count` up-to-date tasks of a service in a state.
+fn await_tasks(host: &Host, service: &str, state: &str, count: usize) -> Result<Vec<Value>> {
+    let mut found = Vec::new();
+    eventually(&format!("{count} {state} tasks of {service}"), SOON, || {
+        let all = tasks(host, &json!({"service": [service], "_up-to-date": ["true"]}))?;
+        found = all
+            .iter()
+            .filter(|task| task["Status"]["State"] == state)
+            .cloned()
+            .collect();
+        ensure!(found.len() == count, "{}", json!(all));
+        Ok(true)
+    })?;
+    Ok(found)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or("absent")
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn tasks_have_identity_history_and_logs() {
+    in_lab("dtasks", 2, |lab| {
+        form_cluster(lab)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let first = identity(n1, n2).context("identity")?;
+        n2.kill_runner()?;
+        n2.start_runner()?;
+        history_and_logs(n1, &first).context("history and logs")?;
+        n1.netctl("node promote n2")?.ok()?;
+        filters(n2).context("filters on a manager that does not lead")?;
+        follow_an_update(n2).context("an update")?;
+        pending_global_and_jobs(n1).context("pending, global and jobs")
+    });
+}
+
+fn identity(n1: &Host, n2: &Host) -> Result<Value> {
+    n1.netctl("network create app --ipv6")?.ok()?;
+    n1.netctl("network create db")?.ok()?;
+    let flags = r#"--network app --network db --constraint node.hostname==n2 --label tier=front
+        --hostname '{{.Service.Name}}-{{.Task.ID}}' --mount 'src=v-{{.Task.ID}},dst=/v{{.Task.Slot}}'
+        -e 'SEEN={{.Service.ID}} {{.Node.ID}} {{.Task.Name}} {{index .Service.Labels "tier"}} {{.Node.Platform.OS}}'"#;
+    let script = "echo one; echo err >&2; sleep 1; hostname; until [ -e /end ]; do sleep 0.1; done; exit 7";
+    create(n1, "shop_web", &flags.replace('\n', " "), script)?;
+    let task = await_tasks(n1, "shop_web", "running", 1)?.remove(0);
+    let [id, service, node] = ["ID", "ServiceID", "NodeID"].map(|key| text(&task[key]));
+    let name = format!("shop_web.1.{id}");
+    let container = get(n2, &format!("/containers/{name}/json"))?;
+    ensure!(
+        id.len() == 25 && container["Id"] == task["Status"]["ContainerStatus"]["ContainerID"],
+        "{task}"
+    );
+    for (key, value) in [
+        ("task.id", id),
+        ("service.id", service),
+        ("node.id", node),
+        ("task.name", &name),
+    ] {
+        ensure!(
+            container["Config"]["Labels"][format!("com.docker.swarm.{key}")] == value,
+            "{container}"
+        );
+    }
+    let inside = in_task(
+        n1,
+        "shop_web.1",
+        "echo $SEEN; grep ' /v1 ' /proc/1/mountinfo; ip address",
+    )?;
+    ensure!(
+        inside.starts_with(&format!("{service} {node} {name} front linux")),
+        "{inside}"
+    );
+    ensure!(inside.contains(&format!("volumes/v-{id}")), "{inside}");
+    for (network, family) in [(0, 0), (0, 1), (1, 0)] {
+        let address = text(&task["NetworksAttachments"][network]["Addresses"][family]).split_once('/');
+        ensure!(
+            address.is_some_and(|(address, _)| inside.contains(address)),
+            "{task} {inside}"
+        );
+    }
+    Ok(task)
+}
+
+fn history_and_logs(n1: &Host, first: &Value) -> Result<()> {
+    let old = text(&first["ID"]);
+    // The container may end before the command has answered.
+    eventually("the first run's end", SOON, || {
+        let _ = in_task(n1, "shop_web.1", &format!("hostname | grep {old} && touch /end"));
+        Ok(get(n1, &format!("/tasks/{}", &old[..12]))?["DesiredState"] == "shutdown")
+    })?;
+    let failed = await_tasks(n1, "shop_web", "failed", 1)?.remove(0);
+    ensure!(
+        failed["CreatedAt"] == first["CreatedAt"] && failed["Status"]["ContainerStatus"]["ExitCode"] == 7,
+        "{failed}"
+    );
+    let second = await_tasks(n1, "shop_web", "running", 1)?.remove(0);
+    let new = text(&second["ID"]);
+    let table = docker(n1, "service ps shop_web")?.ok()?.stdout;
+    ensure!(
+        table.contains("task: non-zero exit (7)") && table.contains(&new[..12]),
+        "{table}"
+    );
+
+    let logs = |flags: &str| docker(n1, &format!("service logs {flags}"))?.ok();
+    eventually("the second run's output", SOON, || {
+        Ok(logs("--raw shop_web")?.stdout.contains(new))
+    })?;
+    let all = logs("--no-trunc --timestamps shop_web")?;
+    for id in [old, new] {
+        let has = |output: &str, end: &str| {
+            output
+                .lines()
+                .any(|l| l.contains(&format!("Z shop_web.1.{id}@n2")) && l.ends_with(end))
+        };
+        ensure!(has(&all.stdout, id) && has(&all.stderr, "| err"), "{}", all.all());
+    }
+    for (flags, expected) in [
+        (old.to_owned(), format!("one\nshop_web-{old}")),
+        (format!("--tail 1 {old}"), format!("shop_web-{old}")),
+        ("--tail 1 shop_web".into(), format!("shop_web-{new}")),
+        (
+            format!("--since {} shop_web", text(&second["CreatedAt"])),
+            format!("one\nshop_web-{new}"),
+        ),
+    ] {
+        let seen = logs(&format!("--raw {flags}"))?.stdout;
+        ensure!(seen.trim() == expected, "{flags}: {seen}");
+    }
+    Ok(())
+}
+
+fn filters(host: &Host) -> Result<()> {
+    let running = await_tasks(host, "shop_web", "running", 1)?.remove(0);
+    for (key, value, count) in [
+        ("desired-state", "running", 1),
+        ("id", &text(&running["ID"])[..9], 1),
+        ("name", "shop_web.1", 2),
+        ("name", "shop_web.2", 0),
+        ("node", "n2", 2),
+        ("node", "n1", 0),
+        ("label", "tier=front", 2),
+        ("label", "tier=back", 0),
+        ("runtime", "plugin", 0),
+    ] {
+        ensure!(tasks(host, &json!({key: [value]}))?.len() == count, "{key}={value}");
+    }
+    for (path, status) in [
+        (target(&json!({"bad": ["1"]})), 400),
+        (target(&json!({"desired-state": ["bad"]})), 400),
+        (target(&json!({"service": ["absent"]})), 404),
+        ("/tasks/absent".into(), 404),
+        ("/services/shop_web/logs".into(), 400),
+        ("/services/shop_web/logs?stdout=1&tail=x".into(), 400),
+    ] {
+        ensure!(request(host, "GET", &path, None)?.0 == status, "{path}");
+    }
+    Ok(())
+}
+
+fn follow_an_update(host: &Host) -> Result<()> {
+    let mut socket = connect(host)?;
+    socket.write_all(b"GET /services/shop_web/logs?stdout=1&follow=1&tail=0&details=1 HTTP/1.0\r\n\r\n")?;
+    let mut lines = BufReader::new(socket).split(b'\n');
+    lines
+        .find(|line| line.as_ref().map_or(true, |line| line == b"\r"))
+        .context("no head")??;
+    docker(host, "service update -d --env-add NEW=1 shop_web")?.ok()?;
+    let task = await_tasks(host, "shop_web", "running", 1)?.remove(0);
+    let line = lines.next().context("the log ended")??;
+    let expected = format!("com.docker.swarm.task.id={} one", text(&task["ID"]));
+    ensure!(line.ends_with(expected.as_bytes()), "{}", line.escape_ascii());
+    docker(host, "service rm shop_web")?.ok()?;
+    ensure!(tasks(host, &json!({}))?.is_empty(), "tasks outlive their service");
+    lines.try_for_each(|line| line.map(drop)).context("the log did not end")
+}
+
+fn pending_global_and_jobs(n1: &Host) -> Result<()> {
+    create(
+        n1,
+        "waits",
+        "--tty --constraint node.labels.zone==a",
+        "echo typed; sleep 999",
+    )?;
+    create(n1, "each", "--mode global", "sleep 999")?;
+    let pending = await_tasks(n1, "waits", "pending", 1)?.remove(0);
+    ensure!(
+        text(&pending["Status"]["Err"]).contains("zone") && pending["NodeID"].is_null(),
+        "{pending}"
+    );
+    docker(n1, "node update --label-add zone=a n1")?.ok()?;
+    let logs = format!("/tasks/{}/logs?stdout=1", text(&pending["ID"]));
+    eventually("output without frames", SOON, || Ok(get(n1, &logs)? == "typed\r\n"))?;
+
+    ensure!(await_tasks(n1, "each", "running", 2)?[0]["Slot"].is_null());
+    let job = "--name job --mode replicated-job --replicas 3 --max-concurrent 2 --no-resolve-image";
+    docker(n1, &format!("service create {job} lab:1 echo done"))?.ok()?;
+    await_tasks(n1, "job", "complete", 3)?;
+    ensure!(docker(n1, "service logs job")?.ok()?.stdout.matches("| done").count() == 3);
+    eventually("the counts", SOON, || {
+        let counts = docker(n1, "service ls --format {{.Replicas}}")?.ok()?.stdout;
+        ensure!(counts.trim() == "2/2\n0/2 (3/3 completed)\n1/1", "{counts}");
+        Ok(true)
+    })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_bound_socket_follows_the_api_through_restarts() {
+    in_lab("dsock", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let flags = "--read-only --mount type=bind,src=/run/docker.sock,dst=/var/run/docker.sock,ro";
+        create(n1, "proxy", flags, "sleep 999")?;
+        let task = await_tasks(n1, "proxy", "running", 1)?.remove(0);
+        let pid = &task["Status"]["ContainerStatus"]["PID"];
+        let inside = in_task(n1, "proxy.1", "readlink -f /var/run/docker.sock")?;
+        let list = format!("docker -H unix:///proc/{pid}/root{} service ls", inside.trim());
+        ensure!(n1.sh(&list)?.ok()?.stdout.contains("proxy"));
+        for with_runner in [false, true] {
+            if with_runner {
+                n1.kill_runner()?;
+            }
+            n1.kill_docker_api()?;
+            n1.start_docker_api()?;
+            if with_runner {
+                ensure!(!n1.sh(&list)?.success(), "the bind did not go stale");
+                n1.start_runner()?;
+            }
+            eventually(SOCKET, SOON, || Ok(n1.sh(&list)?.ok()?.stdout.contains("proxy")))?;
+        }
+        ensure!(await_tasks(n1, "proxy", "running", 1)? == [task]);
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_container_can_use_its_hosts_network_and_a_part_of_a_volume() {
+    in_lab("dhost", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let flags = "--host-network --host old:192.0.2.9 --mount src=data,dst=/data";
+        create(n1, "agent", flags, "sleep 999")?;
+        let task = await_tasks(n1, "agent", "running", 1)?;
+        let script = "readlink /proc/self/ns/net; hostname";
+        ensure!(in_task(n1, "agent.1", script)?.trim() == n1.run(&["sh", "-c", script])?.stdout.trim());
+        in_task(n1, "agent.1", "grep old /etc/hosts && mkdir -p /data/part/inside")?;
+        let refusal = n1.netctl("service update agent --publish-add 80")?.all();
+        ensure!(refusal.contains("cannot have a published port"), "{refusal}");
+        n1.kill_runner()?;
+        n1.start_runner()?;
+
+        create(
+            n1,
+            "part",
+            "--mount src=data,dst=/data,volume-subpath=part",
+            "ls /data; sleep 999",
+        )?;
+        let (command, expected) = match n1.docker("version -f {{.Server.Version}}")?.stdout.starts_with("20.") {
+            true => ("service ps --no-trunc part", "needs Docker 26"),
+            false => ("service logs part", "| inside"),
+        };
+        eventually(expected, SOON, || Ok(docker(n1, command)?.stdout.contains(expected)))?;
+        ensure!(await_tasks(n1, "agent", "running", 1)? == task);
+        Ok(())
+    });
+}
