@@ -121,3 +121,32 @@ pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result
 fn failure(status: u16, message: String) -> Error {
     Error::new(status, format!("{message}; try: systemctl status docker"))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::http::Response;
+
+    /// The lab has no engine that refuses 1.24, as Docker 29 does.
+    #[tokio::test]
+    async fn dockerd_gets_the_nearest_version_that_it_serves() {
+        let path = std::env::temp_dir().join(format!("netd-dockerd-{}.sock", std::process::id()));
+        let echo = |request: Request| async move {
+            Ok(Response::ok(
+                &json!({"MinAPIVersion": "1.44", "ApiVersion": "1.50", "got": request.minor()}),
+            ))
+        };
+        tokio::spawn(http::serve(tokio::net::UnixListener::bind(&path).unwrap(), move |_| {
+            echo
+        }));
+        for (sent, got) in [(24, 44), (47, 47), (51, 50)] {
+            let answer = Dockerd::new(&path)
+                .forward(Request::new("GET", &format!("/v1.{sent}/a")))
+                .await;
+            assert_eq!(answer.unwrap().into_json().await.unwrap()["got"], got);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
+}

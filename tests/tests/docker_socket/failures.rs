@@ -22,6 +22,16 @@ while True:
     os.system("echo $$ > /run/api.pid; LISTEN_FDS=1 LISTEN_PID=$$ exec netd-docker-api")
 "#;
 
+/// Fills the socket `$1`, and prints the answer to one more connection.
+const FILL: &str = r#"
+import resource, socket, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+held = [socket.socket(socket.AF_UNIX) for _ in range(2049)]
+for each in held:
+    each.connect(sys.argv[1])
+print(held[-1].recv(200))
+"#;
+
 #[test]
 #[ignore = "lane docker"]
 fn cut_calls_leak_nothing_and_lose_nothing() {
@@ -67,6 +77,17 @@ fn cut_at_every_byte(n1: &Host) -> Result<()> {
             socket.read_exact(&mut answer).context(start)?;
         }
     }
+    descriptors_return_to(n1, before)?;
+    ensure!(
+        n1.run(&["python3", "-c", FILL, SOCKET])?
+            .ok()?
+            .stdout
+            .contains("HTTP/1.1 503")
+    );
+    descriptors_return_to(n1, before)
+}
+
+fn descriptors_return_to(n1: &Host, before: usize) -> Result<()> {
     eventually("the descriptors to close", LIMIT, || {
         let now = descriptors(n1)?;
         ensure!(now <= before, "{now} are open, {before} were");

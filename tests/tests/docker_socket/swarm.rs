@@ -23,7 +23,8 @@ fn the_docker_command_forms_changes_and_ends_a_swarm() {
         labels(n1).context("labels")?;
         settings(n1).context("settings")?;
         lock(n1).context("autolock")?;
-        leave(n1, n2, n3).context("leaving")
+        leave(n1, n2, n3).context("leaving")?;
+        lost_quorum(n2, n1).context("a lost quorum")
     });
 }
 
@@ -108,9 +109,10 @@ fn settings(n1: &Host) -> Result<()> {
     ensure!(swarm["Spec"]["Dispatcher"]["HeartbeatPeriod"] == 6_000_000_000_u64);
     let old = said(n1, "swarm ca")?;
     said(n1, "swarm ca --rotate --detach")?;
-    let new = said(n1, "swarm ca --rotate --quiet")?;
+    let (progress, new) = (said(n1, "swarm ca --rotate")?, said(n1, "swarm ca")?);
     ensure!(new.starts_with("-----BEGIN CERTIFICATE") && new != old, "{new}");
-    says(n1, "swarm ca", &new)
+    ensure!(progress.ends_with(&new), "{progress}");
+    Ok(())
 }
 
 fn lock(n1: &Host) -> Result<()> {
@@ -141,4 +143,22 @@ fn leave(n1: &Host, n2: &Host, n3: &Host) -> Result<()> {
     said(n1, "swarm leave --force")?;
     said(n1, &join_line(n2, "swarm init")?)?;
     says(n1, STATE, "active,false")
+}
+
+fn lost_quorum(survivor: &Host, lost: &Host) -> Result<()> {
+    said(survivor, &format!("node promote {}", lost.name()))?;
+    eventually("two voters", LIMIT, || {
+        Ok(survivor
+            .netctl("cluster members -o json")?
+            .stdout
+            .matches("\"voter\"")
+            .count()
+            == 2)
+    })?;
+    lost.kill_netd()?;
+    let managers = "node ls -f role=manager --format {{.ManagerStatus}}";
+    soon_says(survivor, managers, "Unreachable\nReachable")?;
+    said(survivor, "swarm init --force-new-cluster")?;
+    soon_says(survivor, managers, "Leader")?;
+    said(survivor, &format!("node rm --force {}", lost.name())).map(drop)
 }
