@@ -199,7 +199,7 @@ fn of_service(info: &ServiceInfo) -> Option<Actor> {
     let fields = json!({
         "image": spec.run.as_ref()?.image.as_ref()?,
         "replicas": (spec.mode == Mode::Replicated).then_some(spec.replicas),
-        "updatestate": info.service.rollout.as_ref().map(|rollout| rollout.state),
+        "updatestate": netd_swarm::service::update_state(&info.service),
     });
     Some(Actor::new(
         &info.meta,
@@ -209,7 +209,7 @@ fn of_service(info: &ServiceInfo) -> Option<Actor> {
 }
 
 fn of_network(info: &NetworkInfo) -> Option<Actor> {
-    Some(Actor::new(&info.meta, &info.name, json!({})))
+    Some(Actor::new(&info.meta, netd_swarm::network::name(info), json!({})))
 }
 
 fn of_file(info: &FileInfo) -> Option<Actor> {
