@@ -4,7 +4,7 @@ use aya_ebpf::{
     bindings::__sk_buff,
     helpers::generated::{
         bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type, bpf_skb_load_bytes,
-        bpf_skb_pull_data, bpf_skb_store_bytes,
+        bpf_skb_pull_data, bpf_skb_set_tunnel_key, bpf_skb_store_bytes,
     },
 };
 use ebpf_abi::Mac;
@@ -176,6 +176,15 @@ impl Skb {
     pub(crate) fn redirect_neigh(self, ifindex: u32) -> i32 {
         // SAFETY: no parameters: the kernel looks the next hop up.
         unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32 }
+    }
+
+    /// Detaches the route that a packet of the loopback carries. Before Linux 6.15, [`Skb::to_peer`] keeps it, and the
+    /// endpoint would use the host's route. A tunnel key replaces it, and the receiver ignores that.
+    #[inline(always)]
+    pub(crate) fn forget_route(self) {
+        let mut key = [0u32; 2];
+        // SAFETY: the key is readable for the size given, the smallest that the kernel accepts.
+        unsafe { bpf_skb_set_tunnel_key(self.raw, key.as_mut_ptr().cast(), 8, 0) };
     }
 
     /// Delivers into the namespace at the other end of an endpoint's veth.

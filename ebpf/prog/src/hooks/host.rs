@@ -45,6 +45,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
     }
+    if b.vtep == 0 {
+        skb.forget_route();
+    }
     // Loopback packets have any size, and local routes ignore the path MTU in an ICMP error. So the outer packet is
     // fragmented instead.
     forward::<false>(skb, cfg, &p, svc, b, seen, c)
