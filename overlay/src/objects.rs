@@ -329,6 +329,7 @@ pub enum ObservedSandbox {
 pub struct Stray {
     /// Number of the namespace in the host's.
     pub nsid: i32,
+    pub index: u32,
     pub name: String,
 }
 

@@ -317,7 +317,7 @@ impl fmt::Display for OverlayStep {
                     sandbox.display()
                 )
             }
-            OverlayStep::DeleteStray(Stray { nsid, name }) => write!(f, "delete link {name} of namespace {nsid}"),
+            OverlayStep::DeleteStray(Stray { nsid, name, .. }) => write!(f, "delete link {name} of namespace {nsid}"),
             OverlayStep::CreateVeth {
                 name,
                 far,

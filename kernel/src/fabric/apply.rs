@@ -396,7 +396,7 @@ impl NamespaceWorker {
                 let index = self.index(&position.link)?;
                 vec![tc::delete(index, position.hook, position.priority, position.handle)]
             }
-            OverlayStep::DeleteStray(Stray { nsid, name }) => vec![request::delete_link_of(*nsid, name)],
+            OverlayStep::DeleteStray(Stray { nsid, index, .. }) => vec![request::delete_link_of(*nsid, *index)],
             OverlayStep::CreateVeth { .. }
             | OverlayStep::CreateTunnel { .. }
             | OverlayStep::CreateSandbox { .. }

@@ -210,9 +210,10 @@ fn strays(wanted: &WantedObjects, seen: &BTreeMap<PathBuf, ObservedSandbox>) -> 
     for nsid in rtnl.numbers()?.into_iter().filter(|n| !known.contains(n)) {
         for (name, alias) in &missing {
             let link = rtnl.link_of(nsid, name)?;
-            if link.is_some_and(|l| l.alias.as_ref() == Some(alias) && l.vxlan.is_some()) {
+            if let Some(link) = link.filter(|l| l.alias.as_ref() == Some(alias) && l.vxlan.is_some()) {
                 out.insert(Stray {
                     nsid,
+                    index: link.index,
                     name: (*name).clone(),
                 });
             }

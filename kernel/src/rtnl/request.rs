@@ -234,9 +234,9 @@ pub fn delete_link(which: &LinkRef<'_>) -> Request {
     request(Message::DelLink(which.message()), 0)
 }
 
-/// Deletes a device in namespace `nsid`.
-pub fn delete_link_of(nsid: i32, name: &str) -> Request {
-    let mut m = LinkRef::Name(name).message();
+/// Deletes a device in namespace `nsid`. Older kernels would look up a name in the socket's own namespace.
+pub fn delete_link_of(nsid: i32, index: u32) -> Request {
+    let mut m = LinkRef::Index(index).message();
     m.attributes.push(LinkAttribute::IfNetnsId(nsid));
     request(Message::DelLink(m), 0)
 }

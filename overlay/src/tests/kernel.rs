@@ -86,7 +86,11 @@ impl Kernel {
         for (name, link) in space.links {
             self.pairs.remove(&(ns.clone(), name.clone()));
             if link.tunnel.is_some() {
-                self.seen.strays.insert(Stray { nsid: 7, name });
+                self.seen.strays.insert(Stray {
+                    nsid: 7,
+                    index: 2,
+                    name,
+                });
             }
         }
         self.pairs.retain(|_, far| far.0 != ns);
