@@ -6,6 +6,7 @@
 //! Interfaces are those of the calling thread's network namespace. Only this module uses aya.
 
 mod bpffs;
+mod clock;
 mod error;
 mod hooks;
 mod maglev_table;

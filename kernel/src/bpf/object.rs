@@ -14,7 +14,7 @@ use aya::{
 };
 use aya_obj::Object;
 
-use super::{BpfError, bpffs, hooks::Hook, sys};
+use super::{BpfError, bpffs, clock, hooks::Hook, sys};
 
 /// The programs as committed (`cargo xtask ebpf`).
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../ebpf/netd.bpf.o");
@@ -103,7 +103,8 @@ pub(super) fn load(
     for name in shapes.keys() {
         loader.map_pin_path(name, map_pin(dir, name));
     }
-    let mut bpf = loader.load(OBJECT).map_err(|e| loading(&e, dir))?;
+    let object = clock::adapt(OBJECT).map_err(text)?;
+    let mut bpf = loader.load(&object).map_err(|e| loading(&e, dir))?;
     for hook in Hook::ALL {
         let program = program(&mut bpf, hook)?;
         undisturbed(|| program.load()).map_err(|e| BpfError::Program {

@@ -29,6 +29,8 @@ pub(super) struct Stock {
     pub(super) series: &'static str,
     /// Debian suite that it is from, where that is not this machine's.
     pub(super) suite: Option<&'static str>,
+    /// Tests of situations that cannot arise on this kernel, with the reasons.
+    inapplicable: &'static [(&'static str, &'static str)],
 }
 
 /// Debian bookworm's.
@@ -36,12 +38,17 @@ pub(super) const KERNEL61: Stock = Stock {
     lane: "kernel61",
     series: "6.1.",
     suite: None,
+    inapplicable: &[],
 };
 /// Debian bullseye's: the oldest with the type information that the programs need.
 pub(super) const KERNEL510: Stock = Stock {
     lane: "kernel510",
     series: "5.10.",
     suite: Some("bullseye-security"),
+    inapplicable: &[(
+        "a_chain_that_takes_no_rule_is_named_with_its_cure",
+        "tables have owners from Linux 5.12 on",
+    )],
 };
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 4] = [
@@ -66,8 +73,13 @@ pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyho
     let mut work = Vec::new();
     if what.unit {
         let kernel = test_programs::of("kernel", test_programs::build(&["-p", "kernel", "--lib"])?)?;
+        for (test, why) in stock.inapplicable {
+            println!("... without {test}: {why}");
+        }
+        let applies = |test: &str| !stock.inapplicable.iter().any(|(name, _)| test.ends_with(name));
         for (name, part, options) in KERNEL {
-            let keep = |test: &str| test.starts_with(&format!("kernel::{part}")) && test.contains(wanted);
+            let keep =
+                |test: &str| test.starts_with(&format!("kernel::{part}")) && test.contains(wanted) && applies(test);
             work.extend(Work::of(kernel.clone(), options, keep)?.map(|work| named(work, name)));
         }
     }
