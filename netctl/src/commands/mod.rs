@@ -10,6 +10,7 @@ mod events;
 mod exec;
 mod files;
 mod identity;
+mod import;
 mod logs;
 mod managers;
 mod network;
@@ -86,6 +87,9 @@ pub(crate) enum Noun {
     Status(status::StatusArgs),
     /// Follow changes of services, networks, nodes, tasks and endpoints.
     Events(events::EventArgs),
+    /// Move services here from another orchestrator.
+    #[command(subcommand)]
+    Import(import::Verb),
     /// List the managers in a discovery registry.
     Discover(cluster::Discovery),
     /// Connect standard input and output to netd's socket; --socket ssh:// runs this on the remote host.
@@ -115,6 +119,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Secret(verb) => files::run(&context, FileKind::Secret, verb).await,
         Noun::Config(verb) => files::run(&context, FileKind::Config, verb).await,
         Noun::Task(verb) => task::run(&context, verb).await,
+        Noun::Import(verb) => import::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
         Noun::Events(args) => events::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,

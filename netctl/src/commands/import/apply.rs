@@ -1,0 +1,162 @@
+//! Carries out the steps of a plan, and stops at the first that fails.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE};
+use model::{
+    ApiError, Code, Name, PortSpec,
+    api::{ChangeAnswer, FileKind, NodeChange, Publish, PublishAnswer, ServiceView},
+    spec::image,
+};
+use netd_swarm::{file, network, service};
+use serde_json::Value;
+
+use super::{plan::ORIGIN, source::text, step::Step, swarm::Manager};
+use crate::{
+    Run,
+    context::{Context, WaitArgs},
+    docker_credentials,
+    output::stderr,
+    progress::Progress,
+    wait::{self, RolloutTarget},
+};
+
+pub(super) struct Importer<'a> {
+    pub(super) cx: &'a Context,
+    pub(super) manager: Manager,
+    pub(super) with_registry_auth: bool,
+    pub(super) allow_silent_ports: bool,
+    pub(super) wait: WaitArgs,
+}
+
+impl Importer<'_> {
+    pub(super) async fn apply(&self, steps: &[Step]) -> Run {
+        // After the first wait, Ctrl-C no longer ends the process by itself.
+        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        for (number, step) in (1..).zip(steps) {
+            stderr(&format!("[{number}/{}] {step}\n", steps.len()));
+            let outcome = tokio::select! {
+                biased;
+                Ok(()) = &mut interrupt => Err(ApiError::new(Code::NotConverged, "the import was interrupted", "")),
+                outcome = self.step(step) => outcome,
+            };
+            outcome.map_err(|error| with_ways_out(error, &steps[..number]))?;
+        }
+        Ok(())
+    }
+
+    async fn step(&self, step: &Step) -> Run {
+        let client = &self.cx.client;
+        match step {
+            Step::LabelNode { id, labels, .. } => {
+                let change = NodeChange {
+                    labels: labels.clone(),
+                    ..NodeChange::default()
+                };
+                client.post::<ChangeAnswer>(&format!("/v1/nodes/{id}"), &change).await?;
+            }
+            Step::CreateNetwork(body) => drop(network::create(client, body).await?),
+            Step::CreateConfig(body) => drop(file::create(client, FileKind::Config, body).await?),
+            Step::CreateService(body) => drop(service::create(client, body, &self.options(body)?).await?),
+            Step::UpdateService(body) => drop(service::apply(client, body, &self.options(body)?).await?),
+            Step::AwaitService(name) => self.await_service(name).await?,
+            Step::TakePort(name, port) => self.take_port(name, *port).await?,
+            Step::CloseTrialPort(name, port) => self.close_port(name, *port).await?,
+            Step::Drain(time) => tokio::time::sleep(*time).await,
+            Step::StopOriginal { original, pinned } => self.manager.stop(original, *pinned, self.wait.timeout).await?,
+        }
+        Ok(())
+    }
+
+    fn options(&self, body: &Value) -> Result<service::Options, ApiError> {
+        let mut options = service::Options {
+            resolve_image: true,
+            ..service::Options::default()
+        };
+        if self.with_registry_auth {
+            let registry = image::registry(text(&body["TaskTemplate"]["ContainerSpec"]["Image"]));
+            let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
+            let auth = docker_credentials::find(registry).map_err(unreadable)?;
+            options.registry_auth = auth.map(|auth| URL_SAFE.encode(auth.to_string()));
+        }
+        Ok(options)
+    }
+
+    async fn await_service(&self, name: &Name) -> Run {
+        let (cx, mut progress) = (self.cx, Progress::new(self.cx.out));
+        wait::rolled_out(cx, &self.wait, name, RolloutTarget::Update, &mut progress).await?;
+        let steady = wait::service_steady(cx, &self.wait, name, &mut progress).await;
+        let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
+        match (steady, view.silence().filter(|_| view.ready >= view.wanted)) {
+            (Err(error), None) => return Err(error),
+            (Err(error), _) if error.code != Code::Degraded => return Err(error),
+            (_, Some(silence)) if !self.allow_silent_ports => {
+                return Err(ApiError::new(
+                    Code::Degraded,
+                    format!("{name}: {silence}"),
+                    "--allow-silent-ports",
+                ));
+            }
+            _ => {}
+        }
+        if view.wanted == 0 {
+            let message = format!("{name} has tasks in the swarm, but none here");
+            return Err(ApiError::new(
+                Code::NotConverged,
+                message,
+                format!("netctl service inspect {name}"),
+            ));
+        }
+        wait::everywhere(cx, &self.wait, view.service.changed, &mut progress).await?;
+        for port in view.service.ports.values() {
+            progress.note(&format!("{name} has port {}", port.spec));
+        }
+        Ok(())
+    }
+
+    async fn take_port(&self, name: &Name, port: PortSpec) -> Run {
+        // A trial port may have got this number while Swarm had no listener on it.
+        if PortSpec::AUTO.contains(&port.published) {
+            let services: Vec<ServiceView> = self.cx.client.get("/v1/services").await?;
+            for copy in services
+                .iter()
+                .filter(|own| own.service.spec.labels.contains_key(ORIGIN))
+            {
+                for trial in copy
+                    .service
+                    .ports
+                    .values()
+                    .filter(|own| own.auto && own.spec.meets(&port))
+                {
+                    self.close_port(&copy.name, trial.asked()).await?;
+                }
+            }
+        }
+        self.change_port("/v1/publish?take_from=dockerd,docker-proxy", name, port)
+            .await
+    }
+
+    async fn close_port(&self, name: &Name, port: PortSpec) -> Run {
+        match self.change_port("/v1/unpublish", name, port).await {
+            Err(error) if error.code == Code::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> Run {
+        let service = Some(name.clone());
+        let answer: PublishAnswer = self.cx.client.post(path, &Publish { service, port }).await?;
+        let mut progress = Progress::new(self.cx.out);
+        wait::everywhere(self.cx, &self.wait, answer.revision, &mut progress)
+            .await
+            .map(drop)
+    }
+}
+
+fn with_ways_out(mut error: ApiError, begun: &[Step]) -> ApiError {
+    error.hint.push_str("\nrepeat the command to continue");
+    if begun.iter().any(|step| matches!(step, Step::StopOriginal { .. })) {
+        error.hint.push_str(
+            "\nto return a stopped service to the swarm, remove it here and run there: docker service rollback NAME",
+        );
+    }
+    error
+}

@@ -1,0 +1,73 @@
+//! The two clusters and the user's choices, from which a plan is made.
+
+use std::time::Duration;
+
+use clap::Args;
+use model::api::{FileView, NetworkView, NodeView, ServiceView};
+use serde_json::Value;
+
+use crate::{
+    commands::import::source::{Swarm, text},
+    context::duration,
+};
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct Choices {
+    /// Stacks or services to import; default: all. A job is imported, and runs again, only if you name it.
+    #[arg(value_name = "NAME")]
+    pub(crate) names: Vec<String>,
+    /// Also take the published ports, and stop the services in the swarm. No other flag changes the swarm.
+    #[arg(long)]
+    pub(crate) hand_over: bool,
+    /// How long the swarm keeps its open connections after netd has taken the ports.
+    #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME", requires = "hand_over")]
+    pub(crate) drain: Duration,
+    /// Never run this service in both clusters at once; may be repeated. Default: those that write to a volume.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) stop_first: Vec<String>,
+    /// Run this service in both clusters although it writes to a volume; may be repeated.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) run_both: Vec<String>,
+}
+
+/// netd's objects.
+#[derive(Default)]
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<NodeView>,
+    pub(crate) networks: Vec<NetworkView>,
+    pub(crate) services: Vec<ServiceView>,
+    pub(crate) secrets: Vec<FileView>,
+    pub(crate) configs: Vec<FileView>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Inputs<'a> {
+    pub(super) swarm: &'a Swarm,
+    pub(super) cluster: &'a Cluster,
+    pub(super) choices: &'a Choices,
+}
+
+impl<'a> Inputs<'a> {
+    /// netd's node on the same host as a node of the swarm.
+    pub(super) fn twin(self, node: &Value) -> Option<&'a NodeView> {
+        let nodes = || self.cluster.nodes.iter();
+        let by_address = nodes().find(|own| own.addr.as_deref() == Some(text(&node["Status"]["Addr"])));
+        by_address.or_else(|| nodes().find(|own| own.hostname.eq_ignore_ascii_case(hostname(node))))
+    }
+
+    pub(super) fn shares_hosts(self) -> bool {
+        self.swarm.nodes.iter().any(|node| self.twin(node).is_some())
+    }
+
+    /// The swarm's node with this id or host name, or null.
+    pub(super) fn node(self, term: &str) -> &'a Value {
+        let mut nodes = self.swarm.nodes.iter();
+        nodes
+            .find(|node| node["ID"] == term || hostname(node) == term)
+            .unwrap_or(&Value::Null)
+    }
+}
+
+pub(super) fn hostname(node: &Value) -> &str {
+    text(&node["Description"]["Hostname"])
+}

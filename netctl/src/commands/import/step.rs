@@ -1,0 +1,79 @@
+//! The steps of an import, and their lines in the plan.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use model::{Name, NodeId, PortSpec};
+use serde_json::Value;
+
+use super::source::{Original, items, text};
+
+/// Bodies are in Swarm's JSON.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    LabelNode {
+        id: NodeId,
+        hostname: String,
+        /// `None` removes a label.
+        labels: BTreeMap<String, Option<String>>,
+    },
+    CreateNetwork(Value),
+    CreateConfig(Value),
+    CreateService(Value),
+    UpdateService(Value),
+    AwaitService(Name),
+    TakePort(Name, PortSpec),
+    CloseTrialPort(Name, PortSpec),
+    Drain(Duration),
+    /// The only step that changes the swarm.
+    StopOriginal {
+        original: Original,
+        pinned: bool,
+    },
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Step::LabelNode { hostname, labels, .. } => {
+                write!(f, "label node {hostname}:")?;
+                labels.iter().try_for_each(|(key, value)| match value {
+                    Some(value) => write!(f, " {key}={value}"),
+                    None => write!(f, " without {key}"),
+                })
+            }
+            Step::CreateNetwork(body) => write!(f, "create network {}, with a new subnet", text(&body["Name"])),
+            Step::CreateConfig(body) => write!(f, "create config {}", text(&body["Name"])),
+            Step::CreateService(body) => write!(f, "create service {}", summary(body)),
+            Step::UpdateService(body) => write!(f, "update service {}", summary(body)),
+            Step::AwaitService(name) => write!(f, "wait until {name} is ready"),
+            Step::TakePort(name, port) => write!(f, "take port {} for {name}", port.key()),
+            Step::CloseTrialPort(name, port) => write!(f, "close the trial port of {name}:{}", port.target),
+            Step::Drain(time) => write!(f, "leave the swarm {time:?} for its open connections"),
+            Step::StopOriginal { original, .. } => write!(f, "STOP {} in the swarm", original.name),
+        }
+    }
+}
+
+/// `web: nginx:1.27, replicas 3, port auto:80, node.role==worker`
+fn summary(body: &Value) -> String {
+    let task = &body["TaskTemplate"];
+    let image = text(&task["ContainerSpec"]["Image"]).split('@').next();
+    let mode = match body["Mode"]["Replicated"]["Replicas"].as_u64() {
+        Some(replicas) => format!("replicas {replicas}"),
+        None if body["Mode"]["Global"].is_object() => "global".to_owned(),
+        None => "job".to_owned(),
+    };
+    let mut parts = vec![image.unwrap_or_default().to_owned(), mode];
+    for port in items(&body["EndpointSpec"]["Ports"]) {
+        parts.push(match port["PublishedPort"].as_u64() {
+            None | Some(0) => format!("port auto:{}", port["TargetPort"]),
+            Some(published) => format!("port {published}:{}", port["TargetPort"]),
+        });
+    }
+    parts.extend(
+        items(&task["Placement"]["Constraints"])
+            .iter()
+            .map(|rule| text(rule).to_owned()),
+    );
+    format!("{}: {}", text(&body["Name"]), parts.join(", "))
+}
