@@ -6,10 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
 use lab::{Engine, Host, Lab, Options, resident, until};
 use tests::containers::{form_docker_cluster, wait_for_containers};
 use tests::known;
+use tests::swarm::form_swarm;
 
 use super::figure::Figure;
 use super::{Effort, mib};
@@ -35,6 +35,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     let mut figures = during("one task, beside docker run", || one_task(&netd, effort.rounds * 3))?;
     let swarm = Cluster::new("swarm", programs)?;
     form_swarm(&swarm.lab)?;
+    swarm.run("docker network create -d overlay app")?;
     figures.extend(during("30 tasks, beside Swarm", || {
         many_tasks(&netd, &swarm, effort.rounds.min(3))
     })?);
@@ -44,22 +45,22 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     Ok(figures)
 }
 
-struct Cluster {
-    lab: Lab,
+pub(super) struct Cluster {
+    pub(super) lab: Lab,
     /// The folder that all containers see as `/marks`.
     marks: PathBuf,
 }
 
 impl Cluster {
-    fn new(name: &str, programs: &Path) -> anyhow::Result<Cluster> {
-        let lab = Lab::new(name, Options::new(3, 0, programs))?;
+    pub(super) fn new(name: &str, programs: &Path) -> anyhow::Result<Cluster> {
+        let lab = Lab::new(name, Options::new(3, 1, programs))?;
         let marks = lab.folder().join("marks");
         fs::create_dir(&marks)?;
         Ok(Cluster { lab, marks })
     }
 
     /// Runs `line` on the manager. The words FLAGS and COMMAND stand for what all contenders share.
-    fn run(&self, line: &str) -> anyhow::Result<()> {
+    pub(super) fn run(&self, line: &str) -> anyhow::Result<()> {
         let mount = format!("type=bind,source={},target=/marks", self.marks.display());
         let words = line.split(' ').flat_map(|word| match word {
             "FLAGS" => vec!["-d", "--stop-signal", "SIGKILL", "--mount", &mount],
@@ -70,7 +71,7 @@ impl Cluster {
     }
 
     /// Milliseconds until the last of `count` containers has started.
-    fn time(&self, line: &str, count: u8) -> anyhow::Result<f64> {
+    pub(super) fn time(&self, line: &str, count: u8) -> anyhow::Result<f64> {
         let begin = SystemTime::now();
         self.run(line)?;
         let (marks, _) = until(&format!("the containers of {line}"), Duration::from_secs(120), || {
@@ -86,25 +87,10 @@ impl Cluster {
     }
 
     /// Runs a command that removes all containers, and waits for that.
-    fn clear(&self, line: &str) -> anyhow::Result<()> {
+    pub(super) fn clear(&self, line: &str) -> anyhow::Result<()> {
         self.run(line)?;
         wait_for_containers(&self.lab, 0)
     }
-}
-
-fn form_swarm(lab: &Lab) -> anyhow::Result<()> {
-    lab.start_docker()?;
-    let (manager, workers) = lab.nodes().split_first().context("a swarm needs a node")?;
-    manager
-        .docker(&format!("swarm init --advertise-addr {}", manager.v4()))?
-        .ok()?;
-    let token = manager.docker("swarm join-token -q worker")?.ok()?.stdout;
-    for worker in workers {
-        worker
-            .docker(&format!("swarm join --token {token} {}", manager.at(2377)))?
-            .ok()?;
-    }
-    manager.docker("network create -d overlay app")?.ok().map(drop)
 }
 
 /// `create` includes the check of the image, and `scale` does not.

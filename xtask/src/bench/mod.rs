@@ -14,6 +14,7 @@ mod process;
 mod raft;
 mod services;
 mod socket;
+mod swarm;
 mod watches;
 
 use std::path::PathBuf;
@@ -46,6 +47,8 @@ enum Name {
     Socket,
     /// The start of one container task beside `docker run`, and of 30 beside Docker Swarm; memory per task.
     Containers,
+    /// The same `docker` commands against netd and against a real Swarm.
+    Swarm,
 }
 
 #[derive(clap::Args)]
@@ -175,6 +178,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             figures
         }
         Name::Containers => containers::run(&programs, effort)?,
+        Name::Swarm => swarm::run(&programs, effort)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
         Name::Joins => joins::run(&programs, effort, args.extra.joiners)?,
