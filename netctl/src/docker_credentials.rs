@@ -7,8 +7,14 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use model::spec::image::{DOCKER_HUB, server};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE},
+};
+use model::{
+    ApiError, Code,
+    spec::image::{self, DOCKER_HUB, server},
+};
 use serde_json::{Value, json};
 
 /// Docker Hub's key in a store of credentials.
@@ -68,4 +74,12 @@ fn run_helper(program: &str, address: &str) -> io::Result<Output> {
         let _ = stdin.write_all(address.as_bytes());
     }
     helper.wait_with_output()
+}
+
+/// The header `X-Registry-Auth` for an image.
+pub(crate) fn registry_auth(image: &str) -> Result<Option<String>, ApiError> {
+    let registry = image::registry(image);
+    let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
+    let login = find(registry).map_err(unreadable)?;
+    Ok(login.map(|login| URL_SAFE.encode(login.to_string())))
 }

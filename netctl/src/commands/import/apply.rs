@@ -1,10 +1,8 @@
 //! Carries out the steps of a plan, and stops at the first that fails.
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::{
     ApiError, Code, Name, PortSpec,
     api::{ChangeAnswer, FileKind, NodeChange, Publish, PublishAnswer, ServiceView},
-    spec::image,
 };
 use netd_swarm::{file, network, service};
 use serde_json::Value;
@@ -72,10 +70,8 @@ impl Importer<'_> {
             ..service::Options::default()
         };
         if self.with_registry_auth {
-            let registry = image::registry(text(&body["TaskTemplate"]["ContainerSpec"]["Image"]));
-            let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
-            let auth = docker_credentials::find(registry).map_err(unreadable)?;
-            options.registry_auth = auth.map(|auth| URL_SAFE.encode(auth.to_string()));
+            let image = text(&body["TaskTemplate"]["ContainerSpec"]["Image"]);
+            options.registry_auth = docker_credentials::registry_auth(image)?;
         }
         Ok(options)
     }

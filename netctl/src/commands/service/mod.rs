@@ -402,7 +402,7 @@ mod tests {
     fn scale_targets() {
         let t: ScaleTo = "web=5".parse().unwrap();
         assert_eq!((t.name.as_str(), t.replicas), ("web", 5));
-        for bad in ["web", "=5", "web=", "web=-1", "web=1000001", "w_b=1"] {
+        for bad in ["web", "=5", "web=", "web=-1", "web=1000001", "w+b=1"] {
             assert!(bad.parse::<ScaleTo>().is_err(), "{bad}");
         }
     }

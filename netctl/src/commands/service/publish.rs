@@ -271,7 +271,7 @@ mod tests {
         for bad in ["0", "65536", "80:", "80/dccp", "", "-1"] {
             assert_eq!(ports(&[bad]).unwrap_err().code.exit(), 2, "{bad}");
         }
-        assert_eq!(ports(&["w_b", "80"]).unwrap_err().code.exit(), 2);
+        assert_eq!(ports(&["w+b", "80"]).unwrap_err().code.exit(), 2);
     }
 
     #[test]

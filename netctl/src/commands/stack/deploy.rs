@@ -1,8 +1,7 @@
 //! `netctl stack deploy`
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use clap::{Arg, ArgAction, Args, ValueEnum};
-use model::{ApiError, Code, api::ServiceInfo, intent::RolloutState, spec::image};
+use model::{ApiError, api::ServiceInfo, intent::RolloutState};
 use netd_compose::IMAGE_LABEL;
 use netd_swarm::{file, network, service};
 use serde_json::Value;
@@ -150,7 +149,8 @@ fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::O
         ..Default::default()
     };
     if args.with_registry_auth {
-        options.registry_auth = registry_auth(task["ContainerSpec"]["Image"].as_str().unwrap_or_default())?;
+        options.registry_auth =
+            docker_credentials::registry_auth(task["ContainerSpec"]["Image"].as_str().unwrap_or_default())?;
     }
     if let Some(stored) = planned.stored {
         let old = service::spec(&stored.name, &stored.service.spec, &());
@@ -165,13 +165,6 @@ fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::O
         }
     }
     Ok((body, options))
-}
-
-fn registry_auth(image: &str) -> Result<Option<String>, ApiError> {
-    let registry = image::registry(image);
-    let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
-    let login = docker_credentials::find(registry).map_err(unreadable)?;
-    Ok(login.map(|login| URL_SAFE.encode(login.to_string())))
 }
 
 /// Removes the objects that this command has created. netd refuses an image or a subnet only at its turn.
