@@ -24,5 +24,5 @@ mod wire;
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
 pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
-pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker};
+pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
 pub use request::translate;

@@ -157,6 +157,11 @@ fn allocated(service: &Service, port: &Port) -> Port {
     }
 }
 
+/// `UpdateStatus.State`
+pub fn update_state(service: &Service) -> Option<&'static str> {
+    Some(state_and_message(service.rollout.as_ref()?.state).0)
+}
+
 fn state_and_message(state: RolloutState) -> (&'static str, &'static str) {
     match state {
         RolloutState::Updating => ("updating", "update in progress"),
