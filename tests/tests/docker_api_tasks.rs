@@ -296,3 +296,40 @@ fn a_container_can_use_its_hosts_network_and_a_part_of_a_volume() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn tasks_follow_health_a_restart_of_netd_and_a_lost_node() {
+    in_lab("dlost", 2, |lab| {
+        form_cluster(lab)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let flags = "--replicas 2 --health 'cmd:test -e /ready,interval=1s,retries=100'";
+        create(n1, "web", flags, "sleep 999")?;
+        for (task, starting) in [("web.1", 2), ("web.2", 1)] {
+            eventually(task, SOON, || in_task(n1, task, "true").map(|_| true))?;
+            await_tasks(n1, "web", "starting", starting)?;
+            in_task(n1, task, "touch /ready")?;
+        }
+        let before = await_tasks(n1, "web", "running", 2)?;
+        n1.kill_netd()?;
+        n1.start_netd()?;
+        ensure!(await_tasks(n1, "web", "running", 2)? == before);
+
+        eventually("both reports", SOON, || {
+            Ok(n1
+                .netctl("service ps web -o json")?
+                .stdout
+                .matches("\"running\"")
+                .count()
+                == 2)
+        })?;
+        n2.power_cut()?;
+        let lost = await_tasks(n1, "web", "orphaned", 1)?.remove(0);
+        ensure!(before.iter().any(|task| task["ID"] == lost["ID"]), "{lost}");
+        let logs = docker(n1, "service logs web")?;
+        ensure!(!logs.success() && logs.stderr.contains("n2"), "{}", logs.all());
+        docker(n1, "service scale -d web=0")?.ok()?;
+        ensure!(tasks(n1, &json!({}))?.is_empty(), "removed slots keep their history");
+        Ok(())
+    });
+}

@@ -194,7 +194,7 @@ mod tests {
     fn endings() {
         let told = |raw| {
             let end = ending(Some(ExitStatus::from_raw(raw)));
-            (end.how, end.succeeded())
+            (end.how, end.code == Some(0))
         };
         assert_eq!(told(0), ("exit status 0".into(), true));
         assert_eq!(told(3 << 8), ("exit status 3".into(), false));

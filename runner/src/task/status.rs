@@ -11,7 +11,10 @@ impl Task {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        matches!(self.phase, Phase::Draining | Phase::Stopping { .. })
+        matches!(
+            self.phase,
+            Phase::Draining | Phase::Stopping { .. } | Phase::Exiting { .. }
+        )
     }
 
     /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
