@@ -141,7 +141,9 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
             lag.push(format!("{} on {}: {why}", b.endpoint, b.hostname));
         }
     }
-    let silence = service.silence().filter(|_| ready >= wanted && lag.is_empty());
+    let silence = service.silence().filter(|_| !service.service.spec.ports_optional);
+    let listens = silence.is_none();
+    let silence = silence.filter(|_| ready >= wanted && lag.is_empty());
     // A task that has run this long will open no further ports.
     let late = |t: &&TaskView| t.desired && t.state == TaskState::Running && t.since_s >= LISTENS_WITHIN.as_secs();
     let hopeless = silence.is_some() && tasks.iter().any(|t| late(&t));
@@ -152,7 +154,7 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
         .count();
     let leftover = !drains.is_empty() || tasks.iter().any(|t| !t.desired && t.state <= TaskState::Running);
     ServiceProgress {
-        done: ready >= wanted && (!managed || (running >= wanted && !leftover)) && service.silence().is_none(),
+        done: ready >= wanted && (!managed || (running >= wanted && !leftover)) && listens,
         hopeless,
         job: false,
         ready: ready.min(wanted),

@@ -100,9 +100,9 @@ impl Shop<'_> {
         ] {
             self.refuses_at_once(overrides, words)?;
         }
-        let output = self.deploy(&format!("services: {{web: {{image: '{}:absent'}}}}", self.image), "")?;
+        let output = self.deploy("services: {web: {volumes: ['/run/absent:/data']}}", "")?;
         ensure!(
-            !output.success() && output.stderr.contains(":absent"),
+            !output.success() && output.stderr.contains("service shop_db is removed"),
             "{}",
             output.all()
         );
@@ -116,7 +116,7 @@ impl Shop<'_> {
             "{said}"
         );
         cluster::wait_for("db to answer by its short name", || {
-            ensure!(in_task(self.manager, "shop_web.1", "wget -T 2 -qO- http://db/key")? == "first");
+            ensure!(in_task(self.manager, "shop_web.1", "timeout 5 wget -qO- http://db/key")? == "first");
             Ok(())
         })?;
         let stacks: Value = self.worker.netctl("stack ls -o json")?.json()?;

@@ -167,7 +167,7 @@ fn request(args: &Deploy, planned: &PlannedService) -> Result<(Value, service::O
     Ok((body, options))
 }
 
-/// Removes the objects that this command has created. netd refuses an image or a subnet only at its turn.
+/// Removes the objects that this command has created. netd refuses an image or a bind source only at its turn.
 async fn undo(cx: &Context, wait: &WaitArgs, report: &mut Report) -> Run {
     let mut objects = Inventory::read(&cx.client).await?;
     objects
