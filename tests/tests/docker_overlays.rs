@@ -7,7 +7,7 @@ use lab::{Host, Lab, eventually};
 use serde_json::{Value, json};
 use tests::{
     all_answered,
-    docker_api::{docker, form_cluster, get, request},
+    docker_api::{client, command, docker, form_cluster, get, request},
     in_lab,
 };
 
@@ -47,7 +47,7 @@ fn succeeds(host: &Host, line: &str) -> Result<()> {
 }
 
 fn reaches(host: &Host, container: &str, name: &str) -> Result<()> {
-    succeeds(host, &format!("exec {container} wget -T 3 -qO- http://{name}/"))
+    succeeds(host, &format!("exec {container} timeout 5 wget -qO- http://{name}/"))
 }
 
 /// Checks the answers about a container against its interfaces.
@@ -125,8 +125,9 @@ fn connects_and_events(n2: &Host, id: &str) -> Result<()> {
         n2,
         &format!("events --since 1h --until -1s --filter network={id} --format {format}"),
     )?;
+    // Docker 20.10 reports a disconnect twice.
     ensure!(
-        events == format!("connect,{id}\nconnect,{id}\ndisconnect,{id}"),
+        events.starts_with(&format!("connect,{id}\nconnect,{id}\ndisconnect,{id}")),
         "{events}"
     );
     Ok(())
@@ -138,9 +139,13 @@ fn compose(lab: &Lab, n1: &Host) -> Result<()> {
         "services": {"api": service(json!(["Front", "own"]), &["8081:80"]), "store": service(json!(["own"]), &[])},
         "networks": {"Front": {"external": true}, "own": {"driver": "overlay", "attachable": true, "internal": true}},
     });
-    let file = n1.folder().join("compose.yaml");
-    std::fs::write(&file, project.to_string())?;
-    let compose = |words: &str| say(n1, &format!("compose -f {} -p shop {words}", file.display()));
+    std::fs::write(n1.folder().join("compose.yaml"), project.to_string())?;
+    let start = format!(
+        "env -C {} {} compose -p shop",
+        n1.folder().display(),
+        command(client()?)?
+    );
+    let compose = |words: &str| anyhow::Ok(n1.sh(&format!("{start} {words}"))?.ok()?.stdout);
     compose("up -d")?;
     reaches(n1, "shop-api-1", "store")?;
     reaches(n1, "shop-api-1", "plain")?;

@@ -53,7 +53,7 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("POST", ["containers", name, "start"]) => networks::joining::start_container(api, request, name).await,
         ("GET", ["containers", "json"]) => networks::containers::list(api, request).await,
         ("GET", ["containers", _, "json"]) => networks::containers::inspect(api, request).await,
-        ("GET", ["containers", _, "stats"]) => networks::traffic::stats(api, request).await,
+        ("GET", ["containers", name, "stats"]) => networks::traffic::stats(api, request, name).await,
 
         ("GET", ["services"]) => services::list(api, request).await,
         ("POST", ["services", "create"]) => services::create(api, request).await,

@@ -134,8 +134,16 @@ impl Request {
 
     /// An empty body is null.
     pub(crate) async fn json(&mut self) -> Result<Value> {
+        let kind = self
+            .headers
+            .get("content-type")
+            .unwrap_or("application/json")
+            .to_ascii_lowercase();
         match self.bytes().await?.trim_ascii() {
             [] => Ok(Value::Null),
+            _ if !kind.starts_with("application/json") => Err(Error::invalid(format!(
+                "unsupported Content-Type header ({kind}): must be 'application/json'"
+            ))),
             text => serde_json::from_slice(text).map_err(|e| Error::invalid(format!("invalid JSON: {e}"))),
         }
     }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::containers::{TASK_LABEL, names_overlay};
 use crate::{
     api::Api,
-    http::{Answer, Request, Response},
+    http::{Answer, Request, Response, escape},
 };
 
 /// Docker's names for columns of `/proc/PID/net/dev` (proc_pid_net(5)).
@@ -24,23 +24,24 @@ const COLUMNS: [(&str, usize); 8] = [
     ("tx_dropped", 11),
 ];
 
-pub(crate) async fn stats(api: &Api, request: Request) -> Answer {
+pub(crate) async fn stats(api: &Api, request: Request, name: &str) -> Answer {
     let answer = api.dockerd.forward(request).await?;
     if answer.status != 200 {
         return Ok(answer);
     }
-    let api = api.clone();
+    let (api, name) = (api.clone(), escape(name));
     let samples = answer.body.lines().and_then(move |line| {
-        let api = api.clone();
-        async move { Ok(with_traffic(&api, &line).await.unwrap_or(line)) }
+        let (api, name) = (api.clone(), name.clone());
+        async move { Ok(with_traffic(&api, &name, &line).await.unwrap_or(line)) }
     });
     Ok(Response::stream("application/json", samples))
 }
 
 /// Inspects the container for each sample, since it may restart or join an overlay during the stream.
-async fn with_traffic(api: &Api, line: &[u8]) -> Option<Bytes> {
+async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
     let mut sample: Value = serde_json::from_slice(line).ok()?;
-    let path = format!("/containers/{}/json", sample["id"].as_str()?);
+    // A sample of `one-shot` has no id.
+    let path = format!("/containers/{}/json", sample["id"].as_str().unwrap_or(name));
     let container = api.dockerd.get(&path).await.ok()?;
     let is_task = container["Config"]["Labels"][TASK_LABEL].is_string();
     let prefix = match is_task && container["HostConfig"]["NetworkMode"] == "none" {
