@@ -87,7 +87,12 @@ pub(super) fn plan(
         0 => asked,
         n => usize::try_from(n).unwrap_or(usize::MAX),
     };
-    let surge = surge(memory, service, rules, slots, at_once);
+    // Stack files monitor for minutes, and expect no extra task meanwhile.
+    let only_monitors = service.spec.monitor_overlaps && failed == 0 && main().all(|s| !s.pending && s.settled);
+    let surge = match only_monitors {
+        true => SlotSet::default(),
+        false => surge(memory, service, rules, slots, at_once),
+    };
     let mut batch = Vec::new();
     if waiting == 0 || fault_injection::on(Mutant::RollAll) {
         let due = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);

@@ -1,6 +1,6 @@
 version: "3.8"
 x-rollout: &rollout
-  update_config: {parallelism: 2, order: start-first, failure_action: rollback, monitor: 1s}
+  update_config: {parallelism: 2, order: start-first, failure_action: rollback, monitor: 10m}
 services:
   web:
     image: example/shop:${TAG}
