@@ -26,9 +26,13 @@ fn the_former_holder_keeps_its_connections() {
         ensure!(refusal.contains("port_held"), "{refusal}");
 
         let paths = [(client, n1.at(80)), (client, n1.at_v6(80)), (n1, n1.at(80))];
-        let mut holders = Vec::new();
+        let (mut holders, over) = (Vec::new(), lab.folder().join("over"));
+        let flags = format!(
+            "--connections 4 --life 2 --duration 4 --timeout-ms 10000 --until {}",
+            over.display()
+        );
         for (number, (host, to)) in paths.iter().enumerate() {
-            let line = format!("lab-tool hold --to {to} --connections 4 --life 4 --duration 3 --timeout-ms 10000");
+            let line = format!("lab-tool hold --to {to} {flags}");
             holders.push(host.spawn(&format!("hold{number}"), &line.split(' ').collect::<Vec<_>>())?);
         }
         eventually("the connections to the old server", SOON, || {
@@ -36,6 +40,7 @@ fn the_former_holder_keeps_its_connections() {
         })?;
         let answer = n1.script(PUBLISH, &["nginx,lab-tool"])?.stdout;
         ensure!(answer.contains("revision"), "{answer}");
+        std::fs::write(over, "")?;
         for ((host, to), mut holder) in paths.iter().zip(holders) {
             eventually("the service to answer", SOON, || Ok(releases(host, to)? == ["new"]))?;
             let held: HeldConnections = holder.report(SOON)?;
