@@ -14,7 +14,7 @@ use crate::{
     docker_credentials,
     output::stderr,
     progress::Progress,
-    wait::{self, RolloutTarget},
+    wait::{self, Poller, RolloutTarget},
 };
 
 pub(super) struct Importer<'a> {
@@ -79,20 +79,8 @@ impl Importer<'_> {
     async fn await_service(&self, name: &Name) -> Run {
         let (cx, mut progress) = (self.cx, Progress::new(self.cx.out));
         wait::rolled_out(cx, &self.wait, name, RolloutTarget::Update, &mut progress).await?;
-        let steady = wait::service_steady(cx, &self.wait, name, &mut progress).await;
-        let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
-        match (steady, view.silence().filter(|_| view.ready >= view.wanted)) {
-            (Err(error), None) => return Err(error),
-            (Err(error), _) if error.code != Code::Degraded => return Err(error),
-            (_, Some(silence)) if !self.allow_silent_ports => {
-                return Err(ApiError::new(
-                    Code::Degraded,
-                    format!("{name}: {silence}"),
-                    "--allow-silent-ports",
-                ));
-            }
-            _ => {}
-        }
+        wait::service_steady(cx, &self.wait, name, &mut progress).await?;
+        let view = self.await_listeners(name, &mut progress).await?;
         if view.wanted == 0 {
             let message = format!("{name} has tasks in the swarm, but none here");
             return Err(ApiError::new(
@@ -106,6 +94,23 @@ impl Importer<'_> {
             progress.note(&format!("{name} has port {}", port.spec));
         }
         Ok(())
+    }
+
+    /// A copy counts as ready without listeners, but a port without one would refuse Swarm's clients.
+    async fn await_listeners(&self, name: &Name, progress: &mut Progress) -> Result<ServiceView, ApiError> {
+        let mut poller = Poller::new(self.wait.timeout);
+        loop {
+            let view: ServiceView = self.cx.client.get(&format!("/v1/services/{name}")).await?;
+            let Some(silence) = view.silence().map(|silence| format!("{name}: {silence}")) else {
+                return Ok(view);
+            };
+            progress.say(&silence);
+            match poller.wait().await {
+                true => {}
+                false if self.allow_silent_ports => return Ok(view),
+                false => return Err(ApiError::new(Code::Degraded, silence, "--allow-silent-ports")),
+            }
+        }
     }
 
     async fn take_port(&self, name: &Name, port: PortSpec) -> Run {

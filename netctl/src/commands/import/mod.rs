@@ -52,7 +52,7 @@ pub(crate) struct SwarmArgs {
     /// Store the credentials of `docker login` for the images' registries. Swarm does not reveal its own.
     #[arg(long)]
     with_registry_auth: bool,
-    /// Go on if nothing listens on a published port a minute after its tasks have started.
+    /// Go on if nothing listens on a published port within --timeout.
     #[arg(long)]
     allow_silent_ports: bool,
     /// How long to wait for each service.
