@@ -13,6 +13,7 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
+pub(crate) use task_context::MAX_GROWTH;
 pub use task_context::TaskContext;
 use template::Term;
 
@@ -81,13 +82,19 @@ impl Files {
 
     pub(crate) fn of_task(&self, task: &TaskContext<'_>) -> Result<TaskFiles, ApiError> {
         let (mut files, mut room) = (Vec::new(), MAX_PER_TASK);
+        // Once for all terms: a long template may expand to nothing, so `room` would not bound the work.
+        let env: BTreeMap<_, _> = task
+            .spec
+            .env
+            .iter()
+            .map(|(name, text)| (name, task.fill(text)))
+            .collect();
+        let value = |term| self.value(task, &env, term);
         for (kind, reference) in references(task.spec) {
             let name = &reference.source;
             let spec = &self.get(kind, name)?.spec;
             let data = match spec.template {
-                true => {
-                    template::expand(&spec.data.0, room, |term| self.value(task, term)).map_err(|e| e.of(kind, name))?
-                }
+                true => template::expand(&spec.data.0, room, value).map_err(|e| e.of(kind, name))?,
                 false => spec.data.0.clone(),
             };
             room = room.checked_sub(data.len()).ok_or_else(|| {
@@ -116,7 +123,7 @@ impl Files {
     }
 
     /// Returns `None` for a file that the task does not reference.
-    fn value(&self, task: &TaskContext<'_>, term: Term) -> Option<Vec<u8>> {
+    fn value(&self, task: &TaskContext<'_>, env: &BTreeMap<&String, String>, term: Term) -> Option<Vec<u8>> {
         let text = match term {
             Term::File(kind, name) => {
                 let own = || {
@@ -130,7 +137,7 @@ impl Files {
             }
             Term::Text(text) => return Some(text.into_bytes()),
             Term::TaskName => task.value(Term::TaskId),
-            Term::Env(name) => task.spec.env.get(&name).map(|value| task.fill(value)),
+            Term::Env(name) => env.get(&name).cloned(),
             other => task.value(other),
         };
         // The files outlast a run, so they name the slot in its place.

@@ -9,8 +9,8 @@ use model::{
 
 use super::template::{Term, expand};
 
-/// Most bytes that fields add to one setting: `MAX_ARG_STRLEN` of linux/binfmts.h.
-const MAX_GROWTH: usize = 128 << 10;
+/// Most bytes that fields add to one setting, and labels to all: `MAX_ARG_STRLEN` of linux/binfmts.h.
+pub(crate) const MAX_GROWTH: usize = 128 << 10;
 
 /// A task as templates see it.
 #[derive(Debug)]

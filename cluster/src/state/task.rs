@@ -1,12 +1,17 @@
 //! Validates the task settings of a service.
 
+use std::cell::Cell;
+
 use model::{
     BadValue, Name, ServiceSpec,
     spec::{Health, Probe, Restart, template},
 };
 
 use super::CommandRefusal;
-use crate::files::template::sample;
+use crate::files::{
+    MAX_GROWTH,
+    template::{Term, expand, sample},
+};
 
 /// Upper limit of any duration in a task's settings.
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -27,7 +32,10 @@ fn bad(e: BadValue) -> CommandRefusal {
 
 pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     match spec.run().image {
-        Some(_) => container_templates(spec).map_err(bad)?,
+        Some(_) => {
+            container_templates(spec).map_err(bad)?;
+            inserted_labels(spec)?;
+        }
         None => process_templates(name, spec).map_err(bad)?,
     }
     if spec.labels.len() > MAX_LABELS.0 {
@@ -79,6 +87,39 @@ fn container_templates(spec: &ServiceSpec) -> Result<(), BadValue> {
         why,
         "--hostname '{{.Service}}-{{.Slot}}'",
     ))
+}
+
+/// Bounds the memory of a task's expanded settings. Of all fields only labels can be long.
+fn inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let all: usize = spec.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
+    let total = Cell::new(0_usize);
+    let count = |term| {
+        let bytes = match term {
+            Term::Labels => all,
+            Term::Label(name) => spec.labels.get(&name).map_or(0, String::len),
+            _ => 0,
+        };
+        total.set(total.get().saturating_add(bytes));
+        Some(Vec::new())
+    };
+    let mounts = spec.run().mounts.iter();
+    let of_mounts = mounts.flat_map(|m| {
+        m.labels
+            .values()
+            .chain(m.driver_options.values())
+            .chain([&m.source, &m.target])
+    });
+    for text in spec.env.values().chain(&spec.hostname).chain(of_mounts) {
+        // Other checks refuse a bad template.
+        let _ = expand(text.as_bytes(), usize::MAX, count);
+    }
+    match total.get() {
+        ..=MAX_GROWTH => Ok(()),
+        bytes => Err(CommandRefusal::invalid(
+            format!("the templates insert {bytes} bytes of labels, more than {MAX_GROWTH}"),
+            "insert fewer or shorter labels, or use a config",
+        )),
+    }
 }
 
 fn restart(r: &Restart) -> Result<(), CommandRefusal> {
