@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use axum::extract::State;
+use axum::{Extension, extract::State};
 use cluster::{
     rows::Facts,
     state::{Applied, Command, Note},
     view::endpoints,
 };
 use model::{
-    Code, Intent, Name, PortSpec,
-    api::{Publish, PublishAnswer, TaskState, TaskView},
+    ApiError, Code, Intent, Name, PortSpec,
+    api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
+    intent::Role,
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Manager};
@@ -20,9 +21,11 @@ use crate::{
     ApiState,
     answer::{Answer, Fail},
     body::Body,
+    caller::Caller,
     change::{commit, note_lost},
     condition::IfMatch,
     parameters::Query,
+    relay::above_cap,
     services,
 };
 
@@ -92,19 +95,39 @@ fn pick(intent: &Intent, facts: &Facts, port: PortSpec) -> Result<Name, Fail> {
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct PublishQuery {
-    /// Names of programs that may hold the port, separated by commas. They keep their open TCP connections.
+    /// Names of programs that may hold the port, separated by commas. They keep their open TCP connections. Needs the
+    /// role `administer`.
     take_from: Option<String>,
+}
+
+/// A taken port may be that of sshd or netd, on a node where `operate` can start no task.
+fn may_take_ports(intent: &Intent, caller: &Caller, worker_access: CallerRole) -> Result<(), ApiError> {
+    let needs = CallerRole::Administer;
+    if !caller.may(needs) {
+        let message = "take_from needs the role administer";
+        return Err(ApiError::new(Code::Forbidden, message, "the same as root on a manager").because("role"));
+    }
+    let node = caller.node.and_then(|id| intent.nodes.get(&id));
+    if worker_access < needs && node.is_none_or(|node| node.role != Role::Manager) {
+        return Err(above_cap(intent, needs, worker_access));
+    }
+    Ok(())
 }
 
 pub(crate) async fn publish(
     State(d): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     IfMatch(condition): IfMatch,
     Query(query): Query<PublishQuery>,
     Body(req): Body<Publish>,
 ) -> Result<Answer<PublishAnswer>, Fail> {
     let c = d.cluster()?;
     let m = c.manager()?;
+    if query.take_from.is_some() {
+        may_take_ports(&c.intent(), &caller, m.worker_access())?;
+    }
     let prepare = async {
         let service = match req.service {
             Some(s) => s,
