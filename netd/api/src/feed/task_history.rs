@@ -93,8 +93,10 @@ fn history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object
     }
     let mut runs = Vec::from_iter(current);
     let run_id = |status: &TaskStatus| status.run.as_ref().map(|run| run.id.clone());
-    for status in report.and_then(|r| r.past.get(id)).into_iter().flatten().filter(own) {
-        if status.run.is_some() && runs.iter().all(|known| run_id(known) != run_id(status)) {
+    let past = report.and_then(|r| r.past.get(id)).into_iter().flatten();
+    let mut seen: BTreeSet<_> = runs.iter().filter_map(run_id).collect();
+    for status in past.filter(own) {
+        if run_id(status).is_some_and(|id| seen.insert(id)) {
             runs.push(status.clone());
         }
     }
