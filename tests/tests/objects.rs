@@ -35,6 +35,8 @@ fn two_stacks_come_and_go() {
         updates(n1).context("updates")?;
         compare_and_set(n1).context("compare-and-set")?;
         watches(n1, n3).context("watches")?;
+        large_templates(n1).context("large templates")?;
+        taking_ports(n1, n3).context("taking ports")?;
         redeploy(n1).context("the second deployment")?;
         new_leader_and_restart(lab).context("a new leader")
     });
@@ -91,7 +93,8 @@ impl Watch {
 }
 
 fn deploy(host: &Host) -> anyhow::Result<()> {
-    let network = json!({"subnet": "10.99.0.0/24", "labels": {"stack": "shop"}, "annotations": {"a": "b"}});
+    let network =
+        json!({"subnet": "10.99.0.0/24", "ipv6": true, "labels": {"stack": "shop"}, "annotations": {"a": "b"}});
     let file = json!({"data": "eA==", "annotations": {"a": "b"}});
     let service = json!({
         "networks": ["shop_net"], "aliases": {"shop_net": ["web"]}, "replicas": 2,
@@ -114,7 +117,7 @@ fn deploy(host: &Host) -> anyhow::Result<()> {
 }
 
 fn aliases(host: &Host) -> anyhow::Result<()> {
-    host.netctl("network create blog_net --label stack=blog")?.ok()?;
+    host.netctl("network create blog_net --ipv6 --label stack=blog")?.ok()?;
     let selected = get(host, "networks?label=stack=blog")?;
     ensure!(selected[0]["name"] == "blog_net" && selected[1].is_null(), "{selected}");
     let flags = "--network blog_net --alias web --endpoint-mode dnsrr";
@@ -127,12 +130,24 @@ fn aliases(host: &Host) -> anyhow::Result<()> {
     host.attach("blog", "blog_net", None)?;
     let tasks = |service| -> anyhow::Result<BTreeSet<String>> {
         let backends = inspect_service(host, service)?.backends;
-        Ok(backends.iter().filter_map(|b| Some(b.v4?.to_string())).collect())
+        let mut addresses = BTreeSet::new();
+        for backend in backends {
+            let (v4, v6) = backend.v4.zip(backend.v6).context("a task with one family")?;
+            addresses.extend([v4.to_string(), v6.to_string()]);
+        }
+        Ok(addresses)
     };
-    let vip = |service| anyhow::Ok(BTreeSet::from([vip_of(host, service)?.v4.to_string()]));
+    let vip = |service| {
+        let vip = vip_of(host, service)?;
+        anyhow::Ok(BTreeSet::from([
+            vip.v4.to_string(),
+            vip.v6.context("no IPv6 VIP")?.to_string(),
+        ]))
+    };
     let answers = |client, name: &str, expected: BTreeSet<String>| {
         eventually(&format!("{name} to be {expected:?} for {client}"), SETTLED, || {
-            Ok(resolve(host, client, &format!("{name} A"))? == expected)
+            let [v4, v6] = ["A", "AAAA"].map(|kind| resolve(host, client, &format!("{name} {kind}")));
+            Ok(&v4? | &v6? == expected)
         })
     };
     for name in ["web", "web.shop_net", "shop_web"] {
@@ -196,6 +211,35 @@ fn compare_and_set(host: &Host) -> anyhow::Result<()> {
         ensure!(get(host, path)?["annotations"]["owner"] == "me");
     }
     Ok(())
+}
+
+fn refused(answer: anyhow::Result<Value>, why: &str) -> anyhow::Result<()> {
+    ensure!(
+        answer.as_ref().is_err_and(|e| e.to_string().contains(why)),
+        "{answer:?}"
+    );
+    Ok(())
+}
+
+fn large_templates(host: &Host) -> anyhow::Result<()> {
+    // Every manager would expand 200 million terms if it filled the variable for each use. The text is `{{env "AB"}}`.
+    let config = json!({"data": "e3tlbnYgIkFCIn19".repeat(20_000), "template": true});
+    call(host, "PUT", "configs/repeats", &config)?;
+    let mut service = json!({
+        "replicas": 0, "runner": "mine", "labels": {"a": "x".repeat(4000)}, "env": {"AB": "{{``}}".repeat(10_000)},
+        "run": {"image": "web", "configs": [{"source": "repeats"}]},
+    });
+    call(host, "PUT", "services/large", &service)?;
+    call(host, "DELETE", "services/large", &Value::Null)?;
+    service["env"] = json!({"A": "{{.Service.Labels}}".repeat(20), "B": "{{.Service.Labels.a}}".repeat(20)});
+    refused(call(host, "PUT", "services/large", &service), "bytes of labels")
+}
+
+fn taking_ports(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    let port = json!({"service": "shop_web", "port": {"published": 81, "target": 80, "proto": "tcp"}});
+    refused(call(worker, "POST", "publish?take_from=nginx", &port), "worker_access")?;
+    refused(call(manager, "POST", "publish?take=nginx", &port), "unknown field")?;
+    call(manager, "POST", "publish?take_from=nginx", &port).map(drop)
 }
 
 fn watches(manager: &Host, worker: &Host) -> anyhow::Result<()> {
