@@ -31,6 +31,19 @@ const FILES_AND_JOBS: &[Asked] = &[
     ("config inspect note -o json", &["/created", "/data"]),
     ("service inspect job -o json", &["/spec", "/complete"]),
 ];
+/// Since format 2 with annotations.
+const RECORDS: &[Asked] = &[
+    ("cluster inspect -o json", &["/meta", "/annotations"]),
+    ("network inspect app -o json", &["/meta"]),
+    (
+        "network inspect shop_net -o json",
+        &["/meta", "/labels", "/annotations"],
+    ),
+    ("service inspect shop_web -o json", &["/meta", "/spec"]),
+    ("secret inspect key -o json", &["/meta", "/annotations"]),
+    ("config inspect page -o json", &["/meta", "/labels", "/annotations"]),
+];
+const NODE_RECORD: &[Asked] = &[("node inspect n1 -o json", &["/meta", "/annotations"])];
 /// Node state that a restored backup lacks.
 const NODE: &[Asked] = &[
     ("node inspect n1 -o json", &["/id", "/labels", "/role"]),
@@ -77,17 +90,27 @@ fn holds(now: &Value, then: &Value) -> bool {
     }
 }
 
-fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
+fn has_records(format: &Path) -> bool {
+    !format.ends_with("1") && !format.ends_with("2")
+}
+
+fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
-    for (asked, parts) in asked.iter().copied().flatten().chain(newer) {
+    let records = if has_records(format) { RECORDS } else { &[] };
+    for (asked, parts) in asked.iter().copied().flatten().chain(newer).chain(records) {
         for part in *parts {
             let then = &then[*asked][*part];
             let now = told(host, asked, part)?.unwrap_or_default();
             ensure!(holds(&now, then), "{asked}, {part}: {now} is not {then}");
         }
     }
-    if !newer.is_empty() {
+    Ok(())
+}
+
+fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
+    same_answers(host, format, asked)?;
+    if !format.ends_with("1") {
         eventually(
             "the secret to reach the job's second task",
             Duration::from_secs(20),
@@ -122,6 +145,30 @@ fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Annotates an object of each kind.
+fn annotate(host: &Host) -> anyhow::Result<()> {
+    let service = json!({
+        "networks": ["shop_net"], "aliases": {"shop_net": ["www"]}, "ports_optional": true, "monitor_overlaps": true,
+        "replicas": 0, "runner": "mine", "run": {"image": "web", "log_driver": "local", "oom_score_adj": 5},
+    });
+    for (method, path, mut body) in [
+        ("POST", "/v1/cluster/update", json!({})),
+        ("POST", "/v1/nodes/n1", json!({})),
+        ("PUT", "/v1/networks/shop_net", json!({"labels": {"stack": "shop"}})),
+        (
+            "PUT",
+            "/v1/configs/page",
+            json!({"data": "eA==", "labels": {"stack": "shop"}}),
+        ),
+        ("PUT", "/v1/services/shop_web", service),
+    ] {
+        body["annotations"] = json!({"path": path});
+        let (status, answer) = http(&host.socket(), method, path, None, &body.to_string())?;
+        ensure!(status == 200, "{path}: {answer}");
+    }
+    Ok(())
+}
+
 #[test]
 fn what_an_older_release_wrote_opens_whole() {
     for format in formats().unwrap() {
@@ -133,7 +180,8 @@ fn what_an_older_release_wrote_opens_whole() {
             fs::write(n1.folder().join("state/log-dir"), log.as_os_str().as_encoded_bytes())?;
             n1.make_netns("own")?;
             n1.start_netd()?;
-            as_written(n1, &format, &[CLUSTER, NODE])?;
+            let record = if has_records(&format) { NODE_RECORD } else { &[] };
+            as_written(n1, &format, &[CLUSTER, NODE, record])?;
             let access = n1.netctl("cluster inspect -f key=worker-access")?.ok()?.stdout;
             ensure!(
                 access.contains(if format.ends_with("1") { " read " } else { " operate " }),
@@ -148,21 +196,39 @@ fn what_an_older_release_wrote_opens_whole() {
 #[test]
 fn an_older_backup_is_restored_whole() {
     for format in formats().unwrap() {
-        in_lab("formats-backup", 1, |lab| {
-            let n1 = lab.host("n1")?;
-            n1.start_netd()?;
-            let (file, key) = (format.join("backup.netd"), n1.folder().join("key"));
-            fs::write(&key, KEY)?;
-            let line = format!(
-                "cluster restore {} --key-file {} --advertise-addr {}",
-                file.display(),
-                key.display(),
-                n1.v4()
-            );
-            n1.netctl(&line)?.ok()?;
-            as_written(n1, &format, &[CLUSTER])
+        in_lab("formats-backup", 2, |lab| {
+            let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+            restore(n1, &format.join("backup.netd"))?;
+            as_written(n1, &format, &[CLUSTER])?;
+            if has_records(&format) {
+                let backup = back_up(n1)?;
+                n1.stop_netd()?;
+                restore(n2, &backup)?;
+                same_answers(n2, &format, &[CLUSTER]).context("after a backup by this release")?;
+            }
+            Ok(())
         });
     }
+}
+
+fn back_up(host: &Host) -> anyhow::Result<PathBuf> {
+    let (file, key) = (host.folder().join("backup.netd"), host.folder().join("key"));
+    let line = format!("cluster backup {} --key-file {}", file.display(), key.display());
+    host.netctl(&line)?.ok()?;
+    Ok(file)
+}
+
+fn restore(host: &Host, file: &Path) -> anyhow::Result<()> {
+    host.start_netd()?;
+    let key = host.folder().join("key");
+    fs::write(&key, KEY)?;
+    let line = format!(
+        "cluster restore {} --key-file {} --advertise-addr {}",
+        file.display(),
+        key.display(),
+        host.v4()
+    );
+    host.netctl(&line)?.ok().map(drop)
 }
 
 /// Run with the programs of a release (`NETD_BIN_DIR`) that writes a new format.
@@ -187,8 +253,9 @@ fn write() {
             n1.netctl(line)?.ok()?;
         }
         n1.attach("own", "app", Some("web"))?;
-        let (backup, key) = (n1.folder().join("backup.netd"), n1.folder().join("key"));
+        let key = n1.folder().join("key");
         fs::write(&key, KEY)?;
+        annotate(n1)?;
         begin_job(n1, &key)?;
         // A whole interval of entries puts all of the above into a snapshot.
         for number in 0..10 {
@@ -204,22 +271,15 @@ fn write() {
             Ok(has_job("state/intent.json") || has_job("state/intent-changes.json"))
         })?;
         // This command stays in the log, after the snapshot.
-        let labels = r#"{"labels":{"late":"yes"}}"#;
+        let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
-        let mut said = serde_json::Map::new();
-        for (asked, parts) in CLUSTER.iter().chain(NODE).chain(FILES_AND_JOBS) {
-            let parts = parts.iter().map(|part| {
-                let value = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
-                Ok((part.to_string(), value))
-            });
-            said.insert(asked.to_string(), Value::Object(parts.collect::<anyhow::Result<_>>()?));
+        let mut said = json!({});
+        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, NODE_RECORD].concat() {
+            for part in parts {
+                said[asked][*part] = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
+            }
         }
-        n1.netctl(&format!(
-            "cluster backup {} --key-file {}",
-            backup.display(),
-            key.display()
-        ))?
-        .ok()?;
+        let backup = back_up(n1)?;
         n1.stop_netd()?;
         tar("-czf", &folder.join("state.tar.gz"), n1.folder())?;
         fs::copy(&backup, folder.join("backup.netd"))?;
