@@ -1,6 +1,11 @@
 //! Renews a bind mount of a running process. A bind mount keeps showing a file that was replaced.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::Path, thread};
+use std::{
+    env, fs, io,
+    os::unix::fs::{FileTypeExt, MetadataExt},
+    path::Path,
+    thread,
+};
 
 use nix::{
     errno::Errno,
@@ -11,7 +16,7 @@ use nix::{
 use super::mount_tree::MountTree;
 use crate::netns::Process;
 
-/// Makes `target` in the mount namespace of `process` show the present `source`, unless it does already.
+/// Makes `target` in the mount namespace of `process` show the socket `source`, unless it does already.
 pub fn rebind(process: &Process, source: &Path, target: &Path, read_only: bool) -> io::Result<()> {
     let tree = MountTree::copy(source)?;
     tree.make_private()?;
@@ -30,15 +35,60 @@ pub fn rebind(process: &Process, source: &Path, target: &Path, read_only: bool) 
     })
 }
 
+/// The process may have made `target` lead to another mount, such as one that hides a file. That one must stay.
 fn replace(tree: &MountTree, target: &Path) -> io::Result<()> {
-    let (new, old) = (tree.0.metadata()?, fs::metadata(target)?);
+    let (folder, name) = target.parent().zip(target.file_name()).ok_or(Errno::EISDIR)?;
+    // A mount point cannot be renamed, so within this folder the check below stays true.
+    env::set_current_dir(folder)?;
+    let (new, old) = (tree.0.metadata()?, fs::symlink_metadata(name)?);
     if (new.dev(), new.ino()) == (old.dev(), old.ino()) {
         return Ok(());
     }
-    // The kernel mounts nothing on a deleted file.
-    match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-        // An interrupted call may have left no mount.
-        Ok(()) | Err(Errno::EINVAL) => tree.attach(target),
-        Err(e) => Err(e.into()),
+    if old.file_type().is_socket() {
+        // The kernel mounts nothing on a deleted file.
+        match umount2(name, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            Ok(()) | Err(Errno::EINVAL) => {}
+            Err(e) => return Err(e.into()),
+        }
+    } else if !old.is_file() || old.len() > 0 {
+        // An interrupted call leaves the mount point, an empty file.
+        return Err(io::Error::other(format!("{} is not a socket", target.display())));
+    }
+    tree.attach(Path::new(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use nix::mount::{MsFlags, mount};
+
+    use super::*;
+    use crate::testing::Folder;
+
+    #[test]
+    fn only_a_socket_is_unmounted() {
+        let folder = Folder::new("rebind");
+        let [socket, target, cover, hidden] =
+            ["socket", "target", "cover", "hidden"].map(|name| folder.path().join(name));
+        let in_own_namespace = move || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            let none = None::<&str>;
+            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+            let inode = |path: &Path| fs::metadata(path).unwrap().ino();
+            fs::write(&target, "").unwrap();
+            for _ in 0..2 {
+                let _ = fs::remove_file(&socket);
+                UnixListener::bind(&socket).unwrap();
+                replace(&MountTree::copy(&socket).unwrap(), &target).unwrap();
+                assert_eq!(inode(&target), inode(&socket));
+            }
+            fs::write(&cover, "cover").unwrap();
+            fs::write(&hidden, "hidden").unwrap();
+            MountTree::copy(&cover).unwrap().attach(&hidden).unwrap();
+            assert!(replace(&MountTree::copy(&socket).unwrap(), &hidden).is_err());
+            assert_eq!(inode(&hidden), inode(&cover));
+        };
+        thread::spawn(in_own_namespace).join().unwrap();
     }
 }
