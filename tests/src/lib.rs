@@ -12,6 +12,7 @@ mod nodes;
 mod services;
 mod story;
 pub mod swarm;
+pub mod tools;
 mod traffic;
 
 pub use dns::*;

@@ -111,7 +111,7 @@ fn use_unpacked_libraries(program: &Path, root: &Path) -> anyhow::Result<()> {
     output(Command::new(program).arg("--version")).map(drop)
 }
 
-fn output(command: &mut Command) -> anyhow::Result<String> {
+pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
     let done = command.output().with_context(|| format!("running {command:?}"))?;
     let reason = String::from_utf8_lossy(&done.stderr);
     ensure!(done.status.success(), "{command:?} failed ({}): {reason}", done.status);

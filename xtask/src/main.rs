@@ -15,6 +15,7 @@ mod test;
 mod test_docker;
 mod test_kernels;
 mod test_programs;
+mod tools;
 mod ui;
 
 use std::process::ExitCode;

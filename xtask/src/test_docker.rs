@@ -3,7 +3,7 @@
 use lab::Engine;
 
 use crate::test_programs::{self, Sums, TestProgram};
-use crate::{build, engines, stories};
+use crate::{build, engines, stories, tools};
 
 /// Returns whether all passed. `NETD_LAB_DOCKER` limits the run to one engine.
 pub(crate) fn run(filter: Option<&str>, sums: &mut Vec<Sums>) -> anyhow::Result<bool> {
@@ -13,6 +13,7 @@ pub(crate) fn run(filter: Option<&str>, sums: &mut Vec<Sums>) -> anyhow::Result<
         Some(_) => vec![Engine::of_environment()?],
         None => Engine::ALL.to_vec(),
     };
+    let not_run = tools::fetch_missing();
     let mut programs = test_programs::everything()?;
     programs.retain(TestProgram::needs_docker);
     let mut runs = Vec::new();
@@ -22,5 +23,9 @@ pub(crate) fn run(filter: Option<&str>, sums: &mut Vec<Sums>) -> anyhow::Result<
             ..program.clone()
         }));
     }
-    stories::run(runs, filter, &build::target_dir()?.join("debug"), sums)
+    let passed = stories::run(runs, filter, &build::target_dir()?.join("debug"), sums);
+    for line in not_run {
+        eprintln!("{line}");
+    }
+    passed
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use lab::Engine;
 
-use crate::build;
+use crate::{build, tools};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TestProgram {
@@ -84,6 +84,7 @@ impl TestProgram {
         if let Some(engine) = self.engine {
             command
                 .args(["--include-ignored", "--show-output"])
+                .args(tools::skip_missing())
                 .env(Engine::VARIABLE, engine.name());
         }
         let mut child = command

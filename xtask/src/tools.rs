@@ -1,0 +1,70 @@
+//! Unpacks the tools of the lane `docker` into the lab's cache, and installs none.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context;
+use tests::tools::Tool;
+
+use crate::engines::output;
+use crate::packages::Apt;
+
+/// Fetches the tools that the cache lacks. Returns a line for each that cannot be had.
+pub(crate) fn fetch_missing() -> Vec<String> {
+    let failure = |tool: Tool| {
+        let why = ensure(tool).err()?;
+        Some(format!(
+            "NOT RUN: the tests {}_*: cannot fetch the tool: {why:#}",
+            tool.tests()
+        ))
+    };
+    Tool::ALL.into_iter().filter_map(failure).collect()
+}
+
+/// Arguments of a test program that leave out the tests of missing tools.
+pub(crate) fn skip_missing() -> impl Iterator<Item = String> {
+    let missing = Tool::ALL.into_iter().filter(|tool| !tool.path().exists());
+    missing.map(|tool| format!("--skip={}", tool.tests()))
+}
+
+fn ensure(tool: Tool) -> anyhow::Result<()> {
+    let path = tool.path();
+    let folder = path.parent().context("the cache is no folder")?;
+    fs::create_dir_all(folder).with_context(|| format!("making {}", folder.display()))?;
+    // Another checkout may be fetching the same tool.
+    let lock = File::open(folder)?;
+    lock.lock()?;
+    if path.exists() {
+        return Ok(());
+    }
+    eprintln!("unpacking {}", path.display());
+    let scratch = folder.join("scratch");
+    let _ = fs::remove_dir_all(&scratch);
+    fs::create_dir(&scratch)?;
+    fs::rename(unpack(tool, &scratch)?, &path)?;
+    Ok(fs::remove_dir_all(scratch)?)
+}
+
+fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
+    let root = scratch.join("root");
+    match tool {
+        Tool::DockerPy => {
+            let install = ["-m", "pip", "install", "docker==7.1.0", "--target"];
+            output(Command::new("python3").args(install).arg(&root)).context("it comes from PyPI, by pip")?;
+            Ok(root)
+        }
+        Tool::Prometheus => {
+            Apt::default().download(&["prometheus"], scratch)?;
+            let archive = fs::read_dir(scratch)?.next().context("apt-get left no archive")??;
+            output(Command::new("dpkg-deb").arg("-x").arg(archive.path()).arg(&root))?;
+            Ok(root.join("usr/bin/prometheus"))
+        }
+        Tool::Traefik => {
+            let create = ["create", "-y", "-c", "conda-forge", "traefik=3", "-p"];
+            output(Command::new("micromamba").args(create).arg(&root))
+                .context("it comes from conda-forge, by micromamba")?;
+            Ok(root.join("bin/traefik"))
+        }
+    }
+}
