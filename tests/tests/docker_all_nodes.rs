@@ -129,10 +129,7 @@ fn verbs(host: &Host) -> Result<()> {
             "docker stats --no-stream --format '{{.Name}}' on-n3 on-n1",
             "on-n3 on-n1",
         ),
-        (
-            "docker pause on-n3; docker ps -qf status=paused | wc -l; docker unpause on-n3",
-            "on-n3 1 on-n3",
-        ),
+        ("docker restart -t 0 on-n3", "on-n3"),
         (
             "docker kill on-n3; docker wait on-n3; docker start on-n3",
             "on-n3 137 on-n3",
@@ -319,12 +316,12 @@ fn worker_access(manager: &Host, worker: &Host, other: &Host) -> Result<()> {
 
 fn audit_without_netd(host: &Host) -> Result<()> {
     host.kill_netd()?;
-    prints(host, "docker pause on-n2", "on-n2")?;
+    prints(host, "docker kill on-n2", "on-n2")?;
     host.start_netd()?;
     audited(
         host,
         "changes.log",
-        &json!({"path": "/containers/on-n2/pause", "status": 204}),
+        &json!({"path": "/containers/on-n2/kill", "status": 204}),
     )
     .map(drop)
 }
