@@ -39,9 +39,20 @@ fn deploy(host: &Host, stack: &str, text: &str) -> anyhow::Result<()> {
     docker(host, &format!("stack deploy --resolve-image never -c {file} {stack}")).map(drop)
 }
 
+fn wait_for_tasks(lab: &Lab, service: &str, count: u32) -> anyhow::Result<()> {
+    eventually(&format!("{count} tasks of {service}"), SOON, || {
+        let states = docker(
+            lab.host("n1")?,
+            &format!("service ps --format {{{{.CurrentState}}}} {service}"),
+        )?;
+        Ok(states.matches("Running").count() == count as usize)
+    })?;
+    tests::known(lab, service, count)
+}
+
 fn deploy_shop(lab: &Lab, manager: &Host) -> anyhow::Result<()> {
     deploy(manager, "shop", include_str!("shop.yml"))?;
-    tests::known(lab, "shop_web", 2)
+    wait_for_tasks(lab, "shop_web", 2)
 }
 
 fn curl(host: &Host, words: &str) -> anyhow::Result<String> {
@@ -144,7 +155,12 @@ fn compose_runs_containers_beside_a_stack() {
         deploy_shop(lab, manager)?;
         for host in [manager, lab.host("n3")?] {
             let file = write(host, "compose.yml", include_str!("compose.yml"))?;
-            let compose = |line: &str| docker(host, &format!("compose -p side -f {file} {line}"));
+            let command = docker_api::command(docker_api::client()?)?;
+            // compose needs a working directory inside the host.
+            let compose = |line: &str| {
+                let output = host.sh(&format!("env -C / {command} compose -p side -f {file} {line}"))?;
+                anyhow::Ok(output.ok()?.stdout.trim().to_owned())
+            };
             compose("up -d --wait")?;
             let containers = compose("ps -q")?;
             ensure!(containers.lines().count() == 2, "{containers}");
@@ -166,8 +182,7 @@ fn the_requests_of_traefik_and_portainer_are_answered() {
     with_network("requests", |lab, manager| {
         deploy_shop(lab, manager)?;
         deploy(manager, "portainer", include_str!("agent.yml"))?;
-        tests::known(lab, "portainer_agent", 3)?;
-        tests::running(manager, 5)?;
+        wait_for_tasks(lab, "portainer_agent", 3)?;
         replay::run(lab, include_str!("requests.txt"))?;
         // The agents find each other by this name.
         let peers = tests::containers::in_task(manager, "portainer_agent", "nslookup -type=a tasks.portainer_agent.")?;
