@@ -1,5 +1,7 @@
 //! Takes each stack file through its life with the `docker` command, and prints a row for it.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use lab::{Host, Lab};
 use serde_json::Value;
@@ -179,9 +181,14 @@ impl Run<'_> {
             let wanted = replicas(service, scaled).unwrap_or(nodes);
             let own = tasks.iter().filter(|task| task["ServiceID"] == stored["ID"]);
             let running = own.clone().filter(is_current).count();
+            let desired = own.clone().filter(|task| task["DesiredState"] == "running");
+            let hosts = BTreeSet::from_iter(desired.clone().map(|task| task["NodeID"].as_str()));
+            // An update that starts first has an extra task for a while.
+            let no_extra =
+                desired.count() == running && (replicas(service, scaled).is_some() || hosts.len() == running);
             let states = Value::from_iter(own.map(|task| task["Status"].clone()));
             ensure!(
-                stored.is_object() && running as u64 == wanted,
+                stored.is_object() && no_extra && running as u64 == wanted,
                 "{name} runs {running} of {wanted}: {states}"
             );
             total += running;
