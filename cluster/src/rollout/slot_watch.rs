@@ -71,7 +71,11 @@ impl RolloutMemory {
             stale: None,
         };
         let first = !self.looked;
+        // A rollback may find a task of its generation that the update is already stopping. Its next start is no failure.
+        let (_, _, rollback) = self.of;
+        let found = current.filter(|s| first && rollback && !s.state.is_failure());
         let watch = self.watched.entry(p.slot).or_insert_with(|| SlotWatch {
+            restarts: found.map(|s| s.restarts.saturating_add(1)),
             stale: current
                 .filter(|s| first && s.state.is_failure() && !s.over)
                 .map(|s| s.restarts),
@@ -158,4 +162,40 @@ pub(super) fn patience(service: &Service) -> Duration {
     let start = spec.health.as_ref().map_or(0, |h| h.start_period_ms);
     let given = [spec.drain_timeout_ms, spec.stop_grace_ms, start];
     READY_WITHIN + given.into_iter().map(Duration::from_millis).sum::<Duration>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollback_expects_one_restart_of_a_task_that_the_update_was_stopping() {
+        let task = |restarts| ObservedTask {
+            state: TaskState::Running,
+            generation: 1,
+            ready: false,
+            fit: false,
+            restarts,
+            process: None,
+            declined: false,
+            over: false,
+            message: String::new(),
+        };
+        let slot = SlotNode {
+            slot: 1,
+            node: NodeId(1),
+            leaving: false,
+            alive: true,
+            seen: Some(task(0)),
+        };
+        for (rollback, expected) in [(true, [false, true]), (false, [true, true])] {
+            let mut memory = RolloutMemory {
+                of: (3, 1, rollback),
+                ..RolloutMemory::default()
+            };
+            let watch = memory.watch(Duration::ZERO, &Service::default(), &slot, slot.seen.as_ref(), false);
+            let failed = [1, 2].map(|restarts| watch.failure(Duration::ZERO, Some(&task(restarts)), None).is_some());
+            assert_eq!(failed, expected);
+        }
+    }
 }
