@@ -47,11 +47,15 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
         closed = closed.or(prepare(api, name).await?.filter(|info| !network::is_attachable(info)));
     }
     // dockerd must see the start fail: `docker run --rm` waits until it has removed the container.
-    let answer = api.dockerd.forward(request).await?;
-    match closed {
-        Some(info) if answer.status == 404 => Err(not_attachable(&info)),
-        _ => Ok(answer),
+    let mut answer = api.dockerd.forward(request).await?;
+    if answer.status == 404 && api.mirror.last().is_member() {
+        if let Some(info) = closed {
+            return Err(not_attachable(&info));
+        }
+        // The container exists, so a network is missing. Swarm has this status for it.
+        answer.status = 500;
     }
+    Ok(answer)
 }
 
 pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answer {

@@ -23,8 +23,14 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
         return Err(exists());
     }
     let of_cluster = field(&body, "Driver") == "overlay" || field(&body, "Scope") == "swarm";
-    if !of_cluster || field(&body, "ConfigOnly") == true {
+    if !of_cluster {
         return api.dockerd.forward(request).await;
+    }
+    if field(&body, "ConfigOnly") == true {
+        // Such a network is local and has no driver, but dockerd refuses the word overlay outside a swarm.
+        let mut local = body.as_object().cloned().unwrap_or_default();
+        local.retain(|key, _| !key.eq_ignore_ascii_case("Driver"));
+        return api.dockerd.forward(request.with_json(&local.into())).await;
     }
     api.mirror.manager().await.map_err(forbidden_outside_managers)?;
     let local = lookup::local(api, name).await.unwrap_or_default();
