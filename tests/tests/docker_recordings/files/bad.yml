@@ -1,0 +1,4 @@
+services:
+  web:
+    image: localhost/bb:1
+    replicas: 3
