@@ -33,6 +33,8 @@ pub(super) struct SlotWatch {
     restarts: Option<u32>,
     /// The restart count of a task that failed before this rollout and awaits its restart. That failure does not count.
     stale: Option<u32>,
+    /// The restart count of a task that ran before a rollback reached its slot. It is not the new task.
+    found: Option<u32>,
 }
 
 impl RolloutMemory {
@@ -69,13 +71,14 @@ impl RolloutMemory {
             ready_since: None,
             restarts: None,
             stale: None,
+            found: None,
         };
         let first = !self.looked;
         // A rollback may find a task of its generation that the update is already stopping. Its next start is no failure.
         let (_, _, rollback) = self.of;
-        let found = current.filter(|s| first && rollback && !s.state.is_failure());
+        let found = current.filter(|s| rollback && !s.state.is_failure());
         let watch = self.watched.entry(p.slot).or_insert_with(|| SlotWatch {
-            restarts: found.map(|s| s.restarts.saturating_add(1)),
+            found: found.map(|s| s.restarts),
             stale: current
                 .filter(|s| first && s.state.is_failure() && !s.over)
                 .map(|s| s.restarts),
@@ -86,7 +89,9 @@ impl RolloutMemory {
             *watch = fresh();
         }
         // The new task's first start may itself count as a restart.
-        if let Some(s) = current.filter(|s| s.state >= TaskState::Starting && watch.stale != Some(s.restarts)) {
+        if let Some(s) = current
+            .filter(|s| s.state >= TaskState::Starting && ![watch.stale, watch.found].contains(&Some(s.restarts)))
+        {
             watch.restarts.get_or_insert(s.restarts);
         }
         let before = self
@@ -188,13 +193,16 @@ mod tests {
             alive: true,
             seen: Some(task(0)),
         };
-        for (rollback, expected) in [(true, [false, true]), (false, [true, true])] {
+        for (rollback, expected) in [(true, [false, false, true]), (false, [false, true, true])] {
             let mut memory = RolloutMemory {
                 of: (3, 1, rollback),
+                looked: true,
                 ..RolloutMemory::default()
             };
-            let watch = memory.watch(Duration::ZERO, &Service::default(), &slot, slot.seen.as_ref(), false);
-            let failed = [1, 2].map(|restarts| watch.failure(Duration::ZERO, Some(&task(restarts)), None).is_some());
+            let failed = [0, 1, 2].map(task).map(|task| {
+                let watch = memory.watch(Duration::ZERO, &Service::default(), &slot, Some(&task), false);
+                watch.failure(Duration::ZERO, Some(&task), None).is_some()
+            });
             assert_eq!(failed, expected);
         }
     }
