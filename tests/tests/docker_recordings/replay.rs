@@ -243,6 +243,12 @@ impl<'a> Replay<'a> {
 
 /// If only one of the two runs succeeded, their answers cannot be compared.
 fn findings(command: &Command, exit: i32, answers: &Answers) -> BTreeSet<String> {
+    // While it shows progress, client 28 ends with 0 or 130, depending on which of its handlers sees SIGINT first.
+    let exit = if command.end == End::Interrupted && exit == 130 {
+        command.exit
+    } else {
+        exit
+    };
     let mut findings = BTreeSet::from_iter((exit != command.exit).then(|| format!("exit {exit}")));
     if (exit == 0) == (command.exit == 0) {
         findings.extend(fields::missing(&command.answers, answers));
