@@ -70,9 +70,8 @@ async fn write_frames(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite 
 
 /// Runs until the stream ends.
 async fn read_frames(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let mut data = Vec::new();
     loop {
-        data.resize(from.read_u16().await?.into(), 0);
+        let mut data = vec![0; from.read_u16().await?.into()];
         from.read_exact(&mut data).await?;
         // The server may have closed. Its last bytes must still reach the client.
         let _ = match data.is_empty() {
