@@ -294,7 +294,11 @@ mod tests {
                 "also the near ends of connections"
             );
             drop((all, six, own, udp, connected, client));
-            assert_eq!(listening_ports().unwrap(), BTreeSet::new());
+            // A child of another test holds copies of the sockets between fork and exec.
+            let until = std::time::Instant::now() + std::time::Duration::from_secs(5);
+            while !listening_ports().unwrap().is_empty() {
+                assert!(std::time::Instant::now() < until, "closed sockets still listen");
+            }
         })
         .unwrap();
     }
