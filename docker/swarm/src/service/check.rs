@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use model::Name;
 
-use super::wire::{ContainerSpec, EndpointSpec, Resources, Spec};
+use super::{
+    policies,
+    wire::{ContainerSpec, EndpointSpec, Resources, Spec},
+};
 use crate::{Error, Result, file, network::HOST_ID};
 
 pub(super) fn name(text: &str) -> Result<Name> {
@@ -194,9 +197,14 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
             binds.any(|bind| bind.create_mountpoint || bind.read_only_non_recursive),
             "netd ignores the bind options CreateMountpoint and ReadOnlyNonRecursive",
         ),
+        (
+            task.container_spec.env.iter().any(|entry| !entry.contains('=')),
+            "a variable without a value does not unset the image's; to empty it, write NAME=",
+        ),
     ];
     all.into_iter()
         .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
+        .chain(policies::warnings(task.restart_policy.as_ref(), health))
         .collect()
 }

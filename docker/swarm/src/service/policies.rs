@@ -17,6 +17,43 @@ const MAX_RETRIES: u32 = 100;
 const MAX_MS: u64 = 24 * 3600 * 1000;
 const MIN_INTERVAL_MS: u64 = 100;
 
+/// Names the values that netd's limits change.
+pub(super) fn warnings(restart: Option<&RestartPolicy>, health: Option<&Healthcheck>) -> Vec<String> {
+    let restart = restart.cloned().unwrap_or_else(defaults::restart_policy);
+    let health = health.cloned().unwrap_or_default();
+    let times = [
+        health.interval,
+        health.timeout,
+        health.start_period,
+        restart.window.unwrap_or(0),
+    ];
+    let all = [
+        (
+            restart.max_attempts > MAX_ATTEMPTS.into(),
+            format!("more than {MAX_ATTEMPTS} restart attempts count as unlimited"),
+        ),
+        (
+            health.retries > MAX_RETRIES,
+            format!("the health check gets only {MAX_RETRIES} retries; for a slow start, set a start period"),
+        ),
+        (
+            (1..MIN_INTERVAL_MS).contains(&to_ms(health.interval)),
+            format!("the health check's interval is raised to {MIN_INTERVAL_MS} ms"),
+        ),
+        (
+            health.start_interval != 0,
+            "netd ignores the health check's start interval".into(),
+        ),
+        (
+            times.into_iter().any(|ns| to_ms(ns) > MAX_MS),
+            "health times and the restart window are cut to a day".into(),
+        ),
+    ];
+    all.into_iter()
+        .filter_map(|(applies, text)| applies.then_some(text))
+        .collect()
+}
+
 pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> {
     let policy = policy.unwrap_or_else(defaults::restart_policy);
     Ok(Restart {

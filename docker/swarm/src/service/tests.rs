@@ -244,3 +244,20 @@ fn refusals_have_swarms_statuses_and_words() {
         );
     }
 }
+
+#[test]
+fn a_setting_that_netd_changes_gets_a_warning() {
+    let health = |field| format!(r#""Healthcheck":{{"Test":["CMD","x"],{field}}}"#);
+    let warnings = |place, fields: &str| request::translate(&swarm(place, fields)).unwrap().2.concat();
+    assert_eq!(warnings(CONTAINER, &health(r#""Retries":100"#)), "");
+    for (place, fields, words) in [
+        (CONTAINER, health(r#""Retries":101"#), "100 retries"),
+        (CONTAINER, health(r#""Interval":1000000"#), "100 ms"),
+        (CONTAINER, health(r#""StartInterval":1000000"#), "start interval"),
+        (CONTAINER, health(r#""Timeout":90000000000000"#), "a day"),
+        (CONTAINER, r#""Env":["A"]"#.into(), "unset"),
+        (TASK, r#""RestartPolicy":{"MaxAttempts":1001}"#.into(), "unlimited"),
+    ] {
+        assert!(warnings(place, &fields).contains(words), "{fields}");
+    }
+}
