@@ -84,7 +84,7 @@ pub(crate) async fn update(api: &Api, kind: FileKind, mut request: Request, refe
 
 pub(crate) async fn remove(api: &Api, kind: FileKind, reference: &str) -> Answer {
     let info = find(api, kind, reference).await?;
-    file::remove(&api.netd, kind, &info.name).await?;
+    file::remove(&api.netd, kind, &info.name, &info.meta.id).await?;
     sync(api, kind).await;
     Ok(Response::empty(204))
 }

@@ -123,8 +123,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
 
 pub(crate) async fn remove(api: &Api, reference: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let name = find(&cluster, reference)?.name.as_str();
-    service::remove(&api.netd, name).await?;
+    service::remove(&api.netd, find(&cluster, reference)?).await?;
     sync(api).await;
     Ok(Response::empty(200))
 }

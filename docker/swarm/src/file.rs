@@ -10,7 +10,7 @@ use netd_client::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{Error, Outcome, Result, json, time};
+use crate::{Error, Outcome, Result, json, removal, time};
 
 /// Begins the names of the secrets that hold registry credentials.
 pub(crate) const HIDDEN_PREFIX: &str = "netd.registry-auth.";
@@ -179,7 +179,7 @@ pub async fn dry_run(netd: &Client, kind: FileKind, body: &Value) -> Result<()> 
     }
 }
 
-pub async fn remove(netd: &Client, kind: FileKind, name: &str) -> Result<Outcome> {
+pub async fn remove(netd: &Client, kind: FileKind, name: &str, id: &str) -> Result<Outcome> {
     let stored = read(netd, kind, name).await?;
     if !stored.services.is_empty() {
         let noun = if stored.services.len() == 1 {
@@ -192,6 +192,6 @@ pub async fn remove(netd: &Client, kind: FileKind, name: &str) -> Result<Outcome
             "{kind} '{name}' is in use by the following {noun}: {users}"
         )));
     }
-    let answer = netd.delete(&path(kind, name)).await?;
+    let answer = removal::delete(netd, kind.noun(), id, &path(kind, name), "").await?;
     Ok(Outcome::new(stored.meta.id, name, &answer))
 }

@@ -9,6 +9,7 @@ pub mod json;
 pub mod network;
 pub mod node;
 mod outcome;
+mod removal;
 pub mod service;
 pub mod task;
 pub mod time;

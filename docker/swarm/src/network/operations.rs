@@ -8,7 +8,7 @@ use super::{
     request::{Creation, exists, from_docker},
     target::is_ingress,
 };
-use crate::{Error, Result};
+use crate::{Error, Result, removal};
 
 /// How long a removal waits for the tasks of removed services. `docker stack rm` expects a quick answer.
 const GRACE_MS: u64 = 1000;
@@ -40,10 +40,8 @@ pub async fn remove(netd: &Client, info: &NetworkInfo) -> Result<()> {
         return Err(Error::failed_precondition(text));
     }
     let path = format!("/v1/networks/{}", info.name);
-    let Err(refusal) = netd
-        .delete::<ChangeAnswer>(&format!("{path}?grace_ms={GRACE_MS}"))
-        .await
-    else {
+    let query = format!("?grace_ms={GRACE_MS}");
+    let Err(refusal) = removal::delete(netd, "network", &info.meta.id, &path, &query).await else {
         return Ok(());
     };
     if refusal.reason == "in_use"

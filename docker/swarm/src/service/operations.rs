@@ -17,7 +17,7 @@ use crate::{
     Error, Outcome, Result,
     ids::random_id,
     json::{self, is_default},
-    network,
+    network, removal,
 };
 
 /// Holds the version that an update was based on. netd ignores an identical specification, whereas Swarm's clients
@@ -93,9 +93,9 @@ pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result
     Ok(Outcome::new(meta.id, name, &answer))
 }
 
-pub async fn remove(netd: &Client, name: &str) -> Result<Outcome> {
-    let ServiceInfo { name, service, meta } = read(netd, name, None).await?;
-    let answer = netd.delete(&format!("/v1/services/{name}")).await?;
+pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
+    let ServiceInfo { name, service, meta } = read(netd, info.name.as_str(), None).await?;
+    let answer = removal::delete(netd, "service", &info.meta.id, &format!("/v1/services/{name}"), "").await?;
     let secrets = credentials_of(&service).cloned().collect();
     let warnings = Vec::from_iter(credentials::release(netd, &name, secrets).await);
     Ok(Outcome {

@@ -120,8 +120,8 @@ async fn apply(
             report.add_outcome(kind.noun(), "created", outcome);
         }
     }
-    for name in &plan.pruned {
-        report.add_outcome("service", "removed", service::remove(netd, name.as_str()).await?);
+    for info in &plan.pruned {
+        report.add_outcome("service", "removed", service::remove(netd, info).await?);
     }
     let mut services = Vec::new();
     for (PlannedService { name, stored, .. }, (body, options)) in plan.services.iter().zip(&requests) {
@@ -206,8 +206,8 @@ async fn settle(
         healthy += tasks.ready;
         wanted += tasks.wanted;
     }
-    for name in &plan.pruned {
-        tasks_ended(cx, name, args, progress).await?;
+    for info in &plan.pruned {
+        tasks_ended(cx, &info.name, args, progress).await?;
     }
     Ok((healthy, wanted))
 }

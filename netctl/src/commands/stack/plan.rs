@@ -19,7 +19,7 @@ use crate::{Run, output::stderr};
 pub(super) struct Plan<'a> {
     pub(super) networks: Vec<(Name, &'a Value)>,
     pub(super) files: Vec<(FileKind, &'a Value)>,
-    pub(super) pruned: Vec<&'a Name>,
+    pub(super) pruned: Vec<&'a ServiceInfo>,
     pub(super) services: Vec<PlannedService<'a>>,
 }
 
@@ -56,11 +56,12 @@ impl<'a> Planner<'a> {
                 continue;
             }
             match prune && stack_of(&info.service.spec.labels) == Some(self.stack) {
-                true => plan.pruned.push(&info.name),
+                true => plan.pruned.push(info),
                 false => ports.extend(info.service.ports.values().map(|port| (&info.name, port.spec))),
             }
         }
         check_ports(&plan.services, ports)?;
+        order_by_ports(&mut plan.services)?;
         Ok(plan)
     }
 
@@ -143,14 +144,6 @@ impl<'a> Planner<'a> {
                 spec,
             });
         }
-        // A service must give up a port before another takes it.
-        services.sort_by_cached_key(|planned| {
-            planned
-                .spec
-                .publish
-                .iter()
-                .any(|port| self.is_held(port, &planned.name))
-        });
         Ok(services)
     }
 
@@ -185,6 +178,30 @@ impl<'a> Planner<'a> {
         let (path, change) = (format!("/v1/services/{name}/preview"), Preview::Spec(Box::new(spec)));
         self.netd.post::<PlacementView>(&path, &change).await.map(drop)
     }
+}
+
+/// A service must give up a port before another takes it.
+fn order_by_ports(services: &mut [PlannedService]) -> Run {
+    for done in 0..services.len() {
+        let rest = &mut services[done..];
+        let is_free = |planned| !rest.iter().any(|other| takes_port_of(planned, other));
+        let Some(next) = rest.iter().position(is_free) else {
+            let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
+            let message = format!("the services {names} wait for each other's published ports");
+            return Err(ApiError::new(
+                Code::Conflict,
+                message,
+                "deploy once without the ports that move, then with them",
+            ));
+        };
+        rest[..=next].rotate_right(1);
+    }
+    Ok(())
+}
+
+fn takes_port_of(taker: &PlannedService, holder: &PlannedService) -> bool {
+    let mut held = holder.stored.iter().flat_map(|info| info.service.ports.values());
+    taker.name != holder.name && held.any(|held| taker.spec.publish.iter().any(|port| clash(&held.spec, port)))
 }
 
 /// `held` lists the ports of the services that the plan leaves alone.

@@ -35,11 +35,7 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Run
 /// Goes on past a secret, config or network that something else still uses.
 pub(super) async fn remove(cx: &Context, objects: &Inventory, wait: &WaitArgs, report: &mut Report) -> Run {
     for info in &objects.services {
-        report.add_outcome(
-            "service",
-            "removed",
-            service::remove(&cx.client, info.name.as_str()).await?,
-        );
+        report.add_outcome("service", "removed", service::remove(&cx.client, info).await?);
     }
     if !wait.detach && !objects.services.is_empty() {
         // The tasks keep their networks while they drain.
@@ -51,7 +47,7 @@ pub(super) async fn remove(cx: &Context, objects: &Inventory, wait: &WaitArgs, r
     }
     let mut errors = Vec::new();
     for (kind, view) in &objects.files {
-        match file::remove(&cx.client, *kind, &view.name).await {
+        match file::remove(&cx.client, *kind, &view.name, &view.meta.id).await {
             Ok(outcome) => report.add_outcome(kind.noun(), "removed", outcome),
             Err(error) => errors.push(about(kind.noun(), &view.name)(error)),
         }

@@ -1,0 +1,34 @@
+//! Removes an object by id, although netd's routes take names.
+
+use model::{ApiError, Code, Meta, api::ChangeAnswer};
+use netd_client::Client;
+
+/// An update between the read and the removal costs one attempt.
+const ATTEMPTS: u32 = 3;
+
+#[derive(serde::Deserialize)]
+struct Object {
+    meta: Meta,
+}
+
+/// Spares a newer object of the same name. `query` is empty or begins with `?`.
+pub(crate) async fn delete(
+    netd: &Client,
+    kind: &str,
+    id: &str,
+    path: &str,
+    query: &str,
+) -> Result<ChangeAnswer, ApiError> {
+    let mut attempt = 1;
+    loop {
+        let Object { meta } = netd.get(path).await?;
+        if meta.id != id {
+            return Err(ApiError::new(Code::NotFound, format!("{kind} {id} not found"), ""));
+        }
+        let netd = netd.with_header("if-match", &meta.version.to_string());
+        match netd.delete(&format!("{path}{query}")).await {
+            Err(e) if e.reason == "changed" && attempt < ATTEMPTS => attempt += 1,
+            result => return result,
+        }
+    }
+}
