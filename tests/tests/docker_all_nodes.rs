@@ -175,6 +175,8 @@ fn a_node_without_an_answer_shows_in_the_list() {
             &format!("curl -qsi --unix-socket {ALL} http://docker/containers/json?limit=1 | grep Missing"),
             "Netd-Missing-Nodes: n3",
         )?;
+        fails(n1, "docker rm -f on-n2", "try: n2/on-n2")?;
+        fails(n1, "docker kill $(docker ps -qf name=on-n2 | cut -c-8)", "try: n2/")?;
         fails(n1, "docker ps -f node=n3", "node n3: it is down")?;
         fails(n1, "docker stop on-n3", "node n3: it is down")
     });
@@ -187,6 +189,7 @@ fn callers_are_checked_and_audited() {
         groups(n1).context("groups")?;
         audit(n1, n3).context("audit")?;
         worker_access(n1, n2, n3).context("worker-access")?;
+        unfinished_change(n1).context("an unfinished change")?;
         audit_without_netd(n2).context("audit without netd")
     });
 }
@@ -245,12 +248,9 @@ fn audit(manager: &Host, far: &Host) -> Result<()> {
         |pid, via, path: &str| json!({"node": 1, "uid": 65534, "user": "nobody", "pid": pid, "via": via, "path": path});
     let body = json!({"Image": "lab:1", "Cmd": ["echo", "sesame"], "Env": ["KEY=sesame"]});
     let pid = post(1, SOCKET, "/containers/create?Env=sesame&name=made", body.clone())?;
-    let passed_on = audited(
-        manager,
-        "changes.log",
-        &line(pid, "docker.sock", "/containers/create?name=made"),
-    )?;
-    ensure!(passed_on["status"] == 201, "{passed_on}");
+    let mut passed_on = line(pid, "docker.sock", "/containers/create?name=made");
+    passed_on["status"] = json!(201);
+    audited(manager, "changes.log", &passed_on)?;
 
     let pid = post(1, SOCKET, "/secrets/create", json!({"Name": "key", "Data": "sesame00"}))?;
     audited(manager, "changes.log", &line(pid, "docker.sock", "/v1/secrets/key"))?;
@@ -322,6 +322,27 @@ fn audit_without_netd(host: &Host) -> Result<()> {
         host,
         "changes.log",
         &json!({"path": "/containers/on-n2/kill", "status": 204}),
+    )
+    .map(drop)
+}
+
+fn unfinished_change(host: &Host) -> Result<()> {
+    let _client = host.spawn(
+        "stop",
+        &[
+            "docker",
+            "-H",
+            &format!("unix://{SOCKET}"),
+            "stop",
+            "-t",
+            "600",
+            "on-n1",
+        ],
+    )?;
+    audited(
+        host,
+        "changes.log",
+        &json!({"path": "/containers/on-n1/stop", "status": null}),
     )
     .map(drop)
 }

@@ -1,6 +1,9 @@
 //! Sends a line for each change to netd's audit log.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    pin::pin,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use model::{Code, api::Done};
 use netd_client::Client;
@@ -19,6 +22,8 @@ use crate::{
 const QUEUE: usize = 4096;
 /// An answer waits so long for its line.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// A change that takes longer gets a first line without a status.
+const SLOW_CHANGE: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The parameters that a line keeps. Others can hold build arguments, URLs with passwords or a service's environment.
@@ -56,17 +61,28 @@ impl AuditLog {
     where
         F: Future<Output = Response>,
     {
-        let line = is_change(&request).then(|| line_of(caller, &request));
-        let response = handler(request).await;
-        if let Some(mut line) = line {
-            line["status"] = json!(response.status);
-            let (done, written) = oneshot::channel();
-            let _ = self.0.try_send((line.clone(), done));
-            if !matches!(timeout(WRITE_TIMEOUT, written).await, Ok(Ok(()))) {
-                tracing::warn!("netd has not confirmed this line of the audit log: {line}");
-            }
+        if !is_change(&request) {
+            return handler(request).await;
         }
+        let mut line = line_of(caller, &request);
+        // This program may end before the change does.
+        tracing::info!("a change begins: {line}");
+        let mut change = pin!(handler(request));
+        let response = match timeout(SLOW_CHANGE, &mut change).await {
+            Ok(response) => response,
+            Err(_) => tokio::join!(change, self.write(&line)).0,
+        };
+        line["status"] = json!(response.status);
+        self.write(&line).await;
         response
+    }
+
+    async fn write(&self, line: &Value) {
+        let (done, written) = oneshot::channel();
+        let _ = self.0.try_send((line.clone(), done));
+        if !matches!(timeout(WRITE_TIMEOUT, written).await, Ok(Ok(()))) {
+            tracing::warn!("netd has not confirmed this line of the audit log: {line}");
+        }
     }
 }
 

@@ -1,6 +1,10 @@
 //! The logs of services and tasks, read from netd a piece at a time as the client takes them.
 
-use std::{collections::VecDeque, io, time::Duration};
+use std::{
+    collections::VecDeque,
+    io,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -175,6 +179,7 @@ impl Reader {
     }
 
     async fn read(&mut self) -> Result<()> {
+        let asked_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let mut logs: Logs = self.api.netd.post(&self.path, &self.next).await?;
         // The run that wrote a line may be newer than the mirror.
         let kinds: &[Kind] = if logs.lines.is_empty() { &[] } else { &[Kind::Tasks] };
@@ -193,11 +198,15 @@ impl Reader {
                 self.frames.pop_front();
             }
         }
+        // A task that has not started has no log.
+        logs.problems
+            .retain(|problem| !problem.ends_with("has not reported a log file"));
+        if self.next.tail.is_some() && !logs.problems.is_empty() {
+            // A silent node would send its whole log when it returns.
+            self.next.since_ms = self.next.since_ms.max(Some(asked_ms));
+        }
         // Tasks that start later show all their lines.
         (self.next.after, self.next.tail, self.more) = (logs.after, None, logs.more);
-        // The problems that remain are silent nodes. A task that has not started has no log.
-        logs.problems
-            .retain(|problem| !problem.starts_with(&format!("{}.", self.service)));
         if !(self.more || self.next.follow || logs.problems.is_empty()) {
             self.frames.push_back(self.format.error(&logs.problems.join("; ")));
         }

@@ -87,6 +87,18 @@ async fn route(api: &Api, request: Request) -> Answer {
 }
 
 fn refuse_version(request: &Request) -> Option<Response> {
+    // dockerd takes any digits and dots for a version, and would serve its own swarm below them.
+    if let Some(text) = request.segments().first().and_then(|first| first.strip_prefix('v'))
+        && text.chars().all(|c| c.is_ascii_digit() || c == '.')
+    {
+        return Some(
+            Error::invalid(format!(
+                "invalid API version {text:?}; use one like {}",
+                Version::NEWEST
+            ))
+            .into(),
+        );
+    }
     let (version, oldest, newest) = (request.version?, Version::OLDEST, Version::NEWEST);
     if version < oldest {
         // These clients read no errors in JSON.

@@ -141,6 +141,9 @@ async fn swarm_info(api: &Api) -> Result<Value> {
     if cluster.is_manager() {
         info["Nodes"] = json!(cluster.nodes.len());
         info["Managers"] = json!(managers.len());
+        if api.mirror.has_stale_tasks() {
+            info["Error"] = json!("the leader does not answer, so lists show the last known tasks; try: netctl status");
+        }
         if managers.len() == 2 {
             info["Warnings"] = json!([
                 "WARNING: the cluster has two managers, and accepts no changes if either fails. Use one or three."

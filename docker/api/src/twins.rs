@@ -47,10 +47,9 @@ fn owner(local: &Value) -> Option<&str> {
     local["Labels"][LABEL].as_str().filter(|_| local["Driver"] == DRIVER)
 }
 
-/// Hides twins, and during an import the swarm's networks that the cluster has too.
+/// Hides twins, and the networks of a swarm that dockerd is still in.
 pub(crate) fn is_hidden(cluster: &Cluster, local: &Value) -> bool {
-    let overlay = local["Name"].as_str().and_then(|name| overlay_named(cluster, name));
-    owner(local).is_some() || overlay.is_some_and(|info| is_twin(local, info) || local["Scope"] == "swarm")
+    owner(local).is_some() || local["Scope"] == "swarm" || overlay_of(cluster, local).is_some()
 }
 
 /// dockerd's networks of the driver.

@@ -1,6 +1,8 @@
 //! netd-docker-api's socket: the swarm and its nodes, the way to dockerd, and failures on both sides.
 
 mod failures;
+mod objects;
+mod outages;
 mod passing;
 mod swarm;
 

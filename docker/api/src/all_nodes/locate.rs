@@ -57,7 +57,7 @@ impl Locations {
         engines: &'a Engines<'_>,
         kind: &str,
         name: &str,
-        is_read: bool,
+        method: &str,
     ) -> Result<Location<'a>> {
         if let Some((node, name)) = name.split_once('/') {
             return Ok((engines.find(node)?, name.to_owned()));
@@ -90,9 +90,16 @@ impl Locations {
                 Err(e) => failures.push(e.message),
             }
         }
+        let is_read = method == "GET";
+        // The client may mean a container on a silent node. Some nodes never answer, so a name serves for other changes.
+        let needs_all_nodes = method == "DELETE" || (!is_read && by_name.is_empty());
         let mut found = if by_name.is_empty() { by_prefix } else { by_name };
         if found.len() > 1 {
             return Err(ambiguous(name, &found));
+        }
+        if let Some((node, _)) = found.first().filter(|_| needs_all_nodes && !failures.is_empty()) {
+            let unsure = not_found(kind, name, &failures, is_read);
+            return Err(Error::new(503, format!("{unsure}; try: {}/{name}", node.name)));
         }
         found.pop().ok_or_else(|| not_found(kind, name, &failures, is_read))
     }

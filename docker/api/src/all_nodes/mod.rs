@@ -72,10 +72,7 @@ impl AllNodes {
         if let Some(node) = placeholder::find(&engines.nodes, name) {
             return placeholder::answer(node, inspects);
         }
-        let (node, id) = self
-            .locations
-            .locate(engines, kind, name, request.method == "GET")
-            .await?;
+        let (node, id) = self.locations.locate(engines, kind, name, &request.method).await?;
         request.path = [&[kind, id.as_str()][..], verb]
             .concat()
             .iter()

@@ -85,7 +85,13 @@ impl Cluster {
         self.loaded.contains(&kind)
     }
 
-    fn is_current(&self, kind: Kind) -> bool {
+    /// `None` if the networks have arrived, or netd is in no cluster.
+    pub(crate) fn why_networks_unknown(&self) -> Option<ApiError> {
+        let failure = (!self.has(Kind::Networks)).then(|| self.failure());
+        failure.filter(|failure| failure.code != Code::NoCluster)
+    }
+
+    pub(super) fn is_current(&self, kind: Kind) -> bool {
         self.has(kind) && !self.failures.contains_key(&kind)
     }
 

@@ -11,7 +11,10 @@ use model::{
 };
 use netd_client::{Client, WatchEvent};
 use serde::de::DeserializeOwned;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::cluster::{Cluster, Kind};
 
@@ -47,13 +50,25 @@ impl Shared {
 pub(super) struct Syncs {
     requested: watch::Sender<u64>,
     served: watch::Sender<u64>,
+    /// The newest request that its caller gave up on.
+    abandoned: watch::Sender<u64>,
 }
 
 impl Syncs {
-    pub(super) async fn request(&self) {
+    pub(super) async fn request(&self, limit: Duration) {
         self.requested.send_modify(|count| *count += 1);
         let ticket = *self.requested.borrow();
-        let _ = self.served.subscribe().wait_for(|served| *served >= ticket).await;
+        let mut served = self.served.subscribe();
+        if timeout(limit, served.wait_for(|served| *served >= ticket))
+            .await
+            .is_err()
+        {
+            self.abandoned.send_modify(|newest| *newest = ticket.max(*newest));
+        }
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        *self.served.borrow() < *self.abandoned.borrow()
     }
 
     async fn serve_and_await_next(&self, ticket: u64) {
@@ -196,5 +211,20 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
                 cluster.loaded.remove(&self.kind);
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_watch_is_behind_from_a_timeout_until_it_catches_up() {
+        let syncs = Syncs::default();
+        assert!(!syncs.is_behind());
+        syncs.request(Duration::ZERO).await;
+        assert!(syncs.is_behind());
+        syncs.served.send_replace(1);
+        assert!(!syncs.is_behind());
     }
 }

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use netd_client::Client;
 use netd_swarm::{Error, Result};
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
 pub(crate) use cluster::{Cluster, Kind};
 use follower::{Follower, Shared};
@@ -67,6 +67,19 @@ impl Mirror {
         if !cluster.is_manager() && !self.sync(&[Kind::Nodes]).await.is_manager() {
             return Err(Error::worker());
         }
+        // A client must not read the state from before its own change.
+        if self.is_behind(&[
+            Kind::Nodes,
+            Kind::Services,
+            Kind::Networks,
+            Kind::Secrets,
+            Kind::Configs,
+        ]) {
+            return Err(Error::new(
+                503,
+                "netd has not sent the latest changes; try: netctl status",
+            ));
+        }
         if !complete(&cluster) {
             cluster = self.sync(&Kind::ON_MANAGERS).await;
         }
@@ -76,13 +89,25 @@ impl Mirror {
         }
     }
 
+    pub(crate) fn has_stale_tasks(&self) -> bool {
+        let cluster = self.last();
+        (cluster.has(Kind::Tasks) && !cluster.is_current(Kind::Tasks))
+            || self.is_behind(&[Kind::Tasks])
+            || !cluster.managers().any(|node| node.leader)
+    }
+
+    fn is_behind(&self, kinds: &[Kind]) -> bool {
+        kinds.iter().any(|kind| self.0.syncs[*kind as usize].is_behind())
+    }
+
     /// Waits until the mirror has all that netd knows now of these kinds, or their watches have failed.
     pub(crate) async fn sync(&self, kinds: &[Kind]) -> Arc<Cluster> {
         let waits: Vec<_> = kinds
             .iter()
-            .map(|kind| self.0.syncs[*kind as usize].request())
+            .map(|kind| self.0.syncs[*kind as usize].request(SYNC_TIMEOUT))
             .collect();
-        if timeout(SYNC_TIMEOUT, join_all(waits)).await.is_err() {
+        join_all(waits).await;
+        if self.is_behind(kinds) {
             tracing::warn!("netd's watches of {kinds:?} are behind; try: netctl status");
         }
         self.last()

@@ -1,12 +1,15 @@
 //! Decides whether a name or an id means an overlay or a network of dockerd.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use model::api::NetworkInfo;
 use netd_swarm::{Error, Result, network};
 use serde_json::Value;
 
-use crate::{api::Api, http::escape, mirror::Cluster, twins};
+use crate::{api::Api, dockerd::within, http::escape, mirror::Cluster, twins};
+
+/// Overlays do not need dockerd, so their routes go on without it after this time.
+pub(super) const DOCKERD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) enum Found<'a> {
     Overlay(&'a NetworkInfo),
@@ -48,7 +51,17 @@ pub(super) async fn overlay<'a>(api: &Api, cluster: &'a Cluster, term: &str) -> 
 
 /// `None` also without dockerd, since overlays do not need it.
 pub(super) async fn local(api: &Api, term: &str) -> Option<Value> {
-    api.dockerd.get(&format!("/networks/{}", escape(term))).await.ok()
+    within(DOCKERD_TIMEOUT, api.dockerd.get(&format!("/networks/{}", escape(term))))
+        .await
+        .ok()
+}
+
+/// Replaces a 404 while the overlays are unknown, since clients would take the network for removed.
+pub(super) fn unless_outage(cluster: &Cluster, error: Error) -> Error {
+    cluster
+        .why_networks_unknown()
+        .filter(|_| error.status == 404)
+        .map_or(error, Error::from)
 }
 
 /// The cluster, or what is left of it in the mirror: dockerd's networks need neither netd nor a cluster.

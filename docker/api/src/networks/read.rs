@@ -5,9 +5,13 @@ use netd_swarm::{Error, Filters, Result, network};
 use regex_lite::Regex;
 use serde_json::Value;
 
-use super::{containers, endpoints, lookup};
+use super::{
+    containers, endpoints,
+    lookup::{self, DOCKERD_TIMEOUT},
+};
 use crate::{
     api::Api,
+    dockerd::within,
     http::{Answer, Request, Response},
     mirror::Cluster,
     twins,
@@ -18,9 +22,13 @@ const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope",
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
     let cluster = lookup::cluster(api).await;
+    let only_overlays = filters.values("scope") == ["swarm"] || filters.values("driver") == ["overlay"];
+    if let Some(outage) = cluster.why_networks_unknown().filter(|_| only_overlays) {
+        return Err(outage.into());
+    }
     let mut all = overlays(&cluster, &filters)?;
     if filters.exact("scope", "local") || filters.exact("scope", "global") {
-        match api.dockerd.forward(request).await {
+        match within(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
             Ok(answer) => {
                 let local: Vec<Value> = serde_json::from_value(answer.into_json().await?).unwrap_or_default();
                 all.extend(local.into_iter().filter(|local| !twins::is_hidden(&cluster, local)));
@@ -63,6 +71,11 @@ fn matcher(patterns: &[String]) -> impl Fn(&str) -> bool {
 
 pub(crate) async fn inspect(api: &Api, request: Request, term: &str) -> Answer {
     let cluster = lookup::cluster(api).await;
+    let answer = inspect_in(api, &cluster, request, term).await;
+    answer.map_err(|e| lookup::unless_outage(&cluster, e))
+}
+
+async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, term: &str) -> Answer {
     let scope = request.query.text("scope");
     let overlay = if scope == "swarm" || [network::HOST_ID, network::BRIDGE_ID].contains(&term) {
         let target = network::find(cluster.networks.values(), term)?;
@@ -71,16 +84,16 @@ pub(crate) async fn inspect(api: &Api, request: Request, term: &str) -> Answer {
         }
         target.info()
     } else if scope.is_empty() {
-        lookup::overlay(api, &cluster, term).await?
+        lookup::overlay(api, cluster, term).await?
     } else {
         None
     };
     if let Some(info) = overlay {
         let verbose = request.query.flag("verbose");
-        return Ok(Response::ok(&details(api, &cluster, info, verbose).await));
+        return Ok(Response::ok(&details(api, cluster, info, verbose).await));
     }
     let local = api.dockerd.forward(request).await?.into_json().await?;
-    match twins::is_hidden(&cluster, &local) {
+    match twins::is_hidden(cluster, &local) {
         true => Err(Error::not_found("network", term)),
         false => Ok(Response::ok(&local)),
     }
@@ -88,7 +101,8 @@ pub(crate) async fn inspect(api: &Api, request: Request, term: &str) -> Answer {
 
 async fn details(api: &Api, cluster: &Cluster, info: &NetworkInfo, verbose: bool) -> Value {
     let mut answer = endpoints::with_peers(cluster)(info);
-    answer["Containers"] = containers::members(api, info).await.unwrap_or_default().into();
+    let members = within(DOCKERD_TIMEOUT, containers::members(api, info)).await;
+    answer["Containers"] = members.unwrap_or_default().into();
     if verbose {
         answer["Services"] = endpoints::services(cluster, info).into();
     }

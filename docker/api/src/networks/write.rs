@@ -1,6 +1,9 @@
 //! Creates, removes and prunes networks.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 use model::{api::NetworkInfo, units::parse_time};
 use netd_swarm::{Error, Filters, Result, json::field, network, time};
@@ -9,7 +12,8 @@ use serde_json::{Value, json};
 use super::{endpoints, lookup};
 use crate::{
     api::Api,
-    http::{Answer, Request, Response},
+    dockerd::within,
+    http::{Answer, Request, Response, escape},
     mirror::Kind,
     twins,
 };
@@ -58,6 +62,10 @@ fn forbidden_outside_managers(error: Error) -> Error {
 pub(crate) async fn remove(api: &Api, request: Request, term: &str) -> Answer {
     let cluster = lookup::cluster(api).await;
     let Some(info) = lookup::overlay(api, &cluster, term).await? else {
+        let local = api.dockerd.get(&format!("/networks/{}", escape(term))).await;
+        if local.map_err(|e| lookup::unless_outage(&cluster, e))?["Scope"] == "swarm" {
+            return Err(lookup::unless_outage(&cluster, Error::not_found("network", term)));
+        }
         return api.dockerd.forward(request).await;
     };
     api.mirror.manager().await?;
@@ -69,13 +77,16 @@ pub(crate) async fn remove(api: &Api, request: Request, term: &str) -> Answer {
 /// Frees the name in dockerd before the answer. `twins::keep_swept` repeats a sweep that fails.
 async fn after_removal(api: &Api) {
     api.mirror.sync(&[Kind::Networks]).await;
-    let _ = twins::sweep(&api.dockerd, &api.mirror).await;
+    let _ = within(lookup::DOCKERD_TIMEOUT, twins::sweep(&api.dockerd, &api.mirror)).await;
 }
 
 pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
     let filters = Filters::parse(request.query.text("filters"), &["label", "label!", "until"])?;
     let until = until_ms(&filters)?;
-    let mut deleted = prune_local(api, request, &filters).await?;
+    let mut deleted = match list_local(api, json!({"scope": ["swarm"]})).await?.is_empty() {
+        true => prune_local(api, request, &filters).await?,
+        false => prune_singly(api, &filters, until).await?,
+    };
     if api.mirror.manager().await.is_ok() {
         let cluster = api
             .mirror
@@ -85,8 +96,7 @@ pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
         let unused = |info: &&NetworkInfo| !used.contains(&info.network.vni) && info.meta.created_ms <= until;
         let unused: Vec<_> = cluster.networks.values().filter(unused).collect();
         for info in unused {
-            let spared = !filters.values("label!").is_empty() && filters.labels("label!", &info.labels);
-            if spared || !filters.labels("label", &info.labels) {
+            if is_spared(&filters, &info.labels) {
                 continue;
             }
             match network::remove(&api.netd, info).await {
@@ -99,6 +109,35 @@ pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
         after_removal(api).await;
     }
     Ok(Response::ok(&json!({"NetworksDeleted": deleted})))
+}
+
+fn is_spared(filters: &Filters, labels: &BTreeMap<String, String>) -> bool {
+    !filters.labels("label", labels) || (!filters.values("label!").is_empty() && filters.labels("label!", labels))
+}
+
+async fn list_local(api: &Api, filters: Value) -> Result<Vec<Value>> {
+    let target = format!("/networks?filters={}", escape(&filters.to_string()));
+    Ok(serde_json::from_value(api.dockerd.get(&target).await?).unwrap_or_default())
+}
+
+/// dockerd's own prune would take the overlays of its swarm too.
+async fn prune_singly(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec<Value>> {
+    let (cluster, mut deleted) = (api.mirror.last(), Vec::new());
+    for local in list_local(api, json!({"type": ["custom"]})).await? {
+        let text = |key: &str| local[key].as_str().unwrap_or_default();
+        let labels = serde_json::from_value(local["Labels"].clone()).unwrap_or_default();
+        let is_old = time::parse(text("Created")).is_ok_and(|nanos| nanos / 1_000_000 <= until_ms);
+        if !is_old || local["ConfigOnly"] == true || twins::is_hidden(&cluster, &local) || is_spared(filters, &labels) {
+            continue;
+        }
+        match api.dockerd.delete(&format!("/networks/{}", text("Id"))).await {
+            Ok(_) => deleted.push(text("Name").into()),
+            // It is in use, or gone.
+            Err(e) if matches!(e.status, 403 | 404 | 409) => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(deleted)
 }
 
 /// Spares twins if it can, since stopped containers refer to them by id.

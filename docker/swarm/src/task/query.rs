@@ -82,7 +82,7 @@ impl<'a> Tasks<'a> {
         )
     }
 
-    /// The task that wrote a line, unless it has left the history. All runs of a slot share one log.
+    /// The task that wrote a line, or the slot's oldest if that has left the history. All runs of a slot share one log.
     pub fn writer(self, info: &'a ServiceInfo, line: &LogLine) -> Option<Task<'a>> {
         let Some(history) = self.histories.get(&format!("{}{}", line.task, line.node)) else {
             let (job, (_, slot)) = (self.job(info)?, line.task.slot()?);
@@ -92,6 +92,11 @@ impl<'a> Tasks<'a> {
         let at_ms = line.at_ms.unwrap_or(u64::MAX);
         self.runs(info, history)
             .find(|task| task.run().is_some_and(|run| run.created_ms < at_ms))
+            .or_else(|| {
+                self.runs(info, history)
+                    .last()
+                    .filter(|_| at_ms >= info.meta.created_ms)
+            })
     }
 
     fn visible(self) -> impl Iterator<Item = &'a ServiceInfo> {
