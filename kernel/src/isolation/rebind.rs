@@ -2,7 +2,10 @@
 
 use std::{
     env, fs, io,
-    os::unix::fs::{FileTypeExt, MetadataExt},
+    os::{
+        fd::AsFd,
+        unix::fs::{FileTypeExt, MetadataExt},
+    },
     path::Path,
     thread,
 };
@@ -14,10 +17,9 @@ use nix::{
 };
 
 use super::mount_tree::MountTree;
-use crate::netns::Process;
 
-/// Makes `target` in the mount namespace of `process` show the socket `source`, unless it does already.
-pub fn rebind(process: &Process, source: &Path, target: &Path, read_only: bool) -> io::Result<()> {
+/// Makes `target` in the mount namespace of the pidfd `process` show the socket `source`, unless it does already.
+pub fn rebind(process: impl AsFd + Send, source: &Path, target: &Path, read_only: bool) -> io::Result<()> {
     let tree = MountTree::copy(source)?;
     tree.make_private()?;
     if read_only {
