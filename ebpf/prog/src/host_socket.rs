@@ -7,25 +7,23 @@ use crate::skb::Skb;
 
 /// `BPF_F_CURRENT_NETNS`.
 const THIS_NETNS: u64 = u64::MAX;
-/// Sizes of the two forms of `bpf_sock_tuple`. A [`Flow`] begins with the second.
+/// Sizes of the two forms of `bpf_sock_tuple`.
 const TUPLE_V4: u32 = 12;
 const TUPLE_V6: u32 = 36;
 
 /// Whether the host has a socket for this TCP flow. A listener counts, because Docker forwards by DNAT beside one.
 #[inline(never)]
 pub(crate) fn exists(skb: Skb, f: &Flow, v6: bool) -> bool {
-    let four = [
-        f.saddr.w[3],
-        f.daddr.w[3],
-        u32::from(f.sport) | u32::from(f.dport) << 16,
-    ];
-    let (tuple, size) = if v6 {
-        (core::ptr::from_ref(f).cast::<u32>(), TUPLE_V6)
-    } else {
-        (four.as_ptr(), TUPLE_V4)
-    };
+    let (s, d) = (&f.saddr.w, &f.daddr.w);
+    let ports = u32::from(f.sport) | u32::from(f.dport) << 16;
+    // One buffer for both forms: the verifier of Linux 6.1 cannot tell which size goes with which buffer.
+    let mut tuple = [s[0], s[1], s[2], s[3], d[0], d[1], d[2], d[3], ports];
+    if !v6 {
+        (tuple[0], tuple[1], tuple[2]) = (s[3], d[3], ports);
+    }
+    let size = if v6 { TUPLE_V6 } else { TUPLE_V4 };
     // SAFETY: the helper only reads `size` bytes of the tuple.
-    let socket = unsafe { bpf_skc_lookup_tcp(skb.raw().cast(), tuple.cast_mut().cast(), size, THIS_NETNS, 0) };
+    let socket = unsafe { bpf_skc_lookup_tcp(skb.raw().cast(), tuple.as_mut_ptr().cast(), size, THIS_NETNS, 0) };
     if socket.is_null() {
         return false;
     }
