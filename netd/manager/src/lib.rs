@@ -328,7 +328,15 @@ impl Manager {
         let told = self
             .dispatcher
             .tasks(|id, _| id.slot().is_some_and(|(name, _)| name == *service));
-        self.with_board(|b| b.view(service, &told, facts, Instant::now()))
+        self.with_board(|board| {
+            let (intent, now) = (self.node.intent(), Instant::now());
+            // Whoever has seen a job end asks for its tasks at once, before the monitor's next round.
+            if intent.jobs.contains_key(service) {
+                board.place(&intent, now);
+                self.dispatcher.each(|node, report| board.ended(node, &report.past));
+            }
+            board.view(service, &told, facts, now)
+        })
     }
 
     /// Summarises the nodes' task reports by service.

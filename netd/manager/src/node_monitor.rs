@@ -60,7 +60,8 @@ pub(crate) async fn run(m: Weak<Manager>) {
         });
         m.with_board(|board| {
             board.idle(idle.clone());
-            board.place(&intent, now);
+            // A reader may have moved the board past `intent`.
+            board.place(&m.node.intent(), now);
             m.dispatcher.each(|node, report| board.ended(node, &report.past));
             board.evict();
         });
