@@ -154,6 +154,11 @@ impl Run<'_> {
     fn wait_for_tasks(&self, tag: u8, scaled: bool) -> Result<usize> {
         let mut total = 0;
         cluster::wait_for("all tasks", || {
+            // For a moment, the extra tasks of an update that starts first look like its result.
+            for (name, _) in self.services() {
+                let rollout = tests::inspect_service(self.manager, &name)?.service.rollout;
+                ensure!(rollout.is_none_or(|r| r.surge.is_empty()), "{name} has extra tasks");
+            }
             total = self.count_tasks(&format!("{}:{tag}@", self.image), scaled)?;
             let containers = cluster::running_containers(self.lab)?.len();
             ensure!(containers == total, "{containers} containers run for {total} tasks");
