@@ -93,7 +93,7 @@ fn build() -> anyhow::Result<PathBuf> {
     }
     let status = command
         .args([
-            "build", "--quiet", "-p", "netd", "-p", "netctl", "-p", "runner", "-p", "lab",
+            "build", "--quiet", "-p", "netd", "-p", "netctl", "-p", "netd-run", "-p", "lab",
         ])
         .args(["-p", "netd-docker-driver", "-p", "netd-docker-api"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))

@@ -17,7 +17,7 @@ pub(crate) const ALL: &[Programs] = &[
     ("netd-docker-api", &["netd-docker-api"]),
     ("netd-docker-driver", &["netd-docker-driver"]),
     ("netctl", &["netctl"]),
-    ("runner", &["netd-run", "netd-runc"]),
+    ("netd-run", &["netd-run", "netd-runc"]),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -32,7 +32,7 @@ fn build_revision(revision: &str) -> anyhow::Result<PathBuf> {
     run(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
     run(build::cargo()
         .args(["build", "--locked", "--target-dir", "target"])
-        .args(["-p", "netd", "-p", "netctl", "-p", "runner"])
+        .args(["--bin", "netd", "--bin", "netctl", "--bin", "netd-run"])
         .current_dir(&folder))?;
     Ok(folder.join("target/debug"))
 }
