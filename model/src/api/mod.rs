@@ -14,6 +14,7 @@ mod services;
 mod task_check;
 mod task_runs;
 mod tasks;
+mod trace;
 mod version;
 mod watch;
 pub mod worker_access;
@@ -32,6 +33,7 @@ pub use services::*;
 pub use task_check::*;
 pub use task_runs::*;
 pub use tasks::*;
+pub use trace::*;
 pub use version::*;
 pub use watch::*;
 
