@@ -309,6 +309,7 @@ pub(crate) fn status() -> Status {
             total: 128,
             runs: 17,
         },
+        names: None,
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

@@ -199,6 +199,9 @@ pub struct Status {
     pub writes: KernelWrites,
     /// Data-path counters of this node that are not 0.
     pub counters: BTreeMap<String, u64>,
+    /// Where this node answers DNS queries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub names: Option<super::NamesStatus>,
     /// Current problems on this node.
     pub problems: Vec<String>,
 }

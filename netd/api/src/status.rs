@@ -53,6 +53,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
                 taken: Default::default(),
                 writes: Default::default(),
                 counters: Default::default(),
+                names: None,
                 problems: d.problems(),
             }));
         }
@@ -89,6 +90,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         taken: c.taken(),
         writes: reconciled.writes,
         counters: c.counters().await,
+        names: None,
         problems,
     }))
 }
