@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod datapath;
+mod doctor;
 mod endpoints;
 mod exec;
 mod files;
@@ -24,6 +25,7 @@ pub mod worker_access;
 pub use access::*;
 pub use cluster::*;
 pub use datapath::*;
+pub use doctor::*;
 pub use endpoints::*;
 pub use exec::*;
 pub use files::*;
