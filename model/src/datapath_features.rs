@@ -119,6 +119,8 @@ impl Traffic {
             source_ip,
             allow_from,
             timeouts,
+            // It depends on the release alone.
+            sticky: _,
         } = self;
         let features = [
             is_new(lb, &old.lb).then_some(Feature::Lb(*lb)),

@@ -309,7 +309,8 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             attachable,
             traffic.source_ip,
             traffic.allow_from,
-            traffic.timeouts
+            traffic.timeouts,
+            traffic.sticky
         );
     }
     out

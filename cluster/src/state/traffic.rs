@@ -38,5 +38,15 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
             format!("netctl service update {name} --idle-timeout tcp=2h,udp=5m"),
         ));
     }
+    if let Some(sticky) = traffic.sticky.filter(|s| !(1..=Timeouts::MAX).contains(&s.timeout_s)) {
+        return Err(CommandRefusal::invalid(
+            format!(
+                "a sticky time of {} s is not between 1 s and {} days",
+                sticky.timeout_s,
+                Timeouts::MAX / 86_400
+            ),
+            format!("netctl service update {name} --sticky source-ip=3h"),
+        ));
+    }
     Ok(())
 }

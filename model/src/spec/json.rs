@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
-    SourceIp, Timeouts, Traffic,
+    SourceIp, Sticky, Timeouts, Traffic,
 };
 use crate::{aliases::Aliases, defaults::is_default, ids::Name};
 
@@ -56,6 +56,8 @@ json! {
     #[serde(skip_serializing_if = "is_default")]
     timeouts in traffic: Timeouts,
     #[serde(skip_serializing_if = "is_default")]
+    sticky in traffic: Option<Sticky>,
+    #[serde(skip_serializing_if = "is_default")]
     names_before_ready: bool,
     #[serde(skip_serializing_if = "is_default")]
     ports_optional: bool,
@@ -93,6 +95,7 @@ impl From<Json> for ServiceSpec {
                 source_ip: json.source_ip,
                 allow_from: json.allow_from,
                 timeouts: json.timeouts,
+                sticky: json.sticky,
             },
             health: json.health,
             restart: json.restart,

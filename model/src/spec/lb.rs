@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::BadValue;
 
-/// How new flows are spread over a service's ready tasks. Nodes with the eBPF data path support only `maglev`.
+/// How new flows are spread over a service's ready tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

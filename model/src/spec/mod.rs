@@ -38,7 +38,7 @@ pub use restart::{Condition, Restart};
 pub use rolling::{FailureAction, Monitor, Order, RollingUpdate};
 pub use run::{RunSpec, Ulimit};
 pub use service::{EndpointMode, Mode, ServiceSpec, lead_elsewhere};
-pub use traffic::{FlowTimeouts, SourceIp, Timeouts, Traffic};
+pub use traffic::{FlowTimeouts, SourceIp, Sticky, Timeouts, Traffic};
 
 /// Specification of a network. Missing subnets come from the cluster's default pools.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

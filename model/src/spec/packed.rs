@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
-    SourceIp, Timeouts, Traffic, json::Json,
+    SourceIp, Sticky, Timeouts, Traffic, json::Json,
 };
 use crate::{aliases::Aliases, ids::Name};
 
@@ -40,6 +40,7 @@ macro_rules! packed {
                     (!s.aliases.is_empty()).then_some(Further::Aliases(s.aliases)),
                     s.ports_optional.then_some(Further::PortsOptional),
                     s.monitor_overlaps.then_some(Further::MonitorOverlaps),
+                    s.traffic.sticky.map(Further::Sticky),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -58,7 +59,7 @@ macro_rules! packed {
                     Last::With(attachable, later, further) => (attachable, later, further),
                 };
                 let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
-                let (mut run, mut job) = (None, None);
+                let (mut run, mut job, mut sticky) = (None, None, None);
                 let (mut annotations, mut aliases) = (BTreeMap::new(), BTreeMap::new());
                 let (mut ports_optional, mut monitor_overlaps) = (false, false);
                 for field in further {
@@ -72,6 +73,7 @@ macro_rules! packed {
                         Further::Aliases(set) => aliases = set,
                         Further::PortsOptional => ports_optional = true,
                         Further::MonitorOverlaps => monitor_overlaps = true,
+                        Further::Sticky(set) => sticky = Some(set),
                     }
                 }
                 ServiceSpec {
@@ -91,6 +93,7 @@ macro_rules! packed {
                         source_ip: later.source_ip,
                         allow_from: later.allow_from,
                         timeouts: later.timeouts,
+                        sticky,
                     },
                 }
             }
@@ -140,6 +143,7 @@ enum Further {
     Aliases(BTreeMap<Name, Aliases>),
     PortsOptional,
     MonitorOverlaps,
+    Sticky(Sticky),
 }
 
 fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
@@ -315,6 +319,14 @@ mod tests {
             }
         );
         assert!(serde_json::from_str::<ServiceSpec>(r#"{"replica":2}"#).is_err());
+    }
+
+    #[test]
+    fn stickiness_is_stored_as_a_further_field() {
+        let spec: ServiceSpec = serde_json::from_str(r#"{"sticky":{}}"#).unwrap();
+        assert_eq!(spec.traffic.sticky, Some(Sticky { timeout_s: 10_800 }));
+        assert!(spec.has_further_fields());
+        assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&spec).unwrap()), Ok(spec));
     }
 
     #[test]

@@ -26,6 +26,24 @@ pub struct Traffic {
     /// How long idle flows are remembered.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub timeouts: Timeouts,
+    /// Keeps each client with one task. Default: every flow is balanced by itself.
+    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
+    pub sticky: Option<Sticky>,
+}
+
+/// Sends the new flows of a client address to the task that got its last one, while that task takes new flows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Sticky {
+    /// How long a node remembers an idle client, in seconds, 1 to 2,073,600. Default: 10,800 (3 h).
+    pub timeout_s: u32,
+}
+
+impl Default for Sticky {
+    fn default() -> Self {
+        Sticky { timeout_s: 3 * 3600 }
+    }
 }
 
 impl Traffic {
@@ -42,8 +60,7 @@ pub enum SourceIp {
     /// The client's address.
     #[default]
     Preserve,
-    /// The address of the node that the client connected to, for backends that accept only known addresses. Not
-    /// available on nodes with the eBPF data path.
+    /// The address of the node that the client connected to, for backends that accept only known addresses.
     Masquerade,
 }
 

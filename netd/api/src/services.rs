@@ -185,6 +185,9 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
         let what = "a service with ports_optional or monitor_overlaps";
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
     }
+    if spec.traffic.sticky.is_some() && had.traffic.sticky.is_none() {
+        view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--sticky")?;
+    }
     if spec.job.is_some() && had.job.is_none() {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "a job")?;
     }
