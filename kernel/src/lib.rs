@@ -12,6 +12,7 @@ pub mod firewall;
 pub mod heap;
 pub mod ipvs;
 pub mod isolation;
+pub mod lab_host;
 mod netlink;
 pub mod netns;
 pub mod peer_groups;

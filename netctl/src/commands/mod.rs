@@ -11,6 +11,7 @@ mod exec;
 mod files;
 mod identity;
 mod import;
+mod lab;
 mod logs;
 mod managers;
 mod network;
@@ -19,6 +20,7 @@ mod service;
 mod settings;
 mod stack;
 mod status;
+mod support_bundle;
 mod task;
 
 use std::process::ExitCode;
@@ -90,6 +92,10 @@ pub(crate) enum Noun {
     /// Move services here from another orchestrator.
     #[command(subcommand)]
     Import(import::Verb),
+    /// Try a cluster on this machine, in namespaces.
+    Lab(lab::LabArgs),
+    /// Pack this node's state and logs for a bug report, without secrets.
+    SupportBundle(support_bundle::BundleArgs),
     /// List the managers in a discovery registry.
     Discover(cluster::Discovery),
     /// Connect standard input and output to netd's socket; --socket ssh:// runs this on the remote host.
@@ -110,6 +116,8 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
     let context = Context::new(&cli.common);
     let done = match cli.noun {
         Noun::Exec(args) => return exec::run(&context, args).await,
+        Noun::Lab(args) => return lab::run(&context, args).await,
+        Noun::SupportBundle(args) => support_bundle::run(&context, args).await,
         Noun::Cluster(verb) => cluster::run(&context, verb).await,
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,

@@ -1,0 +1,114 @@
+//! The parts of a support bundle. Each may fail alone: the bundle matters most when netd is down.
+
+use std::{path::Path, process::Stdio, time::Duration};
+
+use netd_client::Target;
+use tokio::{process::Command, task::JoinSet};
+
+use crate::progress::Progress;
+
+const PATIENCE: Duration = Duration::from_secs(45);
+
+const VERBS: &[(&str, &str)] = &[
+    ("netctl-version.txt", "--version"),
+    ("status.json", "status -o json"),
+    ("status.txt", "status"),
+    ("doctor.json", "doctor -o json"),
+    ("cluster.json", "cluster inspect -o json"),
+    ("members.json", "cluster members -o json"),
+    ("tasks.json", "task ls -o json"),
+    ("endpoints.json", "endpoint ls -o json"),
+    ("events.txt", "events --no-follow"),
+];
+
+/// Commands of the node's host. None of them changes anything or prints keys, as `ip xfrm state` would.
+const COMMANDS: &[(&str, &str)] = &[
+    ("host/uname.txt", "uname -a"),
+    ("host/os-release.txt", "cat /etc/os-release"),
+    ("host/modules.txt", "cat /proc/modules"),
+    ("host/memory.txt", "cat /proc/meminfo"),
+    ("host/disks.txt", "df -hl"),
+    ("host/addresses.txt", "ip -details -statistics address"),
+    ("host/routes.txt", "ip route show table all"),
+    ("host/rules.txt", "ip rule"),
+    ("host/rules6.txt", "ip -6 rule"),
+    ("host/neighbours.txt", "ip neighbour"),
+    ("host/listeners.txt", "ss -lntup"),
+    ("host/nftables.txt", "nft list ruleset"),
+    ("host/iptables.txt", "iptables-legacy-save"),
+    ("host/ip6tables.txt", "ip6tables-legacy-save"),
+    (
+        "host/sysctls.txt",
+        "sysctl -a -r forward|rp_filter|gc_thresh|conntrack_(max|count)|local_.*port",
+    ),
+    (
+        "logs/journal.txt",
+        "journalctl --no-pager -o short-iso-precise -n 20000 -u netd*",
+    ),
+];
+
+/// The daemons of a lab's host write to files.
+const LAB_LOGS: &[(&str, &str)] = &[
+    ("logs/netd.txt", "/run/netd.log"),
+    ("logs/netd-run.txt", "/run/netd-run.log"),
+];
+
+/// Returns the name of each part, and its text or the reason why it is missing.
+pub(super) async fn read_all(socket: &Target, progress: &mut Progress) -> Vec<(&'static str, Result<String, String>)> {
+    let mut commands = Vec::new();
+    for (part, words) in VERBS {
+        let mut netctl = command(&format!("/proc/self/exe {words}"));
+        netctl.env(netd_client::SOCKET_ENV, socket.to_string());
+        commands.push((*part, netctl));
+    }
+    let mut parts = Vec::new();
+    if matches!(socket, Target::Unix(_)) {
+        commands.extend(COMMANDS.iter().map(|(part, words)| (*part, command(words))));
+        let logs = LAB_LOGS.iter().filter(|(_, file)| Path::new(file).exists());
+        commands.extend(logs.map(|(part, file)| (*part, command(&format!("tail -n 20000 {file}")))));
+        parts.push(("config.toml", configuration()));
+    } else {
+        parts.push(("host", Err("netd runs on another host; make a bundle there".to_owned())));
+    }
+    progress.say("reading the cluster, the host and the logs");
+    let reads = commands
+        .into_iter()
+        .map(|(part, command)| async move { (part, output(command).await) });
+    parts.extend(reads.collect::<JoinSet<_>>().join_all().await);
+    parts.sort();
+    parts
+}
+
+fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn output(mut command: Command) -> Result<String, String> {
+    let program = command.as_std().get_program().display().to_string();
+    let ended = tokio::time::timeout(PATIENCE, command.output()).await;
+    let ended = ended.map_err(|_| format!("no answer in {} s", PATIENCE.as_secs()))?;
+    let output = ended.map_err(|e| format!("cannot run {program}: {e}"))?;
+    // On a degraded cluster, verbs print their result and fail.
+    match output.status.success() || !output.stdout.is_empty() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        false => Err(String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ")),
+    }
+}
+
+/// The node's file without its comments, where people note passwords.
+fn configuration() -> Result<String, String> {
+    let path = std::env::var("NETD_CONFIG").unwrap_or_else(|_| "/etc/netd/config.toml".to_owned());
+    let bytes = std::fs::read(&path).map_err(|e| format!("cannot read {path}: {e}"))?;
+    let text = model::text::decode(&bytes).map_err(|e| format!("cannot read {path}: {e}"))?;
+    let settings = text
+        .lines()
+        .filter_map(|line| line.split('#').next())
+        .map(str::trim_end);
+    Ok(settings
+        .filter(|line| !line.is_empty())
+        .flat_map(|line| [line, "\n"])
+        .collect())
+}
