@@ -7,6 +7,8 @@
 //! ingress node does. Nodes that use IPVS only support early translation.
 #![no_std]
 
+pub mod flow_counters;
+
 /// Version of every layout below. A daemon that finds another number in a pinned map does not touch it.
 pub const ABI: u32 = 1;
 
@@ -478,6 +480,7 @@ counters! {
     C_EARLY = 17, "service_translated_early";
     C_EARLY_RETURN = 18, "overlay_return_translated";
     C_OVERLAY_EARLY = 19, "overlay_translated_delivered";
+    C_UNCOUNTED = 29, "flow_counters_full";
     D_NOT_MEMBER = 32, "drop_vxlan_from_stranger";
     D_SPOOF = 33, "drop_task_source_not_its_own";
     D_SPOOF_MEMBER = 34, "drop_inner_source_not_of_that_node";

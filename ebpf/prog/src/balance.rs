@@ -8,7 +8,7 @@ use ebpf_abi::{
 use crate::{
     clock::now,
     counters::count,
-    host_socket,
+    flow_counters, host_socket,
     maps::{AFFINITY, BACKENDS, LUT, SERVICES, TARGETS},
     parse::{Packet, TCP, of_family},
     routes::{in_pools, route_of},
@@ -126,6 +126,7 @@ pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal, to_host: Option<S
     }
     if WIRE && in_pools(&p.flow.saddr) {
         count(D_SPOOF_WIRE);
+        flow_counters::service_drop(svc, D_SPOOF_WIRE);
         return Picked::Verdict(SHOT);
     }
     let established = !p.syn && p.proto() == TCP;
@@ -133,7 +134,9 @@ pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal, to_host: Option<S
         return Picked::Verdict(NEXT);
     }
     // An established TCP flow may go on to a draining backend.
-    match choose(&p.flow, p.v6, established, svc) {
+    let chosen = choose(&p.flow, p.v6, established, svc);
+    flow_counters::picked(p, svc, chosen);
+    match chosen {
         Some(b) => Picked::Backend(b),
         None => Picked::Nobody,
     }

@@ -13,6 +13,8 @@
 //! that can sleep in the map (an LRU entry can be given to another flow under us).
 #![no_std]
 #![no_main]
+#![feature(core_intrinsics)]
+#![allow(internal_features, reason = "the only atomic addition on this target")]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod balance;
@@ -21,6 +23,7 @@ mod counters;
 mod deliver;
 mod encap;
 mod fib;
+mod flow_counters;
 mod hooks;
 mod host_socket;
 mod icmp_answer;

@@ -9,6 +9,7 @@ use ebpf_abi::{
 use crate::{
     clock::now,
     counters::count,
+    flow_counters,
     maps::{FORWARD, REVERSE, scratch},
     parse::{Packet, TCP, same},
     routes::{in_pools, route_of},
@@ -134,6 +135,7 @@ fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
         i += 1;
     }
     count(D_NO_PORT);
+    flow_counters::backend_drop(&back.saddr, D_NO_PORT);
     false
 }
 

@@ -8,6 +8,7 @@
 mod bpffs;
 mod clock;
 mod error;
+mod flow_counters;
 mod hooks;
 mod maglev_table;
 mod mirrored_map;
@@ -35,6 +36,7 @@ use ebpf_abi::{
 use self::hooks::{Devices, HookState};
 pub use self::{
     error::BpfError,
+    flow_counters::FlowCounters,
     hooks::{Attached, Hook},
     maglev_table::Lut,
     mirrored_map::{MirroredMap, SyncCount},

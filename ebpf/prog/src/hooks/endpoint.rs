@@ -10,7 +10,7 @@ use crate::{
     balance::{Picked, pick, published, service, wildcard},
     clock::now,
     counters::{count, drop},
-    deliver, encap,
+    deliver, encap, flow_counters,
     hooks::forward,
     icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
@@ -86,6 +86,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
         };
         if let Some(v) = way {
             count(C_EP_REPLY);
+            if v.vtep == 0 {
+                flow_counters::from_backend(skb, cfg, &p);
+            }
             return deliver::send_back(skb, cfg, ep.vni, p.kind(), v);
         }
     }

@@ -10,7 +10,7 @@ use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, Node
 use crate::{
     balance::{is_early, node_of, port_at},
     counters::{count, drop},
-    deliver, encap,
+    deliver, encap, flow_counters,
     maps::Target,
     parse::{Packet, of_family},
     reverse_nat::Client,
@@ -34,6 +34,7 @@ fn forward<const CHECK: bool>(
     if (CHECK || early) && b.vtep != 0 && encap::too_big(skb, cfg, p) {
         return encap::tell(skb, cfg, p);
     }
+    flow_counters::to_backend(skb, cfg, p, b);
     let mut mac = &b.mac;
     if b.vtep == 0 || early {
         let t = Target {

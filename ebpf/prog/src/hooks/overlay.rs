@@ -13,7 +13,7 @@ use crate::{
     counters::{count, drop},
     deliver,
     encap::KEY_5_15,
-    fib, icmp_error,
+    fib, flow_counters, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, MEMBERS, REVERSE, TARGETS, Target, config, scratch},
     nat,
     parse::{Packet, Parsed, of_family, parse},
@@ -138,12 +138,15 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
                         forget(&p.flow);
                     }
                     count(C_OVERLAY_PLAIN);
+                    if r.kind == ROUTE_VIP {
+                        flow_counters::from_service(skb, cfg, p, vni);
+                    }
                     return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
                 }
                 None => true,
             }
         };
-        if is_return(skb, p, seen) {
+        if is_return(skb, cfg, p, seen) {
             return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
         }
         return if early && outside {
@@ -152,7 +155,7 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
             Ok(drop(D_SPOOF_MEMBER))
         };
     }
-    if !is_return(skb, p, seen) {
+    if !is_return(skb, cfg, p, seen) {
         return Ok(drop(D_NO_ENDPOINT));
     }
     Ok(to_client(skb, cfg, p))
@@ -189,6 +192,7 @@ fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
         _ => return NEXT,
     };
     count(C_EARLY_RETURN);
+    flow_counters::from_backend(skb, cfg, p);
     // This node translated the flow, so the client entered here.
     if v.flags & REV_HOST != 0 {
         return fib::to_host(skb);
@@ -243,12 +247,13 @@ fn is_early_target(p: &Packet) -> bool {
 
 /// Whether the packet is a reply from one of this node's published ports.
 #[inline(always)]
-fn is_return(skb: Skb, p: &Packet, seen: Parsed) -> bool {
+fn is_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> bool {
     match seen {
         Parsed::Ports => {
             let found = published_source(&p.flow);
             if found {
                 count(C_OVERLAY_RETURN);
+                flow_counters::from_service(skb, cfg, p, 0);
             }
             found
         }

@@ -2,6 +2,7 @@
 //! thread.
 
 mod detached;
+mod flow_counters;
 mod flows;
 mod guards;
 mod ipvs_peer;
