@@ -144,6 +144,12 @@ pub(crate) async fn route(d: &ApiState, access: Access, req: Request, next: Next
     }
 }
 
+/// Whether another node has sent this request on its way to the leader.
+pub(crate) fn is_passed_on(req: &Request) -> bool {
+    let marks = req.extensions();
+    marks.get::<Forwarded>().is_some() || marks.get::<FromStream>().is_some() || marks.get::<Relayed>().is_some()
+}
+
 async fn refusal(origin: Origin, req: Request) -> Fail {
     match origin {
         Origin::Socket => answer::unknown_path(req).await,

@@ -23,6 +23,7 @@ mod labels;
 mod leader_route;
 mod limits;
 mod networks;
+mod node_call;
 mod node_ref;
 mod node_stream;
 mod nodes;

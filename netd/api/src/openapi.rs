@@ -12,7 +12,7 @@ use model::{
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use crate::{leader_route::AnsweredBy, route::Route};
+use crate::{leader_route::AnsweredBy, node_call::NODE_HEADER, route::Route};
 
 const SCHEMAS: &str = "#/components/schemas/";
 /// Where references to the types of requests point until [`describe`] has named them.
@@ -146,6 +146,10 @@ fn parameters(route: &Route, types: &mut SchemaGenerator) -> Vec<Value> {
             _ => "`*`: the request fails with 412 if the object exists, even if nothing differs.",
         };
         all.push(json!({ "name": name.as_str(), "in": "header", "description": about, "schema": text }));
+    }
+    if route.signature.any_node {
+        let about = "The id or host name of the node that is to answer. Default: this one.";
+        all.push(json!({ "name": NODE_HEADER, "in": "header", "description": about, "schema": text }));
     }
     if route.method != Method::GET {
         let about = "An id that the client chooses. A repeated request with the same id takes effect once.";

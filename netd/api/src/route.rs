@@ -55,6 +55,12 @@ where
 }
 
 impl Route {
+    /// Offers a route about this node to the clients of every node. Its answer must be one JSON value.
+    pub(crate) fn on_any_node(mut self) -> Route {
+        self.signature.any_node = true;
+        self
+    }
+
     /// Replaces the usual limit of the body.
     pub(crate) fn body_limit(mut self, bytes: usize) -> Route {
         self.handler = self.handler.layer(DefaultBodyLimit::max(bytes));

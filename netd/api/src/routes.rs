@@ -38,7 +38,7 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
         route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
-        route("GET /v1/status", Here, Read, status::status, "Everything that this node knows"),
+        route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),

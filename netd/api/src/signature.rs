@@ -31,6 +31,8 @@ pub(crate) struct Signature {
     pub(crate) upgrade: Option<&'static str>,
     /// Whether the answer has an `ETag`.
     pub(crate) etag: bool,
+    /// Whether other nodes may call the route, and clients may name the node.
+    pub(crate) any_node: bool,
     /// The conditional header that the handler honours.
     pub(crate) condition: Option<HeaderName>,
 }

@@ -9,12 +9,15 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
+use model::Code;
 
 use crate::{
     ApiState,
     answer::{self, Fail, MAX_BODY},
     condition, guard,
     leader_route::{self, Access},
+    node_call::{self, NODE_HEADER},
+    node_stream::api_call::CalledByNode,
     parameters,
     signature::Signature,
     version,
@@ -36,6 +39,13 @@ pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next:
 
 impl Steps {
     async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
+        let names_node = req.headers().contains_key(NODE_HEADER);
+        if names_node || req.extensions().get::<CalledByNode>().is_some() {
+            self.check_any_node(&req)?;
+        }
+        if names_node {
+            return Box::pin(node_call::pass_on(&self.daemon, self.access.role, req)).await;
+        }
         let route = |req| Box::pin(leader_route::route(&self.daemon, self.access, req, next));
         if let Some(signature) = &self.signature {
             if signature.query.is_none() {
@@ -46,5 +56,18 @@ impl Steps {
             }
         }
         Ok(route(req).await)
+    }
+
+    /// A relayed request must not name a node: it would go on as this manager's, past `worker-access`.
+    fn check_any_node(&self, req: &Request) -> Result<(), Fail> {
+        if self.signature.as_ref().is_some_and(|s| s.any_node) && !leader_route::is_passed_on(req) {
+            return Ok(());
+        }
+        let message = format!("{} {} cannot be sent to another node", req.method(), req.uri().path());
+        Err(Fail::new(
+            Code::Invalid,
+            message,
+            format!("send it without the header {NODE_HEADER}"),
+        ))
     }
 }

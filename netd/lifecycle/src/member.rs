@@ -159,6 +159,11 @@ impl ClusterMember {
         Ok(c)
     }
 
+    /// The socket's API.
+    pub fn router(&self) -> axum::Router {
+        self.node.router.clone()
+    }
+
     /// Why announcing this manager in the registry is failing.
     pub fn announce_problem(&self) -> Option<String> {
         self.announcer.lock().ok()?.as_ref()?.problem()

@@ -21,6 +21,8 @@ pub enum LocalSocket {
     Runner(Option<Name>),
     /// `streams/NAME.sock` beside netd's socket. Its program may give the caller root on its node.
     Program(Name),
+    /// One request to netd itself, which runs with this role at most.
+    Api(CallerRole),
 }
 
 impl LocalSocket {
@@ -32,6 +34,7 @@ impl LocalSocket {
             // There, `operate` can become root by a task anyway.
             LocalSocket::Program(_) if on.is_some_and(takes_tasks) => CallerRole::Operate,
             LocalSocket::Program(_) => CallerRole::Administer,
+            LocalSocket::Api(role) => *role,
         }
     }
 }

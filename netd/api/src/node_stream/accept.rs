@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
-use model::{ApiError, Code};
+use model::{ApiError, Code, api::CallerRole};
 use netd_agent::gossip::IncomingStream;
 use netd_identity::{PeerId, admit_manager, admit_node};
 use netd_lifecycle::{AuditFile, ClusterMember};
@@ -79,13 +79,20 @@ async fn open_audited(
         request.from = peer.node;
     }
     request.caller.node = Some(request.from);
-    let settled = if from_worker { settle(c).await } else { Ok(()) };
+    // Every value of `worker-access` allows reads, so they need no majority.
+    let reads = matches!(request.socket, LocalSocket::Api(CallerRole::Read));
+    let settled = if from_worker && !reads { settle(c).await } else { Ok(()) };
     let to_program = matches!(request.socket, LocalSocket::Program(_));
     if to_program && (from_worker || request.to != c.me) {
         let cap = c.manager_now().map(|manager| manager.worker_access());
         request.caller.role = request.caller.role.min(cap);
     }
     let (file, opened) = match settled.and_then(|()| authorise(c, peer, &request)) {
+        // The route's guard audits a call on its last node.
+        Ok(()) if reads || (matches!(request.socket, LocalSocket::Api(_)) && request.to == c.me) => {
+            let stream = NodeStream::open(c, &request).await?;
+            return Ok((request, stream));
+        }
         Ok(()) if to_program => (AuditFile::Streams, NodeStream::open(c, &request).await),
         Ok(()) => (AuditFile::Changes, NodeStream::open(c, &request).await),
         Err(e) => (AuditFile::Denied, Err(e)),

@@ -4,6 +4,7 @@
 //! `worker-access`. Each hop is a TCP connection of its own, with the kernel's back pressure.
 
 mod accept;
+pub(crate) mod api_call;
 mod dial;
 mod program;
 mod quota;
@@ -44,11 +45,12 @@ impl NodeStream {
     pub(crate) async fn open(c: &ClusterMember, request: &StreamRequest) -> Result<NodeStream, ApiError> {
         let _permit = quota::Permit::take(request.from, c.me)?;
         let (io, next_hop): (Box<dyn Duplex>, _) = if request.to == c.me {
-            let socket = match &request.socket {
-                LocalSocket::Runner(name) => runner_socket::connect(&c.config, name.as_ref()).await?,
-                LocalSocket::Program(name) => program::connect(c, name, request).await?,
+            let socket: Box<dyn Duplex> = match &request.socket {
+                LocalSocket::Runner(name) => Box::new(runner_socket::connect(&c.config, name.as_ref()).await?),
+                LocalSocket::Program(name) => Box::new(program::connect(c, name, request).await?),
+                LocalSocket::Api(role) => Box::new(api_call::connect(c, *role, request)),
             };
-            (Box::new(socket), None)
+            (socket, None)
         } else {
             let (io, peer) = dial::dial(c, request).await?;
             (io, Some(peer))

@@ -1,0 +1,162 @@
+//! Calls a route on other nodes. The route must be declared with `on_any_node`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    extract::Request,
+    http::{Method, StatusCode, header::CONTENT_TYPE},
+    response::{IntoResponse, Response},
+};
+use futures_util::{StreamExt, stream};
+use model::{ApiError, Code, NodeId, api::CallerRole};
+use netd_rpc::node_stream::LocalSocket;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
+
+use crate::{
+    ApiState,
+    answer::Fail,
+    caller::Caller,
+    node_ref,
+    node_stream::{NodeStream, StreamRequest, api_call},
+    repeatable::Repeatable,
+};
+
+/// Request header: the id or host name of the node that is to answer.
+pub(crate) const NODE_HEADER: &str = "netd-node";
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a client's request with [`NODE_HEADER`].
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Nodes that one call asks at a time.
+const FAN_OUT: usize = 32;
+/// A call to many nodes ends after so many timeouts.
+const ROUNDS: u32 = 3;
+
+/// Leaves a quarter of this node's streams to `exec`, whatever readers ask.
+static IN_FLIGHT: Semaphore = Semaphore::const_new(3 * FAN_OUT);
+
+pub(crate) struct NodeCall {
+    daemon: ApiState,
+    caller: Caller,
+    method: Method,
+    path: String,
+    body: Vec<u8>,
+    role: CallerRole,
+    timeout: Duration,
+}
+
+impl NodeCall {
+    pub(crate) fn get(d: &ApiState, caller: &Caller, path: &str) -> NodeCall {
+        let mut caller = caller.clone();
+        caller.request_id = caller.request_id.map(|id| format!("{id:.512}"));
+        NodeCall {
+            daemon: d.clone(),
+            caller,
+            method: Method::GET,
+            path: path.to_owned(),
+            body: Vec::new(),
+            role: CallerRole::Read,
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    pub(crate) fn post(d: &ApiState, caller: &Caller, path: &str, body: &impl Serialize) -> NodeCall {
+        NodeCall {
+            method: Method::POST,
+            body: serde_json::to_vec(body).unwrap_or_default(),
+            ..NodeCall::get(d, caller, path)
+        }
+    }
+
+    /// Names the route's role, if that is above `read`.
+    pub(crate) fn role(self, role: CallerRole) -> NodeCall {
+        NodeCall { role, ..self }
+    }
+
+    /// Sets the longest wait for one node.
+    pub(crate) fn timeout(self, timeout: Duration) -> NodeCall {
+        NodeCall { timeout, ..self }
+    }
+
+    /// `node` may be this one.
+    pub(crate) async fn on<T: DeserializeOwned>(&self, node: NodeId) -> Result<T, ApiError> {
+        let (status, body) = self.send(node).await?;
+        let unreadable = |e| ApiError::internal(&format!("the answer of {}", self.name(node)), e);
+        match status {
+            200 => serde_json::from_slice(&body).map_err(unreadable),
+            _ => Err(serde_json::from_slice(&body).unwrap_or_else(unreadable)),
+        }
+    }
+
+    /// The result has an entry for each of `nodes`.
+    pub(crate) async fn on_each<T: DeserializeOwned>(
+        &self,
+        nodes: Vec<NodeId>,
+    ) -> BTreeMap<NodeId, Result<T, ApiError>> {
+        let last_start = Instant::now() + self.timeout * (ROUNDS - 1);
+        let calls = stream::iter(nodes).map(|node| async move {
+            if Instant::now() > last_start {
+                return (
+                    node,
+                    Err(self.gap(node, "was not asked, because other nodes took too long")),
+                );
+            }
+            (node, self.on(node).await)
+        });
+        calls.buffer_unordered(FAN_OUT).collect().await
+    }
+
+    async fn send(&self, node: NodeId) -> Result<(u16, Vec<u8>), ApiError> {
+        let c = self.daemon.cluster()?;
+        let request = StreamRequest {
+            from: c.me,
+            to: node,
+            socket: LocalSocket::Api(self.role),
+            caller: self.caller.clone(),
+            method: self.method.to_string(),
+            path: self.path.clone(),
+        };
+        let call = Box::pin(async {
+            let _permit = IN_FLIGHT.acquire().await;
+            let mut stream = NodeStream::open(&c, &request).await?;
+            let answer = api_call::exchange(&mut stream.io, &self.body).await;
+            answer.map_err(|e| self.gap(node, &format!("did not finish its answer: {e}")))
+        });
+        let answer = timeout_at(Instant::now() + self.timeout, call).await;
+        answer.map_err(|_| self.gap(node, &format!("did not answer within {:?}", self.timeout)))?
+    }
+
+    fn gap(&self, node: NodeId, why: &str) -> ApiError {
+        ApiError::new(
+            Code::Unavailable,
+            format!("{} {why}", self.name(node)),
+            "netctl node ls",
+        )
+        .about("node", node)
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        let hostname = || Some(self.daemon.cluster_now()?.intent().nodes.get(&node)?.hostname.clone());
+        hostname().unwrap_or_else(|| format!("node {node}"))
+    }
+}
+
+/// Passes a client's request on to the node that its [`NODE_HEADER`] names.
+pub(crate) async fn pass_on(d: &ApiState, role: CallerRole, req: Request) -> Result<Response, Fail> {
+    let req = Repeatable::read(req).await?;
+    let name = req.headers.get(NODE_HEADER).map(|name| name.as_bytes());
+    let node = node_ref::find(&*d.cluster()?, &String::from_utf8_lossy(name.unwrap_or_default()))?;
+    let caller: Caller = req.extensions.get().cloned().unwrap_or_default();
+    let call = NodeCall {
+        method: req.method,
+        body: req.body.to_vec(),
+        ..NodeCall::get(d, &caller, &req.path)
+    };
+    let (status, body) = call.role(role).timeout(CLIENT_TIMEOUT).send(node).await?;
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+    Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
+}
