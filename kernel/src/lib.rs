@@ -8,6 +8,7 @@
 pub mod bpf;
 pub mod cgroup;
 pub mod fabric;
+pub mod features;
 pub mod firewall;
 pub mod heap;
 pub mod ipvs;
@@ -20,6 +21,7 @@ pub mod pty;
 pub mod rtnl;
 pub mod sockdiag;
 pub mod sysctl;
+pub mod underlay;
 pub mod xfrm;
 
 #[cfg(test)]

@@ -20,6 +20,14 @@ pub struct Abilities {
     pub ipv6: bool,
 }
 
+impl Abilities {
+    /// The modules of the schedulers that do not work.
+    pub fn missing_modules(&self) -> Vec<String> {
+        let missing = Scheduler::ALL.into_iter().filter(|s| !self.schedulers.contains(s));
+        missing.map(|scheduler| format!("ip_vs_{scheduler}")).collect()
+    }
+}
+
 impl fmt::Display for Abilities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (major, minor, patch) = self.version;

@@ -5,6 +5,7 @@
 
 mod decode;
 mod events;
+mod neighbour_table;
 mod nsid;
 pub mod request;
 pub mod tc;
@@ -24,6 +25,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 
 pub use self::{
     events::{Event, Events},
+    neighbour_table::NeighbourTable,
     types::{Address, Fdb, Link, Neighbour, PROTOCOL, PolicyRule, Route, RouteKind, RouteLookup, TABLE_MAIN, Vxlan},
 };
 use crate::netlink::{Answer, Socket};

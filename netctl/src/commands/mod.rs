@@ -5,6 +5,7 @@ mod backup;
 mod cluster;
 pub(crate) mod completion;
 mod dial_stdio;
+mod doctor;
 mod endpoint;
 mod events;
 mod exec;
@@ -85,6 +86,8 @@ pub(crate) enum Noun {
     Task(task::Verb),
     /// Run a command in a task on any node.
     Exec(exec::ExecArgs),
+    /// Check the hosts and the network between them, and name the fix for each fault.
+    Doctor(doctor::DoctorArgs),
     /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
     /// Follow changes of services, networks, nodes, tasks and endpoints.
@@ -130,6 +133,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Import(verb) => import::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
         Noun::Events(args) => events::run(&context, args).await,
+        Noun::Doctor(args) => doctor::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,
         Noun::Status(args) => status::run(&context, args).await,
         Noun::Completion { shell } => completion::script(shell),

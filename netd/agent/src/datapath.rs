@@ -42,6 +42,8 @@ pub struct Reconciled {
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
     pub problems: Vec<String>,
+    /// Those of the problems that are other programs' chains.
+    pub obstacles: Vec<String>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.

@@ -96,6 +96,10 @@ impl Runners {
         });
     }
 
+    pub fn any_connected(&self) -> bool {
+        self.states.borrow().values().any(|state| state.readers > 0)
+    }
+
     pub(crate) fn problems(&self) -> Vec<String> {
         self.states.borrow().values().flat_map(|s| s.problems.clone()).collect()
     }

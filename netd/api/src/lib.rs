@@ -13,6 +13,7 @@ mod caller;
 mod change;
 mod cluster;
 mod condition;
+mod doctor;
 mod endpoints;
 mod exec;
 mod feed;

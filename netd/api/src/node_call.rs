@@ -1,4 +1,4 @@
-//! Calls a route on other nodes. The route must be declared with `on_any_node`.
+//! Calls a route on other nodes. The route must be declared with `on_any_node`, or as `Here` between nodes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -97,15 +97,27 @@ impl NodeCall {
         &self,
         nodes: Vec<NodeId>,
     ) -> BTreeMap<NodeId, Result<T, ApiError>> {
+        self.fan_out(nodes, |node| self.on(node)).await
+    }
+
+    /// Like `on_each`, for calls that differ from node to node. They should have the timeout of this one.
+    pub(crate) async fn fan_out<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        nodes: Vec<NodeId>,
+        call: impl Fn(NodeId) -> F,
+    ) -> BTreeMap<NodeId, Result<T, ApiError>> {
+        let call = &call;
         let last_start = Instant::now() + self.timeout * (ROUNDS - 1);
         let calls = stream::iter(nodes).map(|node| async move {
             if Instant::now() > last_start {
                 return (
                     node,
-                    Err(self.gap(node, "was not asked, because other nodes took too long")),
+                    Err(self
+                        .gap(node, "was not asked, because other nodes took too long")
+                        .because("busy")),
                 );
             }
-            (node, self.on(node).await)
+            (node, call(node).await)
         });
         calls.buffer_unordered(FAN_OUT).collect().await
     }

@@ -14,7 +14,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, audit, cluster, endpoints, exec, feed,
+    assignments, audit, cluster, doctor, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     internal,
     leader_route::{
@@ -41,6 +41,8 @@ fn on_socket() -> Vec<Route> {
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
+        route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
+        route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
         route("POST /v1/cluster/join", Here, Administer, cluster::join, "Join a cluster"),
         route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
@@ -146,6 +148,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         (task_files::PATH, AnyManager, get(task_files::for_node)),
         (WORKER_ACCESS, AnyManager, get(internal::worker_access)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
+        (doctor::step::PATH, Here, post(doctor::step::answer)),
         (STUCK.1, Reports, get(internal::stuck)),
         (TROUBLE.1, Reports, get(internal::task_trouble)),
     ]

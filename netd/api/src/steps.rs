@@ -15,7 +15,7 @@ use crate::{
     ApiState,
     answer::{self, Fail, MAX_BODY},
     condition, guard,
-    leader_route::{self, Access},
+    leader_route::{self, Access, AnsweredBy},
     node_call::{self, NODE_HEADER},
     node_stream::api_call::CalledByNode,
     parameters,
@@ -40,7 +40,12 @@ pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next:
 impl Steps {
     async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
         let names_node = req.headers().contains_key(NODE_HEADER);
-        if names_node || req.extensions().get::<CalledByNode>().is_some() {
+        let called = req.extensions().get::<CalledByNode>().is_some();
+        // Only a call reaches a route between nodes that every node answers itself.
+        if called && !self.access.on_socket && self.access.by == AnsweredBy::Here {
+            return Ok(next.run(req).await);
+        }
+        if names_node || called {
             self.check_any_node(&req)?;
         }
         if names_node {

@@ -32,6 +32,8 @@ const FEATURES: &[&str] = &[
     "task-history",
     "exec",
     "streams",
+    "node-header",
+    "doctor",
     "proxies",
     "endpoint-health",
     "endpoint-weights",

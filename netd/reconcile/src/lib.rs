@@ -557,6 +557,7 @@ impl Loop {
                 runs: self.runs,
             },
             problems: done.problems,
+            obstacles: done.obstacles,
             endpoints: done.endpoints,
             attached: done.attached,
             mtu: done.mtu,

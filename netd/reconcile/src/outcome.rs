@@ -119,6 +119,8 @@ pub struct PassOutcome {
     pub problems: Vec<String>,
     /// Warnings for the operator. They are shown with the problems, but cause no retry.
     pub notes: Vec<String>,
+    /// Those of the notes that are other programs' chains.
+    pub obstacles: Vec<String>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, String>,
     /// Host-side interface index of each fully attached endpoint.

@@ -315,7 +315,8 @@ impl KernelHandles {
             tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
         };
         done.writes += self.others.keep(ways)?;
-        done.notes.extend_from_slice(self.others.obstacles());
+        done.obstacles = self.others.obstacles().to_vec();
+        done.notes.extend_from_slice(&done.obstacles);
         passed
     }
 }

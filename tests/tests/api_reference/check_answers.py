@@ -159,6 +159,8 @@ def read_everything():
 
 
 def administer(token):
+    call("GET /v1/doctor")
+    call("POST /v1/doctor/fix")
     call("POST /v1/cluster/renew", token, SECOND)
     secret = base64.b64encode(b"a long enough passphrase").decode()
     backup = call("POST /v1/cluster/backup", {"secret": secret})

@@ -112,6 +112,16 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64
     writes
 }
 
+/// The families and hooks whose chains refuse by default.
+pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
+    let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
+    let tables = used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok());
+    tables.flat_map(|table| {
+        let refuses = move |hook| table.judge(hook as usize).refuses.then_some((table.family, hook));
+        [INPUT, FORWARD].into_iter().filter_map(refuses)
+    })
+}
+
 /// Whether the `filter` table exists.
 pub(super) fn is_used(family: Family) -> bool {
     let list = match family {

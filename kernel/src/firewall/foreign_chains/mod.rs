@@ -81,6 +81,50 @@ pub fn keep(ways: &RequiredTraffic) -> Result<(u64, Vec<Obstacle>), FirewallErro
     Ok((writes, obstacles))
 }
 
+/// A foreign chain that refuses whatever its rules do not accept.
+#[derive(Debug, Clone)]
+pub struct RefusingChain {
+    pub name: String,
+    /// It filters packets to the host, not forwarded ones.
+    pub input: bool,
+}
+
+/// Lists such chains, and changes nothing.
+pub fn refusing() -> Result<Vec<RefusingChain>, FirewallError> {
+    let chains = nft::refusing()?.into_iter().map(|chain| (nft_name(&chain), chain.hook));
+    let chains = chains.chain(legacy::refusing().map(|(family, hook)| (legacy_name(family, hook), hook)));
+    Ok(chains
+        .map(|(name, hook)| RefusingChain {
+            name,
+            input: hook == INPUT,
+        })
+        .collect())
+}
+
+fn nft_name(chain: &BaseChain) -> String {
+    format!(
+        "chain {} of nf_tables table {} {}",
+        chain.name,
+        chain.family_name(),
+        chain.table
+    )
+}
+
+fn legacy_name(family: Family, hook: u32) -> String {
+    format!(
+        "chain {} of {}",
+        if hook == INPUT { "INPUT" } else { "FORWARD" },
+        legacy_tool(family)
+    )
+}
+
+fn legacy_tool(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "iptables-legacy",
+        Family::V6 => "ip6tables-legacy",
+    }
+}
+
 /// Whether other programs use iptables-legacy, which sends no change notifications.
 pub fn is_legacy_used() -> bool {
     [Family::V4, Family::V6].into_iter().any(legacy::is_used)
@@ -114,12 +158,7 @@ impl Obstacle {
             (_, AllowedTraffic::Tunnel(port)) => format!("nft insert rule {at} udp dport {port} accept"),
         });
         Obstacle {
-            chain: format!(
-                "chain {} of nf_tables table {} {}",
-                chain.name,
-                chain.family_name(),
-                chain.table
-            ),
+            chain: nft_name(chain),
             hook: chain.hook,
             cure: commands.collect::<Vec<_>>().join("; "),
             cause: Box::new(cause),
@@ -132,17 +171,14 @@ impl Obstacle {
         ways: &[AllowedTraffic],
         cause: impl Error + Send + Sync + 'static,
     ) -> Self {
-        let tool = match family {
-            Family::V4 => "iptables-legacy",
-            Family::V6 => "ip6tables-legacy",
-        };
+        let tool = legacy_tool(family);
         let commands = ways.iter().map(|way| match way {
             AllowedTraffic::From(prefix) => format!("{tool} -I FORWARD -i {prefix}+ -j ACCEPT"),
             AllowedTraffic::To(prefix) => format!("{tool} -I FORWARD -o {prefix}+ -j ACCEPT"),
             AllowedTraffic::Tunnel(port) => format!("{tool} -I INPUT -p udp --dport {port} -j ACCEPT"),
         });
         Obstacle {
-            chain: format!("chain {} of {tool}", if hook == INPUT { "INPUT" } else { "FORWARD" }),
+            chain: legacy_name(family, hook),
             hook,
             cure: commands.collect::<Vec<_>>().join("; "),
             cause: Box::new(cause),

@@ -26,20 +26,11 @@ use crate::{
 
 /// Makes every chain allow `ways`, and adds failures to `obstacles`. Returns the number of writes.
 pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Result<u64, FirewallError> {
-    let mut socket = match open() {
-        Ok(socket) => socket,
-        // A kernel without nf_tables has no chains there.
-        Err(_) => return Ok(0),
-    };
-    let chains = match base_chains(&mut socket) {
-        Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(0),
-        other => other?,
+    let Some((mut socket, chains)) = filter_chains()? else {
+        return Ok(0);
     };
     let mut writes = 0;
     for chain in chains {
-        if chain.table == TABLE || chain.kind != "filter" || !matches!(chain.hook, INPUT | FORWARD) {
-            continue;
-        }
         let wanted = ways.at(chain.hook, chain.family());
         match of_chain(&mut socket, &chain, &wanted) {
             Ok(wrote) => writes += u64::from(wrote),
@@ -49,6 +40,25 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
         }
     }
     Ok(writes)
+}
+
+pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
+    let Some((mut socket, mut chains)) = filter_chains()? else {
+        return Ok(Vec::new());
+    };
+    chains.retain(|chain| look(&mut socket, chain).is_ok_and(|judged| judged.refuses));
+    Ok(chains)
+}
+
+/// Other programs' input and forward chains; `None` on a kernel without nf_tables.
+fn filter_chains() -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
+    let Ok(mut socket) = open() else { return Ok(None) };
+    let mut chains = match base_chains(&mut socket) {
+        Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(None),
+        other => other?,
+    };
+    chains.retain(|chain| chain.table != TABLE && chain.kind == "filter" && matches!(chain.hook, INPUT | FORWARD));
+    Ok(Some((socket, chains)))
 }
 
 fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {

@@ -26,10 +26,10 @@ use crate::{
 };
 
 pub(crate) use listen::everywhere;
-pub(crate) use port_conflicts::{auto_ports_in_use, port_use};
+pub(crate) use port_conflicts::auto_ports_in_use;
 
 pub use listen::{listen, rpc_listen, where_now};
-pub use port_conflicts::{PortUse, refuse_taken};
+pub use port_conflicts::{PortUse, port_use, refuse_taken};
 
 /// This node's address on disk, in the state directory.
 const FILE: &str = "node.json";

@@ -124,7 +124,7 @@ fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
 }
 
 /// Checks whether a port can be published here, and names its holder if not. Blocking.
-pub(crate) fn port_use(port: &PortSpec) -> NodeAnswer {
+pub fn port_use(port: &PortSpec) -> NodeAnswer {
     let mine = match addresses(port.on) {
         Ok(mine) => mine,
         Err(why) => return NodeAnswer::Failed { why },

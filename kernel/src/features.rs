@@ -1,0 +1,73 @@
+//! Finds the features that a data path needs and the kernel lacks, by trying them in a temporary namespace.
+
+use model::{Mac, row::Datapath};
+use overlay::Filter;
+
+use crate::{
+    fabric::{self, Lack},
+    firewall::ebpf_table,
+    ipvs::Ipvs,
+    netns::{self, NetnsError},
+    rtnl::{
+        Rtnl, RtnlError,
+        request::{VethEnd, create_external_vxlan, create_veth},
+        tc::add_clsact,
+    },
+};
+
+const fn lack(what: &'static str, option: &'static str, module: &'static str) -> Lack {
+    Lack { what, option, module }
+}
+
+const VETH: Lack = lack("veth", "CONFIG_VETH", "veth");
+const VXLAN: Lack = lack("VXLAN", "CONFIG_VXLAN", "vxlan");
+const IPVS: Lack = lack("IPVS", "CONFIG_IP_VS", "ip_vs");
+const IPV6: Lack = lack("IPv6", "CONFIG_IPV6", "ipv6");
+const BPF: Lack = lack("eBPF", "CONFIG_BPF_SYSCALL", "");
+const CLSACT: Lack = lack("the qdisc clsact", "CONFIG_NET_SCH_INGRESS", "sch_ingress");
+const NFT: Lack = lack(
+    "nf_tables with NAT",
+    "CONFIG_NF_TABLES_INET, CONFIG_NFT_CT, CONFIG_NFT_MASQ",
+    "nf_tables, nft_ct, nft_chain_nat, nft_masq",
+);
+
+/// The only side effect is that the kernel loads modules.
+pub fn lacks(datapath: Datapath) -> Result<Vec<Lack>, NetnsError> {
+    let mut lacks = netns::run_in_new(|| try_out(datapath))?.map_err(NetnsError::Rtnl)?;
+    if datapath == Datapath::Ipvs && lacks.is_empty() {
+        lacks = fabric::routed_lacks()?;
+    }
+    Ok(lacks)
+}
+
+fn try_out(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    let mut works = |request| rtnl.execute_all(&[request]).is_ok();
+    let end = |name| VethEnd {
+        name,
+        mac: None,
+        mtu: None,
+        netns: None,
+    };
+    let mut trials = vec![
+        (VETH, works(create_veth(&end("near"), &end("far")))),
+        (VXLAN, works(create_external_vxlan("tunnel", 4789, Mac([2; 6]), 1500))),
+    ];
+    match datapath {
+        Datapath::Ipvs => trials.extend([(IPVS, Ipvs::open().is_ok()), (IPV6, fabric::abilities().ipv6)]),
+        Datapath::Ebpf => trials.extend([
+            (
+                BPF,
+                std::path::Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists(),
+            ),
+            // The loopback has index 1 in every namespace.
+            (CLSACT, works(add_clsact(1))),
+            (NFT, ebpf_table::set(&Filter::default()).is_ok()),
+        ]),
+    }
+    Ok(trials
+        .into_iter()
+        .filter(|(_, works)| !works)
+        .map(|(lack, _)| lack)
+        .collect())
+}

@@ -1,0 +1,114 @@
+//! Raw and packet sockets that receive only packets with given bytes.
+
+use std::{
+    io,
+    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
+};
+
+use libc::c_int;
+use nix::{
+    errno::Errno,
+    sys::socket::{LinkAddr, MsgFlags, recv, recvfrom},
+};
+
+/// The kernel cuts received packets to this length, in bytes.
+pub(super) const SNAP: usize = 128;
+/// The most that the kernel queues on a socket, in bytes.
+const QUEUE: c_int = 4 << 20;
+
+/// It never blocks.
+pub(super) struct RawSocket(OwnedFd);
+
+impl RawSocket {
+    /// Receives copies of UDP datagrams that have passed the input chains. Only IPv4 includes the IP header.
+    pub(super) fn udp(family: c_int, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
+        RawSocket::open(family, libc::SOCK_RAW, libc::IPPROTO_UDP)?.filter(offset, bytes)
+    }
+
+    /// Receives packets from their network header on, before any filter of the host. Device 0 means all.
+    pub(super) fn packet(device: u32, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
+        let socket = RawSocket::open(libc::AF_PACKET, libc::SOCK_DGRAM, 0)?.filter(offset, bytes)?;
+        let at = link_address(device, libc::ETH_P_ALL, [0; 6]);
+        // SAFETY: `at` is readable for its size.
+        Errno::result(unsafe { libc::bind(socket.0.as_raw_fd(), (&raw const at).cast(), size_of_val(&at) as u32) })?;
+        Ok(socket)
+    }
+
+    fn open(family: c_int, kind: c_int, protocol: c_int) -> io::Result<RawSocket> {
+        let kind = kind | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+        // SAFETY: the call takes no pointer.
+        let fd = Errno::result(unsafe { libc::socket(family, kind, protocol) })?;
+        // SAFETY: the descriptor is new, and has no other owner.
+        let socket = unsafe { OwnedFd::from_raw_fd(fd) };
+        // A user namespace may not raise it, and keeps the default.
+        let _ = set_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE);
+        Ok(RawSocket(socket))
+    }
+
+    fn filter(self, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
+        let op = |code: u32, jt, k| libc::sock_filter {
+            code: code as u16,
+            jt,
+            jf: 0,
+            k,
+        };
+        let mut program = Vec::new();
+        for (at, byte) in (offset as u32..).zip(bytes) {
+            program.extend([
+                op(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, at),
+                op(libc::BPF_JMP | libc::BPF_JEQ, 1, u32::from(*byte)),
+                op(libc::BPF_RET, 0, 0),
+            ]);
+        }
+        program.push(op(libc::BPF_RET, 0, SNAP as u32));
+        let program = libc::sock_fprog {
+            len: program.len() as u16,
+            filter: program.as_mut_ptr(),
+        };
+        set_option(self.0.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
+        Ok(self)
+    }
+
+    /// The next queued packet, padded with zeros.
+    pub(super) fn receive(&self) -> Option<[u8; SNAP]> {
+        let mut packet = [0; SNAP];
+        recv(self.0.as_raw_fd(), &mut packet, MsgFlags::empty()).ok()?;
+        Some(packet)
+    }
+
+    /// Like `receive` on a packet socket, with the sender's MAC.
+    pub(super) fn receive_frame(&self) -> Option<([u8; SNAP], [u8; 6])> {
+        let mut packet = [0; SNAP];
+        let (_, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut packet).ok()?;
+        Some((packet, from?.addr()?))
+    }
+
+    pub(super) fn send_frame(&self, device: u32, ethertype: c_int, to: [u8; 6], packet: &[u8]) -> io::Result<()> {
+        let (fd, to) = (self.0.as_raw_fd(), link_address(device, ethertype, to));
+        let (address, length) = ((&raw const to).cast(), size_of_val(&to) as u32);
+        // SAFETY: `packet` and `to` are readable for their sizes.
+        Errno::result(unsafe { libc::sendto(fd, packet.as_ptr().cast(), packet.len(), 0, address, length) })?;
+        Ok(())
+    }
+}
+
+fn link_address(device: u32, ethertype: c_int, mac: [u8; 6]) -> libc::sockaddr_ll {
+    let mut sll_addr = [0; 8];
+    sll_addr[..6].copy_from_slice(&mac);
+    libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: (ethertype as u16).to_be(),
+        sll_ifindex: device.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 6,
+        sll_addr,
+    }
+}
+
+pub(super) fn set_option<T>(socket: BorrowedFd<'_>, level: c_int, name: c_int, value: &T) -> io::Result<()> {
+    let value = std::ptr::from_ref(value).cast();
+    // SAFETY: `value` is readable for its size. The options of this module make the kernel write no memory.
+    Errno::result(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, size_of::<T>() as u32) })?;
+    Ok(())
+}

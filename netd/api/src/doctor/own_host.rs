@@ -1,0 +1,165 @@
+//! The checks of this host, with the knowledge of its netd.
+
+use std::collections::BTreeSet;
+
+use kernel::sockdiag;
+use model::{ApiError, Code, Proto, PublishMode, api::Finding, intent::Availability};
+use netd_agent::{
+    address::{PortUse, port_use, refuse_taken},
+    dns_server::host_conf,
+    host::local_addresses,
+};
+use netd_doctor::{
+    Check, assign,
+    host::{self, address, firewall, listeners, resolvers},
+};
+use netd_lifecycle::{ClusterMember, Daemon};
+use netd_rpc::message::NodeAnswer;
+
+use super::blocking;
+use crate::{ApiState, cluster::quorum_of};
+
+/// Addresses that a node in no cluster tests, since it has chosen none yet.
+const MAX_ADDRESSES: usize = 4;
+/// Naming the holder of a port reads all of /proc.
+const MAX_CONFLICTS: usize = 16;
+
+pub(super) async fn examine(d: ApiState) -> Result<Vec<Finding>, ApiError> {
+    blocking(move || {
+        let cluster = d.cluster();
+        let mut findings = match &cluster {
+            Ok(c) => as_member(&d, c),
+            Err(why) => alone(&d, why),
+        };
+        let file = &d.config.dns.resolv_conf;
+        findings.push(resolvers::examine(file, &host_conf(file).servers));
+        assign(findings, &d.hostname, cluster.ok().map(|c| c.me))
+    })
+    .await
+}
+
+fn alone(d: &Daemon, why: &ApiError) -> Vec<Finding> {
+    let config = &d.config;
+    let mut findings = host::examine(config, None, 1);
+    findings.push(match why.code {
+        Code::NoCluster => Check::NETD.ok("netd answers, and is in no cluster"),
+        _ => Check::NETD.failed(&why.message, &why.hint),
+    });
+    let ports = PortUse {
+        rpc: Some(config.cluster.listen),
+        gossip: config.cluster.gossip_port,
+        vxlan: Some(config.datapath.port),
+        sandboxes: config.netns_dir(),
+    };
+    findings.extend((why.code == Code::NoCluster).then(|| match refuse_taken(&ports) {
+        Ok(()) => listeners::free(),
+        Err(e) => Check::LISTENERS.failed(
+            e.message.replace('\n', "; "),
+            format!("stop that program, or create or join the cluster with {}", e.hint),
+        ),
+    }));
+    let addresses = local_addresses().unwrap_or_default();
+    findings.extend(
+        addresses
+            .iter()
+            .take(MAX_ADDRESSES)
+            .map(|local| address::examine(local.address)),
+    );
+    findings.extend(firewall::examine(config, None));
+    findings.push(runner(d));
+    findings.extend(status(&d.problems()));
+    findings
+}
+
+fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
+    let intent = c.intent();
+    let mut findings = host::examine(&c.config, Some(c.reconciler.chosen().datapath), intent.nodes.len());
+    let own = c.addresses();
+    findings.extend(
+        BTreeSet::from([own.advertise, own.source])
+            .into_iter()
+            .map(address::examine),
+    );
+    findings.push(listeners::free());
+    findings.extend(listeners::held(
+        Proto::Udp,
+        intent.settings.data_path_port,
+        "data-path-port",
+    ));
+    findings.extend(published_ports(c));
+    findings.extend(c.nameless().iter().map(|text| Check::NAMES.problem(text)));
+
+    let reconciled = c.reconciled();
+    let mut problems = [reconciled.problems.clone(), d.problems(), control_problems(c)].concat();
+    let of_runners = c.runner_problems();
+    problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
+    findings.extend(status(&problems));
+    findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
+    let active = intent
+        .nodes
+        .get(&c.me)
+        .is_some_and(|node| node.availability == Availability::Active);
+    let otherwise = if active {
+        runner(d)
+    } else {
+        Check::RUNNER.ok("the node takes no new tasks")
+    };
+    findings.extend(Check::RUNNER.problems(&of_runners, otherwise));
+    findings
+}
+
+fn status(problems: &[String]) -> Vec<Finding> {
+    Check::STATUS.problems(problems, Check::STATUS.ok("netd reports no other problem"))
+}
+
+fn control_problems(c: &ClusterMember) -> Vec<String> {
+    let managers = match c.manager_now() {
+        Some(m) => quorum_of(c, &m).problem,
+        None if *c.to_manager.connected().borrow() => None,
+        None => Some("this worker reaches no manager; try: netctl node ls".to_owned()),
+    };
+    [managers, c.trouble(), c.role_problem()]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn runner(d: &Daemon) -> Finding {
+    if d.runners.any_connected() {
+        return Check::RUNNER.ok("a runner is connected");
+    }
+    Check::RUNNER.warning(
+        "netd-run is not connected, so this node can start no task",
+        "systemctl start netd-run",
+    )
+}
+
+/// Finds programs that began to listen on a port after it was published.
+fn published_ports(c: &ClusterMember) -> Vec<Finding> {
+    let listening: BTreeSet<(Proto, u16)> = match sockdiag::listeners() {
+        Ok(all) => all.iter().map(|l| (l.proto, l.at.port())).collect(),
+        Err(e) => return vec![Check::LISTENERS.unobserved(&e)],
+    };
+    let intent = c.intent();
+    let ports = intent
+        .services
+        .iter()
+        .flat_map(|(name, s)| s.ports.values().map(move |port| (name, &port.spec)));
+    let contested = ports.filter(|(name, port)| {
+        listening.contains(&(port.proto, port.published))
+            && (port.mode != PublishMode::Host || intent.tasks_on(c.me).any(|(service, ..)| service == *name))
+    });
+    let findings = contested
+        .take(MAX_CONFLICTS)
+        .filter_map(|(name, port)| match port_use(port) {
+            NodeAnswer::Taken { owner } => Some(Check::LISTENERS.failed(
+                format!(
+                    "service {name} publishes {}/{}, so {owner} gets no new connections",
+                    port.published, port.proto
+                ),
+                "move that program or the service to another port",
+            )),
+            _ => None,
+        });
+    findings.collect()
+}

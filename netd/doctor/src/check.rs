@@ -1,0 +1,116 @@
+//! The names of the checks, and the constructors of their findings.
+
+use model::{
+    NodeId,
+    api::{DoctorReport, DoctorVerdict, Finding},
+};
+
+/// docs/troubleshooting.md lists each. Programs match on the names, so a released one never changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Check(&'static str);
+
+impl Check {
+    pub const NETD: Check = Check("netd");
+    pub const KERNEL: Check = Check("kernel");
+    pub const ADDRESS: Check = Check("address");
+    pub const FIREWALL: Check = Check("firewall");
+    pub const PORTS: Check = Check("ports");
+    pub const MTU: Check = Check("mtu");
+    pub const LISTENERS: Check = Check("listeners");
+    pub const CLOCK: Check = Check("clock");
+    pub const NEIGHBOURS: Check = Check("neighbours");
+    pub const CONNTRACK: Check = Check("conntrack");
+    pub const DISK: Check = Check("disk");
+    pub const NAMES: Check = Check("names");
+    pub const RUNNER: Check = Check("runner");
+    pub const STATUS: Check = Check("status");
+
+    /// Causes come before their usual effects.
+    const ORDER: [Check; 14] = [
+        Check::NETD,
+        Check::KERNEL,
+        Check::ADDRESS,
+        Check::FIREWALL,
+        Check::PORTS,
+        Check::MTU,
+        Check::LISTENERS,
+        Check::CLOCK,
+        Check::NEIGHBOURS,
+        Check::CONNTRACK,
+        Check::DISK,
+        Check::NAMES,
+        Check::RUNNER,
+        Check::STATUS,
+    ];
+
+    pub fn ok(self, reason: impl Into<String>) -> Finding {
+        self.finding(DoctorVerdict::Ok, reason, "")
+    }
+
+    pub fn skipped(self, reason: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding(DoctorVerdict::Skipped, reason, fix)
+    }
+
+    pub fn warning(self, reason: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding(DoctorVerdict::Warning, reason, fix)
+    }
+
+    pub fn failed(self, reason: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding(DoctorVerdict::Failed, reason, fix)
+    }
+
+    /// A failure from a message with an inline hint, as `netctl status` shows them.
+    pub fn problem(self, text: &str) -> Finding {
+        let (reason, fix) = model::hint::split(text);
+        self.failed(reason, fix)
+    }
+
+    /// A failure for each problem, or `otherwise`.
+    pub fn problems(self, problems: &[String], otherwise: Finding) -> Vec<Finding> {
+        match problems {
+            [] => vec![otherwise],
+            _ => problems.iter().map(|text| self.problem(text)).collect(),
+        }
+    }
+
+    /// The observation itself failed.
+    pub fn unobserved(self, error: &dyn std::error::Error) -> Finding {
+        Finding {
+            verdict: DoctorVerdict::Skipped,
+            ..self.problem(&model::error::chain(error))
+        }
+    }
+
+    pub(crate) fn finding(self, verdict: DoctorVerdict, reason: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding {
+            check: self.0.to_owned(),
+            node: String::new(),
+            node_id: None,
+            verdict,
+            reason: reason.into(),
+            fix: fix.into(),
+            fixable: false,
+        }
+    }
+}
+
+/// Names the node that these findings are about.
+pub fn assign(mut findings: Vec<Finding>, node: &str, id: Option<NodeId>) -> Vec<Finding> {
+    for finding in &mut findings {
+        (finding.node, finding.node_id) = (node.to_owned(), id);
+    }
+    findings
+}
+
+/// Sorts the findings. A check that has another result on a node loses its `ok` there.
+pub fn report(mut findings: Vec<Finding>) -> DoctorReport {
+    findings.sort_by_cached_key(|f| {
+        let position = Check::ORDER.iter().position(|check| check.0 == f.check);
+        (position, f.node_id, std::cmp::Reverse(f.verdict))
+    });
+    findings.dedup_by(|next, first| {
+        let same_subject = (&next.check, next.node_id) == (&first.check, first.node_id);
+        same_subject && next.verdict == DoctorVerdict::Ok && first.verdict != DoctorVerdict::Ok
+    });
+    DoctorReport { findings }
+}

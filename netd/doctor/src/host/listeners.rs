@@ -1,0 +1,41 @@
+//! Other programs on netd's own ports.
+
+use kernel::sockdiag;
+use model::{Proto, api::Finding};
+use netd_config::Config;
+
+use crate::check::Check;
+
+/// Checks the configured ports on a host whose netd is down.
+pub fn examine(config: &Config) -> Vec<Finding> {
+    let ports = [
+        (Proto::Tcp, config.cluster.listen.port(), "cluster.listen"),
+        (Proto::Tcp, config.cluster.gossip_port, "cluster.gossip_port"),
+        (Proto::Udp, config.cluster.gossip_port, "cluster.gossip_port"),
+        (Proto::Udp, config.datapath.port, "data-path-port"),
+    ];
+    ports
+        .into_iter()
+        .filter_map(|(proto, port, setting)| held(proto, port, setting))
+        .chain([free()])
+        .collect()
+}
+
+pub fn free() -> Finding {
+    Check::LISTENERS.ok("no other program holds a port that netd needs")
+}
+
+/// Ignores sockets without a process, since netd's own tunnel is one.
+pub fn held(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
+    let holders = match sockdiag::listening(proto, port) {
+        Ok(holders) => holders,
+        Err(e) => return Some(Check::LISTENERS.unobserved(&e)),
+    };
+    let holder = holders
+        .iter()
+        .find(|h| h.command.as_ref().is_some_and(|name| name != "netd"))?;
+    Some(Check::LISTENERS.failed(
+        format!("netd's port {port}/{proto} is held by {holder}"),
+        format!("stop that program, or change {setting}"),
+    ))
+}

@@ -1,0 +1,186 @@
+//! The nodes under examination: whether they answer, and whether two of them claim one address.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use model::{
+    ApiError, Code, NodeId, NodeRow,
+    api::{Finding, NodeHealth},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::check::Check;
+
+pub type Members = BTreeMap<NodeId, Member>;
+
+#[derive(Debug, Clone)]
+pub struct Member {
+    pub id: NodeId,
+    pub name: String,
+    pub manager: bool,
+    pub health: NodeHealth,
+    pub row: Option<NodeRow>,
+    pub answer: Result<HostNetwork, ApiError>,
+}
+
+/// A node's own account of its network.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct HostNetwork {
+    pub addresses: BTreeSet<IpAddr>,
+    /// The device with the tunnel's address.
+    pub device: String,
+    pub device_mtu: u32,
+    /// The largest tunnel packet that the node sends, in bytes with the outer IP header.
+    pub largest_packet: u16,
+}
+
+impl Member {
+    pub fn assign(&self, finding: Finding) -> Finding {
+        Finding {
+            node: self.name.clone(),
+            node_id: Some(self.id),
+            ..finding
+        }
+    }
+
+    fn advertised(&self) -> BTreeSet<IpAddr> {
+        self.row
+            .iter()
+            .flat_map(|row| [row.datapath_addr, row.gossip.ip()])
+            .collect()
+    }
+
+    /// Whether netd answered. `contested`: another node has its address, which explains any silence.
+    pub fn presence(&self, contested: bool) -> Finding {
+        let name = &self.name;
+        let Err(error) = &self.answer else {
+            return self.assign(Check::NETD.ok("netd answers"));
+        };
+        let why = model::hint::split(&error.message).0;
+        let on_the_way = why.contains("cannot reach the manager") && !self.manager;
+        self.assign(match self.health {
+            _ if contested => Check::NETD.skipped(format!("another node has the address of {name}: {why}"), ""),
+            // The second text is the TLS alert of the other side.
+            _ if !on_the_way && (why.contains("one clock is wrong") || why.contains("CertificateExpired")) => {
+                Check::CLOCK.failed(why, "timedatectl set-ntp true")
+            }
+            NodeHealth::DaemonDown => Check::NETD.failed(
+                format!("the host {name} answers, but its netd does not"),
+                "sudo netctl doctor",
+            ),
+            NodeHealth::Down => Check::NETD.failed(
+                format!("the host {name} does not answer"),
+                format!(
+                    "start it or restore its network. If it is gone for good: netctl node rm {}",
+                    self.id
+                ),
+            ),
+            _ if error.code == Code::Unsupported || error.reason == "busy" => Check::NETD.skipped(why, &error.hint),
+            _ if on_the_way => Check::NETD.skipped(why, "netctl doctor"),
+            _ => Check::NETD.failed(why, "sudo netctl doctor"),
+        })
+    }
+}
+
+/// Returns each node whose address another one holds or advertises, with a finding about that other node.
+pub fn contested_addresses(members: &Members) -> Vec<(NodeId, Finding)> {
+    let mut owners = BTreeMap::new();
+    for member in members.values() {
+        for address in member.advertised() {
+            owners.entry(address).or_insert(member);
+        }
+    }
+    let mut out = Vec::new();
+    for member in members.values() {
+        let mut held = member.advertised();
+        held.extend(member.answer.iter().flat_map(|host| &host.addresses));
+        for address in held {
+            if let Some(owner) = owners.get(&address).filter(|owner| owner.id != member.id) {
+                let reason = format!("{} and {} both have the address {address}", member.name, owner.name);
+                let fix = "give one of them another address. If one has replaced the other: netctl node rm NODE";
+                out.push((owner.id, member.assign(Check::ADDRESS.failed(reason, fix))));
+            }
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use model::{Mac, api::DoctorVerdict, row::Datapath};
+
+    use super::*;
+
+    /// Healthy nodes. `n1` is the manager.
+    pub(crate) fn members(count: u8) -> Members {
+        let member = |n: u8| {
+            let (id, address) = (NodeId(n.into()), IpAddr::from([198, 18, 0, n]));
+            let row = NodeRow {
+                hostname: format!("n{n}"),
+                datapath_addr: address,
+                datapath_port: 4789,
+                gossip: (address, 7946).into(),
+                mac: Mac([n; 6]),
+                datapath: Datapath::Ebpf,
+                version: String::new(),
+            };
+            let answer = Ok(HostNetwork {
+                addresses: [address].into(),
+                device: "eth0".into(),
+                device_mtu: 1500,
+                largest_packet: 1500,
+            });
+            (
+                id,
+                Member {
+                    id,
+                    name: row.hostname.clone(),
+                    manager: n == 1,
+                    health: NodeHealth::Ready,
+                    row: Some(row),
+                    answer,
+                },
+            )
+        };
+        (1..=count).map(member).collect()
+    }
+
+    #[test]
+    fn a_silent_node_fails_unless_something_else_explains_it() {
+        use {DoctorVerdict::*, NodeHealth::*};
+        for (health, code, why, check, verdict) in [
+            (Ready, Code::Unsupported, "n2 runs 0.1.0", "netd", Skipped),
+            (Down, Code::Unsupported, "n2 runs 0.1.0", "netd", Failed),
+            (DaemonDown, Code::Unavailable, "refused", "netd", Failed),
+            (Ready, Code::Unavailable, "n2 did not answer", "netd", Failed),
+            (
+                Ready,
+                Code::Unavailable,
+                "n3 cannot reach the manager n1",
+                "netd",
+                Skipped,
+            ),
+            (Ready, Code::Unavailable, "alert: CertificateExpired", "clock", Failed),
+        ] {
+            let mut member = members(2)[&NodeId(2)].clone();
+            (member.health, member.answer) = (health, Err(ApiError::new(code, why, "")));
+            let found = member.presence(false);
+            assert_eq!((&*found.check, found.verdict), (check, verdict), "{why}");
+        }
+    }
+
+    #[test]
+    fn only_advertised_addresses_must_be_unique() {
+        let mut members = members(3);
+        for member in members.values_mut() {
+            member.answer.as_mut().unwrap().addresses.insert([172, 17, 0, 1].into());
+        }
+        assert_eq!(contested_addresses(&members), []);
+        members.get_mut(&NodeId(3)).unwrap().row = members[&NodeId(2)].row.clone();
+        let found = contested_addresses(&members);
+        assert_eq!((found.len(), found[0].0), (1, NodeId(2)));
+        assert_eq!(found[0].1.reason, "n3 and n2 both have the address 198.18.0.2");
+    }
+}
