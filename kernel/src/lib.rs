@@ -21,6 +21,7 @@ pub mod pty;
 pub mod rtnl;
 pub mod sockdiag;
 pub mod sysctl;
+pub mod traffic;
 pub mod underlay;
 pub mod xfrm;
 

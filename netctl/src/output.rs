@@ -91,6 +91,11 @@ pub(crate) fn line(answer: &impl Serialize) -> Result<String, ApiError> {
 
 /// Writes to standard output. A reader that went away (`netctl ... | head`) is no error.
 pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
+    stdout_while_read(text).map(drop)
+}
+
+/// Like [`stdout`]; returns whether the reader is still there.
+pub(crate) fn stdout_while_read(text: &str) -> Result<bool, ApiError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(ApiError::new(
@@ -98,7 +103,7 @@ pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
             format!("cannot write to standard output: {e}"),
             "df -h",
         )),
-        _ => Ok(()),
+        written => Ok(written.is_ok()),
     }
 }
 

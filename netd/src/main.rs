@@ -124,6 +124,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
     let served = tokio::spawn(netd_api::serve(listener, netd_api::router(daemon.clone()), roles));
     let feeds = tokio::spawn(netd_api::run_feeds(daemon.clone()));
+    let metrics = tokio::spawn(netd_api::run_metrics(daemon.clone()));
     let streams = tokio::spawn(netd_api::serve_streams(daemon.clone()));
     let ready = {
         let daemon = daemon.clone();
@@ -141,6 +142,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     notify::stopping();
     ready.abort();
     feeds.abort();
+    metrics.abort();
     streams.abort();
     served.abort();
     daemon.stop().await;

@@ -6,6 +6,7 @@ pub mod containers;
 mod dns;
 pub mod docker_api;
 pub mod exec;
+mod flows;
 pub mod load;
 pub mod managers;
 mod nodes;
@@ -16,6 +17,7 @@ pub mod tools;
 mod traffic;
 
 pub use dns::*;
+pub use flows::*;
 pub use nodes::*;
 pub use services::*;
 pub use story::*;

@@ -9,16 +9,18 @@ use lab::Engine;
 pub enum Tool {
     DockerPy,
     Prometheus,
+    Promtool,
     Traefik,
 }
 
 impl Tool {
-    pub const ALL: [Tool; 3] = [Tool::DockerPy, Tool::Prometheus, Tool::Traefik];
+    pub const ALL: [Tool; 4] = [Tool::DockerPy, Tool::Prometheus, Tool::Promtool, Tool::Traefik];
 
     pub fn name(self) -> &'static str {
         match self {
             Tool::DockerPy => "docker_py",
             Tool::Prometheus => "prometheus",
+            Tool::Promtool => "promtool",
             Tool::Traefik => "traefik",
         }
     }

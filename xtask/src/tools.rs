@@ -54,11 +54,11 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             output(Command::new("python3").args(install).arg(&root)).context("it comes from PyPI, by pip")?;
             Ok(root)
         }
-        Tool::Prometheus => {
+        Tool::Prometheus | Tool::Promtool => {
             Apt::default().download(&["prometheus"], scratch)?;
             let archive = fs::read_dir(scratch)?.next().context("apt-get left no archive")??;
             output(Command::new("dpkg-deb").arg("-x").arg(archive.path()).arg(&root))?;
-            Ok(root.join("usr/bin/prometheus"))
+            Ok(root.join("usr/bin").join(tool.name()))
         }
         Tool::Traefik => {
             let create = ["create", "-y", "-c", "conda-forge", "traefik=3", "-p"];

@@ -67,6 +67,7 @@ pub(super) mod dst {
     pub(crate) const UPPER: u16 = 5;
     pub(crate) const LOWER: u16 = 6;
     pub(crate) const FAMILY: u16 = 11;
+    pub(crate) const STATS64: u16 = 12;
     pub(crate) const TUNNEL_TYPE: u16 = 13;
 }
 

@@ -153,6 +153,11 @@ impl Ipvs {
         read::counted(&mut self.0)
     }
 
+    /// The counters of each backend of each service that has seen a packet.
+    pub fn counted_by_backend(&mut self) -> Result<Vec<(std::net::IpAddr, Counted)>, IpvsError> {
+        read::counted_by_backend(&mut self.0)
+    }
+
     /// Applies steps in order. Continues after a refusal, but stops if no reply comes.
     pub fn apply(&mut self, steps: &[IpvsStep]) -> Report {
         let mut report = Report::default();

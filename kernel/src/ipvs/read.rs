@@ -1,7 +1,7 @@
 //! Reads services, backends, timeouts and counters from IPVS.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
@@ -60,10 +60,34 @@ pub(super) fn counted(genl: &mut Genl) -> Result<Counted, IpvsError> {
     Ok(sum)
 }
 
+pub(super) fn counted_by_backend(genl: &mut Genl) -> Result<Vec<(IpAddr, Counted)>, IpvsError> {
+    let family = genl.family();
+    let services = genl.dump(&family.request(command::GET_SERVICE, |_| {}));
+    let services = services.map_err(failed("list the services"))?;
+    let used = services
+        .iter()
+        .filter(|a| counted_of(attrs(a)).is_some_and(|c| c.packets_in > 0));
+    // A dump may repeat a service.
+    let used: BTreeSet<ServiceKey> = used.filter_map(|a| Some(service(attrs(a))?.0)).collect();
+    let mut out = Vec::new();
+    for key in &used {
+        let list = family.request(command::GET_DEST, |w| message::service(w, key));
+        let dests = genl.dump(&list).map_err(failed("list the backends"))?;
+        out.extend(dests.iter().filter_map(|a| {
+            let counters = Attrs(attrs(a).get(top::DEST)?).get(dst::STATS64)?;
+            Some((dest(key.family, attrs(a))?.0.address, statistics(Attrs(counters))?))
+        }));
+    }
+    Ok(out)
+}
+
 /// One service's counters. Linux before 4.0 does not report them.
 pub(super) fn counted_of(attrs: Attrs<'_>) -> Option<Counted> {
     let service = attrs.get(top::SERVICE).map(Attrs)?;
-    let a = service.get(svc::STATS64).map(Attrs)?;
+    statistics(service.get(svc::STATS64).map(Attrs)?)
+}
+
+fn statistics(a: Attrs<'_>) -> Option<Counted> {
     let number = |attr| a.get(attr)?.first_chunk().map(|b| u64::from_ne_bytes(*b));
     Some(Counted {
         flows: number(stats::CONNS)?,

@@ -32,6 +32,8 @@ const TCMSG: usize = 20;
 
 const TCA_KIND: u16 = 1;
 const TCA_OPTIONS: u16 = 2;
+/// `struct tc_stats`: bytes (64 bits), packets, drops.
+const TCA_STATS: u16 = 3;
 
 const FLOWER_ACT: u16 = 3;
 const FLOWER_ETH_SRC: u16 = 6;
@@ -205,6 +207,14 @@ impl Rtnl {
         Ok(seen
             .iter()
             .any(|a| word(&a.body, 4) == Some(index) && word(&a.body, 12) == Some(CLSACT)))
+    }
+
+    /// Packets that filters have dropped, on all devices of the namespace.
+    pub fn filter_drops(&mut self) -> Result<u64, RtnlError> {
+        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
+        let clsact = qdiscs.iter().filter(|a| word(&a.body, 12) == Some(CLSACT));
+        let drops = clsact.filter_map(|a| word(Attrs(a.body.get(TCMSG..)?).get(TCA_STATS)?, 12));
+        Ok(drops.map(u64::from).sum())
     }
 
     /// A device's filters at netd's priorities. `device` resolves an ifindex to a name.

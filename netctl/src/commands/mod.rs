@@ -10,6 +10,7 @@ mod endpoint;
 mod events;
 mod exec;
 mod files;
+mod flows;
 mod identity;
 mod import;
 mod lab;
@@ -90,6 +91,8 @@ pub(crate) enum Noun {
     Doctor(doctor::DoctorArgs),
     /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
+    /// Follow connections, bytes, retransmissions and drops of all nodes.
+    Flows(flows::FlowArgs),
     /// Follow changes of services, networks, nodes, tasks and endpoints.
     Events(events::EventArgs),
     /// Move services here from another orchestrator.
@@ -132,6 +135,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Task(verb) => task::run(&context, verb).await,
         Noun::Import(verb) => import::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
+        Noun::Flows(args) => flows::run(&context, args).await,
         Noun::Events(args) => events::run(&context, args).await,
         Noun::Doctor(args) => doctor::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,

@@ -84,6 +84,8 @@ fn operation(route: &Route, types: &mut Generators) -> Value {
     let words: Vec<&str> = words.filter(|word| !word.is_empty()).skip(1).collect();
     let media_type = if signature.lines {
         "application/x-ndjson"
+    } else if signature.text {
+        "text/plain"
     } else {
         "application/json"
     };

@@ -65,7 +65,7 @@ async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) 
     }
 }
 
-fn seen(
+pub(crate) fn seen(
     intent: &Intent,
     name: &Name,
     backends: Vec<BackendView>,

@@ -25,6 +25,8 @@ pub(crate) struct Signature {
     pub(crate) answer: Option<SchemaOf>,
     /// Whether the answer is a stream with one such object a line.
     pub(crate) lines: bool,
+    /// Whether the answer is plain text.
+    pub(crate) text: bool,
     /// Whether the answer is a page of a list.
     pub(crate) paged: bool,
     /// The protocol that the connection switches to. The status is then 101.

@@ -5,6 +5,7 @@ use model::{
     Code,
     api::{Convergence, Liveness, Status},
 };
+use netd_lifecycle::{ClusterMember, Daemon};
 
 use crate::{
     ApiState,
@@ -61,17 +62,10 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     let intent = c.intent();
     let reconciled = c.reconciled();
     let converged = nodes::progress(&c, intent.revision).await.map(|p| p.converged);
-    let mut problems = reconciled.problems.clone();
-    problems.extend(d.problems());
-    problems.extend(c.trouble());
-    problems.extend(c.nameless());
+    let mut problems = local_problems(&d, &c);
     if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
         problems.push(waiting);
     }
-    problems.extend(
-        c.role_problem()
-            .map(|why| format!("this node's role is not applied yet: {why}")),
-    );
     if let Some(m) = c.manager_now() {
         problems.extend(crate::cluster::quorum_of(&c, &m).problem);
     } else if converged.is_none() {
@@ -93,6 +87,19 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         names: None,
         problems,
     }))
+}
+
+/// The problems that concern this node alone.
+pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
+    let mut problems = c.reconciled().problems.clone();
+    problems.extend(d.problems());
+    problems.extend(c.trouble());
+    problems.extend(c.nameless());
+    problems.extend(
+        c.role_problem()
+            .map(|why| format!("this node's role is not applied yet: {why}")),
+    );
+    problems
 }
 
 pub(crate) async fn convergence(

@@ -46,6 +46,8 @@ const FEATURES: &[&str] = &[
     "secrets",
     "configs",
     "jobs",
+    "flows",
+    "metrics",
     "meta",
     "annotations",
     "network-labels",

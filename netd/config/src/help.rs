@@ -46,6 +46,11 @@ const HELP: &[(&str, &str)] = &[
     ("audit.dir", "a folder, such as \"/var/log/netd\""),
     ("audit.max_size", "a size, such as \"8M\""),
     ("audit.keep", "a number of files from 1 to 255"),
+    (
+        "metrics.listen",
+        "a loopback address and a port, such as \"127.0.0.1:9377\"",
+    ),
+    ("metrics.sampling", "a number of packets up to 65535, or 0 for off"),
 ];
 
 const GROUPS: &str = "a list of group names or gids, such as [\"netd\", 990]";
@@ -79,7 +84,9 @@ mod tests {
             assert!(told.starts_with(&format!("{key}: ")) && told.ends_with(takes), "{told}");
         }
         // The parser lists a section's keys when it meets an unknown one.
-        for section in ["node", "cluster", "datapath", "dns", "log", "socket", "audit"] {
+        for section in [
+            "node", "cluster", "datapath", "dns", "log", "socket", "audit", "metrics",
+        ] {
             let table: toml::Table = format!("[{section}]\nnothing = 1").parse().unwrap();
             let e = toml::Value::Table(table).try_into::<Config>().unwrap_err();
             let listed = e.message().split('`').skip(3).step_by(2).count();

@@ -7,6 +7,7 @@ mod access;
 mod address_name;
 mod atomic_file;
 mod help;
+mod metrics;
 pub mod registry_url;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 pub use access::{AuditSection, SocketSection};
 pub use address_name::AddressName;
 pub use atomic_file::write_atomic;
+pub use metrics::MetricsSection;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -58,6 +60,7 @@ pub struct Config {
     pub log: LogSection,
     pub socket: SocketSection,
     pub audit: AuditSection,
+    pub metrics: MetricsSection,
 }
 
 /// `[node]`.
@@ -333,6 +336,14 @@ impl Config {
                 "is not a loopback address other than 127.0.0.1",
                 "127.0.0.11",
             );
+        }
+        if let Some(at) = self
+            .metrics
+            .listen
+            .filter(|at| !at.ip().is_loopback() || at.port() == 0)
+        {
+            let why = format!("is {at}, which is not a loopback address with a port");
+            return value("metrics.listen", &why, "127.0.0.1:9377");
         }
         let log_dir = self.log_dir();
         for (key, dir) in [

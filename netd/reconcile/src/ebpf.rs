@@ -7,7 +7,7 @@ use std::{
 };
 
 use cluster::view::EndpointIndex;
-use ebpf_abi::{Backend, MemberVal, NodeCfg, RouteKey, RouteVal};
+use ebpf_abi::{Backend, MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT};
 use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::{self, OverlayKind},
@@ -171,6 +171,10 @@ impl Ebpf {
             Some(last) => last.patch(dp, &now, done)?,
             None => false,
         };
+        let services_went = last.as_ref().is_some_and(|last| {
+            let mut changes = last.basis.intent.services.diff(&now.intent.services);
+            changes.any(|(_, _, is)| is.is_none())
+        });
         let kept = match last.filter(|_| patched) {
             Some(last) => Some((last.index, last.held)),
             None => {
@@ -180,6 +184,10 @@ impl Ebpf {
                 clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
             }
         };
+        if services_went {
+            // The next service may get the same index.
+            dp.sweep_flow_counters()?;
+        }
         if let Some((index, held)) = kept.filter(|_| done.problems.is_empty() && done.endpoints.is_empty()) {
             self.last = Some(CleanPass {
                 basis: now,
@@ -257,6 +265,7 @@ fn objects(
     if let Some(config) = rows.config {
         done.writes += u64::from(dp.set_config(NodeCfg {
             object: dp.config().object,
+            flags: config.flags | u32::from(world.inputs.config.metrics.sampling) << SAMPLING_SHIFT,
             ..config
         })?);
     }
@@ -355,6 +364,7 @@ fn refresh(dp: &mut DataPath) -> Result<(), BpfError> {
     dp.services.refresh()?;
     dp.backends.refresh()?;
     dp.targets.refresh()?;
+    dp.sweep_flow_counters()?;
     Ok(())
 }
 
@@ -422,6 +432,7 @@ fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
                 let c = dp.purge_backend(g.cell, &g.backend)?;
                 n += c.affinity + c.reverse + c.forward;
             }
+            dp.sweep_flow_counters()?;
             n as u64
         }
     })

@@ -64,9 +64,10 @@ def call(request, body=None, node=FIRST, status=200):
     assert response.status == status, (response.status, response.read())
     assert response.headers["netd-api-version"] == DOCUMENT["info"]["version"] and response.headers["netd-version"]
     described = OPERATIONS[key]["responses"]["200" if status == 200 else "default"]
+    media_type = response.headers.get_content_type()
     for line in response:
-        answer = json.loads(line)
-        validate(answer, described, response.headers["content-type"])
+        answer = line.decode() if media_type == "text/plain" else json.loads(line)
+        validate(answer, described, media_type)
         if "/watch" in path and answer.get("type", "synced") == "synced":
             break
     if status == 200:
@@ -153,6 +154,7 @@ def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
+            flows flows/local?service=web metrics
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")

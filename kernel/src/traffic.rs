@@ -1,0 +1,154 @@
+//! Reads the traffic counters of namespaces: the sandboxes of IPVS, and tasks.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use model::api::FlowCounts;
+
+use crate::{
+    bpf::{BpfError, FlowCounters},
+    ipvs::{Ipvs, IpvsError},
+    netns::{self, Netns, NetnsError},
+    rtnl::{Rtnl, RtnlError},
+};
+
+/// Reasons of drops, each with its counters as `nstat` names them.
+type Reasons = &'static [(&'static str, &'static [&'static str])];
+
+const IN_TASK: Reasons = &[
+    ("accept_queue_full", &["TcpExtListenOverflows"]),
+    ("udp_buffer_full", &["UdpRcvbufErrors", "Udp6RcvbufErrors"]),
+];
+
+/// IPVS does not count refusals (`ip_vs_leave`), so its ICMP answers stand for them.
+const IN_SANDBOX: Reasons = &[
+    ("unreachable", &["IcmpOutDestUnreachs", "Icmp6OutDestUnreachs"]),
+    ("too_big", &["Icmp6OutPktTooBigs"]),
+    ("task_source_not_its_own", &["TcpExtIPReversePathFilter"]),
+    ("malformed", &["IpInHdrErrors", "Ip6InHdrErrors"]),
+];
+
+#[derive(Debug, thiserror::Error)]
+pub enum TrafficError {
+    #[error(transparent)]
+    Bpf(#[from] BpfError),
+    #[error(transparent)]
+    Ipvs(#[from] IpvsError),
+    #[error(transparent)]
+    Netns(#[from] NetnsError),
+    #[error(transparent)]
+    Rtnl(#[from] RtnlError),
+    #[error("cannot read the statistics in /proc/thread-self/net")]
+    Proc(#[from] io::Error),
+}
+
+/// Milliseconds since boot. Like the counters, it goes on while netd restarts.
+pub fn clock_ms() -> u64 {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `now` is writable. The call cannot fail for this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &mut now) };
+    now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
+}
+
+/// Retransmissions and drops in a task's own network stack.
+pub fn of_task(netns: &Path) -> Result<FlowCounts<u64>, TrafficError> {
+    let mut counts = FlowCounts::default();
+    if_present(netns, || {
+        let mib = Mib::read()?;
+        counts = mib.drops(IN_TASK);
+        counts.retransmissions = mib.sum(&["TcpRetransSegs"]);
+        Ok(())
+    })?;
+    Ok(counts)
+}
+
+/// The IPVS data path's equivalent of [`FlowCounters::read`].
+pub fn of_sandboxes(sandboxes: &[PathBuf]) -> Result<FlowCounters, TrafficError> {
+    let mut out = FlowCounters::default();
+    for sandbox in sandboxes {
+        if_present(sandbox, || add_sandbox(&mut out))?;
+    }
+    Ok(out)
+}
+
+fn add_sandbox(out: &mut FlowCounters) -> Result<(), TrafficError> {
+    for (address, counted) in Ipvs::open()?.counted_by_backend()? {
+        let counts = out.backends.entry(address).or_default();
+        counts.connections += counted.flows;
+        counts.bytes_in += counted.octets_in;
+        counts.bytes_out += counted.octets_out;
+    }
+    out.node += &Mib::read()?.drops(IN_SANDBOX);
+    // Only the tunnel's filters have the action `drop`.
+    let filtered = Rtnl::open()?.filter_drops()?;
+    if filtered > 0 {
+        let reason = "inner_source_not_of_that_node".to_owned();
+        *out.node.drops.entry(reason).or_default() += filtered;
+    }
+    Ok(())
+}
+
+/// Runs `read` inside a namespace, unless that is gone.
+fn if_present(path: &Path, read: impl FnOnce() -> Result<(), TrafficError> + Send) -> Result<(), TrafficError> {
+    match Netns::open(path) {
+        Err(e) if e.is_absent() => Ok(()),
+        opened => netns::run_in(&opened?, read)?,
+    }
+}
+
+/// The protocol statistics of the calling thread's namespace.
+struct Mib(BTreeMap<String, u64>);
+
+impl Mib {
+    fn read() -> io::Result<Mib> {
+        let file = |name| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+        // A kernel without IPv6 lacks this file.
+        let ipv6 = file("snmp6").unwrap_or_default();
+        Ok(Mib::parse(&(file("snmp")? + &file("netstat")?), &ipv6))
+    }
+
+    /// `tables` has a line of names above each line of values. `pairs` has a name and a value on each line.
+    fn parse(tables: &str, pairs: &str) -> Mib {
+        let mut out = BTreeMap::new();
+        let mut insert = |name: String, value: &str| out.extend(value.trim().parse::<u64>().map(|n| (name, n)));
+        let mut lines = tables.lines().filter_map(|line| line.split_once(':'));
+        while let (Some((group, names)), Some((_, values))) = (lines.next(), lines.next()) {
+            let cells = names.split_whitespace().zip(values.split_whitespace());
+            cells.for_each(|(name, value)| insert(format!("{group}{name}"), value));
+        }
+        for (name, value) in pairs.lines().filter_map(|line| line.split_once(char::is_whitespace)) {
+            insert(name.to_owned(), value);
+        }
+        Mib(out)
+    }
+
+    fn sum(&self, names: &[&str]) -> u64 {
+        names.iter().filter_map(|name| self.0.get(*name)).sum()
+    }
+
+    fn drops(&self, reasons: Reasons) -> FlowCounts<u64> {
+        let all = reasons
+            .iter()
+            .map(|(reason, names)| ((*reason).to_owned(), self.sum(names)));
+        FlowCounts {
+            drops: all.filter(|(_, n)| *n > 0).collect(),
+            ..FlowCounts::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernel_has_every_counter() {
+        let mib = Mib::read().unwrap();
+        for name in IN_TASK.iter().chain(IN_SANDBOX).flat_map(|(_, names)| *names) {
+            assert!(mib.0.contains_key(*name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The metrics that netd reads from its own memory.
+
+use std::{collections::BTreeMap, time::UNIX_EPOCH};
+
+use cluster::view;
+use model::{
+    api::{BackendView, NodeHealth, ServiceView},
+    row::{Datapath, EndpointState},
+};
+use netd_lifecycle::{ClusterMember, Daemon};
+
+use super::exposition::Exposition;
+use crate::{cluster::quorum_of, services, status};
+
+pub(super) fn daemon(out: &mut Exposition, d: &Daemon) {
+    out.gauge("netd_build_info", "Release of netd.")
+        .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1);
+    let member = d.cluster_now();
+    out.gauge("netd_cluster_joined", "Whether this node is in a cluster and unlocked.")
+        .flag(member.is_some());
+    let problems = member.map_or_else(|| d.problems(), |c| status::local_problems(d, &c));
+    out.gauge("netd_problems", "Problems of this node that netctl status lists.")
+        .value(problems.len());
+}
+
+pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
+    node(out, c);
+    members(out, c);
+    raft(out, c);
+    reconciler(out, c);
+    backends(out, c);
+    dns(out, c);
+}
+
+fn node(out: &mut Exposition, c: &ClusterMember) {
+    let datapath = match c.reconciler.chosen().datapath {
+        Datapath::Ebpf => "ebpf",
+        Datapath::Ipvs => "ipvs",
+    };
+    out.gauge("netd_node_info", "Name and data path of this node.")
+        .sample(&[("node", &c.hostname), ("datapath", datapath)], 1);
+    out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
+        .flag(*c.to_manager.connected().borrow());
+    let (issued, expiry) = c.tls.life();
+    let [issued, expiry] = [issued, expiry].map(|t| t.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    out.gauge(
+        "netd_certificate_issue_timestamp_seconds",
+        "Start of this node's certificate.",
+    )
+    .value(issued);
+    out.gauge(
+        "netd_certificate_expiry_timestamp_seconds",
+        "End of this node's certificate.",
+    )
+    .value(expiry);
+}
+
+fn members(out: &mut Exposition, c: &ClusterMember) {
+    let (intent, facts) = (c.intent(), c.facts());
+    let health = |id| match id == c.me {
+        true => NodeHealth::Ready,
+        false => facts.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
+    };
+    out.gauge("netd_members", "Nodes of the cluster, as this node sees them.");
+    for (state, wanted) in [
+        ("ready", NodeHealth::Ready),
+        ("daemon_down", NodeHealth::DaemonDown),
+        ("down", NodeHealth::Down),
+        ("unknown", NodeHealth::Unknown),
+    ] {
+        let nodes = intent.nodes.keys().filter(|id| health(**id) == wanted);
+        out.sample(&[("state", state)], nodes.count());
+    }
+}
+
+fn raft(out: &mut Exposition, c: &ClusterMember) {
+    out.gauge("netd_raft_is_leader", "Whether this node leads the managers.")
+        .flag(c.leading().is_some());
+    let Some(manager) = c.manager_now() else { return };
+    let quorum = quorum_of(c, &manager);
+    out.gauge("netd_raft_term", "Raft term; each election raises it.")
+        .value(quorum.term);
+    out.gauge("netd_raft_voters", "Managers that vote.")
+        .value(quorum.voters);
+    out.gauge("netd_raft_reachable_voters", "Voters that this manager reaches.")
+        .value(quorum.reachable);
+}
+
+fn reconciler(out: &mut Exposition, c: &ClusterMember) {
+    let reconciled = c.reconciled();
+    out.gauge("netd_intent_revision", "Newest revision that this node knows.")
+        .value(c.intent().revision);
+    out.gauge("netd_reconcile_revision", "Newest revision that its kernel holds.")
+        .value(reconciled.applied);
+    out.counter("netd_reconcile_passes_total", "Passes of the reconciler.")
+        .value(reconciled.writes.runs);
+    out.counter("netd_reconcile_writes_total", "Writes to the kernel.")
+        .value(reconciled.writes.total);
+}
+
+fn backends(out: &mut Exposition, c: &ClusterMember) {
+    let intent = c.intent();
+    let mut backends = view::backends(&intent, &c.facts(), |_| true);
+    let view = |name| {
+        services::seen(
+            &intent,
+            name,
+            backends.remove(name).unwrap_or_default(),
+            &BTreeMap::new(),
+        )
+    };
+    let all: Vec<ServiceView> = intent.services.keys().filter_map(view).collect();
+    out.gauge("netd_vip_backends", "Endpoints of a service, as this node sees them.");
+    for service in &all {
+        for state in ["ready", "starting", "draining", "down"] {
+            let backends = service.backends.iter().filter(|b| backend_state(b) == state);
+            out.sample(
+                &[("service", service.name.as_str()), ("state", state)],
+                backends.count(),
+            );
+        }
+    }
+    out.gauge(
+        "netd_service_tasks",
+        "Desired and ready tasks of a service that is no job.",
+    );
+    for service in all.iter().filter(|s| s.service.spec.job.is_none()) {
+        for (state, n) in [("desired", service.wanted), ("ready", service.ready)] {
+            out.sample(&[("service", service.name.as_str()), ("state", state)], n);
+        }
+    }
+}
+
+fn backend_state(backend: &BackendView) -> &'static str {
+    match backend.state {
+        EndpointState::Ready if backend.in_use => "ready",
+        EndpointState::Ready => "down",
+        EndpointState::Starting => "starting",
+        EndpointState::Draining => "draining",
+    }
+}
+
+fn dns(out: &mut Exposition, c: &ClusterMember) {
+    let mut stats = c.names.stats();
+    for usual in ["NOERROR", "NXDOMAIN", "SERVFAIL"] {
+        stats.replies.entry(usual).or_default();
+    }
+    out.counter("netd_dns_requests_total", "Answered queries of this node's tasks.");
+    for (rcode, n) in stats.replies {
+        out.sample(&[("rcode", rcode)], n);
+    }
+    out.counter(
+        "netd_dns_upstream_failures_total",
+        "Queries for foreign names that no resolver answered.",
+    )
+    .value(stats.failed);
+}

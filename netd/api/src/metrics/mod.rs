@@ -1,0 +1,49 @@
+//! Prometheus metrics. A node answers from its own view and kernel, so a scrape never waits for another node.
+
+mod convergence;
+mod exposition;
+mod families;
+mod listener;
+mod traffic;
+
+use std::future::pending;
+
+use axum::{Router, extract::State, routing::get};
+
+use self::{convergence::ConvergenceTimes, exposition::Exposition, traffic::TrafficTotals};
+use crate::ApiState;
+
+pub(crate) async fn scrape(State(d): State<ApiState>) -> Exposition {
+    let mut out = Exposition::default();
+    families::daemon(&mut out, &d);
+    if let Some(c) = d.cluster_now() {
+        families::member(&mut out, &c);
+        ConvergenceTimes::of(&c).write(&mut out);
+        TrafficTotals::of(&c).write(&mut out, &c).await;
+    }
+    out
+}
+
+/// Serves `metrics.listen` and times the revisions, until the task is dropped.
+pub async fn run_metrics(d: ApiState) {
+    let router = Router::new().route("/metrics", get(scrape)).with_state(d.clone());
+    tokio::join!(listener::serve(&d, router), follow_membership(&d));
+}
+
+async fn follow_membership(d: &ApiState) {
+    let mut membership = d.cluster_changes();
+    loop {
+        let member = membership.borrow_and_update().clone();
+        let follow = async {
+            if let Some(c) = member {
+                TrafficTotals::of(&c).update(&c).await;
+                ConvergenceTimes::of(&c).follow(&c).await;
+            }
+            pending::<()>().await;
+        };
+        tokio::select! {
+            () = follow => {}
+            Ok(()) = membership.changed() => {}
+        }
+    }
+}

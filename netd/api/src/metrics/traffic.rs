@@ -1,0 +1,105 @@
+//! Traffic by service since netd started.
+//!
+//! The kernel's counters go with their backends. Prometheus would take a sum that falls for a reset, and show a burst.
+//! So this module adds up the increases between readings.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError},
+};
+
+use model::{
+    Name,
+    api::{FlowCounts, FlowKey, FlowRow},
+};
+use netd_lifecycle::ClusterMember;
+use tokio::sync::Mutex;
+
+use super::exposition::Exposition;
+use crate::flows::reading;
+
+#[derive(Clone, Default)]
+pub(super) struct TrafficTotals(Arc<Mutex<Ledger>>);
+
+#[derive(Default)]
+struct Ledger {
+    last: Option<BTreeMap<FlowKey, FlowCounts<u64>>>,
+    /// `None` holds the drops of no known service.
+    totals: BTreeMap<Option<Name>, FlowCounts<u64>>,
+}
+
+impl Ledger {
+    /// The first reading adds nothing: an earlier netd has reported that traffic.
+    fn record(&mut self, rows: Vec<FlowRow>) {
+        if let Some(last) = &mut self.last {
+            for row in &rows {
+                let increase = row.counts.since(&last.remove(&row.key).unwrap_or_default());
+                *self.totals.entry(row.key.service.clone()).or_default() += &increase;
+            }
+        }
+        self.last = Some(rows.into_iter().map(|row| (row.key, row.counts)).collect());
+    }
+}
+
+impl TrafficTotals {
+    pub(super) fn of(c: &ClusterMember) -> Self {
+        let mut state = c.api_state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.get_or_insert_default::<Self>().clone()
+    }
+
+    /// Returns whether the kernel could be read.
+    pub(super) async fn update(&self, c: &Arc<ClusterMember>) -> bool {
+        let mut ledger = self.0.lock().await;
+        let read = reading::read(c.clone()).await.map(|flows| ledger.record(flows.rows));
+        // An idle service has series too, or `rate` would miss its first traffic.
+        let mut before = std::mem::take(&mut ledger.totals);
+        for service in c.intent().services.keys().cloned().map(Some).chain([None]) {
+            let counts = before.remove(&service).unwrap_or_default();
+            ledger.totals.insert(service, counts);
+        }
+        read.inspect_err(|e| tracing::warn!("{}", e.message)).is_ok()
+    }
+
+    pub(super) async fn write(&self, out: &mut Exposition, c: &Arc<ClusterMember>) {
+        let readable = self.update(c).await;
+        out.gauge(
+            "netd_traffic_readable",
+            "Whether this scrape could read the traffic counters.",
+        )
+        .flag(readable);
+        write_totals(out, &self.0.lock().await.totals);
+    }
+}
+
+fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, FlowCounts<u64>>) {
+    let services = || {
+        totals
+            .iter()
+            .filter_map(|(name, counts)| Some((("service", name.as_ref()?.as_str()), counts)))
+    };
+    out.counter("netd_service_connections_total", "Connections that this node balanced.");
+    for (service, counts) in services() {
+        out.sample(&[service], counts.connections);
+    }
+    out.counter("netd_service_bytes_total", "Bytes from clients (in) and to them (out).");
+    for (service, counts) in services() {
+        out.sample(&[service, ("direction", "in")], counts.bytes_in);
+        out.sample(&[service, ("direction", "out")], counts.bytes_out);
+    }
+    out.counter(
+        "netd_service_retransmissions_total",
+        "Clients' repeated SYNs, and TCP segments that local backends sent again.",
+    );
+    for (service, counts) in services() {
+        out.sample(&[service], counts.retransmissions);
+    }
+    out.counter("netd_drops_total", "Dropped or refused packets.");
+    for (name, counts) in totals {
+        for (reason, n) in &counts.drops {
+            out.sample(
+                &[("reason", reason), ("service", name.as_ref().map_or("", Name::as_str))],
+                n,
+            );
+        }
+    }
+}
