@@ -4,6 +4,7 @@ mod containers;
 mod delivery;
 mod direct;
 mod figure;
+mod flows;
 mod gossip;
 mod growth;
 mod ipvs;
@@ -33,6 +34,8 @@ enum Name {
     Mesh,
     /// The same over IPVS, beside Docker Swarm's rules and a bare virtual server: in User-Mode Linux.
     Ipvs,
+    /// The cost of the traffic counters at 1:100, on the path of `mesh`.
+    Flows,
     /// How soon all nodes know of a row and of a death; what an idle daemon costs.
     Gossip,
     /// A million tasks on 4,700 nodes, placed and committed; a node's death.
@@ -169,6 +172,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Ipvs if args.extra.inside.is_some() => ipvs::inside(&programs, effort, part)?,
         Name::Ipvs => ipvs::run(&programs, args.quick, part)?,
+        Name::Flows => {
+            pin()?;
+            flows::run(&programs, effort)?
+        }
         Name::Raft => raft::run(&programs, effort)?,
         Name::Placement => placement::run(&programs, effort)?,
         Name::Services if args.extra.create => growth::run(&programs, effort)?,
