@@ -4,6 +4,7 @@
 //! with the other setting. That keeps the programs and maps in place. The backend's node counts nothing on this path.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
@@ -12,14 +13,14 @@ use super::figure::Figure;
 use super::mesh::{self, METRICS, Side};
 
 /// Many short rounds, because the machine drifts by more than the counters cost.
-const ROUNDS: u32 = 31;
 const SECONDS: f64 = 0.3;
 
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     let side = mesh::netd("bench-flows", programs)?;
     let mut rounds = Vec::new();
-    for round in 0..if effort.quick { effort.rounds } else { ROUNDS } {
-        rounds.push(if round % 2 == 0 {
+    let end = Instant::now() + Duration::from_secs(if effort.quick { 5 } else { 95 });
+    while Instant::now() < end {
+        rounds.push(if rounds.len() % 2 == 0 {
             (measure(&side, 100)?, measure(&side, 0)?)
         } else {
             let off = measure(&side, 0)?;
