@@ -41,7 +41,7 @@ impl DesiredOverlay {
 /// This node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverlayNode {
-    /// Data-path address: either family with IPVS, IPv4 with eBPF.
+    /// Data-path address.
     pub vtep: IpAddr,
     /// The host's IPv4 source address for traffic into networks, if it has one.
     pub own4: Option<Ipv4Addr>,

@@ -50,15 +50,10 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
             let of = desired.networks.values().filter(move |n| internal_too || !n.internal);
             ranges(of.flat_map(OverlayNetwork::subnets))
         };
-        // The eBPF data path tunnels over IPv4 only.
-        let vtep = match node.vtep {
-            IpAddr::V4(a) => Some(a),
-            IpAddr::V6(_) => None,
-        };
         out.filter = Some(Filter {
             pools: subnets(true),
             outside: subnets(false),
-            tunnel: vtep.map(|a| (a, node.vxlan_port)),
+            tunnel: Some((node.vtep, node.vxlan_port)),
         });
     }
     tasks(&mut out, desired, node, abilities, |out, id, ep, mtu| {

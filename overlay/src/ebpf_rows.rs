@@ -8,9 +8,10 @@ use std::{
 use ebpf_abi as abi;
 use ebpf_abi::{
     Addr, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, MemberVal, NodeCfg, PoolKey, RouteKey, RouteVal,
+    underlay::{CFG_IPV6_TUNNEL, OWN_VTEP, vtep_handle},
 };
 use ipnet::IpNet;
-use model::{Mac, Vni};
+use model::{Mac, NodeId, Vni};
 
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint},
@@ -24,6 +25,9 @@ pub struct OverlayRows {
     /// Map `config`; `object` is filled in by whoever attaches the programs. `None`: no VXLAN device yet.
     pub config: Option<NodeCfg>,
     pub members: BTreeMap<u32, MemberVal>,
+    /// On an IPv6 underlay: the address of each member's handle, and this node's own.
+    pub vtep_addrs: BTreeMap<u32, Addr>,
+    pub vtep_handles: BTreeMap<Addr, u32>,
     pub routes: BTreeMap<RouteKey, RouteVal>,
     pub pools: BTreeMap<PoolKey, u32>,
     pub ep_by_mac: BTreeMap<EpMacKey, EpMacVal>,
@@ -66,6 +70,14 @@ fn route_key(vni: Vni, net: IpNet) -> RouteKey {
     }
 }
 
+/// The name of a member in the maps: its data-path address, or a handle if that is IPv6.
+pub fn vtep_in_maps(node: NodeId, address: IpAddr) -> Ipv4Addr {
+    match address {
+        IpAddr::V4(a) => a,
+        IpAddr::V6(_) => vtep_handle(node.0 as u32).to_ne_bytes().into(),
+    }
+}
+
 /// The row of a VIP.
 pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
     let value = RouteVal {
@@ -75,12 +87,20 @@ pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
     (route_key(vni, IpNet::from(vip)), value)
 }
 
-/// The rows for `desired`, using the ifindexes of existing devices. The programs tunnel over IPv4 only, so nodes with
-/// an IPv6 data-path address get no rows and appear in none.
+/// The rows for `desired`, using the ifindexes of existing devices.
 pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
     let mut out = OverlayRows::default();
     let Some(node) = &desired.node else { return out };
-    let IpAddr::V4(own) = node.vtep else { return out };
+    let (own, flags) = match node.vtep {
+        IpAddr::V4(own) => (own, node.flags),
+        IpAddr::V6(_) => {
+            out.vtep_addrs.insert(OWN_VTEP, addr(node.vtep));
+            // The MAC ends with the node's id.
+            let [.., a, b, c] = node.mac.0;
+            let own = node.own4.unwrap_or(Ipv4Addr::new(240, a, b, c));
+            (own, (node.flags & !abi::CFG_DIRECT) | CFG_IPV6_TUNNEL)
+        }
+    };
     out.config = observed.host_index(names::VXLAN).map(|vxlan_ifindex| NodeCfg {
         abi: abi::ABI,
         vtep: word(own),
@@ -88,7 +108,7 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
         vxlan_port: u32::from(node.vxlan_port.to_be()),
         mac: mac(node.mac),
         mtu: node.mtu,
-        flags: node.flags,
+        flags,
         hairpin4: word(node.hairpin4),
         hairpin6: Addr::v6(node.hairpin6.octets()),
         object: [0; 2],
@@ -124,7 +144,11 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
         );
     }
     for (id, remote) in &desired.remotes {
-        let IpAddr::V4(vtep) = remote.vtep else { continue };
+        let vtep = vtep_in_maps(*id, remote.vtep);
+        if remote.vtep.is_ipv6() {
+            out.vtep_addrs.insert(word(vtep), addr(remote.vtep));
+            out.vtep_handles.insert(addr(remote.vtep), word(vtep));
+        }
         // The low half of the id is what the programs report; ids are given out from 1 on.
         out.members.insert(
             word(vtep),

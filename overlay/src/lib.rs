@@ -22,7 +22,7 @@ mod tc_filter;
 
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
 pub use ebpf::{Abilities, want};
-pub use ebpf_rows::{OverlayRows, rows, vip_route};
+pub use ebpf_rows::{OverlayRows, rows, vip_route, vtep_in_maps};
 pub use objects::{
     Filter, FilterPosition, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects, ObservedSandbox,
     PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Sysctl, Tunnel, WantedNamespace, WantedObjects,

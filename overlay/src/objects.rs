@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     path::PathBuf,
 };
 
@@ -191,7 +191,7 @@ pub struct Filter {
     pub outside: BTreeSet<Range>,
     /// Data-path address and UDP port of this node's VXLAN, which is exempt from conntrack. Tracking it is useless and
     /// would cost about 5 % per mesh connection.
-    pub tunnel: Option<(Ipv4Addr, u16)>,
+    pub tunnel: Option<(IpAddr, u16)>,
 }
 
 /// Subnets as disjoint ranges that do not touch, as an interval set needs them.

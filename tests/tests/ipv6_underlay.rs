@@ -1,5 +1,4 @@
-//! Underlay families: IPv6-only hosts, hosts separated by different families, and hosts without IPv6. An IPv6 underlay
-//! needs IPVS; eBPF must refuse it with a clear error.
+//! Underlay families: IPv6-only hosts, hosts separated by different families, and hosts without IPv6.
 
 use std::time::Duration;
 
@@ -7,7 +6,7 @@ use anyhow::{Context, ensure};
 use lab::{Host, Lab, Options, eventually};
 use model::api::MemberView;
 use tests::{
-    SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, fetch_whole, in_lab_with, list_nodes,
+    SERVICE, address_kept, all_answered, create_app_network, create_web, fetch_whole, in_lab_with, list_nodes,
     no_problems, status, tally, tunnel, vip_of, without_addresses,
 };
 
@@ -37,9 +36,6 @@ fn complains(node: &Host, text: &str) -> anyhow::Result<()> {
 
 #[test]
 fn nodes_have_ipv6_addresses_alone() {
-    if !by_ipvs() {
-        return in_lab_with("six", plain(1, false), refused_by_name);
-    }
     in_lab_with("six", plain(3, false), |lab| {
         form(lab)?;
         let n1 = lab.host("n1")?;
@@ -55,26 +51,6 @@ fn nodes_have_ipv6_addresses_alone() {
         }
         managers(lab)
     });
-}
-
-/// eBPF tunnels over IPv4 only. netd must say so at init, however the address is given, and at startup after a switch.
-fn refused_by_name(lab: &Lab) -> anyhow::Result<()> {
-    let n1 = lab.host("n1")?;
-    n1.start_netd()?;
-    let by_flag = format!("--advertise-addr {} --data-path-addr eth0", n1.v6());
-    for flags in ["", &format!("--advertise-addr {}", n1.v6()), &by_flag] {
-        let said = n1.netctl(&format!("cluster init {flags}"))?;
-        ensure!(
-            !said.success() && said.stderr.contains("IPv4") && said.stderr.contains("hint: "),
-            "{flags}: {said:?}"
-        );
-    }
-    let said = n1.netctl(&format!("cluster init --advertise-addr {}", n1.v6()))?;
-    ensure!(
-        said.stderr.contains("eBPF") && said.stderr.contains("mode = \"ipvs\""),
-        "{said:?}"
-    );
-    Ok(())
 }
 
 /// Forms a cluster of all nodes without configuring addresses.
@@ -258,13 +234,10 @@ fn a_service_leads_a_task_back_to_itself_on_a_host_without_ipv6() {
 }
 
 #[test]
-fn nodes_of_two_families_are_apart_and_say_so() {
-    if !by_ipvs() {
-        println!("an IPv6 data path is refused here: the other story");
-        return;
-    }
+fn nodes_of_two_families_meet_unless_an_address_is_fixed() {
     in_lab_with("apart", plain(3, true), |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
+        n3.configure(&format!("[datapath]\naddress = \"{}\"\n", n3.v4()))?;
         for node in lab.nodes() {
             node.start_netd()?;
         }
@@ -306,8 +279,8 @@ fn nodes_of_two_families_are_apart_and_say_so() {
         let seen = address_kept(n1, Some("t1"), &format!("--to {vip}:80 -n 60"))?;
         ensure!(seen.answered.len() == 1, "{seen}");
 
-        // n3 gets an address of the others' family: all are together.
-        n3.configure(&format!("[datapath]\naddress = \"{}\"\n", n3.v6()))?;
+        // Left to itself, n3 keeps advertising IPv4 and tunnels over the others' family.
+        n3.configure("")?;
         n3.kill_netd()?;
         n3.start_netd()?;
         for node in lab.nodes() {

@@ -12,6 +12,8 @@ pub mod flow_counters;
 /// Version of every layout below. A daemon that finds another number in a pinned map does not touch it.
 pub const ABI: u32 = 1;
 
+pub mod underlay;
+
 /// An IPv4 or IPv6 address in network byte order. IPv4 is IPv4-mapped (`::ffff:a.b.c.d`, RFC 4291 2.5.5.2).
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -81,7 +83,7 @@ pub const fn mac(o: [u8; 6]) -> Mac {
 pub struct NodeCfg {
     /// [`ABI`].
     pub abi: u32,
-    /// Data-path address of this node, IPv4, as on the wire.
+    /// Data-path address of this node, as on the wire. On an IPv6 underlay, the IPv4 source of its own processes.
     pub vtep: u32,
     /// Interface index of the external VXLAN device.
     pub vxlan_ifindex: u32,
@@ -494,6 +496,11 @@ counters! {
     D_NO_PORT = 42, "drop_no_free_client_port";
     D_CHECKSUM = 43, "drop_checksum_update_failed";
     D_TUNNEL = 44, "drop_tunnel_key_failed";
+    D_TUNNEL_MTU = 53, "drop_too_big_for_tunnel";
+    D_CLIENT_MTU = 54, "drop_too_big_for_route_to_client";
+    D_FRAGMENT_ORDER = 55, "drop_fragment_before_first";
+    D_NOT_UNICAST = 56, "drop_multicast_or_local_destination";
+    D_NOT_IP = 57, "drop_not_ip";
 }
 
 /// Cells of the counter array.

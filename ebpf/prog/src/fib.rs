@@ -7,12 +7,13 @@ use aya_ebpf::{
     },
     helpers::generated::bpf_fib_lookup,
 };
-use ebpf_abi::{Addr, D_NO_ROUTE, Mac};
+use ebpf_abi::{Addr, D_CLIENT_MTU, D_NO_ROUTE, Mac};
 
 use crate::{
-    counters::drop,
+    counters::{count, drop},
+    icmp_answer,
     maps::config,
-    parse::V6,
+    parse::{ICMP, ICMPV6, V6},
     skb::{SHOT, Skb},
 };
 
@@ -28,6 +29,7 @@ pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> 
     q.l4_protocol = kind as u8;
     q.sport = ports as u16;
     q.dport = (ports >> 16) as u16;
+    q.__bindgen_anon_1.tot_len = skb.segment_len(kind & V6 != 0) as u16;
     if kind & V6 != 0 {
         q.family = 10;
         q.__bindgen_anon_3.ipv6_src = src.w;
@@ -47,11 +49,23 @@ pub(crate) fn route(skb: Skb, kind: u32, src: &Addr, dst: &Addr, ports: u32) -> 
             skb.redirect(q.ifindex)
         }
         // The neighbour is unknown, or the device has none: let the kernel resolve it.
-        BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_FRAG_NEEDED => skb.redirect_neigh(q.ifindex),
+        BPF_FIB_LKUP_RET_NO_NEIGH => skb.redirect_neigh(q.ifindex),
+        // SAFETY: with this result, the union holds the route's MTU.
+        BPF_FIB_LKUP_RET_FRAG_NEEDED => too_big(skb, kind, unsafe { q.__bindgen_anon_1.mtu_result }),
         // An address of the host.
         BPF_FIB_LKUP_RET_NOT_FWDED => to_host(skb),
         _ => drop(D_NO_ROUTE),
     }
+}
+
+/// Reports the route's MTU to the published address. `from_host` passes the error on to the backend.
+#[inline(always)]
+fn too_big(skb: Skb, kind: u32, mtu: u16) -> i32 {
+    count(D_CLIENT_MTU);
+    if matches!(kind & 0xff, ICMP | ICMPV6) || !icmp_answer::make_too_big(skb, kind & V6 != 0, u32::from(mtu)) {
+        return SHOT;
+    }
+    to_host(skb)
 }
 
 /// Delivers to a local process through the loopback, whose MAC is all zeros.

@@ -2,12 +2,15 @@
 
 use aya_ebpf::{
     bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
-    helpers::generated::{bpf_csum_diff, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_tail},
+    helpers::generated::{
+        bpf_csum_diff, bpf_l4_csum_replace, bpf_skb_adjust_room, bpf_skb_change_tail, bpf_skb_load_bytes,
+    },
 };
 use ebpf_abi::{C_REFUSED, C_VIP_PING};
 
 use crate::{
     counters::count,
+    maps::{IcmpError, scratch},
     nat::fold16,
     parse::{ICMP, ICMPV6, Packet},
     skb::{ETH, SHOT, Skb},
@@ -20,14 +23,20 @@ const TOO_BIG: u32 = 0x0304_0200;
 
 /// Bytes cut from the front of an answer. A packet from a local socket has a pending checksum at an offset that is
 /// wrong for the answer. The kernel forgets it once that offset is cut off (`__skb_postpull_rcsum`). The offset is at
-/// most Ethernet + IPv6.
-const CUT: u32 = 64;
+/// most what `Skb::at_l4` reaches.
+const CUT: u32 = 512;
 const TTL: u32 = 64;
 
 /// "Fragmentation needed" or "packet too big".
 #[inline(always)]
 pub(crate) fn too_big(skb: Skb, p: &Packet, mtu: u32) -> i32 {
     say(skb, p, TOO_BIG, mtu.to_be())
+}
+
+/// Like [`too_big`], but the caller sends the error.
+#[inline(always)]
+pub(crate) fn make_too_big(skb: Skb, v6: bool, mtu: u32) -> bool {
+    make_error(skb, v6, TOO_BIG, mtu.to_be())
 }
 
 /// "Port unreachable": what a TCP or UDP socket reports as "connection refused".
@@ -45,31 +54,10 @@ pub(crate) fn unreachable(skb: Skb, p: &Packet) -> i32 {
 
 #[inline(always)]
 fn say(skb: Skb, p: &Packet, kind: u32, rest: u32) -> i32 {
-    if p.later {
+    if p.later || !make_error(skb, p.v6, kind, rest) {
         return SHOT;
     }
-    // The longer quotes reach the ports behind options and extension headers; the shorter ones fit any packet.
-    match (p.v6, p.l4 == ETH as u32 + if p.v6 { 40 } else { 20 }) {
-        (false, true) => answer4::<7>(skb, kind >> 16, rest),
-        (false, false) => answer4::<12>(skb, kind >> 16, rest),
-        (true, true) => answer6::<12>(skb, kind & 0xffff, rest),
-        (true, false) => answer6::<16>(skb, kind & 0xffff, rest),
-    }
-}
-
-/// The bytes after the Ethernet header.
-#[repr(C)]
-struct Answer4<const Q: usize> {
-    ip: [u32; 5],
-    icmp: [u32; 2],
-    quote: [u32; Q],
-}
-
-#[repr(C)]
-struct Answer6<const Q: usize> {
-    ip: [u32; 10],
-    icmp: [u32; 2],
-    quote: [u32; Q],
+    skb.turn_back()
 }
 
 /// One's complement sum of words, folded.
@@ -87,92 +75,87 @@ fn sum<T>(words: &T, seed: u32) -> u32 {
     }
 }
 
+/// Replaces the packet with an error that quotes it, from its receiver to its sender.
 #[inline(never)]
-fn answer4<const Q: usize>(skb: Skb, kind: u32, rest: u32) -> i32 {
-    let mut a = Answer4 {
-        ip: [0; 5],
-        icmp: [0; 2],
-        quote: [0u32; Q],
-    };
-    if !skb.load(ETH as u32, &mut a.quote) {
-        return SHOT;
+fn make_error(skb: Skb, v6: bool, kind: u32, rest: u32) -> bool {
+    let Some(s) = scratch() else { return false };
+    let e = &mut s.error;
+    let longest = size_of_val(&e.quote) as u32;
+    // Opaque and masked, so that the verifier of Linux 6.1 learns the range.
+    let quoted = (core::hint::black_box((skb.len() - ETH as u32).min(longest) - 1) & (longest - 1)) + 1;
+    // The checksum covers the whole buffer.
+    e.quote = [0; 32];
+    // SAFETY: the buffer is writable for `longest` bytes.
+    if unsafe { bpf_skb_load_bytes(skb.raw().cast(), ETH as u32, e.quote.as_mut_ptr().cast(), quoted) } != 0 {
+        return false;
     }
-    let len = 28 + 4 * Q as u32;
-    a.ip[0] = (0x4500_0000 | len).to_be();
-    a.ip[3] = a.quote[4];
-    a.ip[4] = a.quote[3];
-    a.ip[2] = (TTL << 24 | ICMP << 16).to_be();
-    // The checksum is in the low half of the third word.
-    let check = !fold16(u64::from(sum(&a.ip, 0)));
-    a.ip[2] |= (u32::from(u16::from_be(check))).to_be();
-    a.icmp[0] = (kind << 16).to_be();
-    a.icmp[1] = rest;
-    let check = !fold16(u64::from(sum(&a.icmp, sum(&a.quote, 0))));
-    a.icmp[0] |= (u32::from(u16::from_be(check))).to_be();
-    replace(skb, (&raw const a).cast(), len)
+    e.icmp = [(if v6 { kind << 16 } else { kind & 0xffff_0000 }).to_be(), rest];
+    if v6 {
+        finish_ipv6(e, 8 + quoted);
+    } else {
+        finish_ipv4(e, 8 + quoted);
+    }
+    let start = (&raw const *e).cast::<u8>();
+    let (start, len) = if v6 {
+        (start, 48 + quoted)
+    } else {
+        (start.wrapping_add(20), 28 + quoted)
+    };
+    swap_macs(skb) && resize(skb, ETH as u32 + len) && skb.store_from(ETH as u32, start, len)
 }
 
-#[inline(never)]
-fn answer6<const Q: usize>(skb: Skb, kind: u32, rest: u32) -> i32 {
-    let mut a = Answer6 {
-        ip: [0; 10],
-        icmp: [0; 2],
-        quote: [0u32; Q],
-    };
-    if !skb.load(ETH as u32, &mut a.quote) {
-        return SHOT;
-    }
-    let len = 8 + 4 * Q as u32;
-    let mut i = 0;
-    while i < 4 {
-        a.ip[2 + i] = a.quote[6 + i];
-        a.ip[6 + i] = a.quote[2 + i];
-        i += 1;
-    }
-    a.icmp[0] = (kind << 16).to_be();
-    a.icmp[1] = rest;
-    // The pseudo header (RFC 8200 8.1) is the IPv6 header with the length and the protocol alone in its first words.
-    (a.ip[0], a.ip[1]) = (len.to_be(), ICMPV6.to_be());
-    let check = !fold16(u64::from(sum(&a.ip, sum(&a.icmp, sum(&a.quote, 0)))));
-    a.icmp[0] |= (u32::from(u16::from_be(check))).to_be();
-    (a.ip[0], a.ip[1]) = (0x6000_0000_u32.to_be(), (len << 16 | ICMPV6 << 8 | TTL).to_be());
-    replace(skb, (&raw const a).cast(), 40 + len)
-}
-
-/// Replaces the Ethernet payload with `len` bytes at `ip`, swaps the MACs and sends the packet back.
+/// A checksum as the second half of a word.
 #[inline(always)]
-fn replace(skb: Skb, ip: *const u8, len: u32) -> i32 {
-    // An answer goes from the receiver to the sender.
-    let (Some(dst), Some(src)) = (skb.src_mac(), skb.dst_mac()) else {
-        return SHOT;
-    };
-    if !skb.set_macs(&dst, &src) {
-        return SHOT;
+fn checksum_word(sum: u32) -> u32 {
+    u32::from(u16::from_be(!fold16(u64::from(sum)))).to_be()
+}
+
+/// Writes the IP header and the checksums of a message of `len` bytes.
+#[inline(always)]
+fn finish_ipv4(e: &mut IcmpError, len: u32) {
+    let (first, third) = ((0x4500_0000 | (20 + len)).to_be(), (TTL << 24 | ICMP << 16).to_be());
+    e.ip = [0, 0, 0, 0, 0, first, 0, third, e.quote[4], e.quote[3]];
+    e.ip[7] |= checksum_word(sum(&e.ip, 0));
+    // The finished IP header sums to zero.
+    e.icmp[0] |= checksum_word(sum(e, 0));
+}
+
+#[inline(always)]
+fn finish_ipv6(e: &mut IcmpError, len: u32) {
+    for i in 0..4 {
+        e.ip[2 + i] = e.quote[6 + i];
+        e.ip[6 + i] = e.quote[2 + i];
     }
-    let whole = ETH as u32 + len;
+    // The pseudo header (RFC 8200 8.1) is the IPv6 header with the length and the protocol alone in its first words.
+    (e.ip[0], e.ip[1]) = (len.to_be(), ICMPV6.to_be());
+    e.icmp[0] |= checksum_word(sum(e, 0));
+    (e.ip[0], e.ip[1]) = (0x6000_0000_u32.to_be(), (len << 16 | ICMPV6 << 8 | TTL).to_be());
+}
+
+#[inline(always)]
+fn swap_macs(skb: Skb) -> bool {
+    match (skb.src_mac(), skb.dst_mac()) {
+        (Some(dst), Some(src)) => skb.set_macs(&dst, &src),
+        _ => false,
+    }
+}
+
+/// Makes the frame `len` bytes long. Only its Ethernet header is kept.
+#[inline(always)]
+fn resize(skb: Skb, len: u32) -> bool {
     // SAFETY: helper calls.
     unsafe {
-        if bpf_skb_change_tail(skb.raw(), whole + CUT, 0) != 0 {
-            return SHOT;
-        }
-        let cut = bpf_skb_adjust_room(skb.raw(), -(CUT as i32), BPF_ADJ_ROOM_MAC, 0);
-        if cut != 0 && bpf_skb_change_tail(skb.raw(), whole, 0) != 0 {
-            return SHOT;
-        }
+        // This fails for a tunnel packet that came over a veth. The next call then does all the work.
+        bpf_skb_change_tail(skb.raw(), len + CUT, 0);
+        bpf_skb_adjust_room(skb.raw(), len as i32 - skb.len() as i32, BPF_ADJ_ROOM_MAC, 0) == 0
+            || bpf_skb_change_tail(skb.raw(), len, 0) == 0
     }
-    if !skb.store_from(ETH as u32, ip, len) {
-        return SHOT;
-    }
-    skb.turn_back()
 }
 
 /// Answers an echo request in place. Swapping the ends changes no checksum.
 #[inline(never)]
 pub(crate) fn echo(skb: Skb, p: &Packet) -> i32 {
-    let (Some(dst), Some(src)) = (skb.src_mac(), skb.dst_mac()) else {
-        return SHOT;
-    };
-    if !skb.set_macs(&dst, &src) {
+    if !swap_macs(skb) {
         return SHOT;
     }
     let (ends, old, new) = if p.v6 { (22, 128_u16, 129_u16) } else { (26, 8, 0) };

@@ -8,7 +8,7 @@ use crate::{
     deliver, encap, icmp_quote,
     maps::{FORWARD, REVERSE, Scratch, scratch},
     parse::{Packet, TCP, of_family, same},
-    skb::{NEXT, Skb},
+    skb::{LO, NEXT, Skb},
 };
 
 /// The other direction of a flow.
@@ -44,7 +44,7 @@ pub(crate) fn to_service(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) -> i32 {
 #[inline(never)]
 fn backend_of(skb: Skb, p: &Packet, vni: u32) -> Option<&'static Backend> {
     let s = scratch()?;
-    if !icmp_quote::read(skb, p, vni, &mut s.quoted) || !same(&s.quoted.saddr, &p.flow.daddr) {
+    if !icmp_quote::read(skb, p, vni, s) || !same(&s.quoted.saddr, &p.flow.daddr) {
         return None;
     }
     turn(&s.quoted, &mut s.arrived.flow);
@@ -117,12 +117,15 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     }
     s.outer.saddr = p.flow.saddr;
     s.outer.daddr = s.to.addr;
-    if !icmp_quote::rewrite(skb, p, &s.quoted, &s.outer, &s.back) {
+    if !icmp_quote::rewrite(skb, p, s, &s.back) {
         return drop(D_CHECKSUM);
     }
     count(C_ICMP_TRANSLATED);
     if s.to.ifindex == 0 {
         return TRANSLATED;
+    }
+    if skb.ifindex() == LO {
+        skb.forget_route();
     }
     deliver::plain(skb, cfg, s.to.ifindex, &s.to.mac)
 }
@@ -130,7 +133,7 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
 /// Reads the flow that a tunnelled error quotes into `s`, in the client's direction.
 #[inline(never)]
 pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> bool {
-    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
+    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, s) {
         return false;
     }
     turn(&s.quoted, &mut s.arrived.flow);
@@ -143,7 +146,7 @@ pub(crate) fn read_late(skb: Skb, p: &Packet, vtep: u32, s: &mut Scratch) -> boo
 #[inline(never)]
 pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
     let s = scratch()?;
-    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, &mut s.quoted) {
+    if !icmp_quote::read(skb, p, p.flow.net_proto >> 8, s) {
         return None;
     }
     turn(&s.quoted, &mut s.back);
@@ -162,7 +165,7 @@ pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
         net_proto: 0,
     };
     turn(&s.inner, &mut s.outer);
-    if !icmp_quote::rewrite(skb, p, &s.quoted, &s.outer, &s.inner) {
+    if !icmp_quote::rewrite(skb, p, s, &s.inner) {
         return None;
     }
     count(C_ICMP_TRANSLATED);
@@ -173,9 +176,7 @@ pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
 #[inline(never)]
 pub(crate) fn is_return(skb: Skb, p: &Packet) -> bool {
     let Some(s) = scratch() else { return false };
-    if !icmp_quote::read(skb, p, 0, &mut s.quoted)
-        || !same(&s.quoted.daddr, &p.flow.saddr)
-        || !same(&s.quoted.saddr, &p.flow.daddr)
+    if !icmp_quote::read(skb, p, 0, s) || !same(&s.quoted.daddr, &p.flow.saddr) || !same(&s.quoted.saddr, &p.flow.daddr)
     {
         return false;
     }

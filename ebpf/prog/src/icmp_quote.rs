@@ -4,86 +4,115 @@ use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
 use ebpf_abi::{Addr, Flow};
 
 use crate::{
+    maps::Scratch,
     nat::{addr_diff, fold32, pair, word_diff},
     parse::{Packet, TCP, UDP},
-    skb::{ETH, Skb},
+    skb::Skb,
 };
 
-/// Offsets of the quoted IP header and its ports. Only headers without options are translated.
-const QUOTE4: u32 = ETH as u32 + 20 + 8;
-const PORTS4: u32 = QUOTE4 + 20;
-const QUOTE6: u32 = ETH as u32 + 40 + 8;
-const PORTS6: u32 = QUOTE6 + 40;
+/// Bytes of an ICMP header. The quoted packet follows it.
+const ICMP_HEADER: u32 = 8;
+/// Extension headers that a quoted packet may have.
+const MAX_EXTENSIONS: u32 = 3;
 
-/// Reads the quoted flow as the error's sender saw it. Returns false unless the packet is an error that can be
-/// translated.
+/// Finds the quoted transport header behind options and extension headers. Returns `offset << 8 | protocol`, or 0 if
+/// the quote has none.
+#[inline(always)]
+fn transport(skb: Skb, p: &Packet) -> u32 {
+    let mut at = p.l4 + ICMP_HEADER;
+    let mut h = [0u8; 10];
+    if !skb.load(at, &mut h) {
+        return 0;
+    }
+    if !p.v6 {
+        let first = matches!(h[0], 0x45..=0x4f) && h[6] & 0x1f | h[7] == 0;
+        at += u32::from(h[0] & 15) * 4;
+        return if first { at << 8 | u32::from(h[9]) } else { 0 };
+    }
+    let mut next = h[6];
+    at += 40;
+    for _ in 0..MAX_EXTENSIONS {
+        // Hop-by-hop, routing, fragment, destination options. A fragment header's length byte is 0.
+        if !matches!(next, 0 | 43 | 44 | 60) {
+            break;
+        }
+        if !skb.load(at, &mut h) || next == 44 && h[2] | h[3] & 0xf8 != 0 {
+            return 0;
+        }
+        at += 8 + u32::from(h[1]) * 8;
+        next = h[0];
+    }
+    at << 8 | u32::from(next)
+}
+
+/// Reads the quoted flow as the error's sender saw it into `s.quoted`. Returns false unless the packet is an error
+/// that can be translated.
 #[inline(never)]
-pub(crate) fn read(skb: Skb, p: &Packet, vni: u32, q: &mut Flow) -> bool {
+pub(crate) fn read(skb: Skb, p: &Packet, vni: u32, s: &mut Scratch) -> bool {
+    let q = &mut s.quoted;
     let mut kind = 0u8;
     let mut ports = [0u16; 2];
-    let proto;
+    let quote = p.l4 + ICMP_HEADER;
+    if !skb.load(p.l4, &mut kind) {
+        return false;
+    }
     if p.v6 {
-        let mut ip = [0u32; 10];
-        if p.l4 != ETH as u32 + 40 || !skb.load(p.l4, &mut kind) || !matches!(kind, 1..=4) {
+        if !matches!(kind, 1..=4) || !skb.load(quote + 8, &mut q.saddr) || !skb.load(quote + 24, &mut q.daddr) {
             return false;
         }
-        if !skb.load(QUOTE6, &mut ip) || !skb.load(PORTS6, &mut ports) {
-            return false;
-        }
-        proto = u32::from_be(ip[1]) >> 8 & 0xff;
-        q.saddr = Addr {
-            w: [ip[2], ip[3], ip[4], ip[5]],
-        };
-        q.daddr = Addr {
-            w: [ip[6], ip[7], ip[8], ip[9]],
-        };
     } else {
-        let mut ip = [0u32; 5];
+        let mut ends = [0u32; 2];
         // Destination unreachable, time exceeded, parameter problem.
-        if p.l4 != ETH as u32 + 20 || !skb.load(p.l4, &mut kind) || !matches!(kind, 3 | 11 | 12) {
+        if !matches!(kind, 3 | 11 | 12) || !skb.load(quote + 12, &mut ends) {
             return false;
         }
-        if !skb.load(QUOTE4, &mut ip) || !skb.load(PORTS4, &mut ports) {
-            return false;
-        }
-        if u32::from_be(ip[0]) >> 24 != 0x45 || u32::from_be(ip[1]) & 0x1fff != 0 {
-            return false;
-        }
-        proto = u32::from_be(ip[2]) >> 16 & 0xff;
-        q.saddr = Addr::v4_word(ip[3]);
-        q.daddr = Addr::v4_word(ip[4]);
+        q.saddr = Addr::v4_word(ends[0]);
+        q.daddr = Addr::v4_word(ends[1]);
+    }
+    let found = transport(skb, p);
+    let proto = found & 0xff;
+    s.quoted_ports = found >> 8;
+    if !skb.load(s.quoted_ports, &mut ports) {
+        return false;
     }
     (q.sport, q.dport) = (ports[0], ports[1]);
     q.net_proto = vni << 8 | proto;
     proto == TCP || proto == UDP
 }
 
-/// Rewrites the error's addresses to those of `outer`, and the quoted flow from `q` to `inner`.
+/// Rewrites the error's addresses to those of `s.outer`, and the quoted flow to `inner`. Follows [`read`].
 #[inline(never)]
-pub(crate) fn rewrite(skb: Skb, p: &Packet, q: &Flow, outer: &Flow, inner: &Flow) -> bool {
-    let ports = word_diff(pair(q.sport, q.dport), pair(inner.sport, inner.dport));
-    let ends = addr_diff(p.v6, &p.flow.saddr, &outer.saddr) + addr_diff(p.v6, &p.flow.daddr, &outer.daddr);
-    let quoted = addr_diff(p.v6, &q.saddr, &inner.saddr) + addr_diff(p.v6, &q.daddr, &inner.daddr);
-    let new_ports = [inner.sport, inner.dport];
+pub(crate) fn rewrite(skb: Skb, p: &Packet, s: &Scratch, inner: &Flow) -> bool {
+    let (q, outer) = (&s.quoted, &s.outer);
+    let quote = p.l4 + ICMP_HEADER;
+    let ports = || word_diff(pair(q.sport, q.dport), pair(inner.sport, inner.dport));
+    if !skb.store(s.quoted_ports, &[inner.sport, inner.dport]) {
+        return false;
+    }
     // SAFETY: helper calls on the packet at hand.
     unsafe {
+        let update = |diff| bpf_l4_csum_replace(skb.raw(), p.l4 + 2, 0, fold32(diff), 0) == 0;
         if p.v6 {
             // ICMPv6 sums its pseudo header, the quoted header and the ports; nothing else has a checksum.
-            let diff = fold32(ends + quoted + ports);
-            bpf_l4_csum_replace(skb.raw(), ETH as u32 + 42, 0, diff, 0) == 0
+            update(ports())
+                && update(ends_diff(true, &p.flow, outer))
+                && update(ends_diff(true, q, inner))
                 && skb.store(22, &outer.saddr)
                 && skb.store(38, &outer.daddr)
-                && skb.store(QUOTE6 + 8, &inner.saddr)
-                && skb.store(QUOTE6 + 24, &inner.daddr)
-                && skb.store(PORTS6, &new_ports)
+                && skb.store(quote + 8, &inner.saddr)
+                && skb.store(quote + 24, &inner.daddr)
         } else {
             // Each IPv4 header checksum cancels its address change, so only the ports affect the ICMP checksum.
-            bpf_l3_csum_replace(skb.raw(), 24, 0, fold32(ends), 0) == 0
-                && bpf_l3_csum_replace(skb.raw(), QUOTE4 + 10, 0, fold32(quoted), 0) == 0
-                && bpf_l4_csum_replace(skb.raw(), ETH as u32 + 22, 0, fold32(ports), 0) == 0
+            update(ports())
+                && bpf_l3_csum_replace(skb.raw(), 24, 0, fold32(ends_diff(false, &p.flow, outer)), 0) == 0
+                && bpf_l3_csum_replace(skb.raw(), quote + 10, 0, fold32(ends_diff(false, q, inner)), 0) == 0
                 && skb.store(26, &[outer.saddr.w[3], outer.daddr.w[3]])
-                && skb.store(QUOTE4 + 12, &[inner.saddr.w[3], inner.daddr.w[3]])
-                && skb.store(PORTS4, &new_ports)
+                && skb.store(quote + 12, &[inner.saddr.w[3], inner.daddr.w[3]])
         }
     }
+}
+
+#[inline(always)]
+fn ends_diff(v6: bool, old: &Flow, new: &Flow) -> u64 {
+    addr_diff(v6, &old.saddr, &new.saddr) + addr_diff(v6, &old.daddr, &new.daddr)
 }

@@ -29,6 +29,7 @@ mod host_socket;
 mod icmp_answer;
 mod icmp_error;
 mod icmp_quote;
+mod link_layer;
 mod maps;
 mod nat;
 mod neighbour;
@@ -37,6 +38,7 @@ mod reverse_nat;
 mod routes;
 mod skb;
 mod tunnel;
+mod tunnel_key;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 

@@ -11,7 +11,7 @@ use ebpf_abi::{
     TargetKey, TargetVal, size,
 };
 
-const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+pub(crate) const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const MMAP: usize = BPF_F_MMAPABLE as usize;
 
 #[btf_map(name = "config")]
@@ -52,6 +52,15 @@ pub(crate) static BURSTS: Array<BurstVal, { size::BURSTS as usize }> = Array::ne
 #[btf_map(name = "counters")]
 pub(crate) static COUNTERS: PerCpuArray<u64, { COUNTER_CELLS as usize }> = PerCpuArray::new();
 
+/// An ICMP error from its IP header on. An IPv4 header takes the second half of `ip`.
+#[repr(C)]
+pub(crate) struct IcmpError {
+    pub(crate) ip: [u32; 10],
+    pub(crate) icmp: [u32; 2],
+    /// Long enough for the transport header behind IP options.
+    pub(crate) quote: [u32; 32],
+}
+
 /// Working memory for rare paths that would exceed the 512-byte stack.
 #[repr(C)]
 pub(crate) struct Scratch {
@@ -65,11 +74,14 @@ pub(crate) struct Scratch {
     pub(crate) inner: Flow,
     /// The flow as it arrived.
     pub(crate) arrived: FwdKey,
-    pad: u32,
+    /// Offset of the quoted ports in the packet.
+    pub(crate) quoted_ports: u32,
     /// The flow's entry in `reverse`.
     pub(crate) way: RevVal,
     /// An IPv6 packet under construction.
     pub(crate) ip: [u32; 18],
+    /// An ICMP error under construction.
+    pub(crate) error: IcmpError,
     /// The recipient of an ICMP error.
     pub(crate) to: Target,
     /// Its node as on the wire; 0: this one.

@@ -1,10 +1,10 @@
 //! Parses IPv4 and IPv6 headers into one structure: addresses, ports, fragments, options.
 
-use ebpf_abi::{Addr, C_FRAGMENTS, Flow, FragKey, FragVal};
+use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, FragVal, SvcKey};
 
 use crate::{
     counters::count,
-    maps::FRAGMENTS,
+    maps::{FRAGMENTS, SERVICES},
     skb::{ETH, Skb},
 };
 
@@ -45,6 +45,12 @@ pub(crate) struct Packet {
 }
 
 impl Packet {
+    /// The drop counter for a packet to a service whose ports are unknown.
+    #[inline(always)]
+    pub(crate) fn why_no_ports(&self) -> u32 {
+        if self.later { D_FRAGMENT_ORDER } else { D_NO_TARGET }
+    }
+
     /// IP protocol.
     #[inline(always)]
     pub(crate) fn proto(&self) -> u32 {
@@ -86,6 +92,12 @@ pub(crate) fn of_family(v6: bool, addr4: u32, addr6: &Addr) -> Addr {
 /// Reads the headers; `vni` goes into the flow.
 #[inline(always)]
 pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
+    parse_at(skb, ETH, vni, p)
+}
+
+/// Like [`parse`], with the IP header at offset `l3`: [`ETH`], or 0 on a device without Ethernet headers.
+#[inline(always)]
+pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, p: &mut Packet) -> Parsed {
     let linear = skb.linear();
     if linear < HEADS && (linear as u32) < skb.len() {
         let want = if skb.len() < HEADS as u32 {
@@ -101,11 +113,15 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
         return Parsed::Bad;
     };
     // SAFETY: within the packet, by `at`; so are all reads below.
-    p.ethertype = unsafe { *ethertype };
+    p.ethertype = if l3 == 0 {
+        skb.protocol() as u16
+    } else {
+        unsafe { *ethertype }
+    };
     let proto;
     let fragment;
     if p.ethertype == IPV4 {
-        let Some(ip) = skb.at::<[u32; 5]>(ETH) else {
+        let Some(ip) = skb.at::<[u32; 5]>(l3) else {
             return Parsed::Bad;
         };
         // SAFETY: see above.
@@ -115,7 +131,7 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
             return Parsed::Bad;
         }
         p.v6 = false;
-        p.l4 = ETH as u32 + hl;
+        p.l4 = l3 as u32 + hl;
         proto = u32::from_be(w2) >> 16 & 0xff;
         p.flow.saddr = Addr::v4_word(saddr);
         p.flow.daddr = Addr::v4_word(daddr);
@@ -124,7 +140,7 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
         p.later = w1 & 0x1fff != 0;
         fragment = if w1 & 0x3fff != 0 { Some(w1 >> 16) } else { None };
     } else if p.ethertype == IPV6 {
-        let Some(ip) = skb.at::<[u32; 10]>(ETH) else {
+        let Some(ip) = skb.at::<[u32; 10]>(l3) else {
             return Parsed::Bad;
         };
         // SAFETY: see above.
@@ -139,7 +155,7 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
             w: [ip[6], ip[7], ip[8], ip[9]],
         };
         let next = u32::from_be(ip[1]) >> 8 & 0xff;
-        p.l4 = ETH as u32 + 40;
+        p.l4 = l3 as u32 + 40;
         if next == TCP || next == UDP || next == ICMPV6 {
             proto = next;
             fragment = None;
@@ -272,10 +288,19 @@ fn frag_key(f: &Flow, id: u32) -> FragKey {
     }
 }
 
+/// `net_proto` of an entry that says: a fragment overtook the first one and went to the host. Only the first one shows
+/// whether a service has lost it.
+const OVERTAKEN: u32 = 0;
+
 /// The ports of a later fragment, if its first was seen.
 #[inline(never)]
 fn later_ports(f: &mut Flow, id: u32) -> bool {
-    let Some(v) = FRAGMENTS.get_ptr(frag_key(f, id)) else {
+    let mut key = frag_key(f, id);
+    let Some(v) = FRAGMENTS.get_ptr(&key) else {
+        if key.net_proto >> 8 == 0 {
+            key.net_proto = OVERTAKEN;
+            let _ = FRAGMENTS.insert(&key, FragVal::default(), 0);
+        }
         return false;
     };
     // SAFETY: an entry of an LRU map stays readable during the run.
@@ -287,12 +312,20 @@ fn later_ports(f: &mut Flow, id: u32) -> bool {
 #[inline(never)]
 fn first_fragment(f: &Flow, id: u32) {
     count(C_FRAGMENTS);
-    let _ = FRAGMENTS.insert(
-        frag_key(f, id),
-        FragVal {
-            sport: f.sport,
-            dport: f.dport,
-        },
-        0,
-    );
+    let overtaken = {
+        let mut key = frag_key(f, id);
+        let (sport, dport) = (f.sport, f.dport);
+        let _ = FRAGMENTS.insert(&key, FragVal { sport, dport }, 0);
+        key.net_proto = OVERTAKEN;
+        FRAGMENTS.remove(&key).is_ok()
+    };
+    let published = || SvcKey {
+        addr: f.daddr,
+        vni: 0,
+        port: f.dport,
+        proto: f.net_proto as u16 & 0xff,
+    };
+    if overtaken && SERVICES.get_ptr(published()).is_some() {
+        count(D_FRAGMENT_ORDER);
+    }
 }

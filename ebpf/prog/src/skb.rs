@@ -18,6 +18,8 @@ pub(crate) const LO: u32 = 1;
 /// Bytes of an Ethernet header.
 pub(crate) const ETH: usize = 14;
 
+/// `gso_size` of SCTP, whose segments differ in length (linux/skbuff.h).
+const GSO_BY_FRAGS: u32 = 0xffff;
 const PACKET_HOST: u32 = 0;
 const BPF_F_INGRESS: u64 = 1;
 
@@ -57,6 +59,30 @@ impl Skb {
         gso_size);
     field!(/// Not 0: a VLAN tag travels beside the packet.
         vlan_present);
+    field!(/// That tag's priority and id.
+        vlan_tci);
+    field!(/// Ethernet protocol as on the wire. Also set on devices without Ethernet headers.
+        protocol);
+
+    /// Bytes of the IP packet, or of each segment of a GSO packet. The latter is exact for UDP and a lower bound for
+    /// other protocols.
+    #[inline(always)]
+    pub(crate) fn segment_len(self, v6: bool) -> u32 {
+        let headers = if v6 { 40 + 8 } else { 20 + 8 };
+        match self.gso_size() {
+            0 => self.len() - ETH as u32,
+            GSO_BY_FRAGS => headers,
+            payload => headers + payload,
+        }
+    }
+
+    /// DSCP and ECN of the IP header.
+    #[inline(always)]
+    pub(crate) fn traffic_class(self) -> u8 {
+        // SAFETY: within the packet.
+        let first = self.at::<u16>(ETH).map_or(0, |p| u16::from_be(unsafe { *p }));
+        (if first >> 12 == 6 { first >> 4 } else { first }) as u8
+    }
 
     #[inline(always)]
     fn bounds(self) -> (usize, usize) {
@@ -118,7 +144,7 @@ impl Skb {
         unsafe { bpf_skb_store_bytes(self.raw, off, (from as *const T).cast(), size_of::<T>() as u32, 0) == 0 }
     }
 
-    /// Copies `len` bytes into the packet. `len` must be a constant, and `from` readable for that length.
+    /// Copies `len` bytes into the packet. The verifier must know that `from` is readable for that length.
     #[inline(always)]
     pub(crate) fn store_from(self, off: u32, from: *const u8, len: u32) -> bool {
         // SAFETY: the caller's promise; the verifier checks it once more.

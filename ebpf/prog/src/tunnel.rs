@@ -152,13 +152,13 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     };
     // SAFETY: within the packet, both.
     let (first, ethertype) = unsafe { (u32::from_be((*inner)[0]), *ethertype) };
-    let ecn = match ethertype {
-        IPV4 => first >> 16 & ECN,
-        IPV6 => first >> 20 & ECN,
+    let class = match ethertype {
+        IPV4 => first >> 16 & 0xff,
+        IPV6 => first >> 20 & 0xff,
         _ => return UNSENT,
     };
-    // The outer header must not inherit "congestion experienced" (RFC 6040 4.1, compatibility).
-    let ecn = if ecn == CE { 2 } else { ecn };
+    // Like the device (`INET_ECN_encapsulate`), turn "congestion experienced" into ECT(0).
+    let class = if class & ECN == CE { class & !1 } else { class };
     if total > 0xffff {
         return UNSENT;
     }
@@ -173,9 +173,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     q.ifindex = cfg.vxlan_ifindex;
     q.__bindgen_anon_3.ipv4_src = cfg.vtep;
     q.__bindgen_anon_4.ipv4_dst = vtep;
-    if skb.gso_size() == 0 {
-        q.__bindgen_anon_1.tot_len = total as u16;
-    }
+    q.__bindgen_anon_1.tot_len = (skb.segment_len(ethertype == IPV6) + OVERHEAD as u32) as u16;
     // SAFETY: `q` is readable and writable for its size.
     let found = unsafe { bpf_fib_lookup(skb.raw().cast(), q, size_of::<FibParams>() as i32, 0) } as u32;
     if found != BPF_FIB_LKUP_RET_SUCCESS {
@@ -186,7 +184,7 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
     let id = unsafe { bpf_get_prandom_u32() } & 0xffff;
     room.outer = Outer {
         ip: [
-            (0x4500_0000 | ecn << 16 | total).to_be(),
+            (0x4500_0000 | class << 16 | total).to_be(),
             // May be fragmented on its way, so it needs an id (RFC 6864 4).
             (id << 16).to_be(),
             (TTL << 24 | UDP << 16).to_be(),

@@ -95,6 +95,12 @@ pub struct DataPath {
     pub routes: MirroredMap<RouteKey, RouteVal>,
     /// Nodes that may send VXLAN here.
     pub members: MirroredMap<u32, MemberVal>,
+    /// On an IPv6 underlay: the members' addresses by handle.
+    pub vtep_addrs: MirroredMap<u32, ebpf_abi::Addr>,
+    /// The inverse of `vtep_addrs`.
+    pub vtep_handles: MirroredMap<ebpf_abi::Addr, u32>,
+    /// Ifindexes of devices without Ethernet headers.
+    pub l3_devices: MirroredMap<u32, u32>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
     /// Target ports of endpoints.
@@ -143,6 +149,9 @@ impl DataPath {
             ep_extra: MirroredMap::open("ep_extra", map("ep_extra")?, false)?,
             routes: MirroredMap::open("routes", map("routes")?, false)?,
             members: MirroredMap::open("members", map("members")?, false)?,
+            vtep_addrs: MirroredMap::open("vtep_addrs", map("vtep_addrs")?, false)?,
+            vtep_handles: MirroredMap::open("vtep_handles", map("vtep_handles")?, false)?,
+            l3_devices: MirroredMap::open("l3_devices", map("l3_devices")?, false)?,
             pools: MirroredMap::open("pools", map("pools")?, false)?,
             targets: MirroredMap::open("targets", map("targets")?, false)?,
             lut: Lut::new(map("lut")?, lut_cells),

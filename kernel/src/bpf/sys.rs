@@ -56,6 +56,7 @@ macro_rules! plain {
 plain!(
     u32,
     u64,
+    ebpf_abi::Addr,
     ebpf_abi::NodeCfg,
     ebpf_abi::SvcKey,
     ebpf_abi::SvcVal,

@@ -16,10 +16,7 @@
 //! }
 //! ```
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr},
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh::lower::ipvs::rules::{
     Hook, TableName, Transport,
@@ -31,7 +28,7 @@ use super::{
     FirewallError,
     nft::{
         Nft,
-        clause::{DESTINATION_V4, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
+        clause::{DESTINATION_V4, DESTINATION_V6, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
         read::Unmarked,
     },
 };
@@ -78,8 +75,12 @@ fn table(filter: &Filter) -> NftTable {
         equal(&[0; 4]),
     ];
 
-    let tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, SOURCE_V4)));
-    let mut spoof = Vec::from_iter(filter.tunnel.map(|t| untracked(t, DESTINATION_V4)));
+    let tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, "saddr", (SOURCE_V4, SOURCE_V6))));
+    let mut spoof = Vec::from_iter(
+        filter
+            .tunnel
+            .map(|t| untracked(t, "daddr", (DESTINATION_V4, DESTINATION_V6))),
+    );
     spoof.extend([
         rule("iifname lo accept", &[&meta_is(MetaKey::In, &loopback), &[ACCEPT]]),
         rule("iifname nv* accept", &[&from_task, &[ACCEPT]]),
@@ -129,14 +130,27 @@ fn address_set(key: Field, ranges: &BTreeSet<Range>) -> NftSet {
     }
 }
 
-/// Exempts this node's VXLAN packets from conntrack. `offset` locates the node's address in the outer header.
-fn untracked((address, port): (Ipv4Addr, u16), offset: u32) -> NftRule {
-    let side = if offset == SOURCE_V4 { "saddr" } else { "daddr" };
+/// Exempts this node's VXLAN packets from conntrack. `offsets` locate its address in an IPv4 and an IPv6 header.
+fn untracked((address, port): (IpAddr, u16), side: &str, offsets: (u32, u32)) -> NftRule {
+    let (ip, family, field, value) = match address {
+        IpAddr::V4(a) => (
+            "ip",
+            libc::AF_INET,
+            load(Header::Network, offsets.0, 4),
+            equal(&a.octets()),
+        ),
+        IpAddr::V6(a) => (
+            "ip6",
+            libc::AF_INET6,
+            load(Header::Network, offsets.1, 16),
+            equal(&a.octets()),
+        ),
+    };
     rule(
-        &format!("ip {side} {address} udp dport {port} notrack accept"),
+        &format!("{ip} {side} {address} udp dport {port} notrack accept"),
         &[
-            &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
-            &[load(Header::Network, offset, 4), equal(&address.octets())],
+            &meta_is(MetaKey::Family, &[family as u8]),
+            &[field, value],
             &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
             &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
             &[Expression::NoTrack, ACCEPT],

@@ -125,6 +125,8 @@ pub fn create_vxlan(
     mac: Option<Mac>,
 ) -> Request {
     let mut data = vec![InfoVxlan::Id(vni), InfoVxlan::Port(port), InfoVxlan::Learning(false)];
+    // 1 means that the outer header inherits the DSCP.
+    data.push(InfoVxlan::Tos(1));
     data.push(match local {
         IpAddr::V4(a) => InfoVxlan::Local(a),
         IpAddr::V6(a) => InfoVxlan::Local6(a),

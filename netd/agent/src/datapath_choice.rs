@@ -1,16 +1,13 @@
 //! Chooses the node's data path, and remembers it across restarts.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::OnceLock,
-};
+use std::path::{Path, PathBuf};
 
 use kernel::{
     fabric,
     ipvs::{self, Abilities},
 };
 use model::{error::chain, row::Datapath};
-use netd_config::{Config, Mode};
+use netd_config::Mode;
 
 use crate::datapath::ChosenDatapath;
 
@@ -96,19 +93,6 @@ pub fn possible(mode: Mode) -> Result<(), String> {
         Mode::Ipvs => offers().map(drop),
         Mode::Auto | Mode::Ebpf => Ok(()),
     }
-}
-
-/// Whether the configured data path can tunnel over IPv6. Reads the disk, and probes the kernel at most once, since
-/// `auto` is resolved at startup.
-pub fn carries_ipv6(config: &Config) -> bool {
-    static OFFERED: OnceLock<bool> = OnceLock::new();
-    let datapath = match config.datapath.mode {
-        Mode::Ipvs => Datapath::Ipvs,
-        Mode::Auto if LastDatapath::open(&config.node.state_dir).last() == Datapath::Ipvs => Datapath::Ipvs,
-        Mode::Auto if *OFFERED.get_or_init(|| offers().is_ok()) => Datapath::Ipvs,
-        Mode::Auto | Mode::Ebpf => Datapath::Ebpf,
-    };
-    datapath.supports(model::Feature::Ipv6Underlay)
 }
 
 /// Records the data path on disk, so that a switch can clean up the previous one.

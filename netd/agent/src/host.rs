@@ -90,6 +90,8 @@ pub struct Host {
     pub ways: BTreeSet<String>,
     /// Index of every device that can receive for a local address, but loopback and ours.
     pub netdevs: BTreeSet<u32>,
+    /// Index of every device that is up and has no Ethernet headers, such as tun and WireGuard.
+    pub l3_devices: BTreeSet<u32>,
 }
 
 /// Devices on which packets for tasks may arrive: all with an address or a route, except loopback and ours. Replies may
@@ -125,8 +127,7 @@ pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     let with_address: BTreeSet<u32> = all.iter().map(|a| a.index).collect();
     let netdevs = links
         .iter()
-        // The programs expect an Ethernet header.
-        .filter(|l| !l.loopback && !ours(&l.name) && l.up && l.mac.is_some() && with_address.contains(&l.index))
+        .filter(|l| !l.loopback && !ours(&l.name) && l.up && with_address.contains(&l.index))
         .map(|l| l.index)
         .collect();
     Ok(Host {
@@ -136,6 +137,11 @@ pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
         ways: ways(&links, &all, &routes),
         uplinks,
         netdevs,
+        l3_devices: links
+            .iter()
+            .filter(|l| l.up && l.mac.is_none())
+            .map(|l| l.index)
+            .collect(),
     })
 }
 

@@ -34,30 +34,53 @@ impl ClusterMember {
         self.addressing.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Recomputes and publishes this node's addresses whenever the host's addresses change.
+    /// Recomputes and publishes this node's addresses whenever the host's addresses or the tunnels' family change.
     pub(crate) async fn follow_addresses(self: Arc<Self>) {
+        // A change of the members or their rows leads to a pass too.
         let mut reconciled = self.reconcile_changes();
         let mut seen = None;
         loop {
-            let changed = reconciled.wait_for(|r| seen.as_ref() != Some(&r.addresses)).await;
-            let Ok(now) = changed.map(|r| r.addresses.clone()) else {
-                return;
-            };
-            seen = Some(now);
-            let mut addressing = self.addressing().clone();
-            match addressing.look(&self.config).await {
-                Ok(now) if now != self.addresses() => {
-                    tracing::info!(from = %self.addresses().advertise, to = %now.advertise, "this node's address changed");
-                    addressing.settle(&now);
-                    if let Err(e) = addressing.save(&self.config) {
-                        tracing::warn!("{}", e.message);
-                    }
-                    *self.addressing() = addressing;
-                    self.moved(now);
-                }
-                Ok(_) => {}
-                Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
+            let addresses = reconciled.borrow_and_update().addresses.clone();
+            let ipv6_tunnels = self.ipv6_tunnels();
+            let now = Some((addresses, ipv6_tunnels));
+            if now != seen {
+                seen = now;
+                self.choose_addresses(ipv6_tunnels).await;
             }
+            if reconciled.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Whether the cluster's tunnels use IPv6. The oldest member decides; `None` on that member, or without its row.
+    fn ipv6_tunnels(&self) -> Option<bool> {
+        let oldest = self.intent().nodes.keys().next().copied().filter(|id| *id != self.me)?;
+        let facts = self.facts();
+        Some(self.node_row(&facts, oldest)?.datapath_addr.is_ipv6())
+    }
+
+    async fn choose_addresses(&self, ipv6_tunnels: Option<bool>) {
+        let (mut addressing, old) = (self.addressing().clone(), self.addresses());
+        let was_ipv6 = old.data_path.is_ipv6();
+        if ipv6_tunnels == Some(!was_ipv6) {
+            addressing.ipv6_tunnels = ipv6_tunnels;
+        }
+        let ipv6_wanted = ipv6_tunnels.or(addressing.ipv6_tunnels).unwrap_or(false);
+        match addressing.look(&self.config).await {
+            // The device has lost its address of the tunnels' family. A new one usually follows.
+            Ok(now) if was_ipv6 == ipv6_wanted && now.data_path.is_ipv6() != was_ipv6 => {}
+            Ok(now) if now != old => {
+                tracing::info!(from = %old.advertise, to = %now.advertise, tunnel = %now.data_path, "this node's address changed");
+                addressing.settle(&now);
+                if let Err(e) = addressing.save(&self.config) {
+                    tracing::warn!("{}", e.message);
+                }
+                *self.addressing() = addressing;
+                self.moved(now);
+            }
+            Ok(_) => {}
+            Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
         }
     }
 

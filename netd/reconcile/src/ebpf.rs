@@ -7,7 +7,9 @@ use std::{
 };
 
 use cluster::view::EndpointIndex;
-use ebpf_abi::{Backend, MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT};
+use ebpf_abi::{
+    Backend, MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT, underlay::CFG_L3_DEVICES,
+};
 use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::{self, OverlayKind},
@@ -135,14 +137,6 @@ impl Ebpf {
         let Some(dp) = self.path.as_mut() else {
             return Ok(());
         };
-        let vtep = world.here.vtep;
-        if vtep.is_ipv6() && !world.here.datapath.supports(model::Feature::Ipv6Underlay) {
-            // Leave the kernel as it is, so that working traffic continues.
-            done.problems.push(format!(
-                "the data-path address {vtep} is IPv6, and this node's data path, eBPF, sends to IPv4 alone; hint: set datapath.address to an IPv4 address or device, or datapath.mode = \"ipvs\""
-            ));
-            return Ok(());
-        }
         let only_add = world.inputs.only_add;
         let again = std::mem::take(&mut self.stale);
         let look = std::mem::take(&mut self.look);
@@ -261,7 +255,12 @@ fn objects(
     let shape = OverlayKind::Programs { folder };
     let round = world.objects(shape.want(&desired), done)?;
     let observed = &round.survey.observed;
-    let rows = overlay::rows(&desired, observed);
+    let mut rows = overlay::rows(&desired, observed);
+    let l3_devices = world.seen.l3_devices.iter().map(|index| (*index, 1)).collect();
+    done.writes += wrote(dp.l3_devices.sync(&l3_devices)?);
+    if let Some(config) = rows.config.as_mut().filter(|_| !l3_devices.is_empty()) {
+        config.flags |= CFG_L3_DEVICES;
+    }
     if let Some(config) = rows.config {
         done.writes += u64::from(dp.set_config(NodeCfg {
             object: dp.config().object,
@@ -320,12 +319,17 @@ fn vips(dp: &mut DataPath, before: &Intent, now: &Intent) -> Result<u64, BpfErro
     Ok(writes)
 }
 
+fn wrote(n: bpf::SyncCount) -> u64 {
+    (n.added + n.changed + n.removed) as u64
+}
+
 /// Writes the map entries of endpoints, nodes and routes. Returns the number of writes.
 fn rows_into(dp: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
-    let wrote = |n: kernel::bpf::SyncCount| (n.added + n.changed + n.removed) as u64;
     if only_add {
         return Ok(wrote(dp.pools.add(&rows.pools)?)
             + wrote(dp.members.add(&rows.members)?)
+            + wrote(dp.vtep_addrs.add(&rows.vtep_addrs)?)
+            + wrote(dp.vtep_handles.add(&rows.vtep_handles)?)
             + wrote(dp.ep_config.add(&rows.ep_config)?)
             + wrote(dp.ep_extra.add(&rows.ep_extra)?)
             + wrote(dp.ep_by_addr.add(&rows.ep_by_addr)?)
@@ -338,6 +342,8 @@ fn rows_into(dp: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> 
         writes += dp.move_nodes(&moved)? as u64;
     }
     writes += wrote(dp.members.sync(&rows.members)?)
+        + wrote(dp.vtep_addrs.sync(&rows.vtep_addrs)?)
+        + wrote(dp.vtep_handles.sync(&rows.vtep_handles)?)
         + wrote(dp.ep_config.sync(&rows.ep_config)?)
         + wrote(dp.ep_extra.sync(&rows.ep_extra)?)
         + wrote(dp.ep_by_addr.sync(&rows.ep_by_addr)?)
@@ -356,6 +362,9 @@ fn moved(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>) -> B
 fn refresh(dp: &mut DataPath) -> Result<(), BpfError> {
     dp.pools.refresh()?;
     dp.members.refresh()?;
+    dp.vtep_addrs.refresh()?;
+    dp.vtep_handles.refresh()?;
+    dp.l3_devices.refresh()?;
     dp.ep_config.refresh()?;
     dp.ep_extra.refresh()?;
     dp.ep_by_addr.refresh()?;

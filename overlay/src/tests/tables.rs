@@ -227,13 +227,15 @@ fn rows_of_a_node_with_one_endpoint() {
         r.members.keys().map(|k| k.to_ne_bytes()).collect::<Vec<_>>(),
         [[198, 18, 0, 2]]
     );
-    // The maps cannot hold IPv6 data-path addresses, so such nodes get no rows.
+    // On an IPv6 underlay the maps name members by handles.
     let mut six = d.clone();
     six.remotes.values_mut().for_each(|r| r.vtep = ip("fd18::2"));
-    let far = rows(&six, &k.seen);
-    assert!(far.members.is_empty() && far.routes.values().all(|r| r.kind != ebpf_abi::ROUTE_NODE));
     six.node.as_mut().unwrap().vtep = ip("fd18::1");
-    assert_eq!(rows(&six, &k.seen), OverlayRows::default());
+    let six = rows(&six, &k.seen);
+    let far = crate::ebpf_rows::addr(ip("fd18::2"));
+    let handle = six.vtep_handles[&far];
+    assert_eq!((handle.to_ne_bytes()[0], six.vtep_addrs[&handle]), (0, far));
+    assert!(six.members.contains_key(&handle) && six.routes.values().any(|r| r.vtep == handle));
 
     let key = |vni: u32, len: u32, a: [u8; 4]| RouteKey {
         prefix_len: 32 + 96 + len,

@@ -2,8 +2,8 @@
 
 use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
-    D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_SPOOF, EP_BACKEND, EP_EXTRA, EP_INTERNAL, EpAddrKey, EpCfg, EpExtraKey,
-    NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
+    D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND, EP_EXTRA, EP_INTERNAL,
+    EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
 };
 
 use crate::{
@@ -44,7 +44,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
     match seen {
         Parsed::NotIp if p.ethertype == ARP => return neighbour::arp(skb, cfg, ep),
-        Parsed::NotIp => return SHOT,
+        Parsed::NotIp => return drop(D_NOT_IP),
         Parsed::Bad => return drop(D_MALFORMED),
         Parsed::Icmp if p.v6 => {
             let mut kind = 0u8;
@@ -126,7 +126,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 }
                 None => {
                     count(C_EP_OUTSIDE);
-                    return NEXT;
+                    return match seen {
+                        Parsed::Icmp => icmp_error::to_service(skb, cfg, &p, 0),
+                        _ => NEXT,
+                    };
                 }
             }
         }
@@ -185,14 +188,15 @@ fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
         let w = u32::from_be(p.flow.daddr.w[0]);
         // ff00::/8, fe80::/10, and ::/96 with the unspecified and the loopback address.
         let low = p.flow.daddr.w[0] | p.flow.daddr.w[1] | p.flow.daddr.w[2] == 0;
-        return (w >> 24 == 0xff || w >> 22 == 0xfe80 >> 6 || low).then_some(SHOT);
+        return (w >> 24 == 0xff || w >> 22 == 0xfe80 >> 6 || low).then(|| drop(D_NOT_UNICAST));
     }
     let w = u32::from_be(p.flow.daddr.w[3]);
     if w >> 16 == METADATA >> 16 {
-        return Some(if w == METADATA { drop(D_METADATA) } else { SHOT });
+        return Some(drop(if w == METADATA { D_METADATA } else { D_NOT_UNICAST }));
     }
-    // 224.0.0.0/4, 240.0.0.0/4 with the broadcast address, 127.0.0.0/8, 0.0.0.0/8.
-    (w >> 29 == 7 || w >> 24 == 127 || w >> 24 == 0).then_some(SHOT)
+    // 224.0.0.0/4, 240.0.0.0/4 with the broadcast address, 127.0.0.0/8, 0.0.0.0/8. Nodes without an IPv4 address
+    // connect from 240.0.0.0/8.
+    (w >> 29 == 7 && w >> 24 != 240 || w >> 24 == 127 || w >> 24 == 0).then(|| drop(D_NOT_UNICAST))
 }
 
 /// Forwards to an endpoint of the same network.
@@ -237,11 +241,11 @@ fn unreachable(skb: Skb, p: &Packet, seen: Parsed) -> i32 {
 }
 
 /// Handles ICMP to a VIP: pings, and errors about its replies.
-#[inline(never)]
+#[inline(always)]
 fn vip_control(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> i32 {
     let mut kind = 0u8;
     if seen != Parsed::Icmp || !skb.load(p.l4, &mut kind) {
-        return drop(D_NO_TARGET);
+        return drop(p.why_no_ports());
     }
     if kind == if p.v6 { 128 } else { 8 } {
         return icmp_answer::echo(skb, p);

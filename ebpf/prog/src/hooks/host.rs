@@ -6,7 +6,7 @@ use crate::{
     balance::{Picked, is_early, pick, service},
     counters::drop,
     hooks::forward,
-    icmp_answer,
+    icmp_answer, icmp_error,
     maps::config,
     nat,
     parse::{Packet, Parsed, parse},
@@ -18,8 +18,11 @@ use crate::{
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
     let mut p = Packet::default();
-    if parse(skb, 0, &mut p) != Parsed::Ports {
-        return NEXT;
+    match parse(skb, 0, &mut p) {
+        Parsed::Ports => {}
+        // From a local client, or from `fib::route`.
+        Parsed::Icmp if !is_loopback(&p) => return icmp_error::to_service(skb, cfg, &p, 0),
+        _ => return NEXT,
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
     let b = match pick::<false>(&p, svc, Some(skb)) {
@@ -34,8 +37,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         flags: REV_HOST,
     };
     let mut seen = p.flow.saddr;
-    let loopback = !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127;
-    if loopback {
+    if is_loopback(&p) {
         // 127.0.0.1 means nothing to the backend: it sees the node.
         seen = Addr::v4_word(cfg.vtep);
         if b.vtep != 0 && !is_early(b) {
@@ -51,4 +53,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
     // Loopback packets have any size, and local routes ignore the path MTU in an ICMP error. So the outer packet is
     // fragmented instead.
     forward::<false>(skb, cfg, &p, svc, b, seen, c)
+}
+
+#[inline(always)]
+fn is_loopback(p: &Packet) -> bool {
+    !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127
 }

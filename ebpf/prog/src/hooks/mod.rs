@@ -31,7 +31,7 @@ fn forward<const CHECK: bool>(
 ) -> i32 {
     let early = is_early(b);
     // An IPVS node routes, so it drops oversized packets. Even local senders need the ICMP error then.
-    if (CHECK || early) && b.vtep != 0 && encap::too_big(skb, cfg, p) {
+    if (CHECK || early || !encap::can_fragment(cfg)) && b.vtep != 0 && encap::too_big(skb, cfg, p) {
         return encap::tell(skb, cfg, p);
     }
     flow_counters::to_backend(skb, cfg, p, b);

@@ -5,7 +5,7 @@ use ebpf_abi::{CFG_DIRECT, NodeCfg, REV_OUTSIDE};
 use crate::{
     balance::{Picked, pick, service},
     hooks::{forward, overlay},
-    icmp_answer, icmp_error,
+    icmp_answer, icmp_error, link_layer,
     maps::config,
     parse::{Packet, Parsed, UDP, parse},
     reverse_nat::Client,
@@ -28,8 +28,7 @@ fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return NEXT };
-    // A VLAN's packets come again on the VLAN's own device, untagged.
-    if skb.vlan_present() != 0 {
+    if !link_layer::make_plain(skb, cfg) {
         return NEXT;
     }
     let mut p = Packet::default();

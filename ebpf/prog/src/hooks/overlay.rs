@@ -1,25 +1,23 @@
 //! Handles packets from other nodes, at the ingress of the external VXLAN device.
 
-use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use ebpf_abi::{
     Addr, C_EARLY_RETURN, C_OVERLAY_EARLY, C_OVERLAY_PLAIN, C_OVERLAY_RETURN, C_OVERLAY_SERVICE, CFG_EARLY, D_CHECKSUM,
-    D_MALFORMED, D_NO_ENDPOINT, D_NO_TARGET, D_NOT_MEMBER, D_SPOOF_MEMBER, D_TUNNEL, EpAddrKey, EpAddrVal, EpMacKey,
-    EpMacVal, Flow, NodeCfg, REV_HOST, REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey,
+    D_MALFORMED, D_NO_ENDPOINT, D_NO_TARGET, D_SPOOF_MEMBER, EpAddrKey, EpAddrVal, EpMacKey, EpMacVal, Flow, NodeCfg,
+    REV_HOST, REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey,
 };
 
 use crate::{
     balance::published_source,
     clock::now,
     counters::{count, drop},
-    deliver,
-    encap::KEY_5_15,
-    fib, flow_counters, icmp_error,
-    maps::{EP_BY_ADDR, EP_BY_MAC, MEMBERS, REVERSE, TARGETS, Target, config, scratch},
+    deliver, fib, flow_counters, icmp_error,
+    maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     nat,
     parse::{Packet, Parsed, of_family, parse},
     reverse_nat::Client,
     routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
+    tunnel_key,
 };
 
 /// 127.0.0.1 as on the wire.
@@ -28,17 +26,10 @@ const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
 #[inline(always)]
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return SHOT };
-    let mut key = [0u32; KEY_5_15 as usize / 4];
-    // SAFETY: `key` has the size of `bpf_tunnel_key` in Linux 5.15: VNI, remote address, and unused fields.
-    if unsafe { bpf_skb_get_tunnel_key(skb.raw(), key.as_mut_ptr().cast(), KEY_5_15, 0) } != 0 {
-        return drop(D_TUNNEL);
+    match tunnel_key::sender(skb, cfg) {
+        Ok(from) => walk(skb, cfg, from.vni, from.vtep),
+        Err(reason) => drop(reason),
     }
-    // Without BPF_F_TUNINFO_IPV6 the helper fails on an IPv6 tunnel.
-    let (vni, vtep) = (key[0], key[1].to_be());
-    if MEMBERS.get_ptr(vtep).is_none() {
-        return drop(D_NOT_MEMBER);
-    }
-    walk(skb, cfg, vni, vtep)
 }
 
 /// Handles a decapsulated packet that member `vtep` sent into network `vni`.
@@ -60,7 +51,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         match seen {
             Parsed::Ports if is_early_target(&p) => {}
             Parsed::Icmp => return early_error(skb, cfg, &p, vtep, e),
-            _ => return drop(D_NO_TARGET),
+            _ => return drop(p.why_no_ports()),
         }
         count(C_OVERLAY_EARLY);
         Target {
@@ -79,7 +70,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         match seen {
             Parsed::Ports => {}
             Parsed::Icmp => return late_error(skb, cfg, &p, vtep, e),
-            _ => return drop(D_NO_TARGET),
+            _ => return drop(p.why_no_ports()),
         }
         let addr = of_family(p.v6, e.addr4, &e.addr6);
         let Some(port) = target(&p.flow, &addr, p.flow.dport) else {

@@ -163,8 +163,8 @@ fn congestion_marks_go_along() {
     isolated(|w| {
         let b = wired(w);
         for (client, node) in PUBLISHED {
-            // Not-ECT, ECT(1), ECT(0), and CE, which the outer header must not inherit.
-            for (inner, outer) in [(0, 0), (1, 1), (2, 2), (3, 2), (0xb8, 0)] {
+            // Not-ECT, ECT(1), ECT(0), and CE, which the outer header must not inherit. The DSCP is copied.
+            for (inner, outer) in [(0, 0), (1, 1), (2, 2), (3, 2), (0xb8, 0xb8), (0xbb, 0xba)] {
                 let p = with_class(Spec::new(UDP, client, node).build(), inner);
                 let (verdict, out) = b.run(Hook::Netdev, &p);
                 assert_eq!((verdict, out[15]), (REDIRECT, outer), "{inner}");

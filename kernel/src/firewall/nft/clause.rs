@@ -6,6 +6,7 @@ use mesh::lower::ipvs::rules::nft::{Comparison, Expression, Header, MetaKey, Nft
 pub(in crate::firewall) const SOURCE_V4: u32 = 12;
 pub(in crate::firewall) const DESTINATION_V4: u32 = 16;
 pub(in crate::firewall) const SOURCE_V6: u32 = 8;
+pub(in crate::firewall) const DESTINATION_V6: u32 = 24;
 
 pub(in crate::firewall) fn rule(text: &str, clauses: &[&[Expression]]) -> NftRule {
     NftRule::new(text, clauses.concat())

@@ -34,11 +34,11 @@ fn fits(here: &[LocalAddress], six: bool) -> impl Iterator<Item = &LocalAddress>
     here.iter().filter(of_family)
 }
 
-/// Whether to choose an IPv6 address automatically. The data path must support it (`able`). A new node chooses IPv6 if
-/// its manager uses it, or if it has nothing else. An existing node keeps its family even while its address is gone: a
-/// new one usually follows, and the other family would reach no one.
-fn takes_six(addressing: &NodeAddress, here: &[LocalAddress], able: bool) -> bool {
-    if !able || fits(here, true).next().is_none() {
+/// Whether to choose an IPv6 address automatically. A new node chooses IPv6 if its manager uses it, or if it has nothing
+/// else. An existing node keeps its family even while its address is gone: a new one usually follows, and the other
+/// family would reach no one.
+fn takes_six(addressing: &NodeAddress, here: &[LocalAddress]) -> bool {
+    if fits(here, true).next().is_none() {
         return false;
     }
     match (addressing.advertise, addressing.toward) {
@@ -49,16 +49,13 @@ fn takes_six(addressing: &NodeAddress, here: &[LocalAddress], able: bool) -> boo
 }
 
 /// The first address of a device, IPv4 before IPv6.
-pub(super) fn of_interface(here: &[LocalAddress], name: &str, only_v4: bool) -> Result<IpAddr, ApiError> {
+pub(super) fn of_interface(here: &[LocalAddress], name: &str) -> Result<IpAddr, ApiError> {
     let mine = || here.iter().filter(|l| l.interface == name).map(|l| l.address);
-    let found = mine()
-        .find(IpAddr::is_ipv4)
-        .or_else(|| mine().next().filter(|_| !only_v4));
+    let found = mine().find(IpAddr::is_ipv4).or_else(|| mine().next());
     found.ok_or_else(|| {
-        let what = if only_v4 { "IPv4 address" } else { "address" };
         ApiError::new(
             Code::Invalid,
-            format!("{name:?} is no device of this host with an {what}"),
+            format!("{name:?} is no device of this host with an address"),
             format!("one of: {}", listed(here)),
         )
     })
@@ -81,17 +78,13 @@ fn by_itself(
     match fit.as_slice() {
         [] => {
             let family = if six { "IPv6" } else { "IPv4" };
-            let other = match !six && fits(here, true).next().is_some() {
-                true => ", or [datapath] mode = \"ipvs\" in netd's configuration, which carries IPv6",
-                false => "",
-            };
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
                     "this host has no {family} address that others could use; it has: {}",
                     listed(here)
                 ),
-                format!("use {flag} with an address that others reach{other}"),
+                format!("use {flag} with an address that others reach"),
             )
             .because("wrong_state")
             .about("node", "self"));
@@ -118,42 +111,31 @@ fn by_itself(
     ))
 }
 
-/// Chooses this node's current addresses. `way` is the kernel's source address towards the managers; `able` says
-/// whether the data path supports an IPv6 underlay.
+/// Chooses this node's current addresses. `way` is the kernel's source address towards the managers.
 pub(super) fn choose(
     addressing: &NodeAddress,
     config: &Config,
     here: &[LocalAddress],
     way: Option<IpAddr>,
-    able: bool,
 ) -> Result<NodeAddresses, ApiError> {
-    let six = takes_six(addressing, here, able);
+    let six = takes_six(addressing, here);
     let advertise = match &config.cluster.advertise {
         Some(AddressName::Address(a)) => *a,
-        Some(AddressName::Interface(name)) => of_interface(here, name, false)?,
+        Some(AddressName::Interface(name)) => of_interface(here, name)?,
         // A configured data-path address doubles as the advertised one, except on join, where the route to the manager
         // decides.
         None => match config.datapath.address.as_ref().filter(|_| addressing.toward.is_none()) {
             Some(AddressName::Address(a)) => *a,
-            Some(AddressName::Interface(name)) => of_interface(here, name, !able)?,
+            Some(AddressName::Interface(name)) => of_interface(here, name)?,
             None => by_itself(addressing, here, way, "--advertise-addr", six)?,
         },
     };
     let is_here = |a: IpAddr| here.iter().any(|l| l.address == a);
     let data_path = match &config.datapath.address {
         Some(AddressName::Address(a)) => *a,
-        Some(AddressName::Interface(name)) => of_interface(here, name, !able)?,
-        None => advertise,
+        Some(AddressName::Interface(name)) => in_tunnel_family(addressing, here, of_interface(here, name)?),
+        None => in_tunnel_family(addressing, here, advertise),
     };
-    if data_path.is_ipv6() && !able {
-        return Err(ApiError::new(
-            Code::Unsupported,
-            format!(
-                "{data_path} cannot be the data path's address: eBPF, the data path of this node, sends to IPv4 alone"
-            ),
-            "--data-path-addr, or [datapath] address, with an IPv4 address or device; or [datapath] mode = \"ipvs\"",
-        ));
-    }
     let source = match is_here(data_path) {
         true => data_path,
         false => behind_nat(addressing, here, way, data_path.is_ipv6())?,
@@ -170,6 +152,14 @@ pub(super) fn choose(
         data_path,
         source,
     })
+}
+
+/// Replaces an address that the cluster's tunnels cannot use with one of the same device, if there is one.
+fn in_tunnel_family(addressing: &NodeAddress, here: &[LocalAddress], address: IpAddr) -> IpAddr {
+    let usable = |a: IpAddr| addressing.ipv6_tunnels.is_none_or(|six| a.is_ipv6() == six);
+    let holder = here.iter().find(|l| l.address == address && !usable(address));
+    let sibling = holder.and_then(|h| here.iter().find(|l| l.interface == h.interface && usable(l.address)));
+    sibling.map_or(address, |l| l.address)
 }
 
 /// Chooses the local source address when the advertised address is not on this host.

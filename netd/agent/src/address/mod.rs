@@ -20,10 +20,7 @@ use netd_config::{AddressName, Config};
 use netd_rpc::NodeAddresses;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    datapath_choice::carries_ipv6,
-    host::{self, ANYWHERE, ANYWHERE6, LocalAddress},
-};
+use crate::host::{self, ANYWHERE, ANYWHERE6, LocalAddress};
 
 pub(crate) use listen::everywhere;
 pub(crate) use port_conflicts::auto_ports_in_use;
@@ -80,6 +77,9 @@ pub struct NodeAddress {
     /// Where VXLAN is sent to; none: the advertised address.
     #[serde(default)]
     pub data_path: Option<AddressName>,
+    /// Whether the cluster's tunnels use IPv6. Set once this node has found its own address to be of the other family.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_tunnels: Option<bool>,
     /// Where the managers' RPC listens; none: as the configuration says.
     #[serde(default)]
     pub listen: Option<SocketAddr>,
@@ -130,7 +130,7 @@ impl NodeAddress {
                 let port = spot.port.unwrap_or(config.cluster.listen.port());
                 let ip = match spot.at {
                     AddressName::Address(a) => a,
-                    AddressName::Interface(name) => choose::of_interface(&locals().await?, &name, false)?,
+                    AddressName::Interface(name) => choose::of_interface(&locals().await?, &name)?,
                 };
                 Some(SocketAddr::new(ip, port))
             }
@@ -141,6 +141,7 @@ impl NodeAddress {
             port: advertise.as_ref().and_then(|a| a.port),
             asked: advertise.map(|a| a.at),
             data_path: flags.data_path.map(str::parse).transpose()?,
+            ipv6_tunnels: None,
             listen,
             gossip_port: flags.gossip_port,
             toward: flags.toward,
@@ -175,17 +176,13 @@ impl NodeAddress {
     pub async fn look(&self, config: &Config) -> Result<NodeAddresses, ApiError> {
         let here = locals().await?;
         let toward = self.toward;
-        let looked = config.clone();
-        let (way, able) = tokio::task::spawn_blocking(move || {
-            let way = match toward {
-                Some(manager) => host::source_towards(manager),
-                None => host::source_towards(ANYWHERE.into()).or_else(|| host::source_towards(ANYWHERE6.into())),
-            };
-            (way, carries_ipv6(&looked))
+        let way = tokio::task::spawn_blocking(move || match toward {
+            Some(manager) => host::source_towards(manager),
+            None => host::source_towards(ANYWHERE.into()).or_else(|| host::source_towards(ANYWHERE6.into())),
         })
         .await
         .map_err(|e| ApiError::internal("the route to the manager", e))?;
-        choose(self, config, &here, way, able)
+        choose(self, config, &here, way)
     }
 
     /// The last known addresses.
@@ -195,9 +192,6 @@ impl NodeAddress {
             Some(AddressName::Address(a)) => *a,
             _ => advertise,
         };
-        if data_path.is_ipv6() && !carries_ipv6(config) {
-            return None;
-        }
         Some(NodeAddresses {
             advertise,
             interface: self.interface.clone(),

@@ -1,6 +1,5 @@
 use std::net::Ipv4Addr;
 
-use netd_config::Mode;
 use proptest::prelude::*;
 
 use super::{
@@ -26,6 +25,7 @@ fn addressing() -> NodeAddress {
         asked: None,
         port: None,
         data_path: None,
+        ipv6_tunnels: None,
         listen: None,
         gossip_port: None,
         toward: None,
@@ -35,14 +35,10 @@ fn addressing() -> NodeAddress {
     }
 }
 
-/// Returns `advertise data_path source` or the error message, for an IPv4-only data path.
+/// Returns `advertise data_path source` or the error message.
 fn chosen(p: &NodeAddress, config: &Config, all: &[&str], way: Option<&str>) -> String {
-    told(p, config, all, way, false)
-}
-
-fn told(p: &NodeAddress, config: &Config, all: &[&str], way: Option<&str>, able: bool) -> String {
     let way = way.map(|w| w.parse().unwrap());
-    match choose(p, &p.effective(config), &here(all), way, able) {
+    match choose(p, &p.effective(config), &here(all), way) {
         Ok(a) => format!("{} {} {}", a.advertise, a.data_path, a.source),
         Err(e) => format!("{:?}: {} | {}", e.code, e.message, e.hint),
     }
@@ -91,12 +87,6 @@ fn an_address_is_found_or_all_are_listed() {
             None,
             "Conflict: this host has no IPv4 address that others could use; it has: none",
         ),
-        (
-            addressing(),
-            &["eth0=2001:db8::1"],
-            None,
-            "Conflict: this host has no IPv4 address",
-        ),
         // Configured explicitly.
         (asked("10.0.0.1"), &two, None, "10.0.0.1 10.0.0.1 10.0.0.1"),
         (asked("eth1"), &two, None, "10.0.0.1 10.0.0.1 10.0.0.1"),
@@ -124,12 +114,6 @@ fn an_address_is_found_or_all_are_listed() {
             &two,
             None,
             "Ambiguous: this host has several addresses",
-        ),
-        (
-            asked("2001:db8::1"),
-            &six,
-            None,
-            "Unsupported: 2001:db8::1 cannot be the data path's address",
         ),
         // A joining node uses the address that routes to the manager.
         (joining.clone(), &two, Some("10.0.0.1"), "10.0.0.1 10.0.0.1 10.0.0.1"),
@@ -196,7 +180,7 @@ fn the_data_path_may_have_its_own() {
 }
 
 #[test]
-fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
+fn a_host_may_use_ipv6() {
     let only = ["eth0=2001:db8::1"];
     let both = ["eth0=2001:db8::1", "eth0=198.51.100.1"];
     let toward = |manager: &str| NodeAddress {
@@ -269,38 +253,45 @@ fn where_the_data_path_carries_ipv6_a_host_without_ipv4_is_one_too() {
             "Conflict: this host has no IPv6 address that others could use; it has: 198.51.100.1 (eth0)",
         ),
     ] {
-        let got = told(&p, &config, all, way, true);
+        let got = chosen(&p, &config, all, way);
         assert!(got.starts_with(want), "{p:?} on {all:?}:\n{got}\nwanted\n{want}");
-    }
-    // Without IPv6 support in the data path, the error suggests a fix.
-    for p in [addressing(), asked("2001:db8::1")] {
-        let got = chosen(&p, &config, &only, None);
-        assert!(got.contains("[datapath] mode = \"ipvs\""), "{got}");
     }
     let mut by_device = Config::default();
     by_device.datapath.address = Some("eth0".parse().unwrap());
     by_device.cluster.advertise = Some("198.51.100.1".parse().unwrap());
     let two = ["eth1=198.51.100.1", "eth0=2001:db8::1"];
     assert_eq!(
-        told(&addressing(), &by_device, &two, None, true),
+        chosen(&addressing(), &by_device, &two, None),
         "198.51.100.1 2001:db8::1 2001:db8::1"
     );
-    assert!(chosen(&addressing(), &by_device, &two, None).contains("with an IPv4 address"));
 }
 
 #[test]
-fn the_last_address_counts_where_the_data_path_carries_it() {
+fn the_tunnel_takes_the_clusters_family_from_the_same_device() {
+    let stored = br#"{"advertise":"198.51.100.1","ipv6_tunnels":true}"#;
+    let p: NodeAddress = serde_json::from_slice(stored).unwrap();
+    let all = ["eth0=198.51.100.1", "eth1=2001:db8:1::1", "eth0=2001:db8::1"];
+    for (configured, here, want) in [
+        (None, &all[..], "2001:db8::1"),
+        (Some("eth0"), &all[..], "2001:db8::1"),
+        (Some("198.51.100.1"), &all[..], "198.51.100.1"),
+        (None, &all[..2], "198.51.100.1"),
+    ] {
+        let mut config = Config::default();
+        config.datapath.address = configured.map(|a| a.parse().unwrap());
+        assert_eq!(chosen(&p, &config, here, None), format!("198.51.100.1 {want} {want}"));
+    }
+}
+
+#[test]
+fn the_last_address_may_be_ipv6() {
     let was = NodeAddress {
         advertise: Some("2001:db8::1".parse().unwrap()),
         ..addressing()
     };
     let mut config = Config::default();
-    config.node.state_dir = "/nonexistent".into();
-    assert_eq!(was.last(&config), None);
-    config.datapath.mode = Mode::Ipvs;
     let last = was.last(&config).unwrap();
     assert_eq!(last.data_path, last.advertise);
-    config.datapath.mode = Mode::Ebpf;
     config.datapath.address = Some("198.51.100.1".parse().unwrap());
     let last = was.last(&config).unwrap();
     assert_eq!(

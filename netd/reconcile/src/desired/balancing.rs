@@ -233,7 +233,11 @@ fn location(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<Back
         return here.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
     }
     let row = node_row(facts, e.node)?;
-    let vtep = underlay::way(here, row).ok()?;
+    let mut vtep = underlay::way(here, row).ok()?;
+    // The lowering must still recognise this node's own address.
+    if here.datapath == model::row::Datapath::Ebpf && vtep != here.vtep {
+        vtep = overlay::vtep_in_maps(e.node, vtep).into();
+    }
     Some(BackendLocation::Remote {
         vtep,
         datapath: row.datapath,

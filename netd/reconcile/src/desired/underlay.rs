@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use cluster::{rows::Facts, view::node_row};
-use model::{Feature, Intent, NodeRow};
+use model::{Intent, NodeRow};
 
 use super::HostFacts;
 
@@ -14,21 +14,13 @@ const NAMED: usize = 3;
 /// The VXLAN destination for a node. If it is unreachable, returns the reason and a hint.
 pub(super) fn way(here: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
     let there = to.datapath_addr;
-    match (here.datapath, here.vtep.is_ipv4() == there.is_ipv4()) {
-        (datapath, _) if there.is_ipv6() && !datapath.supports(Feature::Ipv6Underlay) => Err((
-            format!(
-                "its data-path address {there} is IPv6, and this node's data path, {}, {}",
-                datapath.title(),
-                Feature::Ipv6Underlay.fallback()
-            ),
-            "set an IPv4 datapath.address there, or datapath.mode = \"ipvs\" and an IPv6 address here",
-        )),
-        (_, false) => Err((
-            format!("its data-path address is {there}, and this node's {}", here.vtep),
-            "use a datapath.address of one family on all nodes",
-        )),
-        (_, true) => Ok(there),
+    if here.vtep.is_ipv4() == there.is_ipv4() {
+        return Ok(there);
     }
+    Err((
+        format!("its data-path address is {there}, and this node's {}", here.vtep),
+        "use a datapath.address of one family on all nodes",
+    ))
 }
 
 /// Problem reports for members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints
@@ -122,13 +114,9 @@ mod tests {
         let four = here("198.18.0.1", Datapath::Ipvs, &["198.18.0.1"]);
         assert_eq!(remotes(&four), [(3, "198.18.0.3".to_owned())]);
         assert!(unreached(&intent, &facts, &four)[0].starts_with("node h2 (@2)"));
-        let programs = here("198.18.0.1", Datapath::Ebpf, &["198.18.0.1"]);
-        assert_eq!(remotes(&programs), [(3, "198.18.0.3".to_owned())]);
-        let told = unreached(&intent, &facts, &programs);
-        assert!(
-            told.len() == 1 && told[0].contains("fd18::2 is IPv6") && told[0].contains("hint: "),
-            "{told:?}"
-        );
+        let programs = here("fd18::1", Datapath::Ebpf, &["fd18::1"]);
+        assert_eq!(remotes(&programs), remotes(&six));
+        assert_eq!(unreached(&intent, &facts, &programs), told);
     }
 
     #[test]

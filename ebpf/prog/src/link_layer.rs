@@ -1,0 +1,66 @@
+//! Turns a client's packet into a plain Ethernet frame, which all other code expects.
+//!
+//! Packets of tun, WireGuard and PPP devices lack the Ethernet header. Frames may have a priority tag (VLAN 0). Only
+//! packets for published ports change, because other programs on the hook expect the device's own format.
+
+use aya_ebpf::{
+    btf_maps::HashMap,
+    helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop},
+    macros::btf_map,
+};
+use ebpf_abi::{
+    NodeCfg,
+    underlay::{CFG_L3_DEVICES, MAX_L3_DEVICES},
+};
+
+use crate::{
+    balance::{published_source, service},
+    icmp_quote,
+    maps::{ON_DEMAND, scratch},
+    parse::{Packet, Parsed, parse_at},
+    skb::{ETH, Skb},
+};
+
+#[btf_map(name = "l3_devices")]
+static L3_DEVICES: HashMap<u32, u32, { MAX_L3_DEVICES as usize }, ON_DEMAND> = HashMap::new();
+
+/// Bits of a VLAN tag that hold the id (IEEE 802.1Q 9.6).
+const VLAN_ID: u32 = 0xfff;
+
+/// Returns false if the packet must go on to the host as it is.
+#[inline(always)]
+pub(crate) fn make_plain(skb: Skb, cfg: &NodeCfg) -> bool {
+    if skb.vlan_present() != 0 {
+        // A VLAN's packets come again on the VLAN's own device, untagged.
+        return skb.vlan_tci() & VLAN_ID == 0 && is_published(skb, ETH) && pop_tag(skb);
+    }
+    if cfg.flags & CFG_L3_DEVICES != 0 && L3_DEVICES.get_ptr(skb.ifindex()).is_some() {
+        return is_published(skb, 0) && push_ethernet(skb);
+    }
+    true
+}
+
+/// Whether the IP packet at offset `l3` is for a published port, or is an error about a reply from one.
+#[inline(never)]
+fn is_published(skb: Skb, l3: usize) -> bool {
+    let mut p = Packet::default();
+    match parse_at(skb, l3, 0, &mut p) {
+        Parsed::Ports => service(&p.flow, 0).is_some(),
+        Parsed::Icmp => scratch().is_some_and(|s| icmp_quote::read(skb, &p, 0, s) && published_source(&s.quoted)),
+        _ => false,
+    }
+}
+
+#[inline(always)]
+fn pop_tag(skb: Skb) -> bool {
+    // SAFETY: plain helper call.
+    unsafe { bpf_skb_vlan_pop(skb.raw()) == 0 }
+}
+
+/// Both MACs are zeros. The kernel removes the header when it redirects a packet to such a device.
+#[inline(always)]
+fn push_ethernet(skb: Skb) -> bool {
+    // SAFETY: plain helper call.
+    let pushed = unsafe { bpf_skb_change_head(skb.raw(), ETH as u32, 0) == 0 };
+    pushed && skb.store(12, &(skb.protocol() as u16))
+}
