@@ -16,6 +16,7 @@ pub mod isolation;
 pub mod lab_host;
 mod netlink;
 pub mod netns;
+pub mod nss;
 pub mod peer_groups;
 pub mod pty;
 pub mod rtnl;

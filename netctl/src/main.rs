@@ -34,6 +34,8 @@ use shell_words::{quoted, typed};
 type Run = Result<(), ApiError>;
 
 fn main() -> ExitCode {
+    kernel::nss::avoid_modules_if_static();
+    netd_startup::man::answer::<Cli>("1");
     tab_candidates::answer();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

@@ -36,7 +36,7 @@ pub(crate) fn answer() {
 
 /// The command tree, with name completion on its arguments.
 fn command() -> Command {
-    let root = Cli::command().mut_subcommand("exec", |exec| exec.mut_args(|arg| with_names(arg, "task", false)));
+    let root = Cli::command().mut_subcommands(|verb| verb.mut_args(|arg| with_names(arg, "task", false)));
     NOUNS.iter().fold(root, |command, (noun, ..)| {
         command.mut_subcommand(noun, |n| {
             n.mut_subcommands(|verb| {
@@ -51,8 +51,9 @@ fn with_names(arg: Arg, noun: &'static str, new: bool) -> Arg {
     let value = arg.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
     let of = match (arg.get_long(), value.as_deref()) {
         (Some(flag), _) if flag.starts_with("network") => "network",
-        (_, Some("SERVICE")) => "service",
-        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK")) if !new => noun,
+        (Some("node"), _) => "node",
+        (_, Some("SERVICE" | "TO[:PORT][/udp]")) => "service",
+        (None, Some("NAME" | "NAME=N" | "NODE" | "NODES" | "ID" | "TASK" | "FROM")) if !new => noun,
         _ => return arg,
     };
     let end = if value.as_deref() == Some("NAME=N") { "=" } else { "" };

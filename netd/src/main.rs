@@ -35,11 +35,13 @@ struct Args {
 }
 
 fn main() -> ExitCode {
+    kernel::nss::avoid_modules_if_static();
+    netd_startup::man::answer::<Args>("8");
     let args = Args::parse();
     match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            eprintln!("netd: {e:#}");
+            netd_startup::log::fatal(&format!("netd: {e:#}"));
             ExitCode::FAILURE
         }
     }
@@ -132,6 +134,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             daemon.wait_ready().await;
             tracing::info!("ready: the first plan is applied");
             notify::ready();
+            // Reading the problems takes the daemon's locks, so a deadlock there stops the pings.
+            notify::feed_watchdog(|| drop(daemon.problems())).await;
         })
     };
     let ended = tokio::select! {
@@ -155,12 +159,9 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 
 fn logs(level: &str, format: LogFormat) -> anyhow::Result<()> {
     let filter = tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
     match format {
-        LogFormat::Json => builder.json().init(),
-        LogFormat::Text => builder.with_ansi(false).init(),
+        LogFormat::Json => netd_startup::log::init_json(filter),
+        LogFormat::Text => netd_startup::log::init_text(filter),
     }
     Ok(())
 }

@@ -1,13 +1,28 @@
 //! The service manager's notification protocol (sd_notify(3)): a datagram to `$NOTIFY_SOCKET`.
 
-use std::os::{
-    linux::net::SocketAddrExt,
-    unix::net::{SocketAddr, UnixDatagram},
+use std::{
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+    time::Duration,
 };
 
 /// Signals that the first plan is applied.
 pub(crate) fn ready() {
     send("READY=1");
+}
+
+/// Pings systemd three times in each `WatchdogSec`, each time after `probe` has returned. Returns if there is no watchdog.
+pub(crate) async fn feed_watchdog(probe: impl Fn()) {
+    let Some(micros) = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()) else {
+        return;
+    };
+    loop {
+        probe();
+        send("WATCHDOG=1");
+        tokio::time::sleep(Duration::from_micros(micros) / 3).await;
+    }
 }
 
 pub(crate) fn stopping() {

@@ -31,7 +31,6 @@ use anyhow::Context as _;
 use clap::Parser;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 /// Run the tasks that the netd cluster places on this node.
 ///
@@ -100,13 +99,10 @@ fn main() -> ExitCode {
     if let Some(code) = process::run_as_init() {
         return code;
     }
+    kernel::nss::avoid_modules_if_static();
+    netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .init();
+    netd_startup::log::init();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

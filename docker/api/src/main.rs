@@ -29,10 +29,7 @@ mod system;
 mod tasks;
 mod twins;
 
-use std::{
-    io::{self, IsTerminal},
-    path::PathBuf,
-};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Parser;
@@ -65,13 +62,15 @@ struct Cli {
     all_group: Option<u32>,
 }
 
+fn main() -> anyhow::Result<()> {
+    kernel::nss::avoid_modules_if_static();
+    netd_startup::man::answer::<Cli>("8");
+    netd_startup::log::init();
+    run(Cli::parse())
+}
+
 #[tokio::main(worker_threads = 2)]
-async fn main() -> anyhow::Result<()> {
-    let cli = Cli::parse();
-    tracing_subscriber::fmt()
-        .with_writer(io::stderr)
-        .with_ansi(io::stderr().is_terminal())
-        .init();
+async fn run(cli: Cli) -> anyhow::Result<()> {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
     let for_this_node = access::listen(&cli.listen, cli.group)?;

@@ -15,8 +15,7 @@ mod sandbox;
 mod store;
 
 use std::{
-    fs,
-    io::{self, IsTerminal},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -49,11 +48,9 @@ struct Cli {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
+    netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
-    tracing_subscriber::fmt()
-        .with_writer(io::stderr)
-        .with_ansi(io::stderr().is_terminal())
-        .init();
+    netd_startup::log::init();
     // Only root may connect: a caller can attach any namespace.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let driver = Arc::new(Driver::new(Client::new(cli.socket), Store::open(&cli.state_dir)?));

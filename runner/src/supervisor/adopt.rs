@@ -69,8 +69,8 @@ impl Supervisor {
             .container
             .map(|c| Container::new(self.engine.claim(c.name.clone()), c));
         match &found {
-            Some(p) => tracing::info!(pid = p.pid(), "{id}: found running"),
-            None => tracing::info!("{id}: ended while netd-run was not running"),
+            Some(p) => tracing::info!(task = %id, pid = p.pid(), "{id}: found running"),
+            None => tracing::info!(task = %id, "{id}: ended while netd-run was not running"),
         }
         if pid.is_some() {
             self.logs.begin(&id);

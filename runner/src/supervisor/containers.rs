@@ -106,7 +106,7 @@ impl Supervisor {
             }
         };
         let (pid, check) = (process.as_ref().map_or(0, Process::pid), record.health.clone());
-        tracing::info!(pid, container = record.name, "{id}: started");
+        tracing::info!(task = %id, pid, container = record.name, "{id}: started");
         if let Some(container) = &mut slot.container {
             container.record = record;
         }
@@ -159,7 +159,7 @@ impl Supervisor {
     }
 
     pub(super) fn container_ended(&mut self, id: &EndpointId, end: ProcessEnd) {
-        tracing::info!("{id}: {}", end.how);
+        tracing::info!(task = %id, "{id}: {}", end.how);
         if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
             run.details.exit_code = end.code;
         }

@@ -74,7 +74,7 @@ impl Supervisor {
         watch_process(id.clone(), &process, self.sender.clone());
         slot.process = Some(process);
         self.save(id, Some(marks));
-        tracing::info!(pid, "{id}: started");
+        tracing::info!(task = %id, pid, "{id}: started");
         self.feed(id, TaskEvent::Started { pid });
     }
 
@@ -85,7 +85,7 @@ impl Supervisor {
         };
         let end = process::ending(slot.process.take().and_then(|mut p| p.reap()));
         let end = self.processes.explain(id, end);
-        tracing::info!("{id}: {}", end.how);
+        tracing::info!(task = %id, "{id}: {}", end.how);
         if let Some(probe) = slot.probe.take() {
             probe.abort();
         }
