@@ -8,6 +8,7 @@ mod ebpf;
 mod engines;
 mod fuzz;
 mod old_release;
+mod package;
 mod packages;
 mod sim;
 mod stories;
@@ -47,6 +48,8 @@ enum Verb {
         #[arg(long)]
         check: bool,
     },
+    /// Build the .deb, the .rpm and the tarball.
+    Package(package::Args),
     /// Install the Debian packages that the demo and the tests need.
     Packages {
         /// Also unpack both Docker engines for the lab's hosts.
@@ -63,6 +66,7 @@ fn main() -> ExitCode {
         Verb::Sim(args) => sim::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
+        Verb::Package(args) => package::run(&args),
         Verb::Packages { docker: false } => packages::ensure(packages::ALL),
         Verb::Packages { docker: true } => {
             packages::ensure(packages::ALL).and_then(|()| engines::ensure(&lab::Engine::ALL))

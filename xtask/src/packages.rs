@@ -151,6 +151,20 @@ pub(crate) const PATCHELF: &[Package] = &[Package {
     purpose: "running Docker from another release of Debian",
 }];
 
+/// Packages for `cargo xtask package`.
+pub(crate) const PACKAGING: &[Package] = &[
+    Package {
+        name: "dpkg-dev",
+        program: "dpkg-shlibdeps",
+        purpose: "the dependencies of the .deb",
+    },
+    Package {
+        name: "rpm",
+        program: "rpmbuild",
+        purpose: "building the .rpm",
+    },
+];
+
 /// Packages for a lab.
 pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -23,6 +24,9 @@ pub(crate) struct FetchArgs {
     /// Give up after so many seconds without data.
     #[arg(long, default_value_t = 10)]
     patience: u64,
+    /// Stop once this file exists. The remaining bytes do not count as lost.
+    #[arg(long)]
+    until: Option<PathBuf>,
 }
 
 /// Receives a stream, printing `receiving` to standard error at the first bytes. Lost bytes appear in the report, not
@@ -32,6 +36,7 @@ pub(crate) fn fetch(args: &FetchArgs) -> anyhow::Result<()> {
     let start = Instant::now();
     let mut checker = Checker::default();
     let mut longest = Duration::ZERO;
+    let mut wanted = args.octets;
     let mut take = || -> std::io::Result<()> {
         let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(args.patience))?;
         stream.set_read_timeout(Some(Duration::from_secs(args.patience)))?;
@@ -49,11 +54,15 @@ pub(crate) fn fetch(args: &FetchArgs) -> anyhow::Result<()> {
                 eprintln!("receiving");
             }
             checker.take(buffer.get(..n).unwrap_or_default());
+            if args.until.as_ref().is_some_and(|file| file.exists()) {
+                wanted = checker.received;
+                return Ok(());
+            }
         }
     };
     let error = take().err().map(|e| e.to_string());
     report(&Transfer {
-        wanted: args.octets,
+        wanted,
         received: checker.received,
         wrong: checker.wrong,
         longest_gap_ms: u64::try_from(longest.as_millis())?,

@@ -1,0 +1,49 @@
+# `cargo xtask package` defines netd_version and netd_tree. The files in that tree are final.
+%global __os_install_post %{nil}
+%global debug_package %{nil}
+%global _build_id_links none
+
+Name: netd
+Version: %{netd_version}
+Release: 1
+Summary: Networks, names and load balancing for services on many hosts
+License: MIT OR Apache-2.0
+Requires(post,preun,postun): systemd
+
+%description
+netd joins Linux hosts into a cluster with overlay networks, DNS, virtual
+addresses and published ports. This package holds the daemon, the command
+netctl, the task runner and the programs for Docker.
+
+%install
+mkdir -p "%{buildroot}"
+cp -a "%{netd_tree}/." "%{buildroot}"
+
+%post
+systemd-sysusers netd.conf
+[ "$1" != 1 ] || systemctl --quiet enable netd.service netd-run.service
+[ -d /run/systemd/system ] || exit 0
+/usr/lib/netd/hooks activate
+[ "$1" != 1 ] || /usr/lib/netd/hooks start
+
+%preun
+[ "$1" = 0 ] || exit 0
+[ ! -d /run/systemd/system ] || /usr/lib/netd/hooks stop
+cd /usr/lib/systemd/system && systemctl --quiet disable netd.service netd-* || true
+
+%postun
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
+
+%files
+%dir /etc/netd
+%config(noreplace) /etc/netd/config.toml
+/usr/bin/*
+/usr/lib/netd
+/usr/lib/*.d/*
+/usr/lib/systemd/system/*
+/usr/share/bash-completion/completions/*
+/usr/share/fish/vendor_completions.d/*
+/usr/share/zsh/site-functions/*
+/usr/share/netd
+%doc /usr/share/doc/netd
+%doc /usr/share/man/*/*

@@ -1,0 +1,22 @@
+//! The packages and their units, on hosts that boot Debian with systemd.
+//!
+//! `NETD_PACKAGE_DIR` names ready packages. `NETD_OLD_BIN_DIR` names programs of 0.1 for the older package.
+
+mod debian;
+mod life_cycle;
+mod units;
+
+use lab::Host;
+use tests::{create_app_network, running};
+
+const INSTALL: &str = "dpkg -i /packages/netd_*.deb";
+
+/// Starts the service `web`, and publishes its port 80.
+fn publish_web(manager: &Host, replicas: usize) -> anyhow::Result<()> {
+    create_app_network(manager)?;
+    let create =
+        format!("service create web --network app --replicas {replicas} -- /opt/lab-tool serve --port 80 --task one");
+    manager.netctl(&create)?.ok()?;
+    running(manager, replicas)?;
+    manager.netctl("service publish web 80")?.ok().map(drop)
+}
