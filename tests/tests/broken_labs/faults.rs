@@ -35,6 +35,10 @@ pub(crate) fn narrow_switch_port<'a>(lab: &'a Lab, host: &Host) -> Result<Fault<
     // With these hooks, a bridge fragments packets. Each namespace has its own settings.
     let hooks = "net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
     lab.switch().sh(&format!("sysctl -ew {hooks}"))?.ok()?;
+    // A veth lets a packet of several segments pass whatever its size. A wire does not.
+    for node in lab.nodes() {
+        node.sh("ip link set eth0 gso_max_segs 1")?.ok()?;
+    }
     let set = |mtu| format!("ip link set {} mtu {mtu}", host.name());
     Fault::script(lab.switch(), &set(1400), &set(1500))
 }

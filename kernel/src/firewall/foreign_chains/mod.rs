@@ -13,8 +13,10 @@ mod nft;
 use std::{error::Error, fmt};
 
 use mesh::lower::ipvs::Family;
+use nix::errno::Errno;
 
 use super::{FirewallError, nft::read::BaseChain};
+use crate::netlink::NetlinkError;
 
 /// Comment prefix of netd's rules in foreign chains.
 pub const MARK: &str = "netd: ";
@@ -142,7 +144,7 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
-    fn of_nft(chain: &BaseChain, ways: &[AllowedTraffic], cause: impl Error + Send + Sync + 'static) -> Self {
+    fn of_nft(chain: &BaseChain, ways: &[AllowedTraffic], cause: NetlinkError) -> Self {
         let at = format!("{} {} {}", chain.family_name(), chain.table, chain.name);
         let commands = ways.iter().map(|way| match (chain.table.as_str(), way) {
             // A newer firewalld lets nobody else write into its table.
@@ -157,10 +159,14 @@ impl Obstacle {
             (_, AllowedTraffic::To(prefix)) => format!("nft insert rule {at} oifname '\"{prefix}*\"' accept"),
             (_, AllowedTraffic::Tunnel(port)) => format!("nft insert rule {at} udp dport {port} accept"),
         });
+        let mut cure = commands.collect::<Vec<_>>().join("; ");
+        if cause.is(Errno::EPERM) && chain.table != "firewalld" {
+            cure += " (another program owns this table: put the rules into its configuration)";
+        }
         Obstacle {
             chain: nft_name(chain),
             hook: chain.hook,
-            cure: commands.collect::<Vec<_>>().join("; "),
+            cure,
             cause: Box::new(cause),
         }
     }

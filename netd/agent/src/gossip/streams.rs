@@ -4,7 +4,10 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use netd_identity::PeerId;
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::{net::TcpStream, sync::mpsc};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    sync::mpsc,
+};
 use tokio_rustls::{client, server};
 
 use super::Gossip;
@@ -28,8 +31,21 @@ impl Gossip {
     }
 
     /// Opens the connection for a stream. The caller checks the peer against the log.
-    pub async fn dial_stream(&self, addr: SocketAddr) -> io::Result<(client::TlsStream<TcpStream>, PeerId)> {
-        let tcp = TcpStream::connect(addr).await?;
+    ///
+    /// `mss` limits the segments of both directions, in bytes.
+    pub async fn dial_stream(
+        &self,
+        addr: SocketAddr,
+        mss: Option<u32>,
+    ) -> io::Result<(client::TlsStream<TcpStream>, PeerId)> {
+        let socket = match addr {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(mss) = mss {
+            setsockopt(&socket, sockopt::TcpMaxSeg, &mss)?;
+        }
+        let tcp = socket.connect(addr).await?;
         tcp.set_nodelay(true)?;
         keep_alive(&tcp)?;
         self.shared.tls.connect(tcp).await

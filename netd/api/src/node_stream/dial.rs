@@ -8,7 +8,7 @@ use netd_identity::{PeerId, admit_manager, admit_node};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::{
     HANDSHAKE, frame,
-    node_stream::{MAX_OPENING, StreamAnswer},
+    node_stream::{LocalSocket, MAX_OPENING, StreamAnswer},
 };
 use tokio::time::timeout;
 
@@ -16,6 +16,8 @@ use super::{Duplex, StreamRequest};
 
 /// Covers a manager's read of the log and its own dial.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
+/// Calls diagnose the network, so they must pass a path that drops large packets. Every path carries this (RFC 9293 3.7.1).
+const CALL_MSS: u32 = 536;
 
 type Hop = (Box<dyn Duplex>, PeerId);
 
@@ -23,7 +25,7 @@ pub(super) async fn dial(c: &ClusterMember, request: &StreamRequest) -> Result<H
     check_release(c, request.to)?;
     let mut first_error = None;
     for node in next_hops(c, request.to) {
-        match connect(c, node, request.to).await {
+        match connect(c, node, request).await {
             Ok(hop) => return send_request(c, hop, request).await,
             Err(e) => first_error = first_error.or(Some(e)),
         }
@@ -48,19 +50,20 @@ fn check_release(c: &ClusterMember, node: NodeId) -> Result<(), ApiError> {
     known_to_node(&c.facts(), node, Release(0, 2), "a stream between nodes")
 }
 
-async fn connect(c: &ClusterMember, node: NodeId, to: NodeId) -> Result<Hop, ApiError> {
+async fn connect(c: &ClusterMember, node: NodeId, request: &StreamRequest) -> Result<Hop, ApiError> {
     check_release(c, node)?;
     let facts = c.facts();
     let row = node_row(&facts, node).filter(|_| forwards(&facts, node));
     let addr = row.ok_or_else(|| unreachable(c, node, "it is down"))?.gossip;
-    let dialled = timeout(HANDSHAKE, c.gossip.dial_stream(addr)).await;
+    let mss = matches!(request.socket, LocalSocket::Api(_)).then_some(CALL_MSS);
+    let dialled = timeout(HANDSHAKE, c.gossip.dial_stream(addr, mss)).await;
     let (io, peer) = dialled
         .unwrap_or_else(|e| Err(e.into()))
         .map_err(|e| unreachable(c, node, format!("{addr}: {e}")))?;
     if peer.node != node {
         return Err(unreachable(c, node, format!("node {} answers at {addr}", peer.node)));
     }
-    let admit = if node == to { admit_node } else { admit_manager };
+    let admit = if node == request.to { admit_node } else { admit_manager };
     admit(&c.intent(), &peer)?;
     Ok((Box::new(io), peer))
 }
