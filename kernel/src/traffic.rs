@@ -26,7 +26,7 @@ const IN_TASK: Reasons = &[
 /// IPVS does not count refusals (`ip_vs_leave`), so its ICMP answers stand for them.
 const IN_SANDBOX: Reasons = &[
     ("unreachable", &["IcmpOutDestUnreachs", "Icmp6OutDestUnreachs"]),
-    ("too_big", &["Icmp6OutPktTooBigs"]),
+    ("too_big_for_tunnel", &["Icmp6OutPktTooBigs"]),
     ("task_source_not_its_own", &["TcpExtIPReversePathFilter"]),
     ("malformed", &["IpInHdrErrors", "Ip6InHdrErrors"]),
 ];

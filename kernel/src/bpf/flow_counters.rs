@@ -9,7 +9,7 @@ use std::{
 };
 
 use ebpf_abi::{
-    Addr, BACKEND_GONE, C_REFUSED, C_TOO_BIG, COUNTERS,
+    Addr, BACKEND_GONE, C_REFUSED, COUNTERS,
     flow_counters::{BY_SERVICE, BYTES_IN, BYTES_OUT, CONNECTIONS, FlowCounterKey, REPEATED_SYNS},
 };
 use model::api::FlowCounts;
@@ -83,7 +83,6 @@ impl DataPath {
 fn drop_reason(cell: u32) -> Option<String> {
     let reason = match cell {
         C_REFUSED => "no_backend",
-        C_TOO_BIG => "too_big",
         _ => COUNTERS.iter().find(|(n, _)| *n == cell)?.1.strip_prefix("drop_")?,
     };
     Some(reason.to_owned())
