@@ -68,6 +68,25 @@ pub fn without_addresses(nodes: u8) -> Options {
     }
 }
 
+/// Forms a cluster without runners in a lab [`without_addresses`]. Its nodes use their IPv6 or their IPv4 addresses.
+pub fn form_cluster_over(lab: &Lab, ipv6: bool) -> anyhow::Result<()> {
+    let (first, others) = lab.nodes().split_first().context("a cluster needs a node")?;
+    let manager = if ipv6 { first.at_v6(2377) } else { first.at(2377) };
+    first.start_netd()?;
+    first
+        .netctl(&format!("cluster init --advertise-addr {manager}"))?
+        .ok()?;
+    let token = first.join_token()?;
+    for node in others {
+        node.start_netd()?;
+        node.netctl(&format!("cluster join {token} {manager}"))?.ok()?;
+    }
+    for node in lab.nodes() {
+        node.sees_ready(lab.nodes().len(), std::time::Duration::from_secs(40))?;
+    }
+    Ok(())
+}
+
 /// The folder of the binaries. `cargo xtask test` has built them; otherwise they are built here, so that
 /// `cargo test -p tests` never tests old ones.
 fn programs() -> anyhow::Result<PathBuf> {

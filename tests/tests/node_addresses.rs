@@ -8,9 +8,7 @@ use anyhow::{Context, ensure};
 use lab::traffic::{Figure, Tally, Transfer};
 use lab::{Host, Lab, Process, eventually};
 use model::api::{MemberView, ServiceView};
-use tests::{
-    by_ipvs, in_lab_with, list_nodes, no_problems, start_fetch, start_tally, status, tally, tunnel, without_addresses,
-};
+use tests::{in_lab_with, list_nodes, no_problems, start_fetch, start_tally, status, tally, tunnel, without_addresses};
 
 /// Longest time without an answer from a node that has moved.
 const GAP: Duration = Duration::from_secs(3);
@@ -226,8 +224,6 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
         ] {
             ensure!(said.contains(part), "{part} is not in: {said}");
         }
-        // eBPF tunnels over IPv4 only. With IPVS, a non-local address is taken for a NAT address.
-        let far = (!by_ipvs()).then_some(("--advertise-addr fd00::1", "sends to IPv4 alone"));
         let bad = [
             ("--advertise-addr eth9", "no device of this host"),
             ("--advertise-addr 198.18.0.999", "neither an IP address"),
@@ -236,7 +232,7 @@ fn addresses_and_ports_are_chosen_or_refused_by_name() {
             ("--advertise-addr eth0 --set node-grace=25h", "0s to 24h"),
             ("--advertise-addr eth0 --set node-grase=25h", "node-grace"),
         ];
-        for (flags, why) in bad.into_iter().chain(far) {
+        for (flags, why) in bad {
             let refused = n1.netctl(&format!("cluster init {flags}"))?;
             ensure!(
                 refused.code != 0 && refused.all().contains(why),

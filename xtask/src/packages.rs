@@ -80,6 +80,16 @@ const JSONSCHEMA: Package = Package {
     program: "/usr/lib/python3/dist-packages/jsonschema/__init__.py",
     purpose: "checking answers against the OpenAPI description",
 };
+const ETHTOOL: Package = Package {
+    name: "ethtool",
+    program: "ethtool",
+    purpose: "offloads in the story of real packets",
+};
+const WIREGUARD: Package = Package {
+    name: "wireguard-tools",
+    program: "wg",
+    purpose: "published ports on a WireGuard device",
+};
 const JQ: Package = Package {
     name: "jq",
     program: "jq",
@@ -186,6 +196,8 @@ pub(crate) const ALL: &[Package] = &[
     PYTHON,
     JSONSCHEMA,
     JQ,
+    ETHTOOL,
+    WIREGUARD,
     IPTABLES,
 ];
 /// Extra packages for the stock kernel lanes.

@@ -142,7 +142,7 @@ pub(crate) struct AddressArgs {
     /// Listen address for manager RPC; default: 0.0.0.0:2377, or [cluster] listen.
     #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
     listen_addr: Option<String>,
-    /// Address at which this node receives VXLAN traffic (IPv6 needs the IPVS data path); default: the advertised
+    /// Address at which this node receives VXLAN traffic; default: the advertised
     /// address.
     #[arg(long, value_name = "ADDR|DEVICE")]
     data_path_addr: Option<String>,

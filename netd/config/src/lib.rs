@@ -118,7 +118,7 @@ pub struct DatapathSection {
     /// first: while it has endpoints, an explicit change briefly cuts their service connections, and `auto` does not
     /// switch.
     pub mode: Mode,
-    /// Address or interface that receives VXLAN traffic. IPv6 needs IPVS, and all nodes must use the same family.
+    /// Address or interface that receives VXLAN traffic. All nodes must use the same family.
     /// Default: the advertised address.
     pub address: Option<AddressName>,
     /// UDP port of VXLAN in a cluster made on this node. Default 4789 (RFC 7348). Later `netctl cluster update
