@@ -310,7 +310,7 @@ fn ports_of_others_and_ours() {
         ..addressing()
     };
     let config = p.effective(&Config::default());
-    let now = choose(&p, &config, &here(&["eth0=198.51.100.1"]), None, false).unwrap();
+    let now = choose(&p, &config, &here(&["eth0=198.51.100.1"]), None).unwrap();
     assert_eq!(config.cluster.listen, "198.51.100.1:2378".parse().unwrap());
     assert_eq!(now.rpc, "203.0.113.7:12377".parse().unwrap());
     assert_eq!(now.gossip, "203.0.113.7:17946".parse().unwrap());
