@@ -50,7 +50,10 @@ fn systemd_finds_no_fault_with_them() {
         fs::write(&file, lines.collect::<Vec<_>>().join("\n")).unwrap();
         file
     });
-    let checked = Command::new("systemd-analyze").arg("verify").args(files).output();
+    let checked = Command::new("systemd-analyze")
+        .args(["verify", "--man=no"])
+        .args(files)
+        .output();
     fs::remove_dir_all(&folder).unwrap();
     match checked {
         Ok(out) => {
