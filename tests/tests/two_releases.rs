@@ -21,6 +21,9 @@ fn an_old_worker_works_with_new_managers() {
         form(lab, &["n3"], 2)?;
         rows_stay_readable(lab)?;
         exec_names_the_old_node(lab.host("n1")?)?;
+        let report = lab.host("n1")?.netctl("doctor")?.stdout;
+        let skips = |line: &str| line.contains("skipped  n3") && line.contains("n3 runs 0.1");
+        ensure!(report.lines().any(skips), "{report}");
         use_cluster(lab, "n1", "n2")
     });
 }
