@@ -6,6 +6,7 @@ use clap::Args;
 use model::{
     ApiError, Code,
     api::{DoctorReport, DoctorVerdict, Done, Finding},
+    hint::is_command,
 };
 use netd_client::{Client, Target};
 use netd_config::Config;
@@ -14,7 +15,6 @@ use netd_doctor::{Check, assign, host};
 use crate::{
     Run,
     context::Context,
-    hint,
     output::{self, Format, Output, Tone, counted, paint},
 };
 
@@ -171,11 +171,14 @@ fn render(report: &DoctorReport, out: Output) -> String {
             node,
             &finding.reason,
         );
-        let fix = match finding.verdict {
-            DoctorVerdict::Fixed => format!("done: {}", finding.fix),
-            _ => hint::show(&finding.fix, &[]).replace("try: ", &format!("try on {node}: ")),
-        };
-        text.extend(fix.lines().map(|fix| line("", "", "", fix)));
+        for fix in finding.fix.lines() {
+            let fix = match finding.verdict {
+                DoctorVerdict::Fixed => format!("done: {fix}"),
+                _ if is_command(fix) => format!("try on {node}: {fix}"),
+                _ => format!("hint: {fix}"),
+            };
+            text += &line("", "", "", &fix);
+        }
     }
     text + "\n" + &summary(&report.findings)
 }
