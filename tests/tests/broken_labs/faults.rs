@@ -153,6 +153,11 @@ pub(crate) fn missing_module(host: &Host) -> Result<Option<Fault<'_>>> {
 /// `taker` gets the address of `owner` beside its own.
 pub(crate) fn same_address<'a>(lab: &'a Lab, taker: &'a Host, owner: &Host) -> Result<Fault<'a>> {
     let address = owner.address();
+    // Otherwise chance decides whether the owner loses its resolver too.
+    let mac = owner.script("ip -br link show eth0 | awk '{printf $3}'", &[])?.stdout;
+    lab.switch()
+        .sh(&format!("ip neighbour replace {address} lladdr {mac} dev br0"))?
+        .ok()?;
     let (length, flags) = if address.is_ipv4() {
         (32, "")
     } else {
