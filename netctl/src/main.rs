@@ -13,6 +13,7 @@ mod progress;
 mod shell_words;
 mod swarm_syntax;
 mod tab_candidates;
+mod terminal;
 mod timestamps;
 mod wait;
 mod words;

@@ -24,6 +24,8 @@ mod stack;
 mod status;
 mod support_bundle;
 mod task;
+mod top;
+mod ui;
 
 use std::process::ExitCode;
 
@@ -95,6 +97,10 @@ pub(crate) enum Noun {
     Flows(flows::FlowArgs),
     /// Follow changes of services, networks, nodes, tasks and endpoints.
     Events(events::EventArgs),
+    /// Show live traffic by service and backend.
+    Top(top::TopArgs),
+    /// Serve a read-only web page of the cluster.
+    Ui(ui::UiArgs),
     /// Move services here from another orchestrator.
     #[command(subcommand)]
     Import(import::Verb),
@@ -140,6 +146,8 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Doctor(args) => doctor::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,
         Noun::Status(args) => status::run(&context, args).await,
+        Noun::Top(args) => top::run(&context, args).await,
+        Noun::Ui(args) => ui::run(&context, args).await,
         Noun::Completion { shell } => completion::script(shell),
     };
     done.map(|()| ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! The user's terminal during a command that has one.
+//! The size and the mode of the user's terminal.
 
 use std::io::stdin;
 
@@ -7,18 +7,18 @@ use model::api::TerminalSize;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
 /// 24 by 80 if no output goes to a terminal.
-pub(super) fn size() -> TerminalSize {
+pub(crate) fn size() -> TerminalSize {
     let size = Term::stdout().size_checked().or_else(|| Term::stderr().size_checked());
     let (rows, columns) = size.unwrap_or((24, 80));
     TerminalSize { rows, columns }
 }
 
 /// Passes every key on, Ctrl-C too. Restores the terminal when dropped.
-pub(super) struct RawMode(Termios);
+pub(crate) struct RawMode(Termios);
 
 impl RawMode {
     /// Returns `None` if standard input is no terminal.
-    pub(super) fn enter() -> Option<RawMode> {
+    pub(crate) fn enter() -> Option<RawMode> {
         let saved = tcgetattr(stdin()).ok()?;
         let mut raw = saved.clone();
         cfmakeraw(&mut raw);

@@ -1,7 +1,5 @@
 //! `netctl exec`
 
-mod terminal;
-
 use std::{collections::BTreeMap, future::poll_fn, io, process::ExitCode, task::Poll};
 
 use clap::Args;
@@ -16,7 +14,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-use crate::context::Context;
+use crate::{context::Context, terminal};
 
 const HELP: &str = "\
 Examples:

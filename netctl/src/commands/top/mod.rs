@@ -1,0 +1,65 @@
+//! `netctl top`: live traffic by service and backend.
+
+mod frame;
+mod keys;
+mod plain;
+mod readings;
+mod rows;
+mod screen;
+
+use std::{
+    io::{IsTerminal, stdin, stdout},
+    time::Duration,
+};
+
+use clap::Args;
+use model::Name;
+
+use crate::{
+    Run,
+    context::{Context, duration},
+    output::Format,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  netctl top
+  netctl top web --sort drops
+  netctl top -n 1 -o json
+
+Keys: q quits, s changes the order, b hides or shows backends, p pauses; arrows, Page Up and Page Down scroll.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct TopArgs {
+    /// Show only this service.
+    #[arg(value_name = "SERVICE")]
+    service: Option<Name>,
+    /// Order of the services.
+    #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
+    sort: rows::Order,
+    /// Time between readings. IPVS updates its counters only every 2s.
+    #[arg(long, default_value = "2s", value_parser = interval, value_name = "TIME")]
+    interval: Duration,
+    /// Print this many readings as plain lines, then exit.
+    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+}
+
+pub(crate) async fn run(cx: &Context, args: TopArgs) -> Run {
+    let readings = readings::start(cx.client.target().clone(), args.service, args.interval).await?;
+    let terminal = stdin().is_terminal() && stdout().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
+    if terminal && args.count.is_none() && matches!(cx.out.format, Format::Table | Format::Wide) {
+        screen::run(readings, args.sort, cx.out.color).await
+    } else {
+        plain::run(readings, args.sort, args.count, cx.out.format).await
+    }
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    let interval = duration(text)?;
+    match interval >= Duration::from_millis(500) {
+        true => Ok(interval),
+        false => Err("each reading asks every node; use 500ms or more".to_owned()),
+    }
+}

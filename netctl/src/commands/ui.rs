@@ -1,0 +1,96 @@
+//! `netctl ui`: serves the page.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use clap::Args;
+use model::{ApiError, Code};
+use netd_ui::Access;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::{
+    Run,
+    context::Context,
+    output::{self, Format},
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  netctl ui
+  netctl ui --socket ssh://root@manager1
+  netctl ui --listen 198.51.100.1:7780 --token-file /etc/netd/ui-token";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct UiArgs {
+    /// Address to serve on; port 0 takes a free one. Any address but loopback needs --token-file.
+    #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
+    listen: SocketAddr,
+    /// File with a lasting token, in place of one-time links.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// DNS name that browsers may use, besides localhost and IP addresses; may be repeated.
+    #[arg(long, value_name = "NAME", value_parser = host_name)]
+    host: Vec<String>,
+}
+
+pub(crate) async fn run(cx: &Context, args: UiArgs) -> Run {
+    let Some(file) = &args.token_file else {
+        return with_one_time_links(cx, args).await;
+    };
+    let access = Access::from_file(file, args.host)?;
+    let (listener, url) = listen(args.listen).await?;
+    if !args.listen.ip().is_loopback() {
+        output::stderr("warning: the token and the page travel unencrypted; use a trusted network or a TLS proxy\n");
+    }
+    print_url(cx, &url)?;
+    match netd_ui::serve(listener, cx.client.target().clone(), access).await {}
+}
+
+async fn with_one_time_links(cx: &Context, args: UiArgs) -> Run {
+    if !args.listen.ip().is_loopback() {
+        let message = format!("other hosts can reach {}, so the page needs a token file", args.listen);
+        return Err(ApiError::new(Code::Invalid, message, "--token-file /etc/netd/ui-token"));
+    }
+    // Report a wrong socket or a missing role here, not in the browser.
+    cx.client.get::<IgnoredAny>("/v1/healthz").await?;
+    let (access, mut tokens) = Access::one_time(args.host)?;
+    let (listener, url) = listen(args.listen).await?;
+    let mut server = std::pin::pin!(netd_ui::serve(listener, cx.client.target().clone(), access));
+    output::stderr("Open this link; it works once. Ctrl-C ends the page.\n");
+    loop {
+        print_url(cx, &format!("{url}#token={}", *tokens.borrow_and_update()))?;
+        tokio::select! {
+            never = &mut server => match never {},
+            _ = tokens.changed() => output::stderr("A browser has used that link. For another tab:\n"),
+        }
+    }
+}
+
+async fn listen(address: SocketAddr) -> Result<(TcpListener, String), ApiError> {
+    let failed = |e| {
+        ApiError::new(
+            Code::Conflict,
+            format!("cannot listen on {address}: {e}"),
+            "--listen 127.0.0.1:0",
+        )
+    };
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let url = format!("http://{}/", listener.local_addr().map_err(failed)?);
+    Ok((listener, url))
+}
+
+fn print_url(cx: &Context, url: &str) -> Run {
+    match cx.out.format {
+        Format::Json => output::stdout(&output::line(&json!({ "url": url }))?),
+        _ => output::stdout(&format!("{url}\n")),
+    }
+}
+
+fn host_name(text: &str) -> Result<String, &'static str> {
+    match !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
+        true => Ok(text.to_owned()),
+        false => Err("give a name without scheme and port, such as netd.example.com"),
+    }
+}

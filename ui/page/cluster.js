@@ -1,0 +1,126 @@
+// The top of the page: the verdict, the cluster's totals and the nodes.
+
+import { h } from "./dom.js";
+import { byteRate, bytes, counted, drops, sentence, short } from "./format.js";
+import { dot } from "./marks.js";
+import { severity } from "./services.js";
+
+/** Further notes fold away, so that an outage does not push the services off the screen. */
+const MAX_NOTES = 3;
+/** Chips of ordinary nodes beyond these fold away too. */
+const maxChips = () => (innerWidth < 700 ? 8 : 60);
+
+const SILENT = {
+  down: { word: "down", tone: "bad", note: "the host is silent, so its backends get no new connections" },
+  daemon_down: { word: "netd down", tone: "warn", note: "netd is silent, but the host still forwards" },
+  unknown: { word: "not seen", tone: "warn", note: "it has not been seen yet" },
+};
+
+const trouble = (node) => SILENT[node.health] ?? (node.problems.length ? { word: "problem", tone: "warn" } : null);
+
+export function verdict({ nodes, services, agreeing }) {
+  if (agreeing === null) return { tone: "bad", text: "No leader answers" };
+  const counts = { node: nodes.filter(trouble).length, service: services.filter(severity).length };
+  const parts = Object.entries(counts).flatMap(([noun, n]) => (n ? counted(n, noun) : []));
+  if (!parts.length) return { tone: "good", text: "All nodes and services are ready" };
+  const outage =
+    nodes.some((node) => node.health === "down") || services.some((service) => severity(service) === "bad");
+  const verb = counts.node + counts.service === 1 ? "needs" : "need";
+  return { tone: outage ? "bad" : "warn", text: `${parts.join(" and ")} ${verb} attention` };
+}
+
+export function summary({ overview, stale }) {
+  const { agreeing, nodes, rates, measured } = overview;
+  const { tone, text } = verdict(overview);
+  const agreement =
+    agreeing === null
+      ? "The state of the other nodes is unknown"
+      : `DNS and data path agree on ${agreeing}/${nodes.length} nodes`;
+  const total = (name, value, tone) =>
+    h("div", {}, h("dt", {}, name), h("dd", { class: tone }, measured ? value : "–"));
+  return [
+    h(
+      "div",
+      { class: "verdict" },
+      h(
+        "i",
+        { class: `sign ${stale ? "muted" : tone}`, "aria-hidden": true },
+        stale ? "?" : tone === "good" ? "✓" : "!",
+      ),
+      h("p", { role: "status" }, stale ? `Last known: ${text.toLowerCase()}` : text),
+      h("p", { class: "muted" }, agreement),
+    ),
+    h(
+      "dl",
+      { class: "totals" },
+      total("Connections/s", short(rates.connections)),
+      total("Traffic", byteRate(bytes(rates))),
+      total("Drops/s", short(drops(rates)), drops(rates) ? "bad" : null),
+    ),
+  ];
+}
+
+export function nodeSection(view) {
+  const { nodes } = view.overview;
+  const chosen = view.nodes.get(view.node);
+  const shown = nodes.filter(
+    (node, at) => view.allNodes || at < maxChips() || node.leader || node === chosen || trouble(node),
+  );
+  const ready = nodes.filter((node) => node.health === "ready");
+  const more = h(
+    "button",
+    { class: "link", onclick: () => view.set({ allNodes: !view.allNodes }) },
+    view.allNodes ? "Show fewer" : `Show all ${nodes.length}`,
+  );
+  const chips = shown.map((node) => chip(node, node === (chosen ?? nodes[0]), view));
+  return [
+    h(
+      "div",
+      { class: "heading" },
+      h("h2", {}, "Nodes"),
+      h("p", { class: "muted" }, `${ready.length} of ${nodes.length} ready`),
+      nodes.length > maxChips() && more,
+    ),
+    h("div", { class: "chips", role: "toolbar", "aria-label": "Show the services of one node" }, chips),
+    chosen && h("p", { class: "facts muted" }, h("b", {}, chosen.name), ` ${facts(chosen)}`),
+    notes(view.overview),
+  ];
+}
+
+function chip(node, tabStop, view) {
+  const { word, tone = "" } = trouble(node) ?? {};
+  const role = node.leader ? "leader" : node.role === "manager" && "manager";
+  const words = [role, { drain: "drained", pause: "paused" }[node.availability], word].filter(Boolean).join(", ");
+  const pressed = view.node === node.id;
+  const attributes = {
+    key: node.id,
+    class: `chip ${tone}`,
+    title: facts(node),
+    tabindex: tabStop ? 0 : -1,
+    "aria-pressed": pressed,
+    onclick: () => view.set({ node: pressed ? null : node.id }),
+  };
+  return h(
+    "button",
+    attributes,
+    dot(node.id, node.health === "down" ? "failed" : "ready"),
+    node.name,
+    words && h("small", {}, ` ${words}`),
+  );
+}
+
+function facts({ role, address, datapath, version, behind }) {
+  const all = [role, address, { ebpf: "eBPF", ipvs: "IPVS" }[datapath], version && `netd ${version}`];
+  return [...all, behind && "lacks the newest change"].filter(Boolean).join(" · ");
+}
+
+function notes({ nodes, gaps }) {
+  const ofNode = (node) => {
+    const texts = node.health in SILENT ? [SILENT[node.health].note] : node.problems;
+    return texts.map((text) => h("li", { class: trouble(node).tone }, h("b", {}, node.name), `: ${text}`));
+  };
+  const all = [...nodes.flatMap(ofNode), ...gaps.map((gap) => h("li", { class: "muted" }, sentence(gap)))];
+  const folded = all.splice(MAX_NOTES);
+  const rest = h("details", {}, h("summary", {}, `${folded.length} more`), h("ul", {}, folded));
+  return all.length > 0 && h("div", { class: "notes" }, h("ul", {}, all), folded.length > 0 && rest);
+}

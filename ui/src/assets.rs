@@ -1,0 +1,24 @@
+//! The files of the page, compiled into the program.
+
+const HTML: &str = "text/html; charset=utf-8";
+const CSS: &str = "text/css; charset=utf-8";
+const JS: &str = "text/javascript; charset=utf-8";
+
+/// Path, content type and content.
+pub(crate) const ASSETS: &[(&str, &str, &str)] = &[
+    ("/", HTML, include_str!("../page/index.html")),
+    ("/icon.svg", "image/svg+xml", include_str!("../page/icon.svg")),
+    ("/base.css", CSS, include_str!("../page/base.css")),
+    ("/cluster.css", CSS, include_str!("../page/cluster.css")),
+    ("/services.css", CSS, include_str!("../page/services.css")),
+    ("/path.css", CSS, include_str!("../page/path.css")),
+    ("/main.js", JS, include_str!("../page/main.js")),
+    ("/cluster.js", JS, include_str!("../page/cluster.js")),
+    ("/dom.js", JS, include_str!("../page/dom.js")),
+    ("/feed.js", JS, include_str!("../page/feed.js")),
+    ("/format.js", JS, include_str!("../page/format.js")),
+    ("/keyboard.js", JS, include_str!("../page/keyboard.js")),
+    ("/marks.js", JS, include_str!("../page/marks.js")),
+    ("/path.js", JS, include_str!("../page/path.js")),
+    ("/services.js", JS, include_str!("../page/services.js")),
+];

@@ -1,0 +1,114 @@
+//! The backends of a service, and why one is out.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use model::{
+    EndpointId, EndpointState, NodeId,
+    api::{BackendView, ServiceView, TaskState, TaskView},
+};
+use serde::Serialize;
+
+use super::traffic::{Rates, Share};
+
+/// A task or a manually attached endpoint. A task on several networks counts once.
+#[derive(Debug, Clone, Serialize)]
+pub struct Backend {
+    pub name: EndpointId,
+    pub node: NodeId,
+    pub addresses: Vec<IpAddr>,
+    pub state: BackendState,
+    /// Reason why it gets no new connections.
+    pub why: Option<String>,
+    pub rates: Rates,
+}
+
+/// Ordered from good to bad.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackendState {
+    Ready,
+    /// Starting or draining.
+    Waiting,
+    Failed,
+}
+
+impl Backend {
+    fn new((node, name): &(NodeId, EndpointId)) -> Backend {
+        Backend {
+            name: name.clone(),
+            node: *node,
+            addresses: Vec::new(),
+            state: BackendState::Ready,
+            why: None,
+            rates: Rates::default(),
+        }
+    }
+
+    fn add_endpoint(&mut self, endpoint: &BackendView) {
+        self.addresses.extend(endpoint.v4.map(IpAddr::from));
+        self.addresses.extend(endpoint.v6.map(IpAddr::from));
+        let (state, why) = match (endpoint.state, endpoint.why.as_deref()) {
+            _ if endpoint.in_use => return,
+            // netd's reason names the node by its id, which the page does not show.
+            (_, Some(why)) if why == format!("node {} is down", endpoint.node) => {
+                (BackendState::Failed, format!("node {} is down", endpoint.hostname))
+            }
+            (EndpointState::Ready, Some(why)) | (_, Some(why @ "unhealthy")) => (BackendState::Failed, why.to_owned()),
+            (_, why) => (BackendState::Waiting, why.unwrap_or("starting").to_owned()),
+        };
+        if state > self.state {
+            (self.state, self.why) = (state, Some(why));
+        }
+    }
+
+    /// Takes the runner's report where it says more than the endpoint.
+    fn add_task(&mut self, task: &TaskView) {
+        let attached = !self.addresses.is_empty();
+        if attached && self.state != BackendState::Waiting {
+            return;
+        }
+        let (state, word) = match task.state {
+            state if state.is_failure() => (BackendState::Failed, "failed"),
+            _ if task.health == Some(false) => (BackendState::Failed, "unhealthy"),
+            _ if attached && self.why.as_deref() != Some("starting") => return,
+            TaskState::Assigned => (BackendState::Waiting, "its node has not started it yet"),
+            TaskState::Shutdown => (BackendState::Waiting, "stopped"),
+            _ => (BackendState::Waiting, "starting"),
+        };
+        self.state = state;
+        self.why = Some(match task.message.as_str() {
+            "" => word.to_owned(),
+            message if task.state.is_failure() || message.starts_with(word) => message.to_owned(),
+            message => format!("{word}: {message}"),
+        });
+    }
+}
+
+/// Lists the backends by slot, with the tasks that have no endpoint.
+pub(super) fn list(view: &ServiceView, tasks: &[TaskView], shares: &[Share]) -> Vec<Backend> {
+    let mut rates = BTreeMap::<_, Rates>::new();
+    for (key, share) in shares {
+        *rates.entry((key.backend_node, key.backend.as_ref())).or_default() += share;
+    }
+    let mut units = BTreeMap::new();
+    for endpoint in &view.backends {
+        let backend = units.entry(endpoint.unit(&view.name)).or_insert_with_key(Backend::new);
+        backend.add_endpoint(endpoint);
+        if let Some(rates) = rates.get(&(Some(endpoint.node), Some(&endpoint.endpoint))) {
+            backend.rates += rates;
+        }
+    }
+    let wanted = |task: &&TaskView| task.desired && task.service == view.name && task.state != TaskState::Complete;
+    for task in tasks.iter().filter(wanted) {
+        let unit = units.entry((task.node, task.id.clone()));
+        unit.or_insert_with_key(Backend::new).add_task(task);
+    }
+    let mut backends: Vec<Backend> = units.into_values().collect();
+    backends.sort_by_cached_key(|backend| {
+        (
+            backend.name.slot().map_or(u32::MAX, |(_, slot)| slot),
+            backend.name.clone(),
+        )
+    });
+    backends
+}

@@ -1,0 +1,62 @@
+//! All that a browser can learn. Fields are copied one by one, so that no environment, label or annotation gets in.
+
+mod backend;
+mod node;
+mod service;
+mod traffic;
+
+#[cfg(test)]
+mod tests;
+
+use model::api::{NodeHealth, Status, TaskView};
+use serde::Serialize;
+
+pub use backend::{Backend, BackendState};
+pub use node::Node;
+pub use service::{Ingress, Service, Vip};
+pub use traffic::Rates;
+pub(crate) use traffic::Traffic;
+
+/// The cluster at one moment.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Overview {
+    pub cluster: String,
+    /// Host name of the node whose socket was read.
+    pub seen_from: String,
+    /// Number of nodes that have applied the newest revision and report no problem. `None`: no leader answers.
+    pub agreeing: Option<usize>,
+    /// Whether the rates are known. They need two readings.
+    pub measured: bool,
+    /// Some nodes estimate bytes from one packet in this many.
+    pub sampling: u16,
+    /// Reasons why the rates lack some or all traffic.
+    pub gaps: Vec<String>,
+    /// Sum over the cluster.
+    pub rates: Rates,
+    /// Drops that belong to no service.
+    pub unattributed: Rates,
+    pub nodes: Vec<Node>,
+    pub services: Vec<Service>,
+}
+
+impl Overview {
+    /// `tasks` need cover only the services that lack backends.
+    pub(crate) fn new(status: &Status, tasks: &[TaskView], traffic: &Traffic) -> Overview {
+        let nodes: Vec<Node> = status.nodes.iter().map(|view| Node::new(view, status)).collect();
+        let agrees = |node: &&Node| node.health == NodeHealth::Ready && !node.behind && node.problems.is_empty();
+        let me = status.nodes.iter().find(|node| node.me);
+        let service = |view| Service::new(view, tasks, traffic);
+        Overview {
+            cluster: status.cluster.clone(),
+            seen_from: me.map(|node| node.hostname.clone()).unwrap_or_default(),
+            agreeing: status.converged.map(|_| nodes.iter().filter(agrees).count()),
+            measured: traffic.measured,
+            sampling: traffic.sampling,
+            gaps: traffic.gaps.clone(),
+            rates: traffic.total(),
+            unattributed: traffic::sum(traffic.of(None)),
+            nodes,
+            services: status.services.iter().map(service).collect(),
+        }
+    }
+}

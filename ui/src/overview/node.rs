@@ -1,0 +1,44 @@
+//! A node in the overview.
+
+use model::{
+    NodeId,
+    api::{NodeHealth, NodeView, Status},
+    intent::{Availability, Role},
+    row::Datapath,
+};
+use serde::Serialize;
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Node {
+    pub id: NodeId,
+    pub name: String,
+    pub role: Role,
+    pub leader: bool,
+    pub health: NodeHealth,
+    pub availability: Availability,
+    pub address: Option<String>,
+    pub datapath: Option<Datapath>,
+    pub version: Option<String>,
+    /// Whether it has reported an older revision than the newest.
+    pub behind: bool,
+    pub problems: Vec<String>,
+}
+
+impl Node {
+    pub(super) fn new(view: &NodeView, status: &Status) -> Node {
+        let problems = if view.me { &status.problems } else { &view.problems };
+        Node {
+            id: view.id,
+            name: view.hostname.clone(),
+            role: view.role,
+            leader: view.leader && status.converged.is_some(),
+            health: view.health,
+            availability: view.availability,
+            address: view.addr.clone(),
+            datapath: view.datapath,
+            version: view.version.clone(),
+            behind: view.applied.is_some_and(|applied| applied < status.revision),
+            problems: problems.clone(),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+use model::{
+    EndpointState::{self, Draining, Ready, Starting},
+    NodeId,
+    api::{BackendView, FlowCounts, FlowKey, FlowRow, Flows, NodeFlows, ServiceView, TaskView},
+};
+use serde_json::{from_value, json};
+
+use super::{BackendState, Service, Traffic};
+
+fn endpoint(id: &str, state: EndpointState, why: Option<&str>) -> BackendView {
+    let view = json!({
+        "endpoint": id, "node": 2, "hostname": "beta", "slot": 1, "vni": 4097, "v4": "10.0.0.5",
+        "state": state, "in_use": why.is_none(), "why": why, "listening": [],
+    });
+    from_value(view).unwrap()
+}
+
+fn task(state: &str, message: &str) -> TaskView {
+    let view = json!({
+        "id": "web.1", "service": "web", "slot": 1, "node": 2, "hostname": "beta", "desired": true,
+        "state": state, "since_s": 0, "message": message, "addresses": [], "restarts": 0,
+    });
+    from_value(view).unwrap()
+}
+
+fn web(backends: Vec<BackendView>) -> ServiceView {
+    ServiceView {
+        name: "web".parse().unwrap(),
+        service: Default::default(),
+        wanted: 1,
+        ready: 0,
+        backends,
+        stuck: None,
+        complete: 0,
+        failed: 0,
+        failing: None,
+        meta: Default::default(),
+    }
+}
+
+#[test]
+fn a_backend_that_is_out_has_the_most_precise_reason() {
+    use BackendState::{Failed, Waiting};
+    #[rustfmt::skip]
+    let cases = [
+        (Some((Ready, "node @2 is down")), ("running", ""), Failed, "node beta is down"),
+        (Some((Starting, "unhealthy")), ("running", ""), Failed, "unhealthy"),
+        (Some((Draining, "draining")), ("running", ""), Waiting, "draining"),
+        (Some((Starting, "nothing listens on 80/tcp")), ("running", ""), Waiting, "nothing listens on 80/tcp"),
+        (Some((Starting, "nothing listens on 80/tcp")), ("failed", "exit status 1"), Failed, "exit status 1"),
+        (Some((Starting, "starting")), ("running", "/ answers 503"), Waiting, "starting: / answers 503"),
+        (None, ("rejected", "no such file"), Failed, "no such file"),
+        (None, ("assigned", ""), Waiting, "its node has not started it yet"),
+    ];
+    for (attached, (stage, message), state, why) in cases {
+        let endpoints = attached.map(|(state, why)| endpoint("web.1", state, Some(why)));
+        let service = Service::new(
+            &web(Vec::from_iter(endpoints)),
+            &[task(stage, message)],
+            &Traffic::default(),
+        );
+        let found: Vec<_> = service.backends.iter().map(|b| (b.state, b.why.as_deref())).collect();
+        assert_eq!(found, [(state, Some(why))]);
+    }
+}
+
+/// Node `n` of ten sends `n` connections a second to each network of the task.
+fn reading(second: u64) -> Flows {
+    let node = |n: u64| {
+        let row = |backend: &str| FlowRow {
+            key: FlowKey {
+                service: "web".parse().ok(),
+                backend: backend.parse().ok(),
+                backend_node: Some(NodeId(2)),
+                ingress: Some(NodeId(n)),
+            },
+            counts: FlowCounts {
+                connections: n * second,
+                ..FlowCounts::default()
+            },
+        };
+        let flows = NodeFlows {
+            clock_ms: second * 1000,
+            rows: vec![row("web.1"), row("web.1.back")],
+            ..NodeFlows::default()
+        };
+        (NodeId(n), flows)
+    };
+    Flows {
+        nodes: (1..=10).map(node).collect(),
+        ..Flows::default()
+    }
+}
+
+#[test]
+fn ingress_nodes_and_backends_each_add_up_to_the_service() {
+    let view = web(vec![
+        endpoint("web.1", Ready, None),
+        endpoint("web.1.back", Ready, None),
+    ]);
+    let service = Service::new(&view, &[], &Traffic::between(Some(&reading(1)), &reading(3), &[]));
+    let ingress: Vec<_> = service
+        .ingress
+        .iter()
+        .map(|i| (i.nodes.len(), i.rates.connections))
+        .collect();
+    let backends: Vec<_> = service.backends.iter().map(|b| b.rates.connections).collect();
+    assert_eq!(service.rates.connections, 110.0);
+    assert_eq!(backends, [110.0]);
+    assert_eq!(
+        ingress,
+        [(1, 12.0), (1, 14.0), (1, 16.0), (1, 18.0), (1, 20.0), (5, 30.0)]
+    );
+}

@@ -1,0 +1,162 @@
+//! The web server: the page's files, `POST /session` and `GET /overview`.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::{
+    Json, Router,
+    extract::{RawQuery, Request, State},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
+    routing::{get, post},
+};
+use hyper::server::conn::http1;
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    service::TowerToHyperService,
+};
+use model::{ApiError, Code};
+use netd_client::Target;
+use serde_json::json;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{access::Access, assets::ASSETS, feed::Feed};
+
+/// Further connections wait in the kernel's queue.
+const MAX_CONNECTIONS: usize = 256;
+/// Largest head of a request, bytes.
+const MAX_HEAD: usize = 64 << 10;
+/// Limit for a request's head, also on an idle connection.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection takes requests for this long, and has as long again for its last answer.
+const LIFETIME: Duration = Duration::from_secs(60);
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// Trusted Types make the browser refuse every assignment of a string as HTML.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+const HEADERS: [(&str, &str); 5] = [
+    ("content-security-policy", POLICY),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "no-referrer"),
+    ("cache-control", "no-store"),
+];
+
+struct Site {
+    access: Access,
+    feed: Feed,
+}
+
+/// Serves the page of the netd at `target`, also while that is away.
+pub async fn serve(listener: TcpListener, target: Target, access: Access) -> Infallible {
+    let site = Arc::new(Site {
+        access,
+        feed: Feed::default(),
+    });
+    tokio::select! {
+        never = site.feed.run(target) => never,
+        never = accept(listener, router(site.clone())) => never,
+    }
+}
+
+async fn accept(listener: TcpListener, router: Router) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(connection(stream, router.clone()))),
+                // The client has gone, or descriptors are short until another connection ends.
+                Err(_) => sleep(ACCEPT_RETRY).await,
+            },
+        }
+    }
+}
+
+async fn connection(stream: TcpStream, router: Router) {
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(MAX_HEAD)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
+    let mut served = std::pin::pin!(served);
+    if timeout(LIFETIME, served.as_mut()).await.is_err() {
+        served.as_mut().graceful_shutdown();
+        let _ = timeout(LIFETIME, served).await;
+    }
+}
+
+fn router(site: Arc<Site>) -> Router {
+    let mut router = Router::new()
+        .route("/session", post(session))
+        .route("/overview", get(overview));
+    for &(path, kind, content) in ASSETS {
+        router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
+    }
+    router
+        .layer(middleware::from_fn_with_state(site.clone(), guard))
+        .with_state(site)
+}
+
+async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
+    let mut response = if site.access.serves(text(request.headers(), "host")) {
+        next.run(request).await
+    } else {
+        let why = "The page is not served under this name. Use its IP address, or start netctl ui with --host NAME.\n";
+        (StatusCode::MISDIRECTED_REQUEST, why).into_response()
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn session(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
+    match site.access.sign_in(bearer(&headers)) {
+        Ok(Some(key)) => Json(json!({ "key": key })).into_response(),
+        Ok(None) => unauthorized(&site.access),
+        Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, Json(e)).into_response(),
+    }
+}
+
+async fn overview(State(site): State<Arc<Site>>, RawQuery(query): RawQuery, headers: HeaderMap) -> Response {
+    if !site.access.is_key(bearer(&headers)) {
+        return unauthorized(&site.access);
+    }
+    let json = match query.as_deref() {
+        Some("next") => site.feed.next().await,
+        _ => site.feed.current().await,
+    };
+    match json {
+        Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
+        Err(e) => (StatusCode::SERVICE_UNAVAILABLE, Json(e)).into_response(),
+    }
+}
+
+fn unauthorized(access: &Access) -> Response {
+    let error = ApiError::new(Code::Forbidden, "this token is not valid", access.advice());
+    (
+        StatusCode::UNAUTHORIZED,
+        [(header::WWW_AUTHENTICATE, "Bearer")],
+        Json(error),
+    )
+        .into_response()
+}
+
+fn bearer(headers: &HeaderMap) -> &str {
+    text(headers, "authorization")
+        .strip_prefix("Bearer ")
+        .unwrap_or_default()
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
