@@ -265,6 +265,8 @@ fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
         write("ipv4/vs/expire_nodest_conn", "1");
         write("ipv4/vs/sloppy_tcp", "0");
         write("ipv4/vs/snat_reroute", "0");
+        // A sticky client leaves a backend that drains.
+        write("ipv4/vs/expire_quiescent_template", "1");
     }
 }
 
