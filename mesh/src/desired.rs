@@ -1,12 +1,11 @@
 //! The desired mesh of one node: plain data that the daemon builds from intent and facts.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use model::{EndpointId, Feature, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
+use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
 /// All services that one node should balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,31 +78,6 @@ pub struct MeshService {
 }
 
 impl MeshService {
-    /// Returns the service without the ports that `datapath` cannot carry. Adds a problem for each missing feature.
-    pub(crate) fn supported_by(
-        &self,
-        datapath: Datapath,
-        index: u32,
-        problems: &mut BTreeSet<MeshProblem>,
-    ) -> Cow<'_, MeshService> {
-        let missing = self.traffic.features().filter(|f| !datapath.supports(*f));
-        // An allow list applies to published ports only.
-        let carried = |port: &MeshPort| datapath.supports(Feature::Protocol(port.proto));
-        let missing = missing.filter(|f| *f != Feature::AllowFrom || self.ports.iter().any(carried));
-        problems.extend(missing.map(|f| MeshProblem::Unsupported(index, f, datapath)));
-        let mut service = Cow::Borrowed(self);
-        for port in self.ports.iter().filter(|port| !carried(port)) {
-            problems.insert(MeshProblem::UnsupportedPort(
-                index,
-                port.published,
-                port.proto,
-                datapath,
-            ));
-            service.to_mut().ports.remove(port);
-        }
-        service
-    }
-
     /// The port that a published one leads to at a backend.
     pub fn target(&self, id: &BackendId, port: &MeshPort) -> u16 {
         let other = self.others.get(id).and_then(|o| o.get(port));
@@ -161,7 +135,7 @@ pub struct Backend {
     /// family.
     pub slot: Option<u32>,
     pub state: BackendState,
-    /// Weight of its node, usually 1. Only IPVS uses it, as a factor of `endpoint_weight`.
+    /// Weight of its node, usually 1. A factor of `endpoint_weight`.
     pub weight: u16,
     /// Share of new flows, usually 1. At least 1 for an active backend.
     pub endpoint_weight: u8,
@@ -199,18 +173,6 @@ pub enum MeshProblem {
     /// Two services claim one address and port.
     #[error("service #{0} does not get {1}: service #{2} has it; try: netctl service unpublish NAME PORT")]
     Taken(u32, String, u32),
-    /// This node's data path lacks a feature that a service's [`Traffic`] needs.
-    #[error(
-        "service #{0} uses {1}, which this node's data path, {path}, does not support: the node {fallback}; hint: change datapath.mode on this node, or do without it: netctl service update NAME {flag}",
-        path = .2.title(), fallback = .1.fallback(), flag = .1.alternative()
-    )]
-    Unsupported(u32, Feature, Datapath),
-    /// This node's data path does not carry the protocol of a published port.
-    #[error(
-        "port {1}/{2} of service #{0} does not answer on this node: its data path, {path}, does not support {2}; hint: change datapath.mode on this node, or remove the port: netctl service unpublish NAME PORT",
-        path = .3.title()
-    )]
-    UnsupportedPort(u32, u16, Proto, Datapath),
     /// The packet filter cannot match SCTP ports.
     #[error(
         "port {1}/sctp of service #{0} does not answer on this node: its packet filter, iptables, has no match for sctp; hint: it is CONFIG_NETFILTER_XT_MATCH_SCTP, and nf_tables needs none: modprobe xt_sctp"

@@ -30,7 +30,7 @@ pub fn row_len(backends: usize) -> u32 {
 pub struct Seed {
     offset: u64,
     skip: u64,
-    weight: u16,
+    weight: u32,
 }
 
 impl Seed {
@@ -53,11 +53,15 @@ impl Seed {
 
     /// Sets the weight; 0 counts as 1.
     #[must_use]
-    pub fn weighted(self, weight: u8) -> Self {
+    pub fn weighted(self, weight: u32) -> Self {
         Seed {
-            weight: weight.max(1).into(),
+            weight: weight.max(1),
             ..self
         }
+    }
+
+    pub fn weight(self) -> u32 {
+        self.weight
     }
 }
 
@@ -81,7 +85,7 @@ pub fn fill(seeds: &[Seed], len: u32) -> Vec<u32> {
     let mut left = len;
     let turn_cost = seeds.iter().map(|s| s.weight).max().unwrap_or(1);
     // Every backend can afford the first turn, so that none is left without a cell.
-    let mut credits: Vec<(u16, u16)> = seeds.iter().map(|s| (turn_cost - s.weight, s.weight)).collect();
+    let mut credits: Vec<(u32, u32)> = seeds.iter().map(|s| (turn_cost - s.weight, s.weight)).collect();
     'turns: loop {
         for (index, ((at, skip), (credit, weight))) in walks.iter_mut().zip(&mut credits).enumerate() {
             *credit += *weight;
@@ -190,14 +194,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn equal_weights_give_the_unweighted_row(n in 1u64..20, weight in 1u8..=100) {
+        fn equal_weights_give_the_unweighted_row(n in 1u64..20, weight in 1u32..=100) {
             let weighted: Vec<Seed> = seeds(n).into_iter().map(|s| s.weighted(weight)).collect();
             prop_assert_eq!(fill(&weighted, 1021), fill(&seeds(n), 1021));
         }
 
         #[test]
         fn shares_follow_weights(weights in prop::collection::vec(1u8..=100, 1..=10)) {
-            let all: Vec<Seed> = seeds(10).into_iter().zip(&weights).map(|(s, w)| s.weighted(*w)).collect();
+            let all: Vec<Seed> = seeds(10).into_iter().zip(&weights).map(|(s, w)| s.weighted((*w).into())).collect();
             let (row, sum) = (fill(&all, 1021), weights.iter().map(|w| usize::from(*w)).sum::<usize>());
             for (index, weight) in (0..).zip(&weights) {
                 let cells = row.iter().filter(|b| **b == index).count();

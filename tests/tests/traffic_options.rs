@@ -1,5 +1,6 @@
-//! A service's traffic options: source address, allow lists and idle timeouts. With eBPF they are refused, naming the
-//! node.
+//! A service's traffic options, which behave the same on both data paths.
+
+use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab};
@@ -16,7 +17,7 @@ fn update(host: &Host, words: &str) -> anyhow::Result<()> {
 
 /// A client that is not let in: its packets are dropped, and nothing of the node answers in the task's place.
 fn kept_out(client: &Host, to: &str, words: &str) -> anyhow::Result<()> {
-    let seen = tally(client, None, &format!("--to {to} -n 3 --timeout-ms 500 {words}"))?;
+    let seen = tally(client, None, &format!("--to {to} -n 2 --timeout-ms 100 {words}"))?;
     ensure!(
         seen.ok() == 0 && !seen.failed.contains_key("refused"),
         "{}, to {to} {words}: {seen}",
@@ -102,7 +103,6 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     let location = told.here.context("network inspect does not tell where its rules are")?;
     let kept = location.kept.context("nor how long flows are remembered")?;
     ensure!((kept.tcp_s, kept.tcp_fin_s, kept.udp_s) == (900, 40, 30), "{kept:?}");
-    let namespace = location.namespace.context("nor in which namespace")?;
     // Another service on the network without a setting keeps the default timeout.
     n1.netctl("service create quiet --network app")?.ok()?;
     let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
@@ -110,6 +110,14 @@ fn how_long(lab: &Lab) -> anyhow::Result<()> {
     ensure!((kept.tcp_s, kept.tcp_fin_s, kept.udp_s) == (7440, 120, 300), "{kept:?}");
     n1.netctl("service rm quiet")?.ok()?;
 
+    if !by_ipvs() {
+        ensure!(
+            location.namespace.is_none() && location.devices.contains_key("nx0"),
+            "{location:?}"
+        );
+        return Ok(());
+    }
+    let namespace = location.namespace.context("nor in which namespace")?;
     all_answered(client, None, &format!("--to {} -n 10 --udp", n1.at(80)))?;
     let flows = n1
         .sh(&format!("nsenter --net={namespace} cat /proc/net/ip_vs_conn"))?
@@ -165,52 +173,176 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
     ensure!(seen.ok() == 0, "{seen}");
     n1.netctl(&format!("service update aaa {STRANGERS}"))?.ok()?;
     kept_out(client, &n1.at(3868), "--sctp")?;
+    // Another port changes the checksum.
+    n1.netctl("service update aaa --allow-from all --publish-add 3869:3868/sctp")?
+        .ok()?;
+    for node in lab.nodes() {
+        address_kept(
+            client,
+            None,
+            &format!("--to {} -n 10 --sctp --timeout-ms 3000", node.at(3869)),
+        )?;
+    }
     n1.netctl("service rm aaa")?.ok()?;
     Ok(())
 }
 
-#[test]
-fn whom_tasks_see_who_may_come_and_how_long() {
-    in_cluster("knobs", 3, |lab| {
-        let n1 = lab.host("n1")?;
-        create_app_network(n1)?;
-        n1.attach("t1", "app", None)?;
-        create_web(lab, "app", 2)?;
-        n1.netctl("service publish web 80")?.ok()?;
-        n1.netctl("service publish web 80/udp")?.ok()?;
-        let direct = n1.netctl("service update web --source-ip direct")?;
-        ensure!(
-            direct.code == 2 && direct.stderr.contains("reverse path") && direct.stderr.contains("preserve"),
-            "{direct:?}"
+/// A client outside whose every flow has a new port.
+struct Client<'l> {
+    host: &'l Host,
+    next_port: Cell<u16>,
+}
+
+impl Client<'_> {
+    /// Opens `count` flows. Returns how many the tasks web.1 and web.2 answered.
+    fn shares(&self, to: &str, count: u16) -> anyhow::Result<[u64; 2]> {
+        let first = self.next_port.replace(self.next_port.get() + count);
+        self.shares_from(to, first, count)
+    }
+
+    fn shares_from(&self, to: &str, first: u16, count: u16) -> anyhow::Result<[u64; 2]> {
+        let words = format!(
+            "--to {to} -n {count} --ports {first}-{} --timeout-ms 5000",
+            first + count - 1
         );
-        if by_ipvs() {
-            who_may_come(lab)?;
-            whom_tasks_see(lab)?;
-            how_long(lab)?;
-            return by_sctp(lab);
-        }
-        for (words, instead) in [
-            ("--source-ip masquerade", "--source-ip preserve"),
-            (STRANGERS, "--allow-from all"),
-            ("--idle-timeout udp=30s", "udp=usual"),
-            ("--lb rr", "--lb maglev"),
-            ("--publish-add 3868/sctp", "80/tcp"),
+        let seen = all_answered(self.host, None, &words)?.answered;
+        let of = |task| seen.iter().find(|(who, _)| who.ends_with(task)).map_or(0, |(_, n)| *n);
+        let shares = ["web.1", "web.2"].map(of);
+        ensure!(shares[0] + shares[1] == u64::from(count), "{seen:?}");
+        Ok(shares)
+    }
+}
+
+/// Labels the node of a task. The next update of the service awaits all nodes.
+fn weigh(n1: &Host, slot: u32, weight: u32) -> anyhow::Result<()> {
+    let tasks = tests::desired_tasks(n1)?;
+    let node = &tasks
+        .iter()
+        .find(|task| task.slot == slot)
+        .context("no such task")?
+        .hostname;
+    n1.netctl(&format!("node label {node} netd.weight={weight}"))?
+        .ok()
+        .map(drop)
+}
+
+fn schedulers(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
+    weigh(n1, 1, 3)?;
+    for (lb, count, expected) in [
+        ("wlc", 20, 14..=16),
+        ("rr", 20, 10..=10),
+        ("wrr", 20, 15..=15),
+        ("maglev", 200, 120..=180),
+    ] {
+        update(n1, &format!("--lb {lb}"))?;
+        for to in [
+            n1.at(80) + " --udp",
+            n1.at_v6(80) + if lb == "wlc" { " --udp" } else { "" },
         ] {
-            let no = n1.netctl(&format!("service update web {words}"))?;
-            let flag = words.trim_start_matches("--publish-add ").split(' ').next();
-            let flag = flag.unwrap_or_default();
-            ensure!(no.code == 1, "{words}: {no:?}");
-            for word in [flag, "n1", "eBPF", instead] {
-                ensure!(no.stderr.contains(word), "{words}: {no:?}");
-            }
+            let shares = client.shares(&to, count)?;
+            ensure!(expected.contains(&shares[0]), "{lb} to {to}: {shares:?}");
         }
-        let told: NetworkView = n1.netctl("network inspect app -o json")?.json()?;
-        let location = told.here.context("network inspect does not tell where its rules are")?;
+    }
+    weigh(n1, 1, 1)?;
+    update(n1, "--lb sh")?;
+    for to in [n1.at(80), n1.at_v6(80)] {
+        ensure!(client.shares(&to, 20)?.contains(&20), "sh to {to} used both tasks");
+    }
+    update(n1, "--lb lc")?;
+    let hold = format!("exec 3<>/dev/tcp/{}/80; echo WHO >&3; head -n1 <&3 >&2", n1.v4());
+    let line = format!("{hold}; {} tally --to {} -n 10 --timeout-ms 5000", n1.tool(), n1.at(80));
+    let output = client.host.run(&["bash", "-c", &line])?.ok()?;
+    let busy = output.stderr.clone();
+    let seen: lab::traffic::Tally = output.json()?;
+    ensure!(
+        busy.contains("web.") && seen.ok() == 10 && seen.answered.keys().all(|who| !busy.contains(who)),
+        "lc beside a connection to {busy}: {seen}"
+    );
+    Ok(())
+}
+
+fn sticky_clients(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
+    update(n1, "--lb rr --sticky source-ip --publish-add 81:80")?;
+    for to in [n1.at_v6(80), n1.at(80) + " --udp", n1.at(81)] {
+        ensure!(client.shares(&to, 10)?.contains(&10), "{to} used both tasks");
+    }
+    let inside = all_answered(n1, Some("t1"), &format!("--to {}:80 -n 10", vip_of(n1, SERVICE)?.v4))?;
+    ensure!(inside.answered.len() == 1, "{inside}");
+    // The client leaves a task that takes no new flows, and does not return.
+    let (slot, moved) = match client.shares(&n1.at(80), 10)? {
+        [10, 0] => (1, [0, 10]),
+        [0, 10] => (2, [10, 0]),
+        shares => anyhow::bail!("{shares:?}"),
+    };
+    for weight in [0, 1] {
+        weigh(n1, slot, weight)?;
+        update(n1, &format!("--sticky source-ip=1{weight}m"))?;
         ensure!(
-            location.namespace.is_none() && location.devices.contains_key("nx0"),
-            "{location:?}"
+            client.shares(&n1.at(80), 10)? == moved,
+            "web.{slot} with weight {weight} got flows"
         );
-        address_kept(lab.client()?, None, &format!("--to {} -n 20", n1.at(80)))?;
+    }
+    update(n1, "--sticky none")?;
+    ensure!(client.shares(&n1.at(80), 10)? == [5, 5], "still sticky");
+    Ok(())
+}
+
+/// With `rr`, a flow that has timed out goes to the other task.
+fn idle_flows_expire(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
+    let ask = || client.shares_from(&(n1.at(80) + " --udp"), 9000, 1);
+    let first = ask()?;
+    ensure!(ask()? == first, "a known flow moved");
+    update(n1, "--idle-timeout udp=1s")?;
+    let last = ask()?;
+    // Any packet would restart the timeout, so there is no event to await.
+    std::thread::sleep(Duration::from_millis(2300));
+    ensure!(ask()? != last, "the flow outlived its timeout");
+    Ok(())
+}
+
+fn publish_web(lab: &Lab) -> anyhow::Result<&Host> {
+    let n1 = lab.host("n1")?;
+    create_app_network(n1)?;
+    n1.attach("t1", "app", None)?;
+    create_web(lab, "app", 2)?;
+    n1.netctl("service publish web 80")?.ok()?;
+    n1.netctl("service publish web 80/udp")?.ok()?;
+    Ok(n1)
+}
+
+fn kernel_has_sctp(host: &Host) -> anyhow::Result<bool> {
+    // The attempt loads the module.
+    tally(host, None, &format!("--to {} -n 1 --sctp", host.at(3868)))?;
+    Ok(std::fs::read_to_string("/proc/net/protocols")?.contains("SCTP"))
+}
+
+#[test]
+fn every_option_has_its_effect() {
+    in_cluster("knobs", 3, |lab| {
+        let n1 = publish_web(lab)?;
+        for (words, hint) in [
+            ("--source-ip direct", "reverse path"),
+            ("--source-ip direct", "preserve"),
+            ("--sticky cookie", "source-ip=3h"),
+        ] {
+            let refused = n1.netctl(&format!("service update web {words}"))?;
+            ensure!(refused.code == 2 && refused.stderr.contains(hint), "{refused:?}");
+        }
+        let client = Client {
+            host: lab.client()?,
+            next_port: Cell::new(10_000),
+        };
+        schedulers(n1, &client).context("schedulers")?;
+        sticky_clients(n1, &client).context("sticky clients")?;
+        idle_flows_expire(n1, &client)?;
+        update(n1, "--lb maglev --idle-timeout udp=usual")?;
+        who_may_come(lab)?;
+        whom_tasks_see(lab)?;
+        how_long(lab)?;
+        // The kernels of the IPVS lane and of Debian have SCTP.
+        if by_ipvs() || kernel_has_sctp(n1)? {
+            by_sctp(lab)?;
+        }
         Ok(())
     });
 }

@@ -241,7 +241,13 @@ fn rows_stay_readable(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     n1.netctl("service create db --network app")?.ok()?;
     n1.attach("db", "app", Some("db"))?;
-    for words in ["endpoint update db --weight 2", "service update db --runner vm"] {
+    let newer = [
+        "endpoint update db --weight 2",
+        "service update db --runner vm",
+        "service update db --sticky source-ip",
+    ];
+    let newer_with_ebpf = (!tests::by_ipvs()).then_some("service update db --lb rr");
+    for words in newer.into_iter().chain(newer_with_ebpf) {
         let refused = n1.netctl(words)?;
         ensure!(refused.stderr.contains("upgrade netd on n3"), "{refused:?}");
     }

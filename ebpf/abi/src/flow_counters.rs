@@ -1,6 +1,6 @@
 //! Traffic counters by service and backend, kept on the node that balances.
 
-use crate::{Addr, C_REFUSED, D_NO_PORT, D_SPOOF_WIRE};
+use crate::{Addr, C_REFUSED, D_NO_PORT, D_NOT_ALLOWED, D_SPOOF_WIRE};
 
 /// Key of map `flow_counters`. Value: `u64`.
 #[repr(C)]
@@ -20,7 +20,7 @@ pub const BYTES_OUT: u32 = 0x102;
 pub const REPEATED_SYNS: u32 = 0x103;
 
 /// Cells of `counters` whose packets `flow_counters` holds too.
-pub const BY_SERVICE: &[u32] = &[C_REFUSED, D_SPOOF_WIRE, D_NO_PORT];
+pub const BY_SERVICE: &[u32] = &[C_REFUSED, D_SPOOF_WIRE, D_NO_PORT, D_NOT_ALLOWED];
 
 /// The high half of `NodeCfg::flags` holds N: the programs measure one packet in N. With 0 they count only drops.
 pub const SAMPLING_SHIFT: u32 = 16;

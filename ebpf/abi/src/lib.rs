@@ -7,7 +7,10 @@
 //! ingress node does. Nodes that use IPVS only support early translation.
 #![no_std]
 
+pub mod crc32c;
 pub mod flow_counters;
+pub mod flow_state;
+pub mod options;
 
 /// Version of every layout below. A daemon that finds another number in a pinned map does not touch it.
 pub const ABI: u32 = 1;
@@ -122,7 +125,7 @@ pub struct SvcKey {
     pub vni: u32,
     /// Port as on the wire; 0 with `proto` 0: every port of a VIP that has no entry of its own.
     pub port: u16,
-    /// IP protocol number (6, 17).
+    /// IP protocol number (6, 17, 132).
     pub proto: u16,
 }
 
@@ -134,7 +137,7 @@ pub struct SvcVal {
     pub id: u32,
     /// First cell of its row in `lut`.
     pub lut_off: u32,
-    /// Cells of the row, a prime; 0: no backend, the client is refused.
+    /// Cells of the row; 0: no backend, the client is refused.
     pub lut_len: u32,
     /// Port of the backends as on the wire; 0: the client's own destination port.
     pub tport: u16,
@@ -333,7 +336,7 @@ pub struct Flow {
 pub struct AffVal {
     /// Cell of `backends`.
     pub backend: u32,
-    /// Coarse seconds since boot (units of 2^30 ns).
+    /// Coarse seconds since boot (units of 2^30 ns). In this map, the top bits hold the [`flow_state`].
     pub ts: u32,
 }
 
@@ -358,7 +361,7 @@ pub struct RevVal {
     pub ts: u32,
     /// Destination MAC of replies.
     pub cmac: Mac,
-    /// `REV_*`.
+    /// `REV_*`, [`options::MASQUERADE`] and the [`flow_state`].
     pub flags: u16,
 }
 
@@ -389,7 +392,7 @@ pub struct FwdVal {
     pub ts: u32,
     /// Client port that the backend sees, as on the wire.
     pub sport: u16,
-    /// Zero.
+    /// [`options::MASQUERADE`] or zero.
     pub pad: u16,
 }
 
@@ -445,7 +448,7 @@ pub const TARGET_EARLY: u16 = 0x200;
 pub struct TargetVal {
     /// Port of the endpoint as on the wire; 0: unchanged.
     pub tport: u16,
-    /// Zero.
+    /// [`options::MASQUERADE`] or zero.
     pub flags: u16,
 }
 
@@ -482,6 +485,9 @@ counters! {
     C_EARLY = 17, "service_translated_early";
     C_EARLY_RETURN = 18, "overlay_return_translated";
     C_OVERLAY_EARLY = 19, "overlay_translated_delivered";
+    C_OVER_BUDGET = 20, "flows_over_budget";
+    C_RECYCLED = 21, "flows_recycled";
+    C_EXPIRED = 22, "flows_expired";
     C_UNCOUNTED = 29, "flow_counters_full";
     D_NOT_MEMBER = 32, "drop_vxlan_from_stranger";
     D_SPOOF = 33, "drop_task_source_not_its_own";
@@ -496,6 +502,7 @@ counters! {
     D_NO_PORT = 42, "drop_no_free_client_port";
     D_CHECKSUM = 43, "drop_checksum_update_failed";
     D_TUNNEL = 44, "drop_tunnel_key_failed";
+    D_NOT_ALLOWED = 45, "drop_source_not_allowed";
     D_TUNNEL_MTU = 53, "drop_too_big_for_tunnel";
     D_CLIENT_MTU = 54, "drop_too_big_for_route_to_client";
     D_FRAGMENT_ORDER = 55, "drop_fragment_before_first";
@@ -519,6 +526,11 @@ pub mod size {
     pub const POOLS: u32 = 8_192;
     /// `affinity`, `reverse`.
     pub const FLOWS: u32 = 262_144;
+    /// Slots of `probation`, a power of two.
+    pub const PROBATION: u32 = FLOWS / 4;
+    pub const OPTIONS: u32 = 262_144;
+    pub const STICKY: u32 = 16_384;
+    pub const TURNS: u32 = 8_192;
     /// `forward`.
     pub const REWRITTEN: u32 = 65_536;
     pub const FRAGMENTS: u32 = 8_192;

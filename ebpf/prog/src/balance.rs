@@ -1,29 +1,40 @@
-//! Chooses a backend: by the flow's affinity entry, else by the service's Maglev row.
+//! Finds a packet's service, and its backend: by the flow's affinity entry, else by the service's scheduler.
 
 use ebpf_abi::{
-    AffVal, BACKEND_ACTIVE, BACKEND_EARLY, BACKEND_GONE, Backend, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal,
-    SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey,
+    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, ROUTE_NODE, RouteVal, SVC_NETWORKS, SVC_TARGETS, SvcKey,
+    SvcVal, TARGET_HERE, TargetKey,
+    options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
 };
 
 use crate::{
-    clock::now,
+    affinity,
+    budget::Account,
     counters::count,
     flow_counters, host_socket,
-    maps::{AFFINITY, BACKENDS, LUT, SERVICES, TARGETS},
+    maps::{BACKENDS, SERVICES, TARGETS},
+    options,
     parse::{Packet, TCP, of_family},
+    probation,
     routes::{in_pools, route_of},
+    schedule::{self, NONE},
     skb::{NEXT, SHOT, Skb},
+    sticky,
 };
 
-/// Cells to try before refusing a client. A backend's state changes before the row does, so some cells may point at
-/// backends that take no new flows.
-const TRIES: u32 = 4;
+/// Where a client's packet entered.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    Wire(Skb),
+    Host(Skb),
+    /// A task on this network.
+    Task(u32),
+}
 
 pub(crate) enum Picked {
     Backend(&'static Backend),
     /// No backend: refuse the client.
     Nobody,
-    /// The packet is not for the service: its source is forged, or its connection is the host's.
+    /// The packet is not for the service: its source is forged or not allowed, or its connection is the host's.
     Verdict(i32),
 }
 
@@ -115,119 +126,101 @@ pub(crate) fn wildcard(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
     SERVICES.get_ptr(key).map(|v| unsafe { &*v })
 }
 
-/// Chooses the backend of a packet. `WIRE` means that it came from outside, so a source in the cluster's subnets is
-/// forged. `to_host` is the packet if the host would otherwise receive it.
+/// Chooses the backend of a packet.
 #[inline(always)]
-pub(crate) fn pick<const WIRE: bool>(p: &Packet, svc: &SvcVal, to_host: Option<Skb>) -> Picked {
-    if !p.syn {
-        if let Some(b) = known(&p.flow, p.v6) {
-            return Picked::Backend(b);
-        }
+pub(crate) fn pick(p: &Packet, svc: &SvcVal, origin: Origin) -> Picked {
+    if !p.syn
+        && let Some(b) = affinity::follow(p, svc)
+    {
+        return Picked::Backend(b);
     }
-    if WIRE && in_pools(&p.flow.saddr) {
-        count(D_SPOOF_WIRE);
-        flow_counters::service_drop(svc, D_SPOOF_WIRE);
-        return Picked::Verdict(SHOT);
+    if matches!(origin, Origin::Wire(_)) && in_pools(&p.flow.saddr) {
+        return dropped(svc, D_SPOOF_WIRE);
     }
-    let established = !p.syn && p.proto() == TCP;
-    if established && to_host.is_some_and(|skb| host_socket::exists(skb, &p.flow, p.v6)) {
+    if let Origin::Wire(skb) | Origin::Host(skb) = origin
+        && is_midstream(p)
+        && host_socket::exists(skb, &p.flow, p.v6)
+    {
         return Picked::Verdict(NEXT);
     }
-    // An established TCP flow may go on to a draining backend.
-    let chosen = choose(&p.flow, p.v6, established, svc);
-    flow_counters::picked(p, svc, chosen);
-    match chosen {
-        Some(b) => Picked::Backend(b),
-        None => Picked::Nobody,
+    let allowed = svc.flags & SVC_ALLOW == 0
+        || match origin {
+            Origin::Wire(_) => options::allows(p, svc, 0),
+            Origin::Host(_) => true,
+            Origin::Task(vni) => options::allows(p, svc, vni),
+        };
+    if !allowed {
+        return dropped(svc, D_NOT_ALLOWED);
     }
+    let chosen = open(p, svc);
+    flow_counters::picked(p, svc, chosen);
+    chosen.map_or(Picked::Nobody, Picked::Backend)
+}
+
+#[inline(always)]
+fn dropped(svc: &SvcVal, reason: u32) -> Picked {
+    count(reason);
+    flow_counters::service_drop(svc, reason);
+    Picked::Verdict(SHOT)
+}
+
+#[inline(always)]
+fn is_midstream(p: &Packet) -> bool {
+    !p.syn && p.proto() == TCP
+}
+
+/// Chooses and records the backend of a flow that is new, or has lost its entry.
+#[inline(always)]
+fn open(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
+    let mut cell = NONE;
+    if svc.flags & (SVC_STICKY | SVC_IN_TURN | SVC_LEAST_LOADED) != 0 {
+        cell = by_history(p, svc);
+    }
+    if cell == NONE {
+        cell = by_hash(p, svc);
+    }
+    let b = BACKENDS.get(cell)?;
+    if svc.flags & SVC_STICKY != 0 {
+        sticky::record(p, svc, cell);
+    }
+    if affinity::record(p, svc, cell) {
+        probation::admit(&p.flow, Account::affinity(b.vni << 8 | p.proto()));
+    }
+    Some(b)
+}
+
+/// The choice that follows from earlier flows, or [`NONE`].
+#[inline(always)]
+fn by_history(p: &Packet, svc: &SvcVal) -> u32 {
+    let mut cell = affinity::of_repeated_syn(p);
+    if cell == NONE && svc.flags & SVC_STICKY != 0 {
+        cell = sticky::recall(p, svc);
+    }
+    // A stray segment takes no turn.
+    if cell != NONE || is_midstream(p) {
+        return cell;
+    }
+    if svc.flags & SVC_IN_TURN != 0 {
+        cell = schedule::in_turn(p, svc);
+    } else if svc.flags & SVC_LEAST_LOADED != 0 {
+        cell = schedule::least_loaded(p, svc);
+    }
+    schedule::active(cell, p.v6).map_or(NONE, |_| cell)
+}
+
+#[inline(never)]
+fn by_hash(p: &Packet, svc: &SvcVal) -> u32 {
+    schedule::by_hash(&p.flow, p.v6, is_midstream(p), svc)
 }
 
 /// The backend that the flow has, while it is active or draining.
 #[inline(always)]
 pub(crate) fn known(f: &Flow, v6: bool) -> Option<&'static Backend> {
-    let a = AFFINITY.get_ptr_mut(f)?;
-    // SAFETY: see `service`; a lost race on the timestamp costs nothing.
-    let cell = unsafe {
-        let n = now();
-        if (*a).ts != n {
-            (*a).ts = n;
-        }
-        (*a).backend
-    };
-    let b = backend(cell, v6)?;
-    (b.state != BACKEND_GONE).then_some(b)
+    schedule::serving(affinity::entry(f)?.backend, v6)
 }
 
-/// The backend in `cell`, if it has an address of the family.
-#[inline(always)]
-fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
-    let b = BACKENDS.get_ptr(cell)?;
-    // SAFETY: a cell of an array map lives as long as the map.
-    let b = unsafe { &*b };
-    let has = if v6 {
-        b.addr6.w[0] | b.addr6.w[1] | b.addr6.w[2] | b.addr6.w[3]
-    } else {
-        b.addr4
-    };
-    (has != 0).then_some(b)
-}
-
-/// Chooses for a new flow, or one whose entry was evicted. Maglev picks the same backend on every node.
+/// The likely backend of a flow without an entry. Records nothing, or an ICMP error could open an allow list.
 #[inline(always)]
 pub(crate) fn choose(f: &Flow, v6: bool, established: bool, svc: &SvcVal) -> Option<&'static Backend> {
-    let (off, len) = (svc.lut_off, svc.lut_len);
-    if len == 0 {
-        return None;
-    }
-    let mut h = hash(f, v6);
-    let mut n = 0;
-    while n < TRIES {
-        n += 1;
-        if let Some(cell) = LUT.get(off.wrapping_add(h % len)) {
-            let cell = *cell;
-            if let Some(b) = backend(cell, v6) {
-                if b.state == BACKEND_ACTIVE || (established && b.state != BACKEND_GONE) {
-                    let _ = AFFINITY.insert(
-                        f,
-                        AffVal {
-                            backend: cell,
-                            ts: now(),
-                        },
-                        0,
-                    );
-                    return Some(b);
-                }
-            }
-        }
-        h = h.wrapping_mul(0x9e37_79b1).rotate_left(15).wrapping_add(n);
-    }
-    None
-}
-
-/// Hash of a flow, the same on every node.
-#[inline(always)]
-fn hash(f: &Flow, v6: bool) -> u32 {
-    let ports = u32::from_be(u32::from(f.sport) | u32::from(f.dport) << 16);
-    let (mut a, mut b, mut c) = (f.saddr.w[3], f.daddr.w[3], ports ^ f.net_proto);
-    if v6 {
-        let h = mix(f.saddr.w[0], f.saddr.w[1], f.saddr.w[2]);
-        a ^= h;
-        b ^= mix(f.daddr.w[0], f.daddr.w[1], f.daddr.w[2] ^ h);
-        c = c.wrapping_add(h);
-    }
-    mix(a, b, c)
-}
-
-/// `jhash_3words` of include/linux/jhash.h.
-#[inline(always)]
-fn mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
-    const INIT: u32 = 0xdead_beef;
-    (a, b, c) = (a.wrapping_add(INIT), b.wrapping_add(INIT), c.wrapping_add(INIT));
-    c = (c ^ b).wrapping_sub(b.rotate_left(14));
-    a = (a ^ c).wrapping_sub(c.rotate_left(11));
-    b = (b ^ a).wrapping_sub(a.rotate_left(25));
-    c = (c ^ b).wrapping_sub(b.rotate_left(16));
-    a = (a ^ c).wrapping_sub(c.rotate_left(4));
-    b = (b ^ a).wrapping_sub(a.rotate_left(14));
-    (c ^ b).wrapping_sub(b.rotate_left(24))
+    BACKENDS.get(schedule::by_hash(f, v6, established, svc))
 }

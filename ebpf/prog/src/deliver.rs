@@ -42,7 +42,7 @@ pub(crate) fn translate(
         return Err(SHOT);
     }
     let to = Flow {
-        saddr: seen,
+        saddr: back.daddr,
         daddr: t.addr,
         sport: back.dport,
         dport: tport,

@@ -1,6 +1,8 @@
 //! Forwards ICMP errors about translated flows to the backend or to the client.
 
-use ebpf_abi::{Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal};
+use ebpf_abi::{
+    Backend, C_ICMP_TRANSLATED, C_OVERLAY_RETURN, D_CHECKSUM, D_NO_ROUTE, Flow, NodeCfg, RevVal, options::MASQUERADE,
+};
 
 use crate::{
     balance,
@@ -107,7 +109,11 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     }
     if let Some(f) = FORWARD.get_ptr(&s.arrived) {
         // SAFETY: an entry of an LRU map stays readable during the run.
-        s.back.dport = unsafe { (*f).sport };
+        let f = unsafe { &*f };
+        s.back.dport = f.sport;
+        if f.pad & MASQUERADE != 0 {
+            s.back.daddr = s.quoted.saddr;
+        }
     }
     let Some(v) = REVERSE.get_ptr(&s.back) else { return NEXT };
     // SAFETY: as above.

@@ -6,7 +6,7 @@ use ebpf_abi::{Addr, Flow};
 use crate::{
     maps::Scratch,
     nat::{addr_diff, fold32, pair, word_diff},
-    parse::{Packet, TCP, UDP},
+    parse::{Packet, SCTP, TCP, UDP},
     skb::Skb,
 };
 
@@ -77,7 +77,7 @@ pub(crate) fn read(skb: Skb, p: &Packet, vni: u32, s: &mut Scratch) -> bool {
     }
     (q.sport, q.dport) = (ports[0], ports[1]);
     q.net_proto = vni << 8 | proto;
-    proto == TCP || proto == UDP
+    proto == TCP || proto == UDP || proto == SCTP
 }
 
 /// Rewrites the error's addresses to those of `s.outer`, and the quoted flow to `inner`. Follows [`read`].

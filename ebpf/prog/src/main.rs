@@ -17,7 +17,9 @@
 #![allow(internal_features, reason = "the only atomic addition on this target")]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+mod affinity;
 mod balance;
+mod budget;
 mod clock;
 mod counters;
 mod deliver;
@@ -30,13 +32,20 @@ mod icmp_answer;
 mod icmp_error;
 mod icmp_quote;
 mod link_layer;
+mod loads;
 mod maps;
 mod nat;
 mod neighbour;
+mod options;
 mod parse;
+mod probation;
+mod reverse_entry;
 mod reverse_nat;
 mod routes;
+mod schedule;
+mod sctp;
 mod skb;
+mod sticky;
 mod tunnel;
 mod tunnel_key;
 
@@ -46,6 +55,7 @@ use crate::skb::Skb;
 
 /// Ingress of a device of the host.
 #[classifier]
+#[inline(always)]
 pub fn from_netdev(ctx: TcContext) -> i32 {
     hooks::netdev::run(Skb::new(ctx.skb.skb))
 }

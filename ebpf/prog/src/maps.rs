@@ -86,6 +86,19 @@ pub(crate) struct Scratch {
     pub(crate) to: Target,
     /// Its node as on the wire; 0: this one.
     pub(crate) vtep: u32,
+    /// The key in `forward` of a flow that is being removed.
+    pub(crate) removed: FwdKey,
+    /// This CPU's next position in `probation`. It lasts from run to run.
+    pub(crate) probation: u32,
+    pub(crate) lightest: Lightest,
+}
+
+/// The least loaded backend so far. It lies in the scratch map, whose values the verifier does not follow.
+#[repr(C)]
+pub(crate) struct Lightest {
+    pub(crate) load: u64,
+    pub(crate) weight: u32,
+    pub(crate) cell: u32,
 }
 
 /// One per CPU. Programs do not interrupt each other, because softirqs are off.

@@ -10,7 +10,8 @@ use aya_ebpf::{
 use ebpf_abi::{Addr, Flow};
 
 use crate::{
-    parse::{Packet, TCP, UDP},
+    parse::{Packet, SCTP, TCP, UDP},
+    sctp,
     skb::{ETH, Skb},
 };
 
@@ -87,6 +88,7 @@ pub(crate) fn rewrite(skb: Skb, p: &Packet, to: &Flow) -> bool {
     let (check, zero) = match p.proto() {
         TCP => (p.l4 + 16, 0),
         UDP => (p.l4 + 6, u64::from(BPF_F_MARK_MANGLED_0)),
+        SCTP if ports => return sctp::update_checksum(skb, p, pair(from.sport ^ to.sport, from.dport ^ to.dport)),
         _ => return true,
     };
     // SAFETY: helper calls on the packet at hand; no packet pointer is used afterwards.

@@ -13,8 +13,13 @@ pub(crate) const V6: u32 = 0x100;
 
 pub(crate) const TCP: u32 = 6;
 pub(crate) const UDP: u32 = 17;
+pub(crate) const SCTP: u32 = 132;
 pub(crate) const ICMP: u32 = 1;
 pub(crate) const ICMPV6: u32 = 58;
+
+/// TCP flags.
+const FIN: u8 = 1;
+pub(crate) const RST: u8 = 4;
 
 /// Ethernet protocols, as on the wire.
 pub(crate) const IPV4: u16 = 0x0800_u16.to_be();
@@ -38,6 +43,8 @@ pub(crate) struct Packet {
     pub(crate) v6: bool,
     /// TCP with SYN and without ACK.
     pub(crate) syn: bool,
+    /// The TCP flags FIN and RST.
+    pub(crate) ends: u8,
     /// May not be fragmented on its way (IPv4 DF; IPv6 always).
     pub(crate) df: bool,
     /// Not the first fragment: has no transport header.
@@ -66,7 +73,7 @@ impl Packet {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// TCP or UDP with ports.
+    /// TCP, UDP or SCTP with ports.
     Ports,
     /// ICMP or ICMPv6, the header at `l4`.
     Icmp,
@@ -180,7 +187,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, p: &mut Packet) -> Parsed 
         return Parsed::NotIp;
     }
     p.flow.net_proto = vni << 8 | proto;
-    if proto != TCP && proto != UDP {
+    if proto != TCP && proto != UDP && proto != SCTP {
         let icmp = proto == if p.v6 { ICMPV6 } else { ICMP };
         return if icmp && !p.later { Parsed::Icmp } else { Parsed::Plain };
     }
@@ -206,7 +213,7 @@ pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, p: &mut Packet) -> Parsed 
     Parsed::Ports
 }
 
-/// Ports and, for TCP, the SYN flag.
+/// Ports and, for TCP, the flags.
 #[inline(always)]
 fn transport(skb: Skb, p: &mut Packet, proto: u32) -> bool {
     if proto == TCP {
@@ -217,6 +224,7 @@ fn transport(skb: Skb, p: &mut Packet, proto: u32) -> bool {
         let (sport, dport, flags) = unsafe { ((*l4)[0], (*l4)[1], (*l4)[6]) };
         (p.flow.sport, p.flow.dport) = (sport, dport);
         p.syn = u16::from_be(flags) & 0x12 == 2;
+        p.ends = u16::from_be(flags) as u8 & (FIN | RST);
     } else {
         let Some(l4) = skb.at_l4::<[u16; 4]>(p.l4) else {
             return false;
@@ -246,7 +254,7 @@ fn extensions(skb: Skb, w: &mut Walk) -> bool {
         n += 1;
         let mut h = [0u8; 8];
         match w.next {
-            TCP | UDP | ICMPV6 => return true,
+            TCP | UDP | SCTP | ICMPV6 => return true,
             // Hop-by-hop, routing, destination options: the length is in units of 8 bytes, excluding the first.
             0 | 43 | 60 => {
                 if !skb.load(w.l4, &mut h) {
@@ -275,7 +283,7 @@ fn extensions(skb: Skb, w: &mut Walk) -> bool {
             return false;
         }
     }
-    matches!(w.next, TCP | UDP | ICMPV6)
+    matches!(w.next, TCP | UDP | SCTP | ICMPV6)
 }
 
 #[inline(always)]

@@ -4,21 +4,26 @@ use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use ebpf_abi::{
     C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_PORT, ROUTE_LOCAL, ROUTE_NODE,
     ROUTE_VIP, RevVal,
+    flow_state::{CLOSED, NEW, ticks_since},
+    options::MASQUERADE,
 };
 
 use crate::{
+    budget::Account,
     clock::now,
     counters::count,
     flow_counters,
-    maps::{FORWARD, REVERSE, scratch},
+    maps::{FORWARD, REVERSE, Scratch, scratch},
+    options,
     parse::{Packet, TCP, same},
+    probation, reverse_entry,
     routes::{in_pools, route_of},
 };
 
 const BPF_NOEXIST: u64 = 1;
-/// Idle time after which a flow releases its client port, in units of 1.07 s.
-const TCP_IDLE: u32 = 120;
-const UDP_IDLE: u32 = 30;
+/// Idle ticks after which a flow that is not established yields its port to one that finds no other.
+const TCP_YIELDS: u32 = 3;
+const UDP_YIELDS: u32 = 30;
 /// Ports tried for a client whose own is taken.
 const PORT_TRIES: u32 = 16;
 
@@ -31,7 +36,7 @@ pub(crate) struct Client {
     pub(crate) ifindex: u32,
     /// Source MAC of its packets.
     pub(crate) mac: Mac,
-    /// `REV_*`.
+    /// `REV_*` and [`MASQUERADE`].
     pub(crate) flags: u16,
 }
 
@@ -41,29 +46,48 @@ fn is_of(r: &RevVal, p: &Packet, vtep: u32) -> bool {
     same(&r.oaddr, &p.flow.daddr) && r.oport == p.flow.dport && r.vtep == vtep && r.cport == p.flow.sport
 }
 
-/// Records the reverse entry of `p` under the reply flow `back`. Sets `back.dport` to the client port that the backend
-/// will see. On false, the caller must drop the packet; the drop is already counted.
+/// Records the reverse entry of `p` under the reply flow `back`. Sets the destination of `back` to the client that the
+/// backend will see. On false, the caller must drop the packet; the drop is already counted.
 #[inline(always)]
 pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
-    if let Some(r) = REVERSE.get_ptr_mut(&*back) {
-        // SAFETY: an entry of an LRU map stays readable during the run; racing timestamps are equal or nearly so.
-        let r = unsafe { &mut *r };
-        if is_of(r, p, c.vtep) {
-            let n = now();
-            if r.ts != n {
-                r.ts = n;
-            }
+    if let Some(r) = reverse_entry::get(back)
+        && is_of(r, p, c.vtep)
+    {
+        if reverse_entry::on_request(r, p, back.net_proto, c.flags) {
             return true;
         }
+        let _ = REVERSE.remove(&*back);
     }
-    new_flow(p, back, c)
+    // The steps are siblings, so that their stack frames do not add up.
+    let Some(s) = scratch() else { return false };
+    describe(p, back, c, s);
+    let mut step = rewritten(p, s);
+    if step == Step::Unknown {
+        s.back = *back;
+        step = claim_port(s);
+    }
+    if step == Step::Free {
+        step = insert(s);
+        probation::admit(&s.back, Account::reverse(s.back.net_proto));
+    }
+    (back.daddr, back.dport) = (s.back.daddr, s.back.dport);
+    step == Step::Recorded
 }
 
-/// Slow path for a flow that has no entry under its original port.
+/// How far a flow without an entry under its original port has come.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq)]
+enum Step {
+    Unknown,
+    /// It may take the key `Scratch::back`.
+    Free,
+    Recorded,
+    Dropped,
+}
+
+/// Writes the flow's keys and its entry to the scratch.
 #[inline(never)]
-fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
-    let Some(s) = scratch() else { return false };
-    let n = now();
+fn describe(p: &Packet, back: &Flow, c: &Client, s: &mut Scratch) {
     s.way = RevVal {
         oaddr: p.flow.daddr,
         caddr: p.flow.saddr,
@@ -71,72 +95,134 @@ fn new_flow(p: &Packet, back: &mut Flow, c: &Client) -> bool {
         cport: p.flow.sport,
         vtep: c.vtep,
         ifindex: c.ifindex,
-        ts: n,
+        ts: now(),
         cmac: c.mac,
         flags: c.flags,
     };
-    (s.arrived.flow, s.arrived.vtep) = (p.flow, c.vtep);
-    if let Some(f) = FORWARD.get_ptr_mut(&s.arrived) {
-        // SAFETY: as above.
-        let f = unsafe { &mut *f };
-        f.ts = n;
-        back.dport = f.sport;
-        s.way.flags |= REV_PORT;
-        match REVERSE.get_ptr_mut(&*back) {
-            Some(r) => {
-                // SAFETY: as above.
-                let r = unsafe { &mut *r };
-                if is_of(r, p, c.vtep) {
-                    r.ts = n;
-                    return true;
-                }
-                // Another flow holds that port by now: choose anew.
-                back.dport = p.flow.sport;
-                s.way.flags &= !REV_PORT;
-            }
-            None => return REVERSE.insert(&*back, &s.way, 0).is_ok(),
-        }
+    s.way.set_state(NEW);
+    s.back = *back;
+    s.arrived.flow = p.flow;
+    s.arrived.vtep = c.vtep;
+    if c.flags & MASQUERADE != 0 && is_inside(&s.arrived.flow, back.net_proto >> 8) {
+        s.way.flags &= !MASQUERADE;
     }
-    if c.vtep != 0 && !admitted(&p.flow, back.net_proto >> 8, c.vtep) {
-        count(D_SPOOF_MEMBER);
-        return false;
-    }
-    let idle = if p.proto() == TCP { TCP_IDLE } else { UDP_IDLE };
-    let taken = match REVERSE.get_ptr(&*back) {
-        // SAFETY: as above.
-        Some(r) => unsafe { !is_of(&*r, p, c.vtep) && n.wrapping_sub((*r).ts) < idle },
-        None => false,
+}
+
+/// Whether the client is the ingress node itself, or a task on the backend's network.
+#[inline(always)]
+fn is_inside(f: &Flow, vni: u32) -> bool {
+    let loopback = f.daddr.is_v4() && u32::from_be(f.daddr.w[3]) >> 24 == 127;
+    loopback || same(&f.saddr, &f.daddr) || route_of(vni, &f.saddr).is_some()
+}
+
+/// Continues a flow that already has another port.
+#[inline(never)]
+fn rewritten(p: &Packet, s: &mut Scratch) -> Step {
+    let Some(f) = FORWARD.get_ptr_mut(&s.arrived) else {
+        return Step::Unknown;
     };
-    if !taken {
-        count(C_REVERSE_NEW);
-        return REVERSE.insert(&*back, &s.way, 0).is_ok();
+    // SAFETY: an entry of an LRU map stays readable during the run.
+    let f = unsafe { &mut *f };
+    f.ts = s.way.ts;
+    s.back.dport = f.sport;
+    if f.pad & MASQUERADE != 0 {
+        s.back.daddr = s.way.oaddr;
+    }
+    if let Some(r) = reverse_entry::get(&s.back) {
+        let own = is_of(r, p, s.way.vtep) && same(&r.caddr, &s.way.caddr);
+        if own && reverse_entry::on_request(r, p, s.back.net_proto, s.way.flags) {
+            return Step::Recorded;
+        }
+    } else if (f.pad ^ s.way.flags) & MASQUERADE == 0 {
+        s.way.flags |= REV_PORT;
+        return Step::Free;
+    }
+    // Another flow holds that port by now, or `--source-ip` has changed.
+    let _ = FORWARD.remove(&s.arrived);
+    Step::Unknown
+}
+
+/// Finds the client port that the backend will see.
+#[inline(never)]
+fn claim_port(s: &mut Scratch) -> Step {
+    if s.way.vtep != 0 && !admitted(&s.arrived.flow, s.back.net_proto >> 8, s.way.vtep) {
+        count(D_SPOOF_MEMBER);
+        return Step::Dropped;
+    }
+    if s.way.flags & MASQUERADE != 0 {
+        s.back.daddr = s.way.oaddr;
+    } else if vacate(&s.back, false) {
+        return Step::Free;
     }
     s.way.flags |= REV_PORT;
-    // SAFETY: no arguments.
-    let start = unsafe { bpf_get_prandom_u32() };
-    let mut i = 0;
-    while i < PORT_TRIES {
-        // 32768-65535, like ephemeral ports. A backend might give well-known ports a meaning.
-        back.dport = (0x8000 | (start.wrapping_add(i.wrapping_mul(0x61c9)) & 0x7fff) as u16).to_be();
-        if REVERSE.insert(&*back, &s.way, BPF_NOEXIST).is_ok() {
-            count(C_REVERSE_NEW);
-            count(C_PORT_REWRITTEN);
-            let _ = FORWARD.insert(
-                &s.arrived,
-                FwdVal {
-                    ts: n,
-                    sport: back.dport,
-                    pad: 0,
-                },
-                0,
-            );
-            return true;
-        }
-        i += 1;
+    // Prefer an unused port, since the backend may still hold a closed connection on another.
+    if (0..PORT_TRIES).any(|n| draw_port(s) || (n >= PORT_TRIES / 2 && vacate(&s.back, true))) {
+        count(C_PORT_REWRITTEN);
+        return Step::Free;
     }
+    no_port(s)
+}
+
+/// Puts a random port into `s.back`, and returns whether it is unused.
+#[inline(never)]
+fn draw_port(s: &mut Scratch) -> bool {
+    // SAFETY: no arguments.
+    let random = unsafe { bpf_get_prandom_u32() };
+    // A backend might give well-known ports a meaning. Under a node's address, the ephemeral ports are that node's own.
+    let port = if s.way.flags & MASQUERADE != 0 {
+        1024 + random % (0x8000 - 1024)
+    } else {
+        0x8000 | random
+    };
+    s.back.dport = (port as u16).to_be();
+    REVERSE.get_ptr(&s.back).is_none()
+}
+
+/// Frees the key `back`, unless another flow still needs it.
+#[inline(never)]
+fn vacate(back: &Flow, scarce: bool) -> bool {
+    let Some(r) = reverse_entry::get(back) else { return true };
+    let idle = ticks_since(r.ts, now());
+    let yields = if back.net_proto & 0xff == TCP {
+        TCP_YIELDS
+    } else {
+        UDP_YIELDS
+    };
+    let free = (scarce && r.state() & (NEW | CLOSED) != 0 && idle >= yields)
+        || options::expired(back.net_proto, r.state(), idle);
+    if free {
+        reverse_entry::remove(back, r);
+    }
+    free
+}
+
+#[inline(never)]
+fn insert(s: &Scratch) -> Step {
+    let rewritten = s.way.flags & REV_PORT != 0;
+    // Another CPU may have drawn the same port.
+    if REVERSE
+        .insert(&s.back, &s.way, if rewritten { BPF_NOEXIST } else { 0 })
+        .is_err()
+    {
+        return no_port(s);
+    }
+    count(C_REVERSE_NEW);
+    if rewritten {
+        let port = FwdVal {
+            ts: s.way.ts,
+            sport: s.back.dport,
+            pad: s.way.flags & MASQUERADE,
+        };
+        let _ = FORWARD.insert(&s.arrived, port, 0);
+    }
+    Step::Recorded
+}
+
+#[inline(always)]
+fn no_port(s: &Scratch) -> Step {
     count(D_NO_PORT);
-    flow_counters::backend_drop(&back.saddr, D_NO_PORT);
-    false
+    flow_counters::backend_drop(&s.back.saddr, D_NO_PORT);
+    Step::Dropped
 }
 
 /// Whether a tunnelled packet may open a flow to a local backend (docs/design/contracts.md, "On the wire"). A source

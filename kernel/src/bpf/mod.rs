@@ -5,6 +5,7 @@
 //!
 //! Interfaces are those of the calling thread's network namespace. Only this module uses aya.
 
+mod balancing;
 mod bpffs;
 mod clock;
 mod error;
@@ -35,6 +36,7 @@ use ebpf_abi::{
 
 use self::hooks::{Devices, HookState};
 pub use self::{
+    balancing::Balancing,
     error::BpfError,
     flow_counters::FlowCounters,
     hooks::{Attached, Hook},
@@ -81,6 +83,7 @@ pub struct DataPath {
     clsact: bool,
     /// VIPs and published ports.
     pub services: MirroredMap<SvcKey, SvcVal>,
+    pub balancing: Balancing,
     /// Cells of backends; a cell of zeros is absent.
     pub backends: MirroredMap<u32, Backend>,
     /// Endpoints of this node by MAC.
@@ -142,6 +145,7 @@ impl DataPath {
             counters_map: map("counters")?,
             clsact: false,
             services: MirroredMap::open("services", map("services")?, false)?,
+            balancing: Balancing::open(map)?,
             backends: MirroredMap::open("backends", map("backends")?, true)?,
             ep_by_mac: MirroredMap::open("ep_by_mac", map("ep_by_mac")?, false)?,
             ep_by_addr: MirroredMap::open("ep_by_addr", map("ep_by_addr")?, false)?,
@@ -307,6 +311,7 @@ impl DataPath {
             }
         };
         let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, v: &AffVal| v.backend == cell)?;
+        self.balancing.clear_load(cell)?;
         let mut rewritten = BTreeSet::new();
         let reverse = purge(&self.reverse_map, "reverse", |k: &Flow, v: &RevVal| {
             let its = k.net_proto >> 8 == was.vni && is_its(&k.saddr);

@@ -60,6 +60,8 @@ plain!(
     ebpf_abi::NodeCfg,
     ebpf_abi::SvcKey,
     ebpf_abi::SvcVal,
+    ebpf_abi::options::OptionKey,
+    ebpf_abi::flow_state::IdleTimeouts,
     ebpf_abi::Backend,
     ebpf_abi::EpMacKey,
     ebpf_abi::EpMacVal,

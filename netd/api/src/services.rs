@@ -209,33 +209,19 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
     Ok(())
 }
 
-/// Refuses `what` if the data path of a living node lacks `feature`.
+/// Refuses `what` if a living node runs release 0.1 with a data path that lacked `feature` then.
 fn require(c: &ClusterMember, feature: Feature, what: &str) -> Result<(), Fail> {
     if Datapath::ALL.iter().all(|datapath| datapath.supports(feature)) {
         return Ok(());
     }
     let (intent, facts) = (c.intent(), c.facts());
-    let living = intent.nodes.iter().filter(|(id, _)| view::forwards(&facts, **id));
-    let mut datapaths = living.filter_map(|(id, node)| Some((id, node, c.node_row(&facts, *id)?.datapath)));
-    let Some((id, node, datapath)) = datapaths.find(|(_, _, datapath)| !datapath.supports(feature)) else {
-        return Ok(());
-    };
-    let progress = c.leading().map(|m| m.progress(0, &intent, &facts, c.me));
-    let reports = progress.into_iter().flat_map(|p| p.nodes);
-    let reason = reports
-        .filter(|n| n.id == *id && !n.datapath.is_empty())
-        .map(|n| n.datapath);
-    let reason: String = reason.map(|r| format!(" ({r})")).collect();
-    Err(Fail::new(
-        Code::Unsupported,
-        format!(
-            "{what} is not supported on node {} ({id}), whose data path is {}{reason}: the node {}",
-            node.hostname,
-            datapath.title(),
-            feature.fallback()
-        ),
-        feature.alternative(),
-    ))
+    for id in intent.nodes.keys().filter(|id| view::forwards(&facts, **id)) {
+        let datapath = c.node_row(&facts, *id).map(|row| row.datapath);
+        if let Some(datapath) = datapath.filter(|datapath| !datapath.supports(feature)) {
+            view::known_to_node(&facts, *id, Release(0, 2), &format!("{what} with {}", datapath.title()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Like [`can_serve`], for one additional published port.

@@ -37,6 +37,7 @@ const FEATURES: &[&str] = &[
     "proxies",
     "endpoint-health",
     "endpoint-weights",
+    "sticky",
     "endpoint-aliases",
     "reservations",
     "docker-endpoints",

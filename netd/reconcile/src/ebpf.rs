@@ -8,14 +8,15 @@ use std::{
 
 use cluster::view::EndpointIndex;
 use ebpf_abi::{
-    Backend, MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT, underlay::CFG_L3_DEVICES,
+    Backend, MemberVal, NodeCfg, RouteKey, RouteVal, SvcKey, SvcVal, flow_counters::SAMPLING_SHIFT,
+    options::SVC_LEAST_LOADED, underlay::CFG_L3_DEVICES,
 };
 use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::{self, OverlayKind},
 };
 use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, Sizes};
-use model::{Intent, error::chain, intent::Service};
+use model::{Intent, api::DatapathLocation, error::chain, intent::Service};
 use netd_agent::{
     datapath::RuleLocations,
     host::{self, Host},
@@ -23,6 +24,7 @@ use netd_agent::{
 
 use crate::{
     desired::{self, ViewInputs},
+    network_timeouts::NetworkTimeouts,
     outcome::{KernelError, PassInputs, PassOutcome, failures},
     rule_locations,
 };
@@ -38,6 +40,7 @@ pub(crate) struct Ebpf {
     /// `None` once unloaded.
     path: Option<DataPath>,
     stale: bool,
+    timeouts: NetworkTimeouts,
     /// The last pass, if it had no problems.
     last: Option<CleanPass>,
     /// Forces the next pass to resync all objects.
@@ -68,6 +71,7 @@ impl Ebpf {
             folder: folder.to_owned(),
             path: Some(path),
             stale: false,
+            timeouts: NetworkTimeouts::default(),
             last: None,
             look: true,
         })
@@ -101,8 +105,12 @@ impl Ebpf {
             return RuleLocations::default();
         };
         let location = rule_locations::ebpf(&self.bpffs);
+        let of = |network| DatapathLocation {
+            kept: Some(self.timeouts.of(network)),
+            ..location.clone()
+        };
         RuleLocations {
-            networks: intent.networks.values().map(|n| (n.vni, location.clone())).collect(),
+            networks: intent.networks.iter().map(|(name, n)| (n.vni, of(name))).collect(),
             host: Some(location),
         }
     }
@@ -144,6 +152,10 @@ impl Ebpf {
         let mut last = self.last.take().filter(|_| !only_add && !again);
         if again {
             refresh(dp)?;
+        }
+        let timeouts = self.timeouts.follow(world.intent);
+        if !only_add {
+            done.writes += u64::from(!dp.balancing.timeouts.sync(&timeouts)?.is_empty());
         }
         let same = last.as_ref().filter(|last| {
             world.here.direct = last.basis.here.direct;
@@ -374,6 +386,11 @@ fn refresh(dp: &mut DataPath) -> Result<(), BpfError> {
     dp.backends.refresh()?;
     dp.targets.refresh()?;
     dp.sweep_flow_counters()?;
+    dp.balancing.options.refresh()?;
+    dp.balancing.timeouts.refresh()?;
+    if dp.services.get_all().values().any(|s| s.flags & SVC_LEAST_LOADED != 0) {
+        dp.balancing.recount_loads(dp.backends.get_all())?;
+    }
     Ok(())
 }
 
@@ -432,7 +449,9 @@ fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
         MapStep::Backend { cell, value } => u64::from(dp.backends.upsert(*cell, *value)?),
         MapStep::Target { key, value } => u64::from(dp.targets.upsert(*key, *value)?),
         MapStep::Lut { off, cells } => dp.lut().write_row(*off, cells)? as u64,
-        MapStep::Service { key, value } => u64::from(dp.services.upsert(*key, *value)?),
+        MapStep::Service { key, value } => u64::from(dp.services.upsert(*key, value.sealed())?),
+        MapStep::Option { key, value } => u64::from(dp.balancing.options.upsert(*key, *value)?),
+        MapStep::RemoveOption { key } => u64::from(dp.balancing.options.remove(key)?),
         MapStep::RemoveService { key } => u64::from(dp.services.remove(key)?),
         MapStep::RemoveTarget { key } => u64::from(dp.targets.remove(key)?),
         MapStep::Purge { gone } => {
@@ -448,7 +467,8 @@ fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
 }
 
 fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
-    let services = dp.services.get_all().clone();
+    let services = dp.services.get_all().iter();
+    let services: BTreeMap<SvcKey, SvcVal> = services.map(|(key, value)| (*key, value.unsealed())).collect();
     let targets = dp.targets.get_all().clone();
     let cells = dp
         .backends
@@ -478,6 +498,7 @@ fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
         backends,
         lut,
         targets,
+        options: dp.balancing.options.get_all().clone(),
         sizes,
     })
 }

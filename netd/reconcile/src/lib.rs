@@ -11,6 +11,7 @@ pub mod desired;
 mod ebpf;
 mod foreign_chains;
 mod ipvs;
+mod network_timeouts;
 mod outcome;
 mod pass;
 mod problem_names;

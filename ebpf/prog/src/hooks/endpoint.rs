@@ -1,14 +1,13 @@
 //! Handles packets from a task, at the ingress of its host side veth.
 
 use ebpf_abi::{
-    C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
+    C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED, D_METADATA,
     D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND, EP_EXTRA, EP_INTERNAL,
     EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
 };
 
 use crate::{
-    balance::{Picked, pick, published, service, wildcard},
-    clock::now,
+    balance::{Origin, Picked, pick, published, service, wildcard},
     counters::{count, drop},
     deliver, encap, flow_counters,
     hooks::forward,
@@ -16,6 +15,7 @@ use crate::{
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
     neighbour,
     parse::{ARP, Packet, Parsed, UDP, parse, same},
+    reverse_entry,
     reverse_nat::Client,
     routes::{in_pools, route_of},
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -70,10 +70,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 // nothing.
                 Some(v) => {
                     let v = unsafe { &mut *v };
-                    let n = now();
-                    if v.ts != n {
-                        v.ts = n;
-                    }
+                    reverse_entry::on_reply(v, &p);
                     if !deliver::translate_back(skb, &p, v) {
                         return drop(D_CHECKSUM);
                     }
@@ -134,7 +131,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
         }
     };
-    match pick::<false>(&p, svc, None) {
+    match pick(&p, svc, Origin::Task(ep.vni)) {
         Picked::Backend(b) => {
             count(C_EP_SERVICE);
             let c = Client {
@@ -204,6 +201,10 @@ fn fenced(p: &Packet, seen: Parsed) -> Option<i32> {
 fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &RouteVal) -> i32 {
     match r.kind {
         ROUTE_NODE => {
+            // This node holds the entries for backends on IPVS nodes.
+            if cfg.flags & CFG_EARLY != 0 {
+                reverse_entry::on_direct(p);
+            }
             count(C_EP_ROUTED);
             encap::to_node_checked(skb, cfg, p, r.vtep, ep.vni, &r.mac)
         }
@@ -217,9 +218,7 @@ fn inside(skb: Skb, cfg: &NodeCfg, ep: &EpCfg, p: &Packet, seen: Parsed, r: &Rou
             };
             // SAFETY: as above.
             let (ifindex, mac) = unsafe { ((*e).ifindex, (*e).mac) };
-            if p.syn {
-                super::overlay::forget(&p.flow);
-            }
+            reverse_entry::on_direct(p);
             count(C_EP_ROUTED);
             deliver::plain(skb, cfg, ifindex, &mac)
         }

@@ -3,7 +3,7 @@
 use ebpf_abi::{Addr, D_CHECKSUM, Flow, REV_HOST};
 
 use crate::{
-    balance::{Picked, is_early, pick, service},
+    balance::{Origin, Picked, is_early, pick, service},
     counters::drop,
     hooks::forward,
     icmp_answer, icmp_error,
@@ -25,7 +25,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         _ => return NEXT,
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
-    let b = match pick::<false>(&p, svc, Some(skb)) {
+    let b = match pick(&p, svc, Origin::Host(skb)) {
         Picked::Backend(b) => b,
         Picked::Nobody => return icmp_answer::refuse(skb, &p),
         Picked::Verdict(verdict) => return verdict,

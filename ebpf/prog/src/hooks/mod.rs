@@ -5,7 +5,7 @@ pub(crate) mod host;
 pub(crate) mod netdev;
 pub(crate) mod overlay;
 
-use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, NodeCfg, SvcVal};
+use ebpf_abi::{Addr, Backend, C_EARLY, C_TO_LOCAL, C_TO_REMOTE, D_NO_ROUTE, NodeCfg, SvcVal, options::MASQUERADE};
 
 use crate::{
     balance::{is_early, node_of, port_at},
@@ -27,7 +27,7 @@ fn forward<const CHECK: bool>(
     svc: &SvcVal,
     b: &Backend,
     seen: Addr,
-    c: Client,
+    mut c: Client,
 ) -> i32 {
     let early = is_early(b);
     // An IPVS node routes, so it drops oversized packets. Even local senders need the ICMP error then.
@@ -44,6 +44,7 @@ fn forward<const CHECK: bool>(
             vni: b.vni,
             mac: b.mac,
         };
+        c.flags |= svc.flags & MASQUERADE;
         if let Err(verdict) = deliver::translate(skb, cfg, p, &t, seen, c) {
             return verdict;
         }

@@ -3,7 +3,7 @@
 use ebpf_abi::{CFG_DIRECT, NodeCfg, REV_OUTSIDE};
 
 use crate::{
-    balance::{Picked, pick, service},
+    balance::{Origin, Picked, pick, service},
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
     maps::config,
@@ -41,7 +41,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return tunnelled(skb, cfg, &p);
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
-    match pick::<true>(&p, svc, Some(skb)) {
+    match pick(&p, svc, Origin::Wire(skb)) {
         Picked::Backend(b) => {
             let c = Client {
                 vtep: 0,

@@ -3,17 +3,17 @@
 use ebpf_abi::{
     Addr, C_EARLY_RETURN, C_OVERLAY_EARLY, C_OVERLAY_PLAIN, C_OVERLAY_RETURN, C_OVERLAY_SERVICE, CFG_EARLY, D_CHECKSUM,
     D_MALFORMED, D_NO_ENDPOINT, D_NO_TARGET, D_SPOOF_MEMBER, EpAddrKey, EpAddrVal, EpMacKey, EpMacVal, Flow, NodeCfg,
-    REV_HOST, REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey,
+    REV_HOST, REV_OUTSIDE, ROUTE_NODE, ROUTE_VIP, RevVal, TARGET_EARLY, TargetKey, TargetVal, options::MASQUERADE,
 };
 
 use crate::{
     balance::published_source,
-    clock::now,
     counters::{count, drop},
     deliver, fib, flow_counters, icmp_error,
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     nat,
     parse::{Packet, Parsed, of_family, parse},
+    reverse_entry,
     reverse_nat::Client,
     routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -43,6 +43,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
     let Some(dst) = skb.dst_mac() else {
         return drop(D_MALFORMED);
     };
+    let mut flags = REV_OUTSIDE;
     let t = if same_mac(&dst, &cfg.mac) {
         let e = match to_this_node(skb, cfg, &p, seen, vtep) {
             Ok(verdict) => return verdict,
@@ -73,13 +74,14 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
             _ => return drop(p.why_no_ports()),
         }
         let addr = of_family(p.v6, e.addr4, &e.addr6);
-        let Some(port) = target(&p.flow, &addr, p.flow.dport) else {
+        let Some(offer) = target(&p.flow, &addr, p.flow.dport) else {
             return drop(D_NO_TARGET);
         };
         count(C_OVERLAY_SERVICE);
+        flags |= offer.flags & MASQUERADE;
         Target {
             addr,
-            port,
+            port: offer.tport,
             ifindex: e.ifindex,
             vni,
             mac: dst,
@@ -91,7 +93,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         vtep,
         ifindex: 0,
         mac: [0; 3],
-        flags: REV_OUTSIDE,
+        flags,
     };
     deliver::to_backend(skb, cfg, &p, &t, p.flow.saddr, c)
 }
@@ -124,9 +126,8 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
                     if !(r.kind == ROUTE_NODE && r.vtep == vtep || r.kind == ROUTE_VIP) {
                         return Ok(drop(D_SPOOF_MEMBER));
                     }
-                    if p.syn {
-                        // The same client port may have served a translated flow before.
-                        forget(&p.flow);
+                    if r.kind == ROUTE_NODE {
+                        reverse_entry::on_direct(p);
                     }
                     count(C_OVERLAY_PLAIN);
                     if r.kind == ROUTE_VIP {
@@ -166,10 +167,7 @@ fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
             if !is_of_node(&p.flow, vtep) {
                 return drop(D_SPOOF_MEMBER);
             }
-            let n = now();
-            if v.ts != n {
-                v.ts = n;
-            }
+            reverse_entry::on_reply(v, p);
             if !translate_back(skb, p, v) {
                 return drop(D_CHECKSUM);
             }
@@ -284,22 +282,9 @@ fn to_localhost(skb: Skb, p: &Packet) -> i32 {
     fib::to_host(skb)
 }
 
-/// Deletes the reverse entry of a translated flow with the same addresses and ports.
-#[inline(never)]
-pub(super) fn forget(f: &Flow) {
-    let back = Flow {
-        saddr: f.daddr,
-        daddr: f.saddr,
-        sport: f.dport,
-        dport: f.sport,
-        net_proto: f.net_proto,
-    };
-    let _ = REVERSE.remove(back);
-}
-
-/// The endpoint's target port for the requested port; 0 means unchanged.
+/// The endpoint's entry in `targets` for the requested port.
 #[inline(always)]
-fn target(f: &Flow, addr: &Addr, port: u16) -> Option<u16> {
+fn target(f: &Flow, addr: &Addr, port: u16) -> Option<&'static TargetVal> {
     let vni = f.net_proto >> 8;
     let key = TargetKey {
         addr: *addr,
@@ -309,14 +294,14 @@ fn target(f: &Flow, addr: &Addr, port: u16) -> Option<u16> {
     };
     if let Some(t) = TARGETS.get_ptr(key) {
         // SAFETY: as above.
-        return Some(unsafe { (*t).tport });
+        return Some(unsafe { &*t });
     }
     any_port(f, addr)
 }
 
 /// Looks up the wildcard port, which only a VIP offers.
 #[inline(never)]
-fn any_port(f: &Flow, addr: &Addr) -> Option<u16> {
+fn any_port(f: &Flow, addr: &Addr) -> Option<&'static TargetVal> {
     let vni = f.net_proto >> 8;
     if route_of(vni, &f.daddr)?.kind != ROUTE_VIP {
         return None;
@@ -328,7 +313,7 @@ fn any_port(f: &Flow, addr: &Addr) -> Option<u16> {
         proto: 0,
     })?;
     // SAFETY: as above.
-    Some(unsafe { (*t).tport })
+    Some(unsafe { &*t })
 }
 
 /// Handles an ICMP error about a packet from the backend.
@@ -341,10 +326,10 @@ fn late_error(skb: Skb, cfg: &NodeCfg, p: &Packet, vtep: u32, e: &EpMacVal) -> i
         return drop(D_NO_TARGET);
     }
     let addr = of_family(p.v6, e.addr4, &e.addr6);
-    let Some(port) = target(&s.arrived.flow, &addr, s.arrived.flow.dport) else {
+    let Some(offer) = target(&s.arrived.flow, &addr, s.arrived.flow.dport) else {
         return drop(D_NO_TARGET);
     };
-    (s.to.addr, s.to.port) = (addr, port);
+    (s.to.addr, s.to.port) = (addr, offer.tport);
     (s.to.ifindex, s.to.vni, s.to.mac) = (e.ifindex, p.flow.net_proto >> 8, mac);
     match icmp_error::to_endpoint(skb, cfg, p) {
         NEXT => drop(D_NO_TARGET),

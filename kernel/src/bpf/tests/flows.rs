@@ -2,7 +2,8 @@
 
 use std::{
     io::ErrorKind,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    time::Duration,
 };
 
 use super::{
@@ -10,6 +11,7 @@ use super::{
     traffic::{serve, tcp, udp},
     world::both_tunnels,
 };
+use crate::testing::hear;
 
 /// One case: client, destination, expected backend, and the source address that it should see.
 struct Way {
@@ -156,5 +158,27 @@ fn without_a_backend_clients_are_refused_at_once() {
             );
         }
         assert!(lab.counter(0, "refused_without_backend") >= 16);
+    });
+}
+
+#[test]
+fn one_udp_port_reaches_a_backend_by_its_vip_and_then_directly() {
+    both_tunnels(|w| {
+        let lab = Lab::new(w);
+        servers(&lab);
+        for (name, last) in [("b1", 12), ("a1", 11)] {
+            let task = lab.task(name);
+            for (any, vip, own) in [
+                ("0.0.0.0:0", vip4(last), task.v4.into()),
+                ("[::]:0", vip6(last.into()), task.v6.into()),
+            ] {
+                let socket = w.within("a2", || UdpSocket::bind(any).unwrap());
+                socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+                for to in [vip, own, vip, own].map(|ip| SocketAddr::new(ip, TARGET)) {
+                    socket.send_to(b"?", to).unwrap();
+                    assert_eq!(hear(&socket, &mut [0; 100]).unwrap().1, to);
+                }
+            }
+        }
     });
 }

@@ -2,12 +2,14 @@
 //! thread.
 
 mod detached;
+mod floods;
 mod flow_counters;
 mod flows;
 mod guards;
 mod ipvs_peer;
 mod lab;
 mod lifecycle;
+mod options;
 mod packets;
 mod probe;
 mod programs;

@@ -3,7 +3,6 @@
 use std::{
     io::{Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    sync::atomic::{AtomicU16, Ordering},
     time::{Duration, Instant},
 };
 
@@ -126,9 +125,7 @@ pub(super) fn udp(world: &World, netns: &str, to: (IpAddr, u16), octets: usize) 
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        // A random port might repeat that of an earlier, translated flow, whose reverse entry would take the reply.
-        static PORT: AtomicU16 = AtomicU16::new(20_000);
-        let s = UdpSocket::bind((any, PORT.fetch_add(1, Ordering::Relaxed)))?;
+        let s = UdpSocket::bind((any, 0))?;
         s.connect(to)?;
         s.set_read_timeout(Some(Duration::from_millis(700)))?;
         let sent: Vec<u8> = (0..octets).map(|i| (i * 7 % 251) as u8).collect();

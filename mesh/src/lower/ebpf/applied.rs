@@ -96,7 +96,14 @@ impl AppliedMaps {
         let rows = maglev_rows::assign(&desired, there, &cells, space, &named, &mut problems);
         let services = had.keys.keys().filter(|key| there.services.contains_key(key));
         let targets = had.targets.keys().filter(|key| there.targets.contains_key(key));
-        let steps = steps(&desired, there, &cells, &rows, (services, targets), &mut problems);
+        let steps = steps(
+            &desired,
+            there,
+            &cells,
+            &rows,
+            (services, targets, had.options.keys()),
+            &mut problems,
+        );
         problems.is_empty().then_some(steps)
     }
 
@@ -124,7 +131,12 @@ impl AppliedMaps {
                 let old = self.observed.services.get(key).copied();
                 self.let_go(old);
             }
-            MapStep::Lut { .. } | MapStep::Target { .. } | MapStep::RemoveTarget { .. } | MapStep::Purge { .. } => {}
+            MapStep::Lut { .. }
+            | MapStep::Target { .. }
+            | MapStep::RemoveTarget { .. }
+            | MapStep::Option { .. }
+            | MapStep::RemoveOption { .. }
+            | MapStep::Purge { .. } => {}
         }
         self.observed.apply(step);
     }

@@ -7,10 +7,11 @@ use std::{
 
 use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, Mac, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal,
+    TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey,
 };
-use model::{Feature, NodeId, Proto, Vni, row::Datapath};
+use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 
+use super::options;
 use crate::{
     desired::{
         Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, publishable,
@@ -27,6 +28,7 @@ pub(super) struct DesiredMaps {
     pub(super) keys: BTreeMap<SvcKey, ServiceRow>,
     pub(super) sets: Vec<BackendSet>,
     pub(super) targets: BTreeMap<TargetKey, TargetVal>,
+    pub(super) options: BTreeMap<OptionKey, u32>,
     pub(super) problems: BTreeSet<MeshProblem>,
 }
 
@@ -46,10 +48,19 @@ pub(super) struct ServiceRow {
 #[derive(Debug)]
 pub(super) struct BackendSet {
     pub(super) service: u32,
+    pub(super) lb: Lb,
     pub(super) seeds: Vec<Seed>,
     pub(super) cells: Vec<CellKey>,
     /// The keys that use it, ascending.
     pub(super) keys: Vec<SvcKey>,
+}
+
+/// The distinct sets of one service; most have one, used by all of its keys.
+struct ServiceSets {
+    service: u32,
+    lb: Lb,
+    /// Indices into `DesiredMaps::sets`.
+    by_cells: BTreeMap<Vec<CellKey>, usize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,13 +87,13 @@ impl DesiredMaps {
         let mut out = DesiredMaps::default();
         let mut owners: BTreeMap<CellKey, &BackendId> = BTreeMap::new();
         for (index, service) in &wanted.services {
-            let supported = service.supported_by(Datapath::Ebpf, *index, &mut out.problems);
             let usable: Vec<(&BackendId, &Backend)> = service
                 .backends
                 .iter()
                 .filter(|(id, b)| out.take_backend(wanted, id, b, &mut owners))
                 .collect();
-            out.take_service(wanted, *index, &supported, &usable);
+            out.take_service(wanted, *index, service, &usable);
+            out.options.extend(options::entries(*index, service, &usable));
         }
         out
     }
@@ -166,8 +177,11 @@ impl DesiredMaps {
         service: &MeshService,
         backends: &[(&BackendId, &Backend)],
     ) {
-        // The distinct sets of this service; most have one, used by all of its keys.
-        let mut sets: BTreeMap<Vec<CellKey>, usize> = BTreeMap::new();
+        let mut sets = ServiceSets {
+            service: index,
+            lb: service.traffic.lb,
+            by_cells: BTreeMap::new(),
+        };
         // A port published on several node addresses needs only one entry per VIP.
         let of_mesh = service.ports.iter().filter(|p| !p.host);
         let ports: BTreeMap<(u16, u16), &MeshPort> = of_mesh.map(|p| (numbers(p), p)).collect();
@@ -180,7 +194,7 @@ impl DesiredMaps {
             for (ip, family) in addresses.into_iter().flatten() {
                 let there = backends.iter().filter(|(_, b)| b.vni == *vni && has(b, family));
                 let there: Vec<_> = there.collect();
-                let set_all = self.set(index, &mut sets, &there);
+                let set_all = self.set(&mut sets, &there);
                 let offers = ports
                     .iter()
                     .map(|(numbers, port)| (*numbers, offer(service, port, &there)));
@@ -193,7 +207,7 @@ impl DesiredMaps {
                 for ((port, proto), offer) in offers.chain([((0, 0), any)]) {
                     let set = match &offer.by {
                         None => set_all,
-                        Some(by) => self.set(index, &mut sets, by),
+                        Some(by) => self.set(&mut sets, by),
                     };
                     let key = SvcKey {
                         addr: addr(ip),
@@ -204,7 +218,7 @@ impl DesiredMaps {
                     let row = ServiceRow {
                         service: index,
                         tport: offer.tport,
-                        flags: offer.flags,
+                        flags: offer.flags | options::vip_flags(&service.traffic),
                         set,
                     };
                     self.take_key(key, row);
@@ -223,6 +237,7 @@ impl DesiredMaps {
         backends: &[(&BackendId, &Backend)],
         ports: &BTreeMap<(u16, u16), &MeshPort>,
     ) {
+        let flags = options::target_flags(&service.traffic);
         for (id, b) in backends.iter().filter(|(_, b)| translated_here(b)) {
             let own = |p: &MeshPort| service.target(id, p).to_be();
             let mut offers: Vec<((u16, u16), u16)> = Vec::new();
@@ -246,7 +261,7 @@ impl DesiredMaps {
                         port,
                         proto,
                     };
-                    self.targets.entry(key).or_insert(TargetVal { tport, flags: 0 });
+                    self.targets.entry(key).or_insert(TargetVal { tport, flags });
                 }
             }
         }
@@ -259,13 +274,9 @@ impl DesiredMaps {
         index: u32,
         service: &MeshService,
         backends: &[(&BackendId, &Backend)],
-        sets: &mut BTreeMap<Vec<CellKey>, usize>,
+        sets: &mut ServiceSets,
     ) {
         if service.ports.is_empty() {
-            return;
-        }
-        // eBPF cannot enforce an allow list, so fail closed.
-        if !service.traffic.allow_from.is_empty() && !Datapath::Ebpf.supports(Feature::AllowFrom) {
             return;
         }
         for family in [Family::V4, Family::V6] {
@@ -292,10 +303,10 @@ impl DesiredMaps {
         service: &MeshService,
         (family, vni, flags): (Family, u32, u16),
         all: &[&(&BackendId, &Backend)],
-        sets: &mut BTreeMap<Vec<CellKey>, usize>,
+        sets: &mut ServiceSets,
     ) {
         let own: Vec<_> = all.iter().copied().filter(|(_, b)| is_local(b)).collect();
-        let (set_all, set_own) = (self.set(index, sets, all), self.set(index, sets, &own));
+        let (set_all, set_own) = (self.set(sets, all), self.set(sets, &own));
         for port in &service.ports {
             let (of, set) = if port.host { (&*own, set_own) } else { (all, set_all) };
             // Without an IPv6 backend, or a local one in host mode, the host keeps the port and refuses. An IPv6 client
@@ -307,7 +318,7 @@ impl DesiredMaps {
             let PortBackends { tport, flags: own, by } = offer(service, port, of);
             let set = match &by {
                 None => set,
-                Some(by) => self.set(index, sets, by),
+                Some(by) => self.set(sets, by),
             };
             let local = wanted.local.iter();
             let fits = |ip: &IpAddr| ip.is_ipv4() == (family == Family::V4) && publishable(ip);
@@ -325,7 +336,7 @@ impl DesiredMaps {
                 let row = ServiceRow {
                     service: index,
                     tport,
-                    flags: flags | own,
+                    flags: flags | own | options::published_flags(&service.traffic, port),
                     set,
                 };
                 self.take_key(key, row);
@@ -334,19 +345,15 @@ impl DesiredMaps {
     }
 
     /// The set of those backends that take new flows; `None` if it would be empty.
-    fn set(
-        &mut self,
-        service: u32,
-        sets: &mut BTreeMap<Vec<CellKey>, usize>,
-        backends: &[&(&BackendId, &Backend)],
-    ) -> Option<usize> {
+    fn set(&mut self, sets: &mut ServiceSets, backends: &[&(&BackendId, &Backend)]) -> Option<usize> {
+        let (service, lb) = (sets.service, sets.lb);
         let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = backends
             .iter()
-            .filter(|(_, b)| b.state == BackendState::Active)
+            .filter(|(_, b)| options::weight(lb, b) > 0)
             .map(|(id, b)| {
                 (
                     (b.vni.get(), ebpf_abi::mac(b.mac.0)),
-                    Seed::new(id).weighted(b.endpoint_weight),
+                    Seed::new(id).weighted(options::weight(lb, b)),
                 )
             })
             .unzip();
@@ -354,9 +361,10 @@ impl DesiredMaps {
             return None;
         }
         let next = self.sets.len();
-        let at = *sets.entry(cells).or_insert_with_key(|cells| {
+        let at = *sets.by_cells.entry(cells).or_insert_with_key(|cells| {
             self.sets.push(BackendSet {
                 service,
+                lb,
                 seeds,
                 cells: cells.clone(),
                 keys: Vec::new(),
@@ -475,7 +483,7 @@ pub(super) fn describe(key: &SvcKey) -> String {
     let v6 = Ipv6Addr::from(octets);
     let ip = v6.to_ipv4_mapped().map_or(IpAddr::V6(v6), IpAddr::V4);
     let port = u16::from_be(key.port);
-    let proto = [Proto::Tcp, Proto::Udp]
+    let proto = [Proto::Tcp, Proto::Udp, Proto::Sctp]
         .into_iter()
         .find(|p| u16::from(p.number()) == key.proto);
     let at = match proto {

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ebpf_abi::SvcVal;
+use model::spec::Lb;
 
 use super::{
     backend_cells::Cells,
     desired::{BackendSet, DesiredMaps},
     free_ranges::Space,
     maps::ObservedMaps,
+    round_robin,
 };
 use crate::{
     desired::MeshProblem,
@@ -93,6 +95,8 @@ struct PlacedSet<'d> {
     set: &'d BackendSet,
     /// Indices into `set`, and the cell of each.
     members: Vec<(usize, u32)>,
+    /// The row as indices into `members`, unless the scheduler hashes.
+    list: Option<Vec<u32>>,
     want: u32,
 }
 
@@ -104,13 +108,27 @@ impl<'d> PlacedSet<'d> {
             .enumerate()
             .filter_map(|(i, key)| cells.at.get(key).map(|cell| (i, *cell)))
             .collect();
+        let list = match set.lb {
+            Lb::Maglev | Lb::Sh => None,
+            Lb::Lc | Lb::Wlc => Some((0..members.len() as u32).collect()),
+            Lb::Rr | Lb::Wrr => {
+                let seeds = members.iter().filter_map(|(i, _)| set.seeds.get(*i));
+                Some(round_robin::round(&Vec::from_iter(seeds.map(|seed| seed.weight()))))
+            }
+        };
         // A set that no key names (all of its ports are taken, or it has none) has no row.
         let want = if set.keys.is_empty() {
             0
         } else {
-            maglev::row_len(members.len())
+            list.as_ref()
+                .map_or(maglev::row_len(members.len()), |list: &Vec<u32>| list.len() as u32)
         };
-        PlacedSet { set, members, want }
+        PlacedSet {
+            set,
+            members,
+            list,
+            want,
+        }
     }
 
     /// Rows that this set's keys name now.
@@ -153,7 +171,10 @@ impl<'d> PlacedSet<'d> {
             .iter()
             .filter_map(|(i, _)| self.set.seeds.get(*i).copied())
             .collect();
-        let mut row = maglev::fill(&seeds, len);
+        let mut row = match &self.list {
+            Some(list) => list.iter().copied().take(len as usize).collect(),
+            None => maglev::fill(&seeds, len),
+        };
         for cell in &mut row {
             *cell = self.members.get(*cell as usize).map_or(0, |(_, cell)| *cell);
         }

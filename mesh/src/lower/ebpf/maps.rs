@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, size};
+use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, options::OptionKey, size};
 
 /// This node's maps, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -14,6 +14,7 @@ pub struct ObservedMaps {
     /// of `services` reaches.
     pub lut: Vec<u32>,
     pub targets: BTreeMap<TargetKey, TargetVal>,
+    pub options: BTreeMap<OptionKey, u32>,
     pub sizes: Sizes,
 }
 
@@ -24,6 +25,7 @@ pub struct Sizes {
     pub backends: u32,
     pub lut: u32,
     pub targets: u32,
+    pub options: u32,
 }
 
 impl Default for Sizes {
@@ -33,6 +35,7 @@ impl Default for Sizes {
             backends: size::BACKENDS,
             lut: size::LUT,
             targets: size::TARGETS,
+            options: size::OPTIONS,
         }
     }
 }
@@ -49,6 +52,8 @@ pub enum MapStep {
     },
     /// Write an entry of `targets`.
     Target { key: TargetKey, value: TargetVal },
+    /// Write an entry of `options`.
+    Option { key: OptionKey, value: u32 },
     /// Write consecutive cells of `lut`.
     Lut {
         /// First cell.
@@ -62,6 +67,8 @@ pub enum MapStep {
     RemoveService { key: SvcKey },
     /// Remove an entry of `targets`.
     RemoveTarget { key: TargetKey },
+    /// Remove an entry of `options`.
+    RemoveOption { key: OptionKey },
     /// Remove the entries of `affinity` that name these cells, and those of `reverse` and `forward` that belong to
     /// these backends' addresses. One walk for all of them.
     Purge {
@@ -103,6 +110,8 @@ impl ObservedMaps {
             MapStep::Service { key, value } => drop(self.services.insert(*key, *value)),
             MapStep::RemoveService { key } => drop(self.services.remove(key)),
             MapStep::RemoveTarget { key } => drop(self.targets.remove(key)),
+            MapStep::Option { key, value } => drop(self.options.insert(*key, *value)),
+            MapStep::RemoveOption { key } => drop(self.options.remove(key)),
             MapStep::Backend { .. } | MapStep::Purge { .. } => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Lowering to the BPF maps `services`, `backends`, `lut` and `targets` (layouts in `ebpf-abi`).
+//! Lowering to the BPF maps `services`, `backends`, `lut`, `targets` and `options` (layouts in `ebpf-abi`).
 //!
 //! Allocations are stable, and the maps are their only record. Network and MAC identify a backend's cell; service keys
 //! identify a row. So a restart yields an empty plan, and changing a service writes only its cells.
@@ -9,7 +9,9 @@ mod desired;
 mod free_ranges;
 mod maglev_rows;
 mod maps;
+mod options;
 mod plan;
+mod round_robin;
 #[cfg(test)]
 mod tests;
 

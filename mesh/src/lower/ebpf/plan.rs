@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ebpf_abi::{BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey};
+use ebpf_abi::{BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey, options::OptionKey};
 
 use super::{
     backend_cells::{self, Cells},
@@ -36,8 +36,14 @@ impl MapPlan {
             .map(|s| (s.lut_off, s.lut_off.saturating_add(s.lut_len)))
             .collect();
         let in_held = |from: u32, to: u32| held.iter().any(|(a, b)| from < *b && *a < to);
+        let existing: BTreeSet<u32> = observed.services.values().map(|s| s.id).collect();
         self.steps.retain(|step| match step {
-            MapStep::RemoveService { .. } | MapStep::RemoveTarget { .. } | MapStep::Purge { .. } => false,
+            MapStep::RemoveService { .. }
+            | MapStep::RemoveTarget { .. }
+            | MapStep::RemoveOption { .. }
+            | MapStep::Purge { .. } => false,
+            // An old view must not widen an allow list.
+            MapStep::Option { key, .. } => !existing.contains(&key.service),
             MapStep::Target { key, .. } => !observed.targets.contains_key(key),
             MapStep::Backend { cell, value } => {
                 observed.backend(*cell) == Backend::default() && *value != Backend::default()
@@ -60,7 +66,7 @@ impl MapPlan {
 
 /// Plans the writes in this order:
 ///
-/// 1. backends and their targets;
+/// 1. backends, their targets, and options;
 /// 2. rows, then the services that refer to them;
 /// 3. draining backends;
 /// 4. removal of unused entries;
@@ -73,7 +79,11 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let cells = Cells::assign(&desired, observed, &mut problems);
     let (space, named) = (Space::new(observed.sizes.lut), observed.services.values());
     let rows = maglev_rows::assign(&desired, observed, &cells, space, named, &mut problems);
-    let had = (observed.services.keys(), observed.targets.keys());
+    let had = (
+        observed.services.keys(),
+        observed.targets.keys(),
+        observed.options.keys(),
+    );
     let steps = steps(&desired, observed, &cells, &rows, had, &mut problems);
     MapPlan {
         steps,
@@ -81,13 +91,17 @@ pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     }
 }
 
-/// `had` lists existing entries of `services` and `targets`; unwanted ones are removed.
+/// `had` lists existing entries of `services`, `targets` and `options`; unwanted ones are removed.
 pub(super) fn steps<'o>(
     desired: &DesiredMaps,
     observed: &ObservedMaps,
     cells: &Cells,
     rows: &[Option<maglev_rows::LutRow>],
-    had: (impl Iterator<Item = &'o SvcKey>, impl Iterator<Item = &'o TargetKey>),
+    had: (
+        impl Iterator<Item = &'o SvcKey>,
+        impl Iterator<Item = &'o TargetKey>,
+        impl Iterator<Item = &'o OptionKey>,
+    ),
     problems: &mut BTreeSet<MeshProblem>,
 ) -> Vec<MapStep> {
     let mut steps = Vec::new();
@@ -117,6 +131,8 @@ pub(super) fn steps<'o>(
             });
         }
     }
+
+    write_options(desired, observed, &mut steps, problems);
 
     let changed = |row: &&maglev_rows::LutRow| {
         (row.off..)
@@ -148,7 +164,7 @@ pub(super) fn steps<'o>(
     steps.append(&mut draining);
 
     let unwanted = |key: &&SvcKey| !desired.keys.contains_key(key);
-    let (services, targets) = had;
+    let (services, targets, options) = had;
     steps.extend(
         services
             .filter(unwanted)
@@ -159,8 +175,26 @@ pub(super) fn steps<'o>(
             .filter(|key| !desired.targets.contains_key(key))
             .map(|key| MapStep::RemoveTarget { key: *key }),
     );
+    let unused = options.filter(|key| !desired.options.contains_key(key));
+    steps.extend(unused.map(|key| MapStep::RemoveOption { key: *key }));
     retire(&cells.gone, &mut steps);
     steps
+}
+
+fn write_options(
+    desired: &DesiredMaps,
+    observed: &ObservedMaps,
+    steps: &mut Vec<MapStep>,
+    problems: &mut BTreeSet<MeshProblem>,
+) {
+    let mut room = FreeEntries::new("options", observed.sizes.options, observed.options.len());
+    for (&key, &value) in &desired.options {
+        let held = observed.options.get(&key);
+        let what = || format!("an allowed source or a weight of service #{}", key.service);
+        if held != Some(&value) && (held.is_some() || room.take(problems, what)) {
+            steps.push(MapStep::Option { key, value });
+        }
+    }
 }
 
 fn retire(gone: &[PurgedBackend], steps: &mut Vec<MapStep>) {

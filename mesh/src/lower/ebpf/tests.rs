@@ -4,7 +4,13 @@ use std::{
 };
 
 use ebpf_abi::{Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_GONE, Backend as Cell, SvcKey, TargetKey};
-use model::{Mac, NodeId, PortSpec, PublishAddress, PublishMode, Vni, intent::Vip, row::Datapath};
+use model::{
+    Mac, NodeId, PortSpec, PublishAddress, PublishMode, Vni,
+    intent::Vip,
+    row::Datapath,
+    spec::{Lb, Sticky, Traffic},
+};
+use proptest::strategy::Strategy;
 
 use super::*;
 use crate::desired::{Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshService};
@@ -112,6 +118,18 @@ fn key(ip: &str, net: u32, port: u16, proto: u16) -> SvcKey {
     }
 }
 
+fn any_traffic() -> impl Strategy<Value = Traffic> {
+    let lb = proptest::sample::select(vec![Lb::Maglev, Lb::Rr, Lb::Wrr, Lb::Lc, Lb::Wlc, Lb::Sh]);
+    (lb, 0..3, 0..3u32).prop_map(|(lb, sources, timeout_s)| Traffic {
+        lb,
+        allow_from: (0..sources)
+            .map(|n| format!("192.0.{n}.0/24").parse().unwrap())
+            .collect(),
+        sticky: (timeout_s > 0).then_some(Sticky { timeout_s }),
+        ..Traffic::default()
+    })
+}
+
 fn small() -> ObservedMaps {
     ObservedMaps {
         sizes: Sizes {
@@ -119,6 +137,7 @@ fn small() -> ObservedMaps {
             backends: 64,
             lut: 40_000,
             targets: 1000,
+            options: 1000,
         },
         ..ObservedMaps::default()
     }

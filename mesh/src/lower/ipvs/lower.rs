@@ -11,7 +11,6 @@ use std::{
 use model::{
     Proto, Vni,
     intent::Vip,
-    row::Datapath,
     spec::{FlowTimeouts, Lb, SourceIp, Timeouts},
 };
 
@@ -102,7 +101,6 @@ pub struct PublishedTarget {
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
     let mut out = Lowering::default();
     for (index, service) in &wanted.services {
-        let service = &*service.supported_by(Datapath::Ipvs, *index, &mut out.problems);
         let backends = out.usable(service);
         out.vips(*index, service, &backends);
         let ways = [Family::V4, Family::V6].map(|family| PortTargets::new(service, &backends, family));
@@ -406,11 +404,18 @@ fn balanced(
             .or_insert(dest);
         at.weight = at.weight.max(weight);
     }
-    let (scheduler, flags) = scheduler(service.traffic.lb);
+    // A persistent service by mark ignores its destinations' ports (`ip_vs_sched_persist` in ip_vs_core.c).
+    let keeps_port = port.is_none_or(|port| dests.keys().all(|dest| dest.port == port.published));
+    let sticky = service.traffic.sticky;
+    let (scheduler, mut flags) = match sticky {
+        Some(_) if !keeps_port => scheduler(Lb::Maglev),
+        _ => scheduler(service.traffic.lb),
+    };
+    flags.port &= sticky.is_none();
     IpvsService {
         scheduler,
         flags,
-        timeout: 0,
+        timeout: sticky.filter(|_| keeps_port).map_or(0, |sticky| sticky.timeout_s),
         dests,
     }
 }

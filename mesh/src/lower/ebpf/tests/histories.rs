@@ -28,9 +28,10 @@ fn any_wanted() -> impl Strategy<Value = DesiredMesh> {
         proptest::collection::vec(any_backend(), 0..15),
         proptest::collection::btree_set(1u16..20, 0..4),
         any::<bool>(),
+        any_traffic(),
     );
     proptest::collection::btree_map(1u32..6, service, 0..5).prop_map(|services| {
-        let services = services.into_iter().map(|(index, (backends, ports, vip))| {
+        let services = services.into_iter().map(|(index, (backends, ports, vip, traffic))| {
             let ports: Vec<String> = ports
                 .iter()
                 .map(|p| {
@@ -40,6 +41,7 @@ fn any_wanted() -> impl Strategy<Value = DesiredMesh> {
                 })
                 .collect();
             let mut s = service_of(&ports, backends);
+            s.traffic = traffic;
             s.vips
                 .values_mut()
                 .for_each(|v| v.v4 = Ipv4Addr::new(10, 77, 0, index as u8));
@@ -86,6 +88,7 @@ proptest! {
                 prop_assert_eq!(leads_to(&o, k), leads_to(&fresh, k));
             }
             prop_assert_eq!(&o.targets, &fresh.targets);
+            prop_assert_eq!(&o.options, &fresh.options);
         }
         let p = plan(&nothing(), &o);
         apply(&mut o, &p);

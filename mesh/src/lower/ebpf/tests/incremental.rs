@@ -8,7 +8,7 @@ use super::*;
 fn any_service(index: u32) -> impl Strategy<Value = MeshService> {
     let backends = proptest::collection::btree_map(0u8..6, (1u8..4, any::<bool>()), 0..6);
     let ports = proptest::collection::btree_set(1u16..9, 0..4);
-    (backends, ports, any::<bool>()).prop_map(move |(backends, ports, vip)| {
+    (backends, ports, any::<bool>(), any_traffic()).prop_map(move |(backends, ports, vip, traffic)| {
         let backends = backends.into_iter().map(|(n, (node, draining))| {
             let (id, mut b) = backend(n + 10 * index as u8, node);
             if draining {
@@ -27,6 +27,7 @@ fn any_service(index: u32) -> impl Strategy<Value = MeshService> {
             })
             .collect();
         let mut s = service(&ports.iter().map(String::as_str).collect::<Vec<_>>(), backends);
+        s.traffic = traffic;
         for v in s.vips.values_mut() {
             (v.v4, v.v6) = (Ipv4Addr::new(10, 77, 0, index as u8), None);
         }

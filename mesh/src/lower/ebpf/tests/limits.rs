@@ -1,8 +1,6 @@
 //! Tests that problems are reported while the rest is applied: full maps, allow lists, invalid rows.
 
-use ebpf_abi::SvcVal;
-
-use model::Feature;
+use ebpf_abi::{SvcVal, options::SVC_ALLOW};
 
 use super::*;
 use crate::desired::MeshProblem;
@@ -26,7 +24,6 @@ fn what_cannot_be_used_is_named() {
     let mut twin = backend(6, 3);
     twin.1.mac = backend(5, 2).1.mac;
     let mut w = web(&["80"], [bare, absent, ours, six, backend(5, 2), twin]);
-    w.services.get_mut(&7).unwrap().traffic.lb = model::spec::Lb::Rr;
     w.services.insert(
         9,
         MeshService {
@@ -38,10 +35,6 @@ fn what_cannot_be_used_is_named() {
     let p = settle(&w, &mut o);
     assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some([5].into()));
     let count = |f: fn(&MeshProblem) -> bool| p.problems.iter().filter(|p| f(p)).count();
-    assert_eq!(
-        count(|p| matches!(p, MeshProblem::Unsupported(7, Feature::Lb(_), _))),
-        1
-    );
     assert_eq!(count(|p| matches!(p, MeshProblem::Unreachable(..))), 4);
     assert_eq!(count(|p| matches!(p, MeshProblem::DuplicateMac(..))), 1);
     assert_eq!(
@@ -58,52 +51,27 @@ fn what_cannot_be_used_is_named() {
 }
 
 #[test]
-fn what_this_data_path_does_not_know_is_said_and_an_allow_list_closes_the_ports() {
+fn an_allow_list_that_does_not_fit_closes_the_ports() {
     let mut w = web(&["80", "81,mode=host"], [backend(1, 1), backend(2, 2)]);
-    let s = w.services.get_mut(&7).unwrap();
-    s.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
-    s.traffic.source_ip = model::spec::SourceIp::Masquerade;
-    s.traffic.timeouts.udp_s = Some(9);
+    w.services.get_mut(&7).unwrap().traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
     let mut o = small();
-    let p = settle(&w, &mut o);
-    let expected = [
-        MeshProblem::Unsupported(7, Feature::AllowFrom, Datapath::Ebpf),
-        MeshProblem::Unsupported(7, Feature::SourceIp(model::spec::SourceIp::Masquerade), Datapath::Ebpf),
-        MeshProblem::Unsupported(7, Feature::IdleTimeout, Datapath::Ebpf),
-    ];
-    assert_eq!(p.problems, expected);
-    assert!(
-        p.problems
-            .iter()
-            .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
-    );
-    let published = o.services.keys().filter(|k| k.vni == 0).count();
-    assert_eq!(published, 0, "nobody is let in by a published port");
-    let vip = key("10.77.0.2", 4096, 80, 6);
-    assert_eq!(
-        leads_to(&o, &vip),
-        Some([1, 2].into()),
-        "the service goes on within its networks"
-    );
-    // Without the allow list the port opens again. The host keeps ports of unsupported protocols.
-    let s = w.services.get_mut(&7).unwrap();
-    s.traffic.allow_from.clear();
-    s.ports.insert(port("3868/sctp"));
-    assert!(plan(&w, &o).problems.contains(&MeshProblem::UnsupportedPort(
-        7,
-        3868,
-        model::Proto::Sctp,
-        Datapath::Ebpf
-    )));
-    settle(&w, &mut o);
-    assert_eq!(leads_to(&o, &key("198.18.0.1", 0, 80, 6)), Some([1, 2].into()));
-    assert!(o.services.keys().all(|k| k.proto != 132));
+    o.sizes.options = 0;
+    let problems = settle(&w, &mut o).problems;
+    assert!(matches!(problems[..], [MeshProblem::Full { map: "options", .. }]));
+    assert!(o.services.contains_key(&key("198.18.0.1", 0, 81, 6)));
+    for (key, value) in &o.services {
+        assert_eq!(value.flags & SVC_ALLOW != 0, key.vni == 0, "VIPs stay open");
+    }
+    o.sizes.options = 10;
+    assert!(!plan(&w, &o).is_empty());
+    assert!(plan(&w, &o).additions(&o).is_empty(), "an old view allows nobody");
 }
 
 #[test]
 fn full_maps_are_said_and_do_not_stop_the_rest() {
     let mut o = small();
     o.sizes = Sizes {
+        options: 0,
         services: 4,
         backends: 3,
         lut: 1100,

@@ -13,7 +13,7 @@ pub(super) struct PublishFlags {
     /// Port to publish, e.g. 80, 80:8080 (node port:task port) or 53/udp; may be repeated.
     ///
     /// Other forms: auto:80 (a free port in 30000-32767); 8000-8010:9000-9010 (a range); 192.0.2.1:80, [2001:db8::1]:80
-    /// or eth0:80 (one address or interface); 3868/sctp (not while any node uses eBPF);
+    /// or eth0:80 (one address or interface); 3868/sctp;
     /// published=80,target=8080,protocol=tcp,mode=host (only on nodes that run a task).
     ///
     /// An update keeps the other published ports; '' removes them all.

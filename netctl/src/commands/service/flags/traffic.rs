@@ -1,4 +1,4 @@
-//! Flags for a service's traffic: source addresses, allowed clients and idle timeouts.
+//! Flags for a service's traffic: balancing, source addresses, allowed clients and idle timeouts.
 
 use std::{str::FromStr, time::Duration};
 
@@ -6,7 +6,7 @@ use clap::Args;
 use ipnet::IpNet;
 use model::{
     ApiError, Code, ServiceSpec,
-    spec::{Lb, SourceIp, Timeouts},
+    spec::{Lb, SourceIp, Sticky, Timeouts},
 };
 
 use super::twice;
@@ -16,22 +16,24 @@ use crate::context::duration;
 pub(super) struct TrafficFlags {
     /// How new connections are spread over the tasks: maglev (hash of client address and port), rr (round robin), lc
     /// (least connections), wrr and wlc (the same, weighted by node), or sh (hash of client address); default: maglev.
-    /// Only maglev is available while any node uses eBPF. The label netd.weight sets a node's weight (default 1).
+    /// The label netd.weight sets a node's weight (default 1).
     #[arg(long, value_name = "maglev|rr|wrr|lc|wlc|sh")]
     lb: Option<Lb>,
-    /// Source address that tasks see on published ports: the client's (preserve) or the ingress node's (masquerade; not
-    /// while any node uses eBPF); default: preserve.
+    /// Keep each client address with one task, until the client has been idle for TIME (3h); default: none.
+    #[arg(long, value_name = "source-ip[=TIME]|none")]
+    sticky: Option<Stickiness>,
+    /// Source address that tasks see on published ports: the client's (preserve) or the ingress node's (masquerade);
+    /// default: preserve.
     #[arg(long, value_name = "preserve|masquerade")]
     source_ip: Option<SourceIp>,
     /// Allow only clients from this subnet or address to reach the published ports; may be repeated; default: all.
     /// Checked when a connection starts. A node's connections to itself and tasks on the service's networks are exempt.
-    /// Not available while any node uses eBPF.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
     /// How long idle connections are tracked: tcp=TIME (default 2h4m), tcp-fin=TIME (after the first FIN; 2m) or
-    /// udp=TIME (5m); =usual restores a default. Not available while any node uses eBPF.
+    /// udp=TIME (5m); =usual restores a default.
     ///
-    /// On published ports, net.netfilter.nf_conntrack_udp_timeout_stream caps the UDP timeout. A network uses the
+    /// With IPVS, net.netfilter.nf_conntrack_udp_timeout_stream caps the UDP timeout. A network uses the
     /// longest timeouts among its services; see netctl network inspect.
     #[arg(long, value_name = "tcp=2h,udp=5m", value_delimiter = ',')]
     idle_timeout: Vec<Timeout>,
@@ -62,6 +64,40 @@ impl FromStr for Source {
     }
 }
 
+/// `source-ip`, `source-ip=10m`, `none`.
+#[derive(Debug, Clone, Copy)]
+struct Stickiness(Option<Sticky>);
+
+impl FromStr for Stickiness {
+    type Err = String;
+    fn from_str(s: &str) -> Result<Self, String> {
+        Ok(Stickiness(match (s, s.strip_prefix("source-ip=")) {
+            ("none", _) => None,
+            ("source-ip", _) => Some(Sticky::default()),
+            (_, Some(time)) => Some(Sticky {
+                timeout_s: seconds(time, "--sticky source-ip")?,
+            }),
+            _ => {
+                return Err(format!(
+                    "{s:?} is neither source-ip nor none; use --sticky source-ip=3h"
+                ));
+            }
+        }))
+    }
+}
+
+/// Parses the TIME of `flag=TIME`.
+fn seconds(time: &str, flag: &str) -> Result<u32, String> {
+    let whole = |t: Duration| u32::try_from(t.as_secs()).ok().filter(|_| t.subsec_millis() == 0);
+    match whole(duration(time)?) {
+        Some(s @ 1..=Timeouts::MAX) => Ok(s),
+        _ => Err(format!(
+            "{time:?} is not whole seconds between 1 s and {} h; use {flag}=2h",
+            Timeouts::MAX / 3600
+        )),
+    }
+}
+
 /// `tcp=15m`
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Timeout {
@@ -83,21 +119,15 @@ impl FromStr for Timeout {
         if time == "usual" {
             return Ok(Timeout { of, seconds: None });
         }
-        let time = duration(time)?;
-        let whole = |t: Duration| u32::try_from(t.as_secs()).ok().filter(|_| t.subsec_millis() == 0);
-        match whole(time) {
-            Some(s @ 1..=Timeouts::MAX) => Ok(Timeout { of, seconds: Some(s) }),
-            _ => Err(format!(
-                "{s:?} is not whole seconds between 1 s and {} h; use --idle-timeout {of}=2h",
-                Timeouts::MAX / 3600
-            )),
-        }
+        let seconds = Some(seconds(time, &format!("--idle-timeout {of}"))?);
+        Ok(Timeout { of, seconds })
     }
 }
 
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
+        spec.traffic.sticky = self.sticky.map_or(spec.traffic.sticky, |sticky| sticky.0);
         spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
         if !self.allow_from.is_empty() {
             spec.traffic.allow_from = match &*self.allow_from {

@@ -1,0 +1,102 @@
+//! A service's traffic options: flags in `services` and `targets`, and the trie `options`.
+
+use crate::{Addr, Mac, SvcVal};
+
+/// Only the clients in `options` may open flows.
+pub const SVC_ALLOW: u16 = 4;
+/// Backends are hashed by the client's address alone.
+pub const SVC_BY_ADDRESS: u16 = 8;
+/// Backends see the address that the client connected to. The same bit serves in `SvcVal::flags`, `TargetVal::flags`,
+/// `RevVal::flags` and `FwdVal::pad`.
+pub const MASQUERADE: u16 = 0x10;
+/// New flows take the cells of the row in turn.
+pub const SVC_IN_TURN: u16 = 0x20;
+/// New flows take the backend with the least load for its weight.
+pub const SVC_LEAST_LOADED: u16 = 0x40;
+/// A client's new flows follow its last one.
+pub const SVC_STICKY: u16 = 0x80;
+
+const SEAL: u32 = 1 << 31;
+
+impl SvcVal {
+    /// The form in the kernel. Release 0.1 ignores [`SVC_ALLOW`], so its programs must find no row after a downgrade.
+    #[must_use]
+    pub const fn sealed(mut self) -> Self {
+        if self.flags & SVC_ALLOW != 0 {
+            self.lut_off |= SEAL;
+        }
+        self
+    }
+
+    #[must_use]
+    #[inline(always)]
+    pub const fn unsealed(mut self) -> Self {
+        self.lut_off &= !SEAL;
+        self
+    }
+}
+
+/// Key of LPM trie `options`. Value: `u32`, which is 1 unless the constructor names a meaning.
+#[repr(C)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct OptionKey {
+    prefix_len: u32,
+    pub service: u32,
+    kind: u32,
+    subject: [u32; 4],
+}
+
+impl OptionKey {
+    #[inline(always)]
+    const fn exact(service: u32, kind: u32, subject: [u32; 4]) -> Self {
+        OptionKey {
+            prefix_len: 192,
+            service,
+            kind,
+            subject,
+        }
+    }
+
+    /// An allowed prefix. The families are apart, because `::/0` would cover the IPv4-mapped addresses.
+    #[inline(always)]
+    pub const fn allowed_source(service: u32, v6: bool, addr: Addr, host_bits: u8) -> Self {
+        let mut key = Self::exact(service, v6 as u32, addr.w);
+        key.prefix_len -= host_bits as u32;
+        key
+    }
+
+    /// A network whose tasks are allowed.
+    #[inline(always)]
+    pub const fn allowed_network(service: u32, vni: u32) -> Self {
+        Self::exact(service, 2, [vni, 0, 0, 0])
+    }
+
+    /// Seconds for which an idle client stays with its backend.
+    #[inline(always)]
+    pub const fn sticky_time(service: u32) -> Self {
+        Self::exact(service, 3, [0; 4])
+    }
+
+    /// The weight of a backend that takes new flows, with [`SVC_LEAST_LOADED`] or [`SVC_STICKY`].
+    #[inline(always)]
+    pub const fn weight(service: u32, vni: u32, mac: Mac) -> Self {
+        Self::exact(service, 4, [vni, pair(mac[0], mac[1]), mac[2] as u32, 0])
+    }
+
+    /// A published port, as on the wire, whose target a backend of a sticky service does not listen on.
+    #[inline(always)]
+    pub const fn silent(service: u32, vni: u32, mac: Mac, port: u16, proto: u16) -> Self {
+        Self::exact(
+            service,
+            5,
+            [vni, pair(mac[0], mac[1]), mac[2] as u32, pair(port, proto)],
+        )
+    }
+}
+
+#[inline(always)]
+const fn pair(low: u16, high: u16) -> u32 {
+    low as u32 | ((high as u32) << 16)
+}
+
+const _: () = assert!(size_of::<OptionKey>() == 28);

@@ -1,0 +1,56 @@
+//! Reads the options of services and networks: allow lists, weights, timeouts.
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{HashMap, LpmTrie, lpm_trie::Key},
+    macros::btf_map,
+};
+use ebpf_abi::{
+    Backend, SvcVal,
+    flow_state::{IdleTimeouts, exceeds},
+    options::OptionKey,
+    size,
+};
+
+use crate::parse::Packet;
+
+const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+
+#[btf_map(name = "options")]
+static OPTIONS: LpmTrie<[u32; 6], u32, { size::OPTIONS as usize }, ON_DEMAND> = LpmTrie::new();
+#[btf_map(name = "timeouts")]
+static TIMEOUTS: HashMap<u32, IdleTimeouts, { size::POOLS as usize }, ON_DEMAND> = HashMap::new();
+
+/// The value of an option, or 0.
+#[inline(always)]
+pub(crate) fn get(key: &OptionKey) -> u32 {
+    const { assert!(size_of::<Key<[u32; 6]>>() == size_of::<OptionKey>()) };
+    // SAFETY: both are a prefix length and six words.
+    let key = unsafe { &*core::ptr::from_ref(key).cast::<Key<[u32; 6]>>() };
+    OPTIONS.get(key).copied().unwrap_or(0)
+}
+
+/// Whether the allow list admits the sender. `vni` is the sending task's network, or 0.
+#[inline(never)]
+pub(crate) fn allows(p: &Packet, svc: &SvcVal, vni: u32) -> bool {
+    get(&OptionKey::allowed_source(svc.id, p.v6, p.flow.saddr, 0)) != 0
+        || get(&OptionKey::allowed_network(svc.id, vni)) != 0
+}
+
+/// Returns 0 unless the backend takes new flows of this service.
+#[inline(always)]
+pub(crate) fn weight(svc: &SvcVal, b: &Backend) -> u32 {
+    get(&OptionKey::weight(svc.id, b.vni, b.mac))
+}
+
+/// Whether a flow that was idle for `ticks` has timed out. `net_proto` names the backend's network.
+#[inline(always)]
+pub(crate) fn expired(net_proto: u32, state: u32, ticks: u32) -> bool {
+    ticks > 1 && exceeds(ticks, timeouts(net_proto >> 8).of(net_proto & 0xff, state))
+}
+
+#[inline(always)]
+fn timeouts(vni: u32) -> IdleTimeouts {
+    // SAFETY: an entry of a hash is freed after a grace period.
+    TIMEOUTS.get_ptr(vni).map(|t| unsafe { *t }).unwrap_or_default()
+}

@@ -1,0 +1,87 @@
+//! The maps behind the traffic options: allow lists and weights, timeouts, and the loads of backends.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+};
+
+use ebpf_abi::{
+    AffVal, Backend, Flow, crc32c,
+    flow_state::{COUNTED, IdleTimeouts, exceeds, load, ticks_since},
+    options::OptionKey,
+};
+
+use super::{BpfError, MirroredMap, clock, sys};
+
+#[derive(Debug)]
+pub struct Balancing {
+    pub options: MirroredMap<OptionKey, u32>,
+    /// By VNI.
+    pub timeouts: MirroredMap<u32, IdleTimeouts>,
+    loads: OwnedFd,
+    affinity: OwnedFd,
+}
+
+impl Balancing {
+    pub(super) fn open(map: impl Fn(&'static str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
+        fill_crc_factors(&map("crc_factors")?).map_err(failed("crc_factors", "write"))?;
+        Ok(Balancing {
+            options: MirroredMap::open("options", map("options")?, false)?,
+            timeouts: MirroredMap::open("timeouts", map("timeouts")?, false)?,
+            loads: map("loads")?,
+            affinity: map("affinity")?,
+        })
+    }
+
+    /// Computes the loads anew from the flows. The programs do not notice a flow that is evicted or times out.
+    pub fn recount_loads(&self, backends: &BTreeMap<u32, Backend>) -> Result<(), BpfError> {
+        let now = clock::now();
+        let mut sums: BTreeMap<u32, u64> = backends.keys().map(|cell| (*cell, 0)).collect();
+        let mut expired = Vec::new();
+        sys::read_all(self.affinity.as_fd(), |flow: Flow, entry: AffVal| {
+            let (proto, state) = (flow.net_proto & 0xff, entry.state());
+            let Some(backend) = backends.get(&entry.backend).filter(|_| state & COUNTED != 0) else {
+                return;
+            };
+            let timeouts = self.timeouts.get_all().get(&backend.vni).copied().unwrap_or_default();
+            if exceeds(ticks_since(entry.ts, now), timeouts.of(proto, state)) {
+                expired.push((flow, entry));
+            } else {
+                *sums.entry(entry.backend).or_default() += load(proto, state);
+            }
+        })
+        .map_err(failed("affinity", "read"))?;
+        let (cells, sums): (Vec<u32>, Vec<u64>) = sums.into_iter().unzip();
+        sys::update_all(self.loads.as_fd(), &cells, &sums)
+            .1
+            .map_err(failed("loads", "write"))?;
+        self.remove_unchanged(&expired).map_err(failed("affinity", "delete"))
+    }
+
+    /// Removes entries that no longer count, unless a new flow has taken them over.
+    fn remove_unchanged(&self, entries: &[(Flow, AffVal)]) -> io::Result<()> {
+        for (flow, entry) in entries {
+            if sys::lookup(self.affinity.as_fd(), flow)? == Some(*entry) {
+                sys::delete(self.affinity.as_fd(), flow)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn clear_load(&self, cell: u32) -> Result<(), BpfError> {
+        sys::update(self.loads.as_fd(), &cell, &0u64).map_err(failed("loads", "write"))
+    }
+}
+
+fn fill_crc_factors(map: &OwnedFd) -> io::Result<()> {
+    if sys::lookup(map.as_fd(), &(crc32c::FACTORS - 1))? != Some(0u32) {
+        return Ok(());
+    }
+    let (cells, factors): (Vec<u32>, Vec<u32>) = (0u32..).zip(crc32c::factors()).unzip();
+    sys::update_all(map.as_fd(), &cells, &factors).1
+}
+
+fn failed(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
+    move |source| BpfError::Map { map, what, source }
+}

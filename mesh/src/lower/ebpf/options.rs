@@ -1,0 +1,85 @@
+//! Lowers a service's traffic options to flags and to entries of `options`.
+
+use ebpf_abi::Addr;
+use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_BY_ADDRESS, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY};
+use ipnet::IpNet;
+use model::spec::{Lb, SourceIp, Traffic};
+
+use crate::desired::{Backend, BackendId, BackendState, MeshPort, MeshService};
+
+/// A backend's share of new flows; 0 if it takes none.
+pub(super) fn weight(lb: Lb, b: &Backend) -> u32 {
+    let weight = u32::from(b.weight) * u32::from(b.endpoint_weight);
+    match (b.state, lb) {
+        (BackendState::Draining, _) => 0,
+        (BackendState::Active, Lb::Rr | Lb::Lc) => weight.min(1),
+        (BackendState::Active, _) => weight,
+    }
+}
+
+pub(super) fn vip_flags(traffic: &Traffic) -> u16 {
+    let scheduler = match traffic.lb {
+        // All nodes then choose the same backend for a sticky client.
+        Lb::Maglev if traffic.sticky.is_some() => SVC_BY_ADDRESS,
+        Lb::Maglev => 0,
+        Lb::Sh => SVC_BY_ADDRESS,
+        Lb::Rr | Lb::Wrr => SVC_IN_TURN,
+        Lb::Lc | Lb::Wlc => SVC_LEAST_LOADED,
+    };
+    scheduler | traffic.sticky.map_or(0, |_| SVC_STICKY)
+}
+
+pub(super) fn published_flags(traffic: &Traffic, port: &MeshPort) -> u16 {
+    // A port of mode host has one task, and must not recall one on another node.
+    let balancing = if port.host { 0 } else { vip_flags(traffic) };
+    let allow = if traffic.allow_from.is_empty() { 0 } else { SVC_ALLOW };
+    balancing | allow | target_flags(traffic)
+}
+
+pub(super) fn target_flags(traffic: &Traffic) -> u16 {
+    match traffic.source_ip {
+        SourceIp::Preserve => 0,
+        SourceIp::Masquerade => MASQUERADE,
+    }
+}
+
+/// The entries of one service. It has none with the default options.
+pub(super) fn entries(index: u32, service: &MeshService, backends: &[(&BackendId, &Backend)]) -> Vec<(OptionKey, u32)> {
+    let traffic = &service.traffic;
+    let mut out = Vec::new();
+    if !traffic.allow_from.is_empty() {
+        out.extend(traffic.allow_from.iter().map(|net| (allowed(index, net), 1)));
+        let networks = service.vips.keys().chain(backends.iter().map(|(_, b)| &b.vni));
+        out.extend(networks.map(|vni| (OptionKey::allowed_network(index, vni.get()), 1)));
+    }
+    out.extend(
+        traffic
+            .sticky
+            .map(|sticky| (OptionKey::sticky_time(index), sticky.timeout_s)),
+    );
+    if vip_flags(traffic) & (SVC_STICKY | SVC_LEAST_LOADED) == 0 {
+        return out;
+    }
+    for (id, b) in backends.iter().filter(|(_, b)| weight(traffic.lb, b) > 0) {
+        let (vni, mac) = (b.vni.get(), ebpf_abi::mac(b.mac.0));
+        out.push((OptionKey::weight(index, vni, mac), weight(traffic.lb, b)));
+        for port in traffic.sticky.and(service.silent.get(*id)).into_iter().flatten() {
+            let (port, proto) = (port.published.to_be(), port.proto.number().into());
+            out.push((OptionKey::silent(index, vni, mac, port, proto), 1));
+        }
+    }
+    out
+}
+
+fn allowed(index: u32, net: &IpNet) -> OptionKey {
+    let addr = match net {
+        IpNet::V4(net) => Addr::v4(net.network().octets()),
+        IpNet::V6(net) => Addr::v6(net.network().octets()),
+    };
+    OptionKey::allowed_source(
+        index,
+        net.addr().is_ipv6(),
+        addr,
+        net.max_prefix_len() - net.prefix_len(),
+    )
+}
