@@ -1,4 +1,4 @@
-//! Fails the build if the committed eBPF object does not match its sources. `ebpf/netd.bpf.lock` holds the hashes of
+//! Fails the build if a committed eBPF object does not match its sources. Its `netd.bpf.lock` holds the hashes of
 //! both, so building netd needs no BPF toolchain.
 
 use std::{fmt::Write as _, fs, path::Path, process::exit};
@@ -6,36 +6,39 @@ use std::{fmt::Write as _, fs, path::Path, process::exit};
 fn main() {
     let here = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
     let root = Path::new(&here).join("..");
-    match check(&root) {
-        Ok(object) => println!("cargo:rustc-env=NETD_BPF_OBJECT={object}"),
-        Err(what) => {
-            eprintln!("{what}\n  try: cargo xtask ebpf");
-            exit(1);
+    for (folder, variable) in [("ebpf", "NETD_BPF_OBJECT"), ("ebpf/names", "NETD_NAMES_OBJECT")] {
+        match check(&root, folder) {
+            Ok(object) => println!("cargo:rustc-env={variable}={object}"),
+            Err(what) => {
+                eprintln!("{what}\n  try: cargo xtask ebpf");
+                exit(1);
+            }
         }
     }
 }
 
-/// Verifies every hash in the lock and returns the object's.
-fn check(root: &Path) -> Result<String, String> {
+/// Verifies every hash in a folder's lock and returns the object's.
+fn check(root: &Path, folder: &str) -> Result<String, String> {
     for watched in [
-        "ebpf/netd.bpf.lock",
-        "ebpf/netd.bpf.o",
-        "ebpf/prog/src",
-        "ebpf/prog/Cargo.toml",
-        "ebpf/prog/Cargo.lock",
-        "ebpf/abi",
+        "netd.bpf.lock",
+        "netd.bpf.o",
+        "prog/src",
+        "prog/Cargo.toml",
+        "prog/Cargo.lock",
+        "abi",
     ] {
-        println!("cargo:rerun-if-changed={}", root.join(watched).display());
+        println!("cargo:rerun-if-changed={}", root.join(folder).join(watched).display());
     }
     println!("cargo:rerun-if-changed=build.rs");
-    let lock = fs::read_to_string(root.join("ebpf/netd.bpf.lock")).map_err(|e| format!("ebpf/netd.bpf.lock: {e}"))?;
+    let lock_path = format!("{folder}/netd.bpf.lock");
+    let lock = fs::read_to_string(root.join(&lock_path)).map_err(|e| format!("{lock_path}: {e}"))?;
     let mut object = None;
     let mut known = Vec::new();
     for line in lock.lines() {
         let mut words = line.split(' ');
         match (words.next(), words.next(), words.next()) {
             (Some("object"), Some(hash), None) => {
-                compare(root, "ebpf/netd.bpf.o", hash)?;
+                compare(root, &format!("{folder}/netd.bpf.o"), hash)?;
                 object = Some(hash.to_owned());
             }
             (Some("input"), Some(hash), Some(path)) => {
@@ -45,10 +48,10 @@ fn check(root: &Path) -> Result<String, String> {
             _ => {}
         }
     }
-    for dir in ["ebpf/prog/src", "ebpf/abi/src"] {
-        unknown(root, dir, &known)?;
+    for dir in ["prog/src", "abi/src"] {
+        unknown(root, &format!("{folder}/{dir}"), &known)?;
     }
-    object.ok_or_else(|| "ebpf/netd.bpf.lock names no object".to_owned())
+    object.ok_or_else(|| format!("{lock_path} names no object"))
 }
 
 fn compare(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
@@ -56,9 +59,7 @@ fn compare(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
     if sha256(&bytes) == wanted {
         Ok(())
     } else {
-        Err(format!(
-            "eBPF sources changed: {path} is not that of ebpf/netd.bpf.lock"
-        ))
+        Err(format!("eBPF sources changed: {path} is not that of netd.bpf.lock"))
     }
 }
 
@@ -70,7 +71,7 @@ fn unknown(root: &Path, dir: &str, known: &[String]) -> Result<(), String> {
         if entry.path().is_dir() {
             unknown(root, &path, known)?;
         } else if path.ends_with(".rs") && !known.contains(&path) {
-            return Err(format!("eBPF sources changed: {path} is not in ebpf/netd.bpf.lock"));
+            return Err(format!("eBPF sources changed: {path} is not in netd.bpf.lock"));
         }
     }
     Ok(())

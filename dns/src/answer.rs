@@ -2,8 +2,9 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use names_abi::{SOA, TTL};
+
 use crate::{
-    TTL,
     lookup::{LookupResult, find},
     table::{Addresses, Form, NameTable, View},
     wire::{self, BadQuery, CLASS_IN, QUESTION_NAME, Query, Reply, Section, Transport, rcode, rtype},
@@ -19,9 +20,6 @@ pub enum QueryAction {
     Drop,
 }
 
-/// Our names have no common suffix, so the SOA is at the root, as in a root server's answers (RFC 2308 2.1). Both names
-/// are reserved by RFC 6761. Serial 1, refresh 3600, retry 1200, expire 604800, minimum [`TTL`].
-const SOA: &[u8] = b"\x09localhost\0\x06nobody\x07invalid\0\0\0\0\x01\0\0\x0e\x10\0\0\x04\xb0\0\x09\x3a\x80\0\0\0\x01";
 const ROOT: &[u8] = &[0];
 
 /// Answers a query with the names visible in `view`. `spin`, a counter or random number, selects the order of
@@ -37,6 +35,24 @@ pub fn answer(
     spin: u32,
     out: &mut Vec<u8>,
 ) -> QueryAction {
+    answer_client(table, Some(view), query, transport, spin, out)
+}
+
+/// Answers a process of the host, which sees every network. Refuses foreign names, because the host's resolver may be
+/// the client.
+pub fn answer_host(table: &NameTable, query: &[u8], transport: Transport, spin: u32, out: &mut Vec<u8>) -> QueryAction {
+    answer_client(table, None, query, transport, spin, out)
+}
+
+fn answer_client(
+    table: &NameTable,
+    task: Option<&View>,
+    query: &[u8],
+    transport: Transport,
+    spin: u32,
+    out: &mut Vec<u8>,
+) -> QueryAction {
+    let view = task.unwrap_or(&table.host_view);
     out.clear();
     let query = match Query::parse(query) {
         Ok(query) => query,
@@ -49,6 +65,7 @@ pub fn answer(
     let found = match refusal(&query) {
         Some(rcode) => Err(rcode),
         None => match find(table, view, &query.name, query.qtype) {
+            LookupResult::Foreign if task.is_none() => Err(rcode::REFUSED),
             LookupResult::Foreign if table.forwards(view) => return QueryAction::Forward,
             // The table does not know this new network yet, so it may or may not be internal.
             LookupResult::Foreign if !table.knows(view) => Err(rcode::SERVFAIL),

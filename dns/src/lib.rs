@@ -16,18 +16,16 @@
 mod answer;
 pub mod kernel_table;
 mod lookup;
+mod name_buffer;
 mod ports;
 mod table;
 pub mod upstream;
 mod wire;
 
-pub use answer::{QueryAction, answer};
+pub use answer::{QueryAction, answer, answer_host};
+pub use names_abi::TTL;
 pub use table::{Addresses, NameTable, View};
 pub use wire::{Transport, rcode};
-
-/// In seconds. Short, so that a name follows a health change within the 5 s convergence bound. Not 0: some resolvers
-/// would then query again for each use, even within one connection attempt.
-pub const TTL: u32 = 1;
 
 #[cfg(test)]
 mod tests;

@@ -9,8 +9,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{Proto, Vni};
 
 use crate::{
+    name_buffer::NameBuffer,
     ports,
-    table::{Addresses, Form, Label, NameTable, Pointer, ServiceNetworkNames, View},
+    table::{Addresses, Form, NameTable, Pointer, ServiceNames, View},
     wire::{QName, rtype},
 };
 
@@ -77,8 +78,20 @@ impl<'n> ServicePart<'n> {
 /// since it may also be a top-level domain (`app`, `dev`). A service outside the view gets NXDOMAIN without forwarding,
 /// so its name leaks neither to the client nor upstream.
 pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
-    let all: Vec<&[u8]> = name.labels().collect();
-    match all.as_slice() {
+    // A name has at most 127 labels. Most have few, and skip the large array.
+    match name.labels().len() {
+        len @ ..=4 => find_labels(table, view, &split::<4>(name)[..len], qtype),
+        len => find_labels(table, view, &split::<127>(name)[..len], qtype),
+    }
+}
+
+fn split<const MOST: usize>(name: &QName) -> [&[u8]; MOST] {
+    let mut labels = name.labels();
+    std::array::from_fn(|_| labels.next().unwrap_or_default())
+}
+
+fn find_labels<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {
+    match all {
         [] => return LookupResult::Foreign,
         [.., b"localhost"] => return LookupResult::Localhost,
         [rest @ .., b"in-addr", b"arpa"] => return reverse4(table, view, rest),
@@ -89,9 +102,9 @@ pub(crate) fn find<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u
     if matches!(qtype, rtype::DS | rtype::DNSKEY) && table.forwards(view) {
         return LookupResult::Foreign;
     }
-    match of_services(table, view, &all, qtype) {
+    match of_services(table, view, all, qtype) {
         missed @ (LookupResult::Foreign | LookupResult::Nothing | LookupResult::Empty) => {
-            alias(table, view, &all).map_or(missed, LookupResult::Alias)
+            alias(table, view, all).map_or(missed, LookupResult::Alias)
         }
         found => found,
     }
@@ -119,16 +132,16 @@ fn alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<
 }
 
 /// Joins all that answer to a name on one network. A service's alias also has the forms `tasks.ALIAS` and `SLOT.ALIAS`.
-fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
-    let key = |labels: &[&[u8]]| (vni, Label::from(labels.join(&b'.')));
+pub(crate) fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
+    let key = |labels: &[&[u8]]| NameBuffer::alias_key(vni, labels);
     let prefixed = match labels {
         [b"tasks", rest @ ..] => Some((rest, Form::Tasks)),
         [slot, rest @ ..] => ports::number(slot).map(|n| (rest, Form::Slot(n))),
         [] => None,
     };
-    let mut found = table.aliases.get(&key(labels)).map(Cow::Borrowed);
+    let mut found = table.aliases.get(&*key(labels)).map(Cow::Borrowed);
     for (alias, form) in prefixed.into_iter().chain([(labels, Form::Vip)]) {
-        for service in table.service_aliases.get(&key(alias)).into_iter().flatten() {
+        for service in table.service_aliases.get(&*key(alias)).into_iter().flatten() {
             match (on_network(table, vni, &ServicePart::Service(service, form)), &mut found) {
                 (Some(LookupResult::Addresses(more)), Some(all)) => all.to_mut().merge(more),
                 (Some(LookupResult::Addresses(first)), None) => found = Some(Cow::Borrowed(first)),
@@ -140,8 +153,13 @@ fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u8]]) -> Opt
 }
 
 fn of_services<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16) -> LookupResult<'t> {
-    if let Some(part) = ServicePart::parse(all).filter(|part| table.services.contains_key(part.service())) {
-        let found = view.networks.iter().find_map(|vni| on_network(table, *vni, &part));
+    if let Some(part) = ServicePart::parse(all)
+        && let Some((service, names)) = table.services.get_key_value(part.service())
+    {
+        let found = view
+            .networks
+            .iter()
+            .find_map(|vni| of_service(service, names, *vni, &part));
         return found.unwrap_or(LookupResult::Nothing);
     }
     let Some((last, rest)) = all.split_last() else {
@@ -164,7 +182,16 @@ fn of_services<'t>(table: &'t NameTable, view: &View, all: &[&[u8]], qtype: u16)
 /// search.
 fn on_network<'t>(table: &'t NameTable, vni: Vni, part: &ServicePart<'_>) -> Option<LookupResult<'t>> {
     let (service, names) = table.services.get_key_value(part.service())?;
-    let on: &ServiceNetworkNames = names.on.get(&vni)?;
+    of_service(service, names, vni, part)
+}
+
+fn of_service<'t>(
+    service: &'t [u8],
+    names: &'t ServiceNames,
+    vni: Vni,
+    part: &ServicePart<'_>,
+) -> Option<LookupResult<'t>> {
+    let on = names.on.get(&vni)?;
     Some(match part {
         ServicePart::Service(_, Form::Vip) if names.itself => LookupResult::Addresses(&on.tasks),
         ServicePart::Service(_, Form::Vip) => LookupResult::Addresses(&on.vip),

@@ -11,6 +11,8 @@ use model::{
     EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, Vni, intent::Service, spec::EndpointMode,
 };
 
+use crate::name_buffer::NameBuffer;
+
 /// The networks that a namespace may see. A short name resolves in the first one that has it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct View {
@@ -44,6 +46,8 @@ impl Addresses {
 
 /// A label in lower case.
 pub(crate) type Label = Arc<[u8]>;
+/// See [`NameBuffer::alias_key`].
+type AliasKey = Arc<[u8]>;
 
 /// Every name of the cluster at one moment. Clones share unchanged parts, and `follow` updates single services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -52,12 +56,14 @@ pub struct NameTable {
     pub(crate) by_vni: BTreeMap<Vni, NetworkNames>,
     pub(crate) services: Map<Label, ServiceNames>,
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
-    pub(crate) aliases: Map<(Vni, Label), Addresses>,
+    pub(crate) aliases: Map<AliasKey, Addresses>,
     /// The services that have each alias.
-    pub(crate) service_aliases: Map<(Vni, Label), BTreeSet<Label>>,
+    pub(crate) service_aliases: Map<AliasKey, BTreeSet<Label>>,
     /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
     pub(crate) subnets: Vec<IpNet>,
+    /// All networks, ordered by name.
+    pub(crate) host_view: View,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +84,7 @@ pub(crate) struct ServiceNames {
     /// The service's addresses in `NameTable::reverse`, sorted.
     claims: Vec<IpAddr>,
     /// Its keys in `NameTable::service_aliases`.
-    aliases: Vec<(Vni, Label)>,
+    pub(crate) aliases: Vec<AliasKey>,
 }
 
 impl ServiceNames {
@@ -136,18 +142,20 @@ fn label(name: &Name) -> Label {
     name.as_str().as_bytes().into()
 }
 
+fn alias_key(vni: Vni, alias: &str) -> AliasKey {
+    (*NameBuffer::alias_key(vni, &[alias.as_bytes()])).into()
+}
+
 /// Only a ready endpoint has aliases.
-fn alias_keys(row: &EndpointRow) -> impl Iterator<Item = (Vni, Label)> {
+fn aliases(row: &EndpointRow) -> impl Iterator<Item = &String> {
     let names = row.extras.aliases.names().iter();
-    names
-        .filter(|_| row.state == EndpointState::Ready)
-        .map(|name| (row.vni, name.as_bytes().into()))
+    names.filter(|_| row.state == EndpointState::Ready)
 }
 
 fn alias_pointers(row: &EndpointRow) -> impl Iterator<Item = (IpAddr, Pointer)> {
     let both = [row.v4.map(IpAddr::V4), row.v6.map(IpAddr::V6)];
     both.into_iter().filter_map(|ip| {
-        let ((vni, service), form) = (alias_keys(row).next()?, Form::Alias);
+        let (vni, service, form) = (row.vni, aliases(row).next()?.as_bytes().into(), Form::Alias);
         Some((ip?, Pointer { form, vni, service }))
     })
 }
@@ -173,6 +181,7 @@ impl NameTable {
                     internal: network.internal,
                 },
             );
+            out.host_view.networks.push(network.vni);
             out.subnets.push(IpNet::V4(network.subnet));
             out.subnets.extend(network.subnet6.map(IpNet::V6));
         }
@@ -187,7 +196,7 @@ impl NameTable {
 
     /// Adds the aliases of an endpoint on a live node.
     pub fn add_aliases(&mut self, row: &EndpointRow) {
-        for key in alias_keys(row) {
+        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key);
             addresses.add(row.v4, row.v6);
             addresses.v4.sort_unstable();
@@ -202,7 +211,7 @@ impl NameTable {
 
     /// Undoes [`NameTable::add_aliases`] for the same row.
     pub fn remove_aliases(&mut self, row: &EndpointRow) {
-        for key in alias_keys(row) {
+        for key in aliases(row).map(|alias| alias_key(row.vni, alias)) {
             let addresses = self.aliases.or_default(key.clone());
             remove_one(&mut addresses.v4, row.v4.as_ref());
             remove_one(&mut addresses.v6, row.v6.as_ref());
@@ -289,7 +298,7 @@ impl NameTable {
                 continue;
             };
             for alias in aliases.names() {
-                let key = (network.vni, Label::from(alias.as_bytes()));
+                let key = alias_key(network.vni, alias);
                 self.service_aliases.or_default(key.clone()).insert(name.clone());
                 names.aliases.push(key);
             }
@@ -374,27 +383,23 @@ impl NameTable {
     }
 
     /// A name qualified with its network, in wire form: `1.web.app.`
-    pub(crate) fn wire(&self, vni: Vni, service: &[u8], form: Form) -> Option<Vec<u8>> {
+    pub(crate) fn wire(&self, vni: Vni, service: &[u8], form: Form) -> Option<NameBuffer> {
         let network = &self.by_vni.get(&vni)?.name;
         Some(wire(service, form, Some(network)))
     }
 }
 
 /// A name in wire form, with its network or without.
-pub(crate) fn wire(service: &[u8], form: Form, network: Option<&[u8]>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(32);
-    let mut push = |label: &[u8]| {
-        // Labels come from `Name` or `Aliases` and have 1 to 63 octets, or are short numbers.
-        out.push(label.len() as u8);
-        out.extend(label);
-    };
+pub(crate) fn wire(service: &[u8], form: Form, network: Option<&[u8]>) -> NameBuffer {
+    let mut out = NameBuffer::new();
     match form {
         Form::Vip | Form::Alias => {}
-        Form::Tasks => push(b"tasks"),
-        Form::Slot(n) => push(n.to_string().as_bytes()),
+        Form::Tasks => out.push_label(b"tasks"),
+        Form::Slot(n) => out.push_number(n),
     }
-    service.split(|b| *b == b'.').for_each(&mut push);
-    network.into_iter().for_each(&mut push);
-    out.push(0);
+    for label in service.split(|b| *b == b'.').chain(network) {
+        out.push_label(label);
+    }
+    out.push_label(b"");
     out
 }

@@ -98,7 +98,7 @@ impl UpstreamQuery {
     pub fn top_level(name: &model::Name) -> Option<Self> {
         let mut query = vec![0; HEADER];
         wire::set_header(&mut query, 0, flag::RD, 0, [1, 0, 0, 0]);
-        query.extend(crate::table::wire(name.as_str().as_bytes(), Form::Vip, None));
+        query.extend_from_slice(&crate::table::wire(name.as_str().as_bytes(), Form::Vip, None));
         query.extend(rtype::NS.to_be_bytes());
         query.extend(wire::CLASS_IN.to_be_bytes());
         Self::parse(&query, Transport::Tcp)

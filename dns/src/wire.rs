@@ -1,5 +1,7 @@
 //! DNS wire format (RFC 1035 4, RFC 6891): parses queries and writes replies.
 
+pub(crate) use names_abi::UDP_MAX;
+
 /// Determines the maximum size of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
@@ -8,10 +10,6 @@ pub enum Transport {
     /// 65,535 octets.
     Tcp,
 }
-
-/// Maximum UDP reply and our advertised EDNS size, in bytes. "DNS flag day 2020" chose this value to avoid
-/// fragmentation.
-pub(crate) const UDP_MAX: u16 = 1232;
 
 /// Response codes (RFC 1035 4.1.1, RFC 6891 6.1.3).
 pub mod rcode {
@@ -112,7 +110,7 @@ pub(crate) struct QName {
 
 impl QName {
     /// Reads an uncompressed name: nothing precedes the question that a pointer could name.
-    fn read(r: &mut Reader<'_>) -> Option<Self> {
+    pub(crate) fn read(r: &mut Reader<'_>) -> Option<Self> {
         let mut name = QName {
             wire: [0; NAME_MAX],
             len: 0,

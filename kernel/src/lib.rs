@@ -7,6 +7,7 @@
 
 pub mod bpf;
 pub mod cgroup;
+pub mod datagrams;
 pub mod fabric;
 pub mod features;
 pub mod firewall;

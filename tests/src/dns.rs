@@ -1,8 +1,12 @@
 //! Steps that ask for names from inside a task's namespace.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use lab::{Host, Lab, Output, SWITCH_V4};
+use lab::{Host, Lab, Output, Process, SWITCH_V4, eventually, traffic::Queries};
+
+const LIMIT: Duration = Duration::from_secs(30);
 
 /// Starts the resolver that the hosts of the lab use.
 pub fn start_resolver(lab: &Lab) -> anyhow::Result<()> {
@@ -26,4 +30,42 @@ pub fn resolve(host: &Host, netns: &str, words: &str) -> anyhow::Result<BTreeSet
 pub fn rcode_in(output: &str) -> &str {
     let rest = output.split("status: ").nth(1);
     rest.and_then(|r| r.split(',').next()).unwrap_or("no answer")
+}
+
+/// Queries at a steady rate from one namespace.
+pub struct QueryLoad {
+    process: Process,
+    names: PathBuf,
+}
+
+impl QueryLoad {
+    /// `flags` are those of `lab-tool queries`, and must include `--rate`.
+    pub fn start(host: &Host, netns: &str, names: &[&str], flags: &str) -> anyhow::Result<QueryLoad> {
+        let label = format!("queries-{}", names.join("-"));
+        let file = host.folder().join(&label);
+        std::fs::write(&file, names.join("\n"))?;
+        let line = format!(
+            "nsenter --net=/run/netns/{netns} lab-tool queries {} --duration 600 {flags}",
+            file.display()
+        );
+        let mut process = host.spawn(&label, &Vec::from_iter(line.split(' ')))?;
+        process.line("ready", LIMIT)?;
+        Ok(QueryLoad { process, names: file })
+    }
+
+    pub fn finish(mut self) -> anyhow::Result<Queries> {
+        std::fs::remove_file(&self.names)?;
+        self.process.report(LIMIT)
+    }
+}
+
+/// Restarts netd without the pin of its DNS program, as an upgrade would. Waits until `netns` runs the new program.
+pub fn replace_name_program(host: &Host, netns: &str) -> anyhow::Result<()> {
+    let filter = || anyhow::Ok(host.sh_in(Some(netns), "tc filter show dev lo egress")?.ok()?.stdout);
+    host.kill_netd()?;
+    let old = filter()?;
+    host.script("rm /sys/fs/bpf/netd-names/prog_*", &[])?.ok()?;
+    host.start_netd()?;
+    let is_replaced = || filter().map(|new| new != old && new.contains("netd_names"));
+    eventually("a new DNS program", LIMIT, is_replaced).map(drop)
 }

@@ -186,6 +186,11 @@ fn beside_a_bridge(n1: &Host, n2: &Host) -> Result<()> {
     reaches(n1, "exec My_db", "near:80")?;
     seen_as(n1, "My_db", n2, "my_db")?;
 
+    n1.kill_netd()?;
+    reaches(n1, "exec both", "web:80").context("the kernel's names behind Docker's NAT rule")?;
+    resolves_inside(n1, "both", "near", &near)?;
+    n1.start_netd()?;
+
     n1.docker("network disconnect app both")?.ok()?;
     has_endpoints(n1, 1)?;
     ensure!(!n1.docker("exec both ip link")?.ok()?.stdout.contains("netd0"));

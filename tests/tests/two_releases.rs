@@ -16,6 +16,28 @@ use tests::{
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn after_a_downgrade_the_kernel_gives_no_stale_name() {
+    in_lab("old-names", 2, |lab| {
+        lab.form_cluster()?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app")?.ok()?;
+        n2.attach("t1", "app", None)?;
+        let rcode = || anyhow::Ok(tests::rcode_in(&tests::dig(n2, "t1", "web A")?.stdout).to_owned());
+        n2.stop_netd()?;
+        ensure!(rcode()? == "NOERROR", "the kernel does not answer");
+        n2.use_programs(Some(&old_programs()?))?;
+        start_netd(n2, true)?;
+        n1.netctl("service rm web")?.ok()?;
+        eventually("the name to go", SETTLED, || Ok(rcode()? == "NXDOMAIN"))?;
+        n2.stop_netd()?;
+        ensure!(rcode()? == "no answer", "the old table is back");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn an_old_worker_works_with_new_managers() {
     in_lab("old-worker", 3, |lab| {
         form(lab, &["n3"], 2)?;

@@ -18,6 +18,8 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 
+/// Each holds `abi`, `prog`, their object and its lock.
+const FOLDERS: [&str; 2] = ["ebpf", "ebpf/names"];
 const TARGET: &str = "bpfel-unknown-none";
 /// Debian packages to install if a tool is missing.
 const PACKAGES: [&str; 4] = ["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf", "llvm-22"];
@@ -30,29 +32,36 @@ const NEEDED: [&str; 5] = [
     "/usr/lib/rustlib/bpfel-unknown-none",
 ];
 
-/// Builds the object and its lock. With `check`, only fails if the committed ones are stale.
+/// Builds the objects and their locks. With `check`, only fails if the committed ones are stale.
 pub(crate) fn run(check: bool) -> anyhow::Result<()> {
     let root = root()?;
     toolchain()?;
-    let bitcode = compile(&root)?;
+    FOLDERS.iter().try_for_each(|folder| build(&root, folder, check))
+}
+
+fn build(root: &Path, folder: &str, check: bool) -> anyhow::Result<()> {
+    let bitcode = compile(root, folder)?;
     let object = lower(&bitcode)?;
     stack::check(&object).context("older kernels will not take the programs")?;
-    let lock = lock(&root, &object)?;
-    let (object_path, lock_path) = (root.join("ebpf/netd.bpf.o"), root.join("ebpf/netd.bpf.lock"));
+    let lock = lock(root, folder, &object)?;
+    let (object_path, lock_path) = (
+        root.join(folder).join("netd.bpf.o"),
+        root.join(folder).join("netd.bpf.lock"),
+    );
     if !check {
         write_changed(&object_path, &object)?;
         write_changed(&lock_path, lock.as_bytes())?;
-        println!("ebpf/netd.bpf.o: {} bytes, {}", object.len(), sha256(&object));
+        println!("{folder}/netd.bpf.o: {} bytes, {}", object.len(), sha256(&object));
         return Ok(());
     }
     let committed = fs::read_to_string(&lock_path).with_context(|| format!("reading {}", lock_path.display()))?;
     ensure!(
         inputs(&committed) == inputs(&lock),
-        "the eBPF sources are not those of ebpf/netd.bpf.lock\n  try: cargo xtask ebpf"
+        "the eBPF sources are not those of {folder}/netd.bpf.lock\n  try: cargo xtask ebpf"
     );
     if tools(&committed) != tools(&lock) {
         println!(
-            "ebpf/netd.bpf.lock is of another toolchain:\n  committed: {}\n  here:      {}\nThe bytes cannot be compared; the programs \
+            "{folder}/netd.bpf.lock is of another toolchain:\n  committed: {}\n  here:      {}\nThe bytes cannot be compared; the programs \
              built here are tried by the tests of `kernel`. The lock wants refreshing: cargo xtask ebpf",
             tools(&committed).join(", "),
             tools(&lock).join(", ")
@@ -62,11 +71,11 @@ pub(crate) fn run(check: bool) -> anyhow::Result<()> {
     let there = fs::read(&object_path).with_context(|| format!("reading {}", object_path.display()))?;
     ensure!(
         there == object,
-        "ebpf/netd.bpf.o ({}) is not what its sources build ({})\n  try: cargo xtask ebpf",
+        "{folder}/netd.bpf.o ({}) is not what its sources build ({})\n  try: cargo xtask ebpf",
         sha256(&there),
         sha256(&object)
     );
-    println!("ebpf/netd.bpf.o is what its sources build: {}", sha256(&object));
+    println!("{folder}/netd.bpf.o is what its sources build: {}", sha256(&object));
     Ok(())
 }
 
@@ -133,9 +142,9 @@ fn remapped(root: &Path, cargo_home: &Path) -> String {
 }
 
 /// Sources to bitcode. Nothing of the caller's environment gets in: the same sources give the same bytes.
-fn compile(root: &Path) -> anyhow::Result<PathBuf> {
-    let prog = root.join("ebpf/prog");
-    let target = prog.join("target");
+fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
+    let prog = root.join(folder).join("prog");
+    let target = root.join("ebpf/prog/target");
     let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
     let cargo_home = std::env::var_os("CARGO_HOME").map_or_else(|| home.join(".cargo"), PathBuf::from);
     let deps = target.join(TARGET).join("release/deps");
@@ -235,17 +244,18 @@ fn tool(path: &str, args: impl FnOnce(&mut Command) -> &mut Command) -> anyhow::
 }
 
 /// The text of the lock: toolchain, object, inputs.
-fn lock(root: &Path, object: &[u8]) -> anyhow::Result<String> {
+fn lock(root: &Path, folder: &str, object: &[u8]) -> anyhow::Result<String> {
     let mut files = BTreeMap::new();
-    for dir in ["ebpf/prog/src", "ebpf/abi/src"] {
-        collect(root, Path::new(dir), &mut files)?;
+    for dir in ["prog/src", "abi/src"] {
+        collect(root, &Path::new(folder).join(dir), &mut files)?;
     }
-    for file in ["ebpf/prog/Cargo.toml", "ebpf/prog/Cargo.lock", "ebpf/abi/Cargo.toml"] {
-        let bytes = fs::read(root.join(file)).with_context(|| format!("reading {file}"))?;
+    for file in ["prog/Cargo.toml", "prog/Cargo.lock", "abi/Cargo.toml"] {
+        let file = format!("{folder}/{file}");
+        let bytes = fs::read(root.join(&file)).with_context(|| format!("reading {file}"))?;
         files.insert(PathBuf::from(file), sha256(&bytes));
     }
     let mut text =
-        String::from("# Written by `cargo xtask ebpf`: what ebpf/netd.bpf.o was made of (SHA-256). Do not edit.\n");
+        format!("# Written by `cargo xtask ebpf`: what {folder}/netd.bpf.o was made of (SHA-256). Do not edit.\n");
     writeln!(text, "tool {}", first_line("/usr/bin/rustc")?)?;
     writeln!(text, "tool {}", version_line("/usr/bin/llc-22")?)?;
     writeln!(text, "object {}", sha256(object))?;

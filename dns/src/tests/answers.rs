@@ -7,7 +7,6 @@ use hickory_proto::{
 use model::EndpointState;
 
 use super::*;
-use crate::kernel_table;
 
 #[test]
 fn names_of_services() {
@@ -453,36 +452,4 @@ fn the_longest_name_is_read() {
         )
         .is_none()
     );
-}
-
-/// The kernel's table agrees with the answers of user space.
-#[test]
-fn the_kernel_answers_alike() {
-    let t = table();
-    let entries = kernel_table::entries(&t);
-    assert_eq!(
-        entries.len(),
-        2 * (2 + 2 + 2 + 2 + 2 + 1 + 2 + 1),
-        "VIP and tasks of five, slots 1 2 of web, 1 of pg, 1 of vault"
-    );
-    for (key, addresses) in entries {
-        for (qtype, expected) in [(1, addresses.v4.len()), (28, addresses.v6.len())] {
-            let q = raw(0x0100, [1, 0, 0, 0], &[key.name.clone(), vec![0, qtype, 0, 1]].concat());
-            let m = ask(
-                &t,
-                &View {
-                    networks: vec![key.network],
-                },
-                &q,
-                Transport::Udp,
-                0,
-            )
-            .unwrap();
-            assert_eq!(
-                (m.metadata.response_code, m.answers.len()),
-                (ResponseCode::NoError, expected),
-                "{key:?}"
-            );
-        }
-    }
 }

@@ -13,6 +13,7 @@ mod flow_counters;
 mod hooks;
 mod maglev_table;
 mod mirrored_map;
+pub mod names;
 mod object;
 mod sys;
 mod tc_filter;

@@ -121,7 +121,7 @@ pub(super) fn load(
 
 /// Retries a load on EAGAIN. The verifier aborts whenever its thread has a signal pending (`do_check` in
 /// kernel/bpf/verifier.c).
-fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
+pub(super) fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
     for _ in 0..100 {
         match load() {
             Err(ProgramError::LoadError { io_error, .. }) if io_error.raw_os_error() == Some(libc::EAGAIN) => {}
@@ -156,7 +156,7 @@ pub(super) fn all_pinned(dir: &Path) -> bool {
         .all(|hook| sys::get(&program_pin(dir, hook)).is_ok())
 }
 
-fn loading(e: &aya::EbpfError, dir: &Path) -> BpfError {
+pub(super) fn loading(e: &aya::EbpfError, dir: &Path) -> BpfError {
     let mut source: Option<&(dyn std::error::Error + 'static)> = Some(e);
     while let Some(s) = source {
         match s.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {
@@ -182,7 +182,7 @@ pub(super) fn syscall(what: &'static str, source: io::Error, path: &Path) -> Bpf
     }
 }
 
-fn text(e: impl Display) -> BpfError {
+pub(super) fn text(e: impl Display) -> BpfError {
     BpfError::Object(e.to_string())
 }
 
@@ -198,7 +198,7 @@ fn chain(e: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// The end of the verifier's log says what it objects to.
-fn tail(log: &str) -> String {
+pub(super) fn tail(log: &str) -> String {
     const KEEP: usize = 2000;
     let from = log.char_indices().rev().nth(KEEP).map_or(0, |(i, _)| i);
     log.get(from..).unwrap_or(log).to_owned()

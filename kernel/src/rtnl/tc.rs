@@ -14,6 +14,9 @@ use super::{Rtnl, RtnlError};
 use crate::netlink::{Attrs, Request, Writer};
 
 mod action;
+mod program;
+
+pub(crate) use program::{EgressProgram, set_egress_program};
 
 const RTM_NEWQDISC: u16 = 36;
 const RTM_GETQDISC: u16 = 38;

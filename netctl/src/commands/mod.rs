@@ -16,6 +16,7 @@ mod import;
 mod lab;
 mod logs;
 mod managers;
+mod names;
 mod network;
 mod node;
 mod service;

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{
     Run,
-    commands::{endpoint, network, node, service},
+    commands::{endpoint, names, network, node, service},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     wait,
@@ -33,7 +33,7 @@ const LOOK: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     if !args.watch {
-        let status: Status = cx.client.get("/v1/status").await?;
+        let status = fetch(cx).await?;
         output::stdout(&render(&status, cx.out)?)?;
         // Only table output signals degradation in the exit code; programs judge the response themselves.
         return match matches!(cx.out.format, Format::Table | Format::Wide) && is_degraded(&status) {
@@ -45,7 +45,7 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
     let mut last = String::new();
     loop {
         // Keep watching while the daemon restarts.
-        let text = match cx.client.get::<Status>("/v1/status").await {
+        let text = match fetch(cx).await {
             Ok(status) => render(&status, cx.out)?,
             Err(e) if e.retryable => format!("{}\n", e.message),
             Err(e) => return Err(e),
@@ -58,6 +58,11 @@ pub(crate) async fn run(cx: &Context, args: StatusArgs) -> Run {
         }
         sleep(LOOK).await;
     }
+}
+
+async fn fetch(cx: &Context) -> Result<Status, ApiError> {
+    let status = cx.client.get("/v1/status").await;
+    status.map_err(|e| names::with_frozen_table(e, cx.client.target()))
 }
 
 /// Whether the status screen shows any problem.
@@ -108,6 +113,9 @@ fn screen(s: &Status, out: Output) -> Result<String, ApiError> {
         "\nkernel writes  {} in the last of {} reconciles, {} in all\n",
         s.writes.last, s.writes.runs, s.writes.total
     ));
+    if let Some(line) = s.names.as_ref().and_then(names::summary) {
+        text.push_str(&format!("names          {line}\n"));
+    }
     let drops = counters(s, true);
     if !drops.is_empty() {
         text.push_str(&format!("drops          {drops}\n"));

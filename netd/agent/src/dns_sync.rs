@@ -2,10 +2,6 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use cluster::rows::Facts;
-use model::Intent;
-use tokio::sync::watch;
-
 use crate::{
     Agent,
     name_table::{self, NodeNames},
@@ -17,6 +13,8 @@ const NAMES_AGAIN: Duration = Duration::from_secs(5);
 impl Agent {
     /// Makes the DNS server serve exactly the namespaces of this node's endpoints.
     pub(crate) async fn names_follow(&self) {
+        // Until the first table, no endpoint may count as attached, and the kernel would lose its names.
+        let _ = self.has_name_table.subscribe().wait_for(|has| *has).await;
         // Keep an older snapshot from being applied after a newer one.
         let _turn = self.naming.lock().await;
         let wanted = name_table::views(self.endpoints().all(), self.config.dns.address);
@@ -24,11 +22,16 @@ impl Agent {
         let _ = self.names.sync(wanted).await;
     }
 
-    /// One problem for each namespace without DNS service.
+    /// One problem for each namespace without DNS service, and those of the whole node's names.
     pub fn nameless(&self) -> Vec<String> {
         let problems = self.names.problems();
         let told = |(path, why): (&PathBuf, &String)| format!("{} has no DNS: {why}", path.display());
-        problems.borrow().iter().map(told).collect()
+        problems
+            .borrow()
+            .iter()
+            .map(told)
+            .chain(self.names.node_problems())
+            .collect()
     }
 
     /// Whether a network's name is a top-level domain too, as this host's resolvers know it.
@@ -51,30 +54,37 @@ impl Agent {
             }
         }
     }
-}
 
-/// Keeps the name table in step with intent and facts.
-pub(crate) async fn keep_table(
-    mut names: NodeNames,
-    table: watch::Sender<Arc<dns::NameTable>>,
-    mut intent: watch::Receiver<Arc<Intent>>,
-    mut facts: watch::Receiver<Arc<Facts>>,
-) {
-    loop {
-        let (decided, heard) = (intent.borrow_and_update().clone(), facts.borrow_and_update().clone());
-        names.follow(decided, heard);
-        table.send_if_modified(|t| {
-            let now = names.table();
-            let new = !Arc::ptr_eq(t, &now) && *t != now;
-            *t = now;
-            new
-        });
-        let r = tokio::select! {
-            r = intent.changed() => r,
-            r = facts.changed() => r,
-        };
-        if r.is_err() {
+    /// Keeps the name table in step with intent and facts.
+    pub(crate) async fn keep_table(self: Arc<Self>) {
+        let (mut intent, mut facts) = (self.intent_changes(), self.facts_changes());
+        // The kernel may hold a newer table than the saved view. So the first one must have this node's current rows.
+        if self.reconcile_changes().wait_for(|s| s.writes.runs > 0).await.is_err() {
             return;
+        }
+        self.endpoints().follow(&self.intent());
+        self.publish_all();
+        self.gossip.flush_facts();
+        let mut names = NodeNames::new(self.intent(), self.facts());
+        self.name_table.send_replace(names.table());
+        self.names.serve_host(&self.config).await;
+        self.has_name_table.send_replace(true);
+        loop {
+            let r = tokio::select! {
+                r = intent.changed() => r,
+                r = facts.changed() => r,
+            };
+            if r.is_err() {
+                return;
+            }
+            let (decided, heard) = (intent.borrow_and_update().clone(), facts.borrow_and_update().clone());
+            names.follow(decided, heard);
+            self.name_table.send_if_modified(|t| {
+                let now = names.table();
+                let new = !Arc::ptr_eq(t, &now) && *t != now;
+                *t = now;
+                new
+            });
         }
     }
 }

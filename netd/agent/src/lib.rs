@@ -47,8 +47,7 @@ use cluster::{
 };
 use datapath::{DatapathInputs, Reconcile, Reconciled, StartDatapath};
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
-use dns_server::{DnsServer, EndpointNs, ForwardConfig};
-use dns_sync::keep_table;
+use dns_server::DnsServer;
 use ended_jobs::EndedJobs;
 use endpoints::{Endpoints, UnusedBlocks};
 use gossip::{Gossip, GossipConfig};
@@ -118,6 +117,9 @@ pub struct Agent {
     pub tasks: watch::Sender<LocalTasks>,
     pub ended_jobs: EndedJobs,
     pub names: DnsServer,
+    name_table: watch::Sender<Arc<dns::NameTable>>,
+    /// The table is empty until the first reconciler pass has ended.
+    has_name_table: watch::Sender<bool>,
     /// The certificates and keys that this node holds.
     pub holding: watch::Sender<Holding>,
     /// The role in this node's certificate.
@@ -153,7 +155,6 @@ impl Agent {
         } = parts;
         let (me, state) = (credentials.node, config.node.state_dir.clone());
         let addresses = watch::Sender::new(now.clone());
-        let mut running = JoinSet::new();
         let intent = known.watch();
         let local = watch::Sender::new(None);
         let (to_manager, asked) = DispatcherClient::start(DispatcherClientConfig {
@@ -219,14 +220,8 @@ impl Agent {
             only_add: false,
         };
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
-        let table = name_table::NodeNames::new(intent.borrow().clone(), facts.borrow().clone());
-        let forward = ForwardConfig {
-            resolv_conf: config.dns.resolv_conf.clone(),
-            ..ForwardConfig::default()
-        };
-        let told = watch::Sender::new(table.table());
-        let names = DnsServer::new(told.subscribe(), forward);
-        running.spawn(keep_table(table, told, intent.clone(), facts.clone()));
+        let name_table = watch::Sender::default();
+        let names = DnsServer::start(name_table.subscribe(), config);
         let agent = Arc::new(Agent {
             me,
             config: config.clone(),
@@ -250,12 +245,14 @@ impl Agent {
             tasks: watch::Sender::new(LocalTasks::default()),
             ended_jobs: EndedJobs::open(&state, &credentials.cluster),
             names,
+            name_table,
+            has_name_table: watch::Sender::new(false),
             holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
             certified: watch::Sender::new(credentials.role),
             trouble: watch::Sender::new(None),
             renewed: watch::Sender::new(None),
             vault,
-            running: Mutex::new(running),
+            running: Mutex::default(),
         });
         Ok((agent, asked))
     }
@@ -268,6 +265,7 @@ impl Agent {
         self.spawn(self.clone().watch_processes());
         self.spawn(self.clone().wake_reconciler());
         self.spawn(self.clone().report());
+        self.spawn(self.clone().keep_table());
         self.spawn(self.clone().keep_names());
         self.spawn(self.clone().release_blocks());
         let custody = cert_renewal::CredentialKeeper {
@@ -458,7 +456,7 @@ impl Agent {
 
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
-        let _ = self.names.sync(BTreeMap::<EndpointNs, _>::new()).await;
+        let names = self.names.unload().await;
         let ours: BTreeSet<_> = self
             .endpoints()
             .all()
@@ -476,7 +474,7 @@ impl Agent {
             }
             done
         });
-        cleared.await.map_err(|e| e.to_string())?
+        cleared.await.map_err(|e| e.to_string())?.and(names)
     }
 }
 

@@ -159,7 +159,7 @@ impl Agent {
         }
     }
 
-    fn publish_all(&self) {
+    pub(crate) fn publish_all(&self) {
         let ids: BTreeSet<EndpointId> = self.endpoints().all().keys().cloned().collect();
         let gate = ExtrasGate::default();
         for id in &ids {

@@ -84,7 +84,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         taken: c.taken(),
         writes: reconciled.writes,
         counters: c.counters().await,
-        names: None,
+        names: Some(c.names.status().await),
         problems,
     }))
 }

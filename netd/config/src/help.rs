@@ -38,6 +38,11 @@ const HELP: &[(&str, &str)] = &[
     ("datapath.port", "a port, such as 4789"),
     ("dns.address", "a loopback address, such as \"127.0.0.11\""),
     ("dns.resolv_conf", "a file with resolvers, such as \"/etc/resolv.conf\""),
+    ("dns.kernel", "\"auto\" or \"off\""),
+    (
+        "dns.host_listen",
+        "a loopback address and a port, such as \"127.0.0.153:53\"",
+    ),
     ("log.level", "\"error\", \"warn\", \"info\", \"debug\" or \"trace\""),
     ("log.format", "\"text\" or \"json\""),
     ("socket.read", GROUPS),

@@ -6,6 +6,7 @@
 mod access;
 mod address_name;
 mod atomic_file;
+mod dns;
 mod help;
 mod metrics;
 pub mod registry_url;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 pub use access::{AuditSection, SocketSection};
 pub use address_name::AddressName;
 pub use atomic_file::write_atomic;
+pub use dns::{DnsSection, KernelDns};
 pub use metrics::MetricsSection;
 
 #[derive(Debug, thiserror::Error)]
@@ -138,16 +140,6 @@ pub enum Mode {
     Ipvs,
 }
 
-/// `[dns]`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct DnsSection {
-    /// Address inside task namespaces, port 53. Default 127.0.0.11.
-    pub address: Ipv4Addr,
-    /// File that names the host's resolvers, for foreign names. Default `/etc/resolv.conf`.
-    pub resolv_conf: PathBuf,
-}
-
 /// `[log]`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -206,15 +198,6 @@ impl Default for DatapathSection {
     }
 }
 
-impl Default for DnsSection {
-    fn default() -> Self {
-        DnsSection {
-            address: Ipv4Addr::new(127, 0, 0, 11),
-            resolv_conf: "/etc/resolv.conf".into(),
-        }
-    }
-}
-
 impl Default for LogSection {
     fn default() -> Self {
         LogSection {
@@ -245,6 +228,21 @@ impl Config {
     /// Folder of the namespaces that netd makes.
     pub fn netns_dir(&self) -> PathBuf {
         self.node.run_dir.join("netns")
+    }
+
+    /// Folder of the DNS program's pins. It lies beside the data path's, which goes when the node changes to IPVS.
+    pub fn names_pin_dir(&self) -> PathBuf {
+        let mut name = self.node.bpffs_dir.file_name().unwrap_or_default().to_owned();
+        name.push("-names");
+        self.node.bpffs_dir.with_file_name(name)
+    }
+
+    /// Why this configuration keeps names out of the kernel, if it does.
+    pub fn kernel_names_disabled(&self) -> Option<String> {
+        match self.dns.kernel {
+            KernelDns::Off => Some("dns.kernel is off".to_owned()),
+            KernelDns::Auto => self.hidden().map(|why| format!("node.bpffs_dir {why}")),
+        }
     }
 
     /// Reads the file, if one is given, and the environment.
@@ -345,6 +343,17 @@ impl Config {
             let why = format!("is {at}, which is not a loopback address with a port");
             return value("metrics.listen", &why, "127.0.0.1:9377");
         }
+        if self
+            .dns
+            .host_listen
+            .is_some_and(|at| !at.ip().is_loopback() || at.port() == 0)
+        {
+            return value(
+                "dns.host_listen",
+                "is not a loopback address with a port",
+                "127.0.0.153:53",
+            );
+        }
         let log_dir = self.log_dir();
         for (key, dir) in [
             ("cluster.log_dir", &log_dir),
@@ -358,7 +367,7 @@ impl Config {
                 return value(key, "is not an absolute path", "/var/lib/netd");
             }
         }
-        match self.hidden() {
+        match self.hidden().filter(|_| self.datapath.mode != Mode::Ipvs) {
             Some(why) => value("node.bpffs_dir", &why, "/sys/fs/bpf/netd"),
             None => Ok(()),
         }
@@ -367,9 +376,6 @@ impl Config {
     /// Finds a netd path that the eBPF data path's bpffs mount would hide; `auto` may choose eBPF at any start. Without
     /// this check, the symptom is a puzzling EPERM later.
     fn hidden(&self) -> Option<String> {
-        if self.datapath.mode == Mode::Ipvs {
-            return None;
-        }
         let dir = &self.node.bpffs_dir;
         let mount = dir.parent().unwrap_or(dir);
         let log_dir = self.log_dir();

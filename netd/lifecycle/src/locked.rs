@@ -4,17 +4,14 @@
 //! state and adds what is missing. It removes nothing until the unlock, because the view on disk may lack the last
 //! changes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use cluster::rows::Facts;
 use model::{ApiError, Intent};
 use netd_agent::{
     address::{self, NodeAddress},
     datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
-    dns_server::{DnsServer, EndpointNs, ForwardConfig},
+    dns_server::DnsServer,
     endpoints::Endpoints,
     gossip::last_facts,
     name_table,
@@ -73,11 +70,8 @@ impl Locked {
         let table = name_table::names(&intent.borrow(), &facts.borrow());
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let table = watch::Sender::new(Arc::new(table));
-        let forward = ForwardConfig {
-            resolv_conf: config.dns.resolv_conf.clone(),
-            ..ForwardConfig::default()
-        };
-        let names = Arc::new(DnsServer::new(table.subscribe(), forward));
+        let names = Arc::new(DnsServer::start(table.subscribe(), config));
+        names.serve_host(config).await;
         let reconciled = reconciler.status();
         let mut running = JoinSet::new();
         running.spawn({
@@ -85,6 +79,8 @@ impl Locked {
             async move {
                 // Must live as long as the DNS server.
                 let _table = table;
+                // Before the first pass no endpoint counts as attached, and the kernel would lose its names.
+                let _ = reconciled.wait_for(|s| s.writes.runs > 0).await;
                 loop {
                     let views = {
                         let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
@@ -123,8 +119,8 @@ impl Locked {
     /// Stops the subsystems and removes netd's kernel objects.
     pub(crate) async fn clear(mut self) -> Result<(), String> {
         self.running.shutdown().await;
-        let _ = self.names.sync(BTreeMap::<EndpointNs, _>::new()).await;
+        let names = self.names.unload().await;
         let done = tokio::task::spawn_blocking(move || self.reconciler.unload());
-        done.await.map_err(|e| e.to_string())?
+        done.await.map_err(|e| e.to_string())?.and(names)
     }
 }

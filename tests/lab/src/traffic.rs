@@ -191,6 +191,29 @@ pub struct Figure {
     pub took_ms: u64,
 }
 
+/// The report of `lab-tool queries`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Queries {
+    pub answered: u64,
+    /// Queries without a reply, or without an address in it.
+    pub lost: u64,
+    pub seconds: f64,
+    pub cpu_seconds: f64,
+    /// The longest time without an answer, in seconds.
+    pub longest_pause: f64,
+}
+
+/// A DNS query of type A.
+pub fn address_query(name: &str) -> Vec<u8> {
+    let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.') {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
+    query.extend([0, 0, 1, 0, 1]);
+    query
+}
+
 /// Splits the answer to `WHO`: who answered, and the client address that it saw.
 pub fn parse_answer(line: &str) -> Option<(String, IpAddr)> {
     let mut words = line.split_ascii_whitespace();

@@ -3,6 +3,7 @@
 mod containers;
 mod delivery;
 mod direct;
+mod dns;
 mod figure;
 mod flows;
 mod gossip;
@@ -36,6 +37,8 @@ enum Name {
     Ipvs,
     /// The cost of the traffic counters at 1:100, on the path of `mesh`.
     Flows,
+    /// The CPU time of a name in the kernel and in netd, beside Knot; queries lost in restarts.
+    Dns,
     /// How soon all nodes know of a row and of a death; what an idle daemon costs.
     Gossip,
     /// A million tasks on 4,700 nodes, placed and committed; a node's death.
@@ -176,6 +179,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             pin()?;
             flows::run(&programs, effort)?
         }
+        Name::Dns => pin().and_then(|_| dns::run(&programs, effort))?,
         Name::Raft => raft::run(&programs, effort)?,
         Name::Placement => placement::run(&programs, effort)?,
         Name::Services if args.extra.create => growth::run(&programs, effort)?,

@@ -48,9 +48,9 @@ pub(super) struct DockerResolver {
 }
 
 impl DockerResolver {
-    pub(super) fn new(netns: Netns, address: Ipv4Addr) -> Self {
+    pub(super) fn new(netns: Arc<Netns>, address: Ipv4Addr) -> Self {
         DockerResolver {
-            netns: Arc::new(netns),
+            netns,
             address: (address, 53).into(),
         }
     }

@@ -31,17 +31,17 @@ use super::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ForwardConfig {
+pub(super) struct ForwardConfig {
     /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
-    pub resolv_conf: PathBuf,
+    pub(super) resolv_conf: PathBuf,
     /// Timeout of every attempt but the last, which gets the full timeout of resolv.conf(5). Default 2 s.
-    pub soon: Duration,
+    pub(super) soon: Duration,
     /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
-    pub under_way: usize,
+    pub(super) under_way: usize,
     /// Default 8,192.
-    pub cache_entries: usize,
+    pub(super) cache_entries: usize,
     /// Cache size in bytes. Default 8 MiB.
-    pub cache_octets: usize,
+    pub(super) cache_octets: usize,
 }
 
 impl Default for ForwardConfig {

@@ -5,6 +5,9 @@ mod cache;
 mod docker;
 mod forward;
 mod framing;
+mod host_listener;
+mod kernel_keeper;
+mod kernel_names;
 mod resolvers;
 mod serve;
 mod stats;
@@ -15,20 +18,29 @@ use dns::{NameTable, View};
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddrV4},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use arc_swap::ArcSwap;
 use docker::DockerResolver;
-use forward::DnsForwarder;
-use kernel::netns::{Netns, NetnsError, NetnsId, loopback_up, run_in};
+use forward::{DnsForwarder, ForwardConfig};
+use host_listener::HostListener;
+use kernel::{
+    bpf::names::NamespaceView,
+    netns::{Netns, NetnsError, NetnsId, loopback_up, run_in},
+};
+use kernel_keeper::KernelKeeper;
+use kernel_names::{KernelNames, Namespace};
+use model::api::NamesStatus;
+use netd_config::Config;
 use serve::{Context, Serving, Sockets, Upstreams};
 use stats::Stats;
-use tokio::sync::{Mutex, watch};
+use tokio::{
+    sync::{Mutex, watch},
+    task::JoinSet,
+};
 
-pub use forward::ForwardConfig;
 pub use resolvers::ResolvConf;
 
 /// Reads a resolv.conf(5).
@@ -91,21 +103,49 @@ pub enum DnsProblem {
     Stopping,
 }
 
+type Listeners = BTreeMap<(NetnsId, Ipv4Addr), (Serving, Namespace)>;
+
 /// Serves names in any number of namespaces. Dropping it closes all sockets.
 pub struct DnsServer {
     context: Arc<Context>,
-    serving: Mutex<BTreeMap<(NetnsId, Ipv4Addr), Serving>>,
+    serving: Mutex<Listeners>,
+    kernel: Option<KernelKeeper>,
+    host_listener: watch::Sender<HostListener>,
+    tasks: Mutex<JoinSet<()>>,
     /// Namespaces that cannot be served, with the reason.
     problems: watch::Sender<BTreeMap<PathBuf, String>>,
 }
 
 impl DnsServer {
-    /// A server that answers from the newest table. Nothing is opened yet.
-    pub fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
+    /// Starts a node's server, which also keeps the kernel's table.
+    pub fn start(table: watch::Receiver<Arc<NameTable>>, config: &Config) -> DnsServer {
+        let forward = ForwardConfig {
+            resolv_conf: config.dns.resolv_conf.clone(),
+            ..ForwardConfig::default()
+        };
+        let mut server = DnsServer::new(table.clone(), forward);
+        let kernel = server.kernel.insert(KernelKeeper::new(config, table.clone()));
+        server.tasks.get_mut().spawn(kernel.clone().run(table));
+        server
+    }
+
+    /// Also answers processes of the host, if `dns.host_listen` is set. Call it once the table is complete.
+    pub async fn serve_host(&self, config: &Config) {
+        if let Some(address) = config.dns.host_listen {
+            let listener = host_listener::run(self.context.clone(), address, self.host_listener.clone());
+            self.tasks.lock().await.spawn(listener);
+        }
+    }
+
+    /// A server in user space alone. Nothing is opened yet.
+    fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
         let context = Context::new(table, DnsForwarder::new(forward));
         DnsServer {
             context: Arc::new(context),
             serving: Mutex::default(),
+            kernel: None,
+            host_listener: watch::Sender::default(),
+            tasks: Mutex::default(),
             problems: watch::Sender::default(),
         }
     }
@@ -135,38 +175,85 @@ impl DnsServer {
 
         let fits = |s: &Serving, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
         let gone: Vec<_> = serving
-            .extract_if(.., |key, s| {
+            .extract_if(.., |key, (s, _)| {
                 !targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead()
             })
             .collect();
-        for (_, old) in gone {
+        for (_, (old, _)) in gone {
             old.close().await;
         }
         for (key, target) in targets {
-            if let Some(s) = serving.get(&key) {
+            if let Some((s, namespace)) = serving.get_mut(&key) {
+                namespace.view.networks.clone_from(&target.view.networks);
                 s.see(target.view);
                 continue;
             }
             let path = target.wanted.path.clone();
-            let opened = blocking(move || open(target.netns, target.wanted).map(|s| (s, target.view))).await;
-            let started = opened
-                .unwrap_or(Err(DnsProblem::Stopping))
-                .and_then(|((sockets, upstreams), view)| {
-                    let view = Arc::new(ArcSwap::from_pointee(view));
-                    Serving::start(self.context.clone(), view, sockets, upstreams).map_err(|why| DnsProblem::Listen {
-                        address: key.1,
-                        path: path.clone(),
-                        why,
-                    })
-                });
-            match started {
+            match self.listen(target).await {
                 Ok(s) => drop(serving.insert(key, s)),
                 Err(e) => problems.push((path, e)),
             }
         }
+        if let Some(kernel) = &self.kernel {
+            let namespaces = serving.iter().map(|((id, _), (_, n))| (id.inode, n.clone())).collect();
+            kernel.serve(namespaces).await;
+        }
         self.context.stats.namespaces(serving.len());
         self.tell(&problems);
         problems
+    }
+
+    async fn listen(&self, target: ServedNamespace) -> Result<(Serving, Namespace), DnsProblem> {
+        let ServedNamespace { wanted, netns, view } = target;
+        let (path, address, netns) = (wanted.path.clone(), wanted.address, Arc::new(netns));
+        let namespace = Namespace {
+            path: path.clone(),
+            netns: netns.clone(),
+            view: NamespaceView {
+                address,
+                any_port: wanted.docker,
+                networks: view.networks.clone(),
+            },
+        };
+        let (sockets, upstreams) = blocking(move || open(netns, wanted))
+            .await
+            .ok_or(DnsProblem::Stopping)??;
+        let serving = Serving::start(self.context.clone(), Some(view), sockets, upstreams);
+        Ok((
+            serving.map_err(|why| DnsProblem::Listen { address, path, why })?,
+            namespace,
+        ))
+    }
+
+    /// Closes all sockets, and removes the program and its table from the kernel.
+    pub async fn unload(&self) -> Result<(), String> {
+        self.tasks.lock().await.shutdown().await;
+        self.sync(BTreeMap::<EndpointNs, _>::new()).await;
+        let removed = self.with_kernel(KernelNames::unload).await;
+        removed.unwrap_or(Ok(())).map_err(|e| e.to_string())
+    }
+
+    /// Where names are answered.
+    pub async fn status(&self) -> NamesStatus {
+        let kernel = self.with_kernel(|names| names.status()).await;
+        let (stats, host) = (self.stats(), self.host_listener.borrow().clone());
+        NamesStatus {
+            namespaces: stats.namespaces,
+            daemon_queries: stats.udp + stats.tcp,
+            host_listener: host.and_then(Result::ok).map(Into::into),
+            ..kernel.unwrap_or_default()
+        }
+    }
+
+    /// Failures of the kernel's table and of the host's listener.
+    pub(crate) fn node_problems(&self) -> Vec<String> {
+        let kernel = self.kernel.as_ref().and_then(|kernel| kernel.report().problem);
+        let host = self.host_listener.borrow().clone().and_then(Result::err);
+        kernel.into_iter().chain(host).collect()
+    }
+
+    async fn with_kernel<T: Send + 'static>(&self, f: fn(&mut KernelNames) -> T) -> Option<T> {
+        self.kernel.as_ref()?.with(f).await
     }
 
     fn tell(&self, problems: &[(PathBuf, DnsProblem)]) {
@@ -202,9 +289,13 @@ impl DnsServer {
         context.forwarder().is_top_level(name, &context.stats).await
     }
 
-    /// Counters since netd started.
+    /// Counters since netd started. The replies include all answers from the kernel's table, at most a second late.
     pub fn stats(&self) -> Stats {
-        self.context.stats.read()
+        let mut stats = self.context.stats.read();
+        if let Some(answers @ 1..) = self.kernel.as_ref().map(|kernel| kernel.report().answers) {
+            *stats.replies.entry("NOERROR").or_default() += answers;
+        }
+        stats
     }
 }
 
@@ -252,7 +343,7 @@ fn merge(
     }
 }
 
-fn open(netns: Netns, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
+fn open(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
     let EndpointNs {
         path,
         address,
@@ -264,7 +355,7 @@ fn open(netns: Netns, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsPro
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
         }
-        Sockets::open(address)
+        Sockets::open(SocketAddrV4::new(address, 53), true)
     });
     let mut sockets = opened?.map_err(|why| DnsProblem::Listen { address, path, why })?;
     if docker {

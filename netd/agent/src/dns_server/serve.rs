@@ -2,8 +2,9 @@
 
 use dns::{NameTable, QueryAction, Transport, View, rcode, upstream::UpstreamQuery};
 use std::{
+    cell::RefCell,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddrV4, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -11,10 +12,15 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
-use kernel::firewall::NatBypass;
+use arc_swap::ArcSwapOption;
+use kernel::{
+    bpf::names::bind_as_keeper,
+    datagrams::{BATCH, DatagramBatch},
+    firewall::NatBypass,
+};
 use tokio::{
-    net::{TcpListener, TcpStream, UdpSocket},
+    io::{Interest, unix::AsyncFd},
+    net::{TcpListener, TcpStream},
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
@@ -42,7 +48,11 @@ const DOCKER_LOCAL: Duration = Duration::from_secs(1);
 /// The same for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
 const DOCKER_FOREIGN: Duration = Duration::from_millis(4500);
 
+/// `None` stands for the host, which sees all networks.
+type SharedView = Arc<ArcSwapOption<View>>;
+
 /// Where a namespace's queries go if the table lacks the name.
+#[derive(Default)]
 pub(super) struct Upstreams {
     /// Empty means the host's resolvers.
     pub(super) servers: Vec<IpAddr>,
@@ -90,9 +100,23 @@ impl Context {
         &self.forwarder
     }
 
-    fn answer(&self, view: &View, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> QueryAction {
-        let table = self.table.borrow().clone();
-        let verdict = ::dns::answer(&table, view, query, transport, self.spin.fetch_add(1, Relaxed), out);
+    fn table(&self) -> Arc<NameTable> {
+        self.table.borrow().clone()
+    }
+
+    fn answer(
+        &self,
+        table: &NameTable,
+        view: Option<&View>,
+        query: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> QueryAction {
+        let spin = self.spin.fetch_add(1, Relaxed);
+        let verdict = match view {
+            Some(view) => dns::answer(table, view, query, transport, spin, out),
+            None => dns::answer_host(table, query, transport, spin, out),
+        };
         match verdict {
             QueryAction::Reply => self.stats.reply(out),
             QueryAction::Forward => Counters::add(&self.stats.foreign),
@@ -120,16 +144,19 @@ impl Context {
 
 /// The sockets of a namespace, opened inside it, usable anywhere.
 pub(super) struct Sockets {
-    udp: std::net::UdpSocket,
+    udp: UdpSocket,
     tcp: std::net::TcpListener,
     pub(super) bypass: Option<NatBypass>,
 }
 
 impl Sockets {
-    /// Opens both on port 53; to be called inside the namespace.
-    pub(super) fn open(address: Ipv4Addr) -> io::Result<Self> {
-        let at = SocketAddr::from((address, 53));
-        let udp = std::net::UdpSocket::bind(at)?;
+    /// Opens both in the calling thread's namespace. `as_keeper` lets the kernel's program answer beside them.
+    pub(super) fn open(at: SocketAddrV4, as_keeper: bool) -> io::Result<Self> {
+        let udp = if as_keeper {
+            bind_as_keeper(at)
+        } else {
+            UdpSocket::bind(at)
+        }?;
         let tcp = std::net::TcpListener::bind(at)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
@@ -139,7 +166,7 @@ impl Sockets {
 
 /// A namespace being served; its sockets are closed when this is dropped.
 pub(super) struct Serving {
-    view: Arc<ArcSwap<View>>,
+    view: SharedView,
     tasks: [JoinHandle<()>; 2],
     upstreams: Arc<Upstreams>,
     _bypass: Option<NatBypass>,
@@ -148,15 +175,24 @@ pub(super) struct Serving {
 impl Serving {
     pub(super) fn start(
         context: Arc<Context>,
-        view: Arc<ArcSwap<View>>,
+        view: Option<View>,
         sockets: Sockets,
         upstreams: Upstreams,
     ) -> io::Result<Self> {
         let upstreams = Arc::new(upstreams);
-        let udp = Arc::new(UdpSocket::from_std(sockets.udp)?);
+        let view = Arc::new(ArcSwapOption::from_pointee(view));
+        #[allow(deprecated, reason = "its replacement is unsafe, and the socket owns its descriptor")]
+        let socket = AsyncFd::with_interest(sockets.udp, Interest::READABLE)?;
+        let udp = UdpServer {
+            context: context.clone(),
+            view: view.clone(),
+            upstreams: upstreams.clone(),
+            socket: Arc::new(socket),
+            forwarded: JoinSet::new(),
+        };
         let tcp = TcpListener::from_std(sockets.tcp)?;
         let tasks = [
-            tokio::spawn(datagrams(context.clone(), view.clone(), upstreams.clone(), udp)),
+            tokio::spawn(udp.run()),
             tokio::spawn(connections(context, view.clone(), upstreams.clone(), tcp)),
         ];
         Ok(Serving {
@@ -173,8 +209,8 @@ impl Serving {
 
     /// Sets the view for subsequent queries.
     pub(super) fn see(&self, view: View) {
-        if **self.view.load() != view {
-            self.view.store(Arc::new(view));
+        if self.view.load().as_deref() != Some(&view) {
+            self.view.store(Some(Arc::new(view)));
         }
     }
 
@@ -198,59 +234,72 @@ impl Drop for Serving {
     }
 }
 
-async fn datagrams(context: Arc<Context>, view: Arc<ArcSwap<View>>, upstreams: Arc<Upstreams>, socket: Arc<UdpSocket>) {
-    let mut under_way = JoinSet::new();
-    let mut query = vec![0; QUERY_MAX];
-    let mut reply = Vec::with_capacity(QUERY_MAX);
-    loop {
-        let (query, from) = match socket.recv_from(&mut query).await {
-            Ok((n, from)) => (query.get(..n).unwrap_or_default(), from),
-            Err(e) => {
-                tracing::debug!(error = %e, "receiving a query");
-                sleep(PAUSE).await;
-                continue;
+thread_local! {
+    /// Shared by all namespaces, since no batch spans an await.
+    static BUFFERS: RefCell<DatagramBatch> = RefCell::new(DatagramBatch::new(QUERY_MAX));
+}
+
+struct UdpServer {
+    context: Arc<Context>,
+    view: SharedView,
+    upstreams: Arc<Upstreams>,
+    /// Registered for reading only: a send on the loopback never waits, and each would wake the runtime.
+    socket: Arc<AsyncFd<UdpSocket>>,
+    forwarded: JoinSet<()>,
+}
+
+impl UdpServer {
+    async fn run(mut self) {
+        let socket = self.socket.clone();
+        while let Ok(mut ready) = socket.readable().await {
+            match self.serve_batch(socket.get_ref()) {
+                Ok(BATCH) => tokio::task::yield_now().await,
+                // A short batch has emptied the queue.
+                Ok(_) => ready.clear_ready(),
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
+                Err(e) => {
+                    tracing::debug!(error = %e, "receiving a query");
+                    sleep(PAUSE).await;
+                }
             }
-        };
-        Counters::add(&context.stats.udp);
-        let verdict = context.answer(&view.load(), query, Transport::Udp, &mut reply);
-        while under_way.try_join_next().is_some() {}
-        match upstreams.lookup(from.ip(), verdict, &reply) {
-            None if verdict == QueryAction::Drop => {}
-            None => send(&socket, &reply, from).await,
-            Some(_) if under_way.len() >= FOREIGN_MAX => {
-                let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) else {
-                    continue;
-                };
-                Counters::add(&context.stats.failed);
-                foreign.fail(rcode::SERVFAIL, &mut reply);
-                context.stats.reply(&reply);
-                send(&socket, &reply, from).await;
-            }
-            Some(lookup) => {
-                let (context, socket) = (context.clone(), socket.clone());
-                let (query, mut reply) = (query.to_vec(), reply.clone());
-                under_way.spawn(async move {
-                    context.forward(lookup, &query, Transport::Udp, &mut reply).await;
-                    send(&socket, &reply, from).await;
-                });
-            }
+        }
+    }
+
+    fn serve_batch(&mut self, socket: &UdpSocket) -> io::Result<usize> {
+        let (table, view) = (self.context.table(), self.view.load());
+        BUFFERS.with_borrow_mut(|buffers| {
+            buffers.serve(socket, |query, from, reply| {
+                Counters::add(&self.context.stats.udp);
+                let verdict = self
+                    .context
+                    .answer(&table, view.as_deref(), query, Transport::Udp, reply);
+                if let Some(lookup) = self.upstreams.lookup((*from.ip()).into(), verdict, reply) {
+                    self.forward(lookup, query, from, reply);
+                }
+            })
+        })
+    }
+
+    /// Empties `reply`, unless the query fails at once.
+    fn forward(&mut self, lookup: Lookup, query: &[u8], from: SocketAddrV4, reply: &mut Vec<u8>) {
+        while self.forwarded.try_join_next().is_some() {}
+        if self.forwarded.len() < FOREIGN_MAX {
+            let (context, socket) = (self.context.clone(), self.socket.clone());
+            let (query, mut reply) = (query.to_vec(), reply.split_off(0));
+            self.forwarded.spawn(async move {
+                context.forward(lookup, &query, Transport::Udp, &mut reply).await;
+                // The client retries, as for any lost datagram.
+                let _ = socket.get_ref().send_to(&reply, from);
+            });
+        } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
+            Counters::add(&self.context.stats.failed);
+            foreign.fail(rcode::SERVFAIL, reply);
+            self.context.stats.reply(reply);
         }
     }
 }
 
-/// Ignores send errors: the client retries, as for any lost datagram.
-async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
-    if let Err(e) = socket.send_to(reply, to).await {
-        tracing::debug!(error = %e, %to, "sending a reply");
-    }
-}
-
-async fn connections(
-    context: Arc<Context>,
-    view: Arc<ArcSwap<View>>,
-    upstreams: Arc<Upstreams>,
-    listener: TcpListener,
-) {
+async fn connections(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, listener: TcpListener) {
     let mut open = JoinSet::new();
     loop {
         let stream = match listener.accept().await {
@@ -269,12 +318,18 @@ async fn connections(
 }
 
 /// Serves length-prefixed messages (RFC 1035 4.2.2), one at a time.
-async fn connection(context: Arc<Context>, view: Arc<ArcSwap<View>>, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
+async fn connection(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
     let Ok(from) = stream.peer_addr() else { return };
     let mut reply = Vec::new();
     while let Ok(Ok(query)) = timeout(IDLE, read(&mut stream)).await {
         Counters::add(&context.stats.tcp);
-        let verdict = context.answer(&view.load(), &query, Transport::Tcp, &mut reply);
+        let verdict = context.answer(
+            &context.table(),
+            view.load().as_deref(),
+            &query,
+            Transport::Tcp,
+            &mut reply,
+        );
         match upstreams.lookup(from.ip(), verdict, &reply) {
             Some(lookup) => context.forward(lookup, &query, Transport::Tcp, &mut reply).await,
             None if verdict == QueryAction::Drop => return,

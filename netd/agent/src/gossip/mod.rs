@@ -237,6 +237,11 @@ impl Gossip {
         self.shared.facts.subscribe()
     }
 
+    /// Makes the facts include all rows so far, without waiting for a tick.
+    pub(crate) fn flush_facts(&self) {
+        self.shared.handle(GossipEvent::PublishNow);
+    }
+
     /// Uses new gossip keys from now on.
     pub fn set_keys(&self, keys: &[GossipKey]) -> Result<(), GossipError> {
         let ring = Keyring::new(self.shared.cluster.clone(), keys)?;

@@ -12,6 +12,7 @@ mod hold;
 mod load;
 mod names;
 mod ports;
+mod queries;
 mod sctp;
 mod serve;
 mod steady;
@@ -45,6 +46,8 @@ enum Verb {
     Load(load::Args),
     /// A resolver that answers every A and AAAA question with one address.
     Names(names::Args),
+    /// Send DNS queries and count the answers.
+    Queries(queries::Args),
 }
 
 fn main() -> ExitCode {
@@ -56,6 +59,7 @@ fn main() -> ExitCode {
         Verb::Hold(args) => hold::run(&args),
         Verb::Load(args) => load::run(&args),
         Verb::Names(args) => names::run(&args),
+        Verb::Queries(args) => queries::run(&args).and_then(|queries| report(&queries)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,0 +1,163 @@
+//! User space side of the DNS program (docs/design/names-in-the-kernel.md). It shares nothing with the data paths.
+
+mod filter;
+mod pins;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
+    os::fd::{AsFd as _, AsRawFd as _, OwnedFd},
+    path::Path,
+};
+
+use model::Vni;
+use names_abi::{KEEPER_MARK, MAX_NETWORKS, NameEntry, NameKey, ViewEntry};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt};
+
+pub use self::{
+    filter::{AttachError, detach},
+    pins::remove,
+};
+use super::{
+    error::BpfError,
+    mirrored_map::MirroredMap,
+    sys::{self, Plain},
+};
+use crate::netns::Netns;
+
+// SAFETY: `names_abi` has only integers in these, and checks their sizes at compile time.
+unsafe impl Plain for NameKey {}
+// SAFETY: as above.
+unsafe impl Plain for NameEntry {}
+// SAFETY: as above.
+unsafe impl Plain for ViewEntry {}
+
+/// The queries that the program answers in one namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamespaceView {
+    pub address: Ipv4Addr,
+    /// Also on other ports than 53, to which a NAT rule may have moved them.
+    pub any_port: bool,
+    /// In search order.
+    pub networks: Vec<Vni>,
+}
+
+/// The loaded program and its maps. They keep working after this is dropped.
+#[derive(Debug)]
+pub struct NameProgram {
+    program: OwnedFd,
+    names: OwnedFd,
+    views: MirroredMap<u32, ViewEntry>,
+    last_view: OwnedFd,
+    answers: OwnedFd,
+    len: usize,
+}
+
+impl NameProgram {
+    /// Adopts or creates the pins in `dir`. Call [`NameProgram::replace`] before any other write.
+    pub fn open(dir: &Path) -> Result<NameProgram, BpfError> {
+        let (program, [names, views, last_view, answers]) = pins::open(dir)?;
+        Ok(NameProgram {
+            program,
+            names,
+            views: MirroredMap::open("views", views, false)?,
+            last_view,
+            answers,
+            len: 0,
+        })
+    }
+
+    /// Reads the table, and writes its differences from `wanted`. Returns their number.
+    pub fn replace(&mut self, mut wanted: BTreeMap<NameKey, Option<NameEntry>>) -> Result<usize, BpfError> {
+        self.len = 0;
+        let compare = |key: NameKey, entry: NameEntry| {
+            self.len += 1;
+            if *wanted.entry(key).or_default() == Some(entry) {
+                wanted.remove(&key);
+            }
+        };
+        sys::read_all(self.names.as_fd(), compare).map_err(map_error("names", "read"))?;
+        self.apply(&wanted)?;
+        Ok(wanted.len())
+    }
+
+    /// Deletes the keys without an entry, which makes room, and writes the others.
+    pub fn apply(&mut self, changes: &BTreeMap<NameKey, Option<NameEntry>>) -> Result<(), BpfError> {
+        let map = self.names.as_fd();
+        for (key, _) in changes.iter().filter(|(_, entry)| entry.is_none()) {
+            let existed = sys::delete(map, key).map_err(map_error("names", "delete"))?;
+            self.len = self.len.saturating_sub(existed.into());
+        }
+        for (key, entry) in changes {
+            let Some(entry) = entry else { continue };
+            let old: Option<NameEntry> = sys::lookup(map, key).map_err(map_error("names", "read"))?;
+            sys::update(map, key, entry).map_err(map_error("names", "write"))?;
+            self.len += usize::from(old.is_none());
+        }
+        Ok(())
+    }
+
+    /// Makes the program answer in a namespace. Replaces another version of it atomically.
+    pub fn attach(&mut self, netns: &Netns, view: &NamespaceView) -> Result<(), AttachError> {
+        if view.networks.len() > MAX_NETWORKS {
+            return Err(AttachError::Networks(view.networks.len()));
+        }
+        let entry = ViewEntry {
+            inode: netns.id().inode,
+            address: view.address.to_bits().to_be(),
+            any_port: view.any_port.into(),
+            retired: 0,
+            networks: std::array::from_fn(|i| view.networks.get(i).map_or(0, |vni| vni.get())),
+        };
+        let id = match self.views.get_all().iter().find(|(_, v)| v.inode == entry.inode) {
+            Some((id, _)) => *id,
+            None => self.next_view_id().map_err(map_error("last_view", "write"))?,
+        };
+        self.views.upsert(id, entry)?;
+        filter::attach(netns, self.program.as_fd(), id)
+    }
+
+    /// Ids rotate, so that a filter that netd could not remove does not get the next namespace's view.
+    fn next_view_id(&self) -> io::Result<u32> {
+        /// A class id has 16 bits, and tc reserves the highest.
+        const MAX: u32 = 0xffdf;
+        let last: u32 = sys::lookup(self.last_view.as_fd(), &0u32)?.unwrap_or(0);
+        let mut ids = (last + 1..=MAX).chain(1..=last);
+        let id = ids.find(|id| !self.views.get_all().contains_key(id));
+        let id = id.ok_or(io::Error::from_raw_os_error(libc::ENOSPC))?;
+        sys::update(self.last_view.as_fd(), &0u32, &id)?;
+        Ok(id)
+    }
+
+    /// Rereads the views, which the program may have retired. Deletes those whose namespace's inode `keep` rejects.
+    pub fn retain_views(&mut self, keep: impl Fn(u64) -> bool) -> Result<(), BpfError> {
+        self.views.refresh()?;
+        let mut views = self.views.get_all().clone();
+        views.retain(|_, view| keep(view.inode));
+        self.views.sync(&views).map(drop)
+    }
+
+    pub fn name_count(&self) -> usize {
+        self.len
+    }
+
+    /// Queries answered from the table since the maps were created.
+    pub fn answers(&self) -> io::Result<u64> {
+        sys::lookup_per_cpu(self.answers.as_fd(), 0, sys::possible_cpus()?)
+    }
+}
+
+/// Binds the socket of a netd that keeps the table current. The program yields to any other listener.
+pub fn bind_as_keeper(address: SocketAddrV4) -> io::Result<UdpSocket> {
+    let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+    setsockopt(&socket, sockopt::Mark, &KEEPER_MARK)?;
+    bind(socket.as_raw_fd(), &SockaddrIn::from(address))?;
+    Ok(socket.into())
+}
+
+fn map_error(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
+    move |source| BpfError::Map { map, what, source }
+}

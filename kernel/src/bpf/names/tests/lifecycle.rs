@@ -1,0 +1,111 @@
+//! When the program answers, and when it yields.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+const LONGEST: &str = "a-name-of-sixty-two-bytes-which-fills-the-key-to-its-last-byte";
+
+fn fill(program: &mut NameProgram) -> usize {
+    let tasks = |name, count| (1..=count).map(move |slot| endpoint(0, 300 + slot, name, slot));
+    let rows: Vec<_> = tasks("few", 3)
+        .chain(tasks("most", 14))
+        .chain(tasks("many", 15))
+        .collect();
+    let services = ["few", "most", "many", LONGEST].map(|name| (name, service(2, &[0])));
+    program
+        .replace(table(services, &rows).changes_since(&KernelTable::default()))
+        .unwrap()
+}
+
+/// The response code and the number of answers, or `None` if the port is closed.
+fn ask(name: &str) -> Option<(u8, u8)> {
+    let client = client();
+    client.send(&query(name, 28)).unwrap();
+    match receive(&client) {
+        Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => None,
+        reply => reply.map(|reply| Some((reply[3] & 15, reply[7]))).unwrap(),
+    }
+}
+
+#[test]
+fn without_a_listener_the_table_answers_and_other_names_fail_at_once() {
+    isolated(|mut program, netns| {
+        crate::sysctl::set("net/ipv4/conf/all/rp_filter", "1").unwrap();
+        fill(&mut program);
+        program.attach(netns, &view(&[1, 0])).unwrap();
+        drop(program);
+        for (name, count) in [
+            ("few", 1),
+            ("2.few.app", 1),
+            ("15.many", 1),
+            ("tasks.most", 14),
+            (LONGEST, 1),
+        ] {
+            assert_eq!(ask(name), Some((0, count)), "{name}");
+        }
+        for name in ["tasks.many", "www.example.org", &format!("{LONGEST}.app")] {
+            assert_eq!(ask(name), Some((dns::rcode::SERVFAIL, 0)), "{name}");
+        }
+        let client = client();
+        let reply = |_| {
+            client
+                .send(&query("tasks.few", 1))
+                .and_then(|_| receive(&client))
+                .unwrap()
+        };
+        assert_eq!(
+            (0..300).map(reply).collect::<BTreeSet<_>>().len(),
+            6,
+            "all orders occur"
+        );
+        assert_eq!(fill(&mut open()), 0, "a restart writes nothing");
+    });
+}
+
+#[test]
+fn a_foreign_listener_silences_the_program_until_netd_returns() {
+    isolated(|mut program, netns| {
+        fill(&mut program);
+        program.attach(netns, &view(&[0])).unwrap();
+        let foreign = UdpSocket::bind(SERVER).unwrap();
+        assert_eq!(exchange(&client(), &foreign, &query("few", 1)), None);
+        // Closing it would not do: the child process of another test may hold a copy.
+        foreign.connect("127.0.0.1:9").unwrap();
+        assert_eq!(ask("few"), None);
+        program.retain_views(|_| true).unwrap();
+        program.attach(netns, &view(&[0])).unwrap();
+        assert_eq!(ask("few"), Some((0, 1)));
+    });
+}
+
+#[test]
+fn new_maps_replace_the_old_ones_and_removal_ends_the_answers() {
+    isolated(|mut old, netns| {
+        fill(&mut old);
+        old.attach(netns, &view(&[0])).unwrap();
+        drop(old);
+        let pins = || {
+            std::fs::read_dir(PINS)
+                .unwrap()
+                .map(|pin| pin.unwrap().path())
+                .collect::<BTreeSet<_>>()
+        };
+        let before = pins();
+        for pin in &before {
+            std::fs::rename(pin, format!("{}0", pin.display())).unwrap();
+        }
+        let mut new = open();
+        assert_eq!(pins(), before);
+        assert_eq!((ask("few"), new.answers().unwrap()), (Some((0, 1)), 0));
+        fill(&mut new);
+        new.attach(netns, &view(&[0])).unwrap();
+        assert_eq!((ask("few"), new.answers().unwrap()), (Some((0, 1)), 1));
+
+        detach(netns).unwrap();
+        assert_eq!(ask("few"), None);
+        new.attach(netns, &view(&[0])).unwrap();
+        remove(PINS.as_ref()).unwrap();
+        assert_eq!(ask("few"), None);
+    });
+}

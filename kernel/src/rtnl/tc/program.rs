@@ -1,0 +1,66 @@
+//! Egress filters that run a BPF program (net/sched/cls_bpf.c).
+
+use std::os::fd::RawFd;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+
+use super::{
+    CLSACT, EGRESS, ETH_P_IP, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError, TCA_KIND, TCA_OPTIONS,
+    TCMSG, header, info, word,
+};
+use crate::netlink::{Attrs, Request};
+
+const BPF_CLASSID: u16 = 3;
+const BPF_FD: u16 = 6;
+const BPF_NAME: u16 = 7;
+const BPF_FLAGS: u16 = 8;
+const BPF_ID: u16 = 11;
+/// `TCA_BPF_FLAG_ACT_DIRECT`: the program returns the verdict.
+const DIRECT_ACTION: u32 = 1;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EgressProgram {
+    pub(crate) id: u32,
+    pub(crate) class: u32,
+}
+
+/// Creates or atomically replaces a filter for IPv4. The program reads `class` as `tc_classid`.
+pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
+    let mut w = header(index, 1, EGRESS, info(priority, ETH_P_IP));
+    w.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |o| {
+        o.bytes(BPF_FD, &program.to_ne_bytes())
+            .string(BPF_NAME, name)
+            .bytes(BPF_CLASSID, &class.to_ne_bytes())
+            .bytes(BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+    });
+    Request {
+        kind: RTM_NEWTFILTER,
+        flags: NLM_F_CREATE | NLM_F_REPLACE,
+        body: w.0,
+    }
+}
+
+impl Rtnl {
+    /// The kind of a device's qdisc for filters: `clsact` or `ingress`.
+    pub(crate) fn filter_qdisc(&mut self, index: u32) -> Result<Option<String>, RtnlError> {
+        let qdiscs = self.tc(RTM_GETQDISC, index, 0)?;
+        let found = qdiscs
+            .iter()
+            .find(|q| word(&q.body, 4) == Some(index) && word(&q.body, 12) == Some(CLSACT));
+        Ok(found.and_then(|q| Attrs(q.body.get(TCMSG..)?).string(TCA_KIND)))
+    }
+
+    pub(crate) fn egress_program(&mut self, index: u32, priority: u16) -> Result<Option<EgressProgram>, RtnlError> {
+        Ok(self.tc(RTM_GETTFILTER, index, EGRESS)?.iter().find_map(|filter| {
+            let attributes = Attrs(filter.body.get(TCMSG..)?);
+            if word(&filter.body, 16)? != info(priority, ETH_P_IP) || attributes.string(TCA_KIND)? != "bpf" {
+                return None;
+            }
+            let options = Attrs(attributes.get(TCA_OPTIONS)?);
+            Some(EgressProgram {
+                id: options.u32(BPF_ID)?,
+                class: options.u32(BPF_CLASSID)?,
+            })
+        }))
+    }
+}

@@ -1,0 +1,272 @@
+//! Keeps the kernel's DNS program in step with the name table and the served namespaces. All methods block.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use dns::{NameTable, kernel_table::KernelTable};
+use kernel::{
+    bpf::{
+        BpfError,
+        names::{self, NameProgram, NamespaceView},
+    },
+    netns::Netns,
+};
+use model::{
+    api::{NAMES_REFRESHED_FILE, NamesStatus},
+    error::chain,
+};
+use netd_config::Config;
+use tokio::sync::watch;
+
+/// Wait after a failure. A retry may load the program and build the whole table.
+const RETRY: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(super) struct Namespace {
+    pub(super) path: PathBuf,
+    /// Each new listener has a new handle.
+    pub(super) netns: Arc<Netns>,
+    pub(super) view: NamespaceView,
+}
+
+impl PartialEq for Namespace {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.netns, &other.netns) && self.view == other.view
+    }
+}
+
+/// By inode.
+pub(super) type Namespaces = BTreeMap<u64, Namespace>;
+
+struct Loaded {
+    program: NameProgram,
+    written: KernelTable,
+    /// Namespaces without the program, and why.
+    refused: BTreeMap<u64, String>,
+}
+
+enum State {
+    /// The first namespace loads the program, so a node without tasks spends no memory on it.
+    Unloaded,
+    Loaded(Box<Loaded>),
+    /// The kernel holds nothing, for this reason.
+    Unavailable(String),
+    /// The same after a failed write, which needs attention.
+    Failed(String),
+}
+
+pub(super) struct KernelNames {
+    pins: PathBuf,
+    refreshed_file: PathBuf,
+    /// Why the configuration rules the program out.
+    disabled: Option<String>,
+    table: watch::Receiver<Arc<NameTable>>,
+    namespaces: Namespaces,
+    state: State,
+    retry_at: Option<Instant>,
+}
+
+impl KernelNames {
+    pub(super) fn new(config: &Config, table: watch::Receiver<Arc<NameTable>>) -> Self {
+        KernelNames {
+            pins: config.names_pin_dir(),
+            refreshed_file: config.node.run_dir.join(NAMES_REFRESHED_FILE),
+            disabled: config.kernel_names_disabled(),
+            table,
+            namespaces: Namespaces::new(),
+            state: State::Unloaded,
+            retry_at: None,
+        }
+    }
+
+    /// Makes the program answer in exactly these namespaces.
+    pub(super) fn serve(&mut self, namespaces: Namespaces) {
+        let before = std::mem::replace(&mut self.namespaces, namespaces);
+        let changed = self
+            .namespaces
+            .iter()
+            .filter(|(inode, now)| before.get(inode) != Some(now));
+        let changed: Vec<u64> = changed.map(|(inode, _)| *inode).collect();
+        match self.state {
+            State::Unloaded => self.load(),
+            _ if before == self.namespaces => {}
+            State::Loaded(_) => {
+                detach(before.iter().filter(|(inode, _)| !self.namespaces.contains_key(inode)));
+                self.follow_table();
+                self.attach(&changed);
+            }
+            _ => detach(self.namespaces.iter().filter(|(inode, _)| changed.contains(inode))),
+        }
+    }
+
+    pub(super) fn follow_table(&mut self) {
+        let table = self.wanted_table();
+        let State::Loaded(loaded) = &mut self.state else { return };
+        match loaded.program.apply(&table.changes_since(&loaded.written)) {
+            Ok(()) => loaded.written = table,
+            Err(e) => self.fail(&e),
+        }
+    }
+
+    /// Retries what failed, and records that the table is current.
+    pub(super) fn tick(&mut self) {
+        if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+            match &self.state {
+                State::Loaded(loaded) => self.attach(&Vec::from_iter(loaded.refused.keys().copied())),
+                _ => self.load(),
+            }
+        }
+        self.record_refresh();
+    }
+
+    /// Removes everything from the kernel, for good.
+    pub(super) fn unload(&mut self) -> Result<(), BpfError> {
+        (self.state, self.retry_at) = (State::Unavailable("this node has left its cluster".into()), None);
+        self.record_refresh();
+        names::remove(&self.pins)
+    }
+
+    pub(super) fn status(&self) -> NamesStatus {
+        let mut status = NamesStatus::default();
+        match &self.state {
+            State::Unloaded => {}
+            State::Unavailable(reason) | State::Failed(reason) => status.reason = Some(reason.clone()),
+            State::Loaded(loaded) => {
+                status.kernel_namespaces = self.attached() as u64;
+                status.kernel_names = loaded.program.name_count() as u64;
+                status.kernel_answers = loaded.program.answers().unwrap_or_default();
+                status.reason = loaded.refused.values().next().cloned();
+            }
+        }
+        status
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        let State::Failed(reason) = &self.state else {
+            return None;
+        };
+        Some(format!(
+            "the kernel answers no names, so they pause while netd is down: {reason}"
+        ))
+    }
+
+    fn attached(&self) -> usize {
+        match &self.state {
+            State::Loaded(loaded) => self.namespaces.len().saturating_sub(loaded.refused.len()),
+            _ => 0,
+        }
+    }
+
+    fn wanted_table(&self) -> KernelTable {
+        KernelTable {
+            names: self.table.borrow().clone(),
+            networks: self
+                .namespaces
+                .values()
+                .flat_map(|n| &n.view.networks)
+                .copied()
+                .collect(),
+        }
+    }
+
+    fn load(&mut self) {
+        if let Some(reason) = self.disabled.clone() {
+            return self.withdraw(State::Unavailable(reason));
+        }
+        if self.namespaces.is_empty() && !self.pins.exists() {
+            self.state = State::Unloaded;
+            return;
+        }
+        let mut program = match NameProgram::open(&self.pins) {
+            Ok(program) => program,
+            Err(e) => return self.not_loaded(&e),
+        };
+        let written = self.wanted_table();
+        if let Err(e) = program.replace(written.changes_since(&KernelTable::default())) {
+            return self.fail(&e);
+        }
+        let refused = BTreeMap::new();
+        self.state = State::Loaded(Box::new(Loaded {
+            program,
+            written,
+            refused,
+        }));
+        self.attach(&Vec::from_iter(self.namespaces.keys().copied()));
+    }
+
+    /// Attaches the program to these namespaces, and deletes the views of those that are gone.
+    fn attach(&mut self, inodes: &[u64]) {
+        let State::Loaded(loaded) = &mut self.state else { return };
+        if let Err(e) = loaded
+            .program
+            .retain_views(|inode| self.namespaces.contains_key(&inode))
+        {
+            return self.fail(&e);
+        }
+        loaded
+            .refused
+            .retain(|inode, _| self.namespaces.contains_key(inode) && !inodes.contains(inode));
+        for (inode, namespace) in inodes.iter().filter_map(|inode| self.namespaces.get_key_value(inode)) {
+            if let Err(e) = loaded.program.attach(&namespace.netns, &namespace.view) {
+                detach([(inode, namespace)]);
+                loaded
+                    .refused
+                    .insert(*inode, format!("{}: {}", namespace.path.display(), chain(&e)));
+                self.retry_at = Some(Instant::now() + RETRY);
+            }
+        }
+        self.record_refresh();
+    }
+
+    fn not_loaded(&mut self, error: &BpfError) {
+        if !matches!(self.state, State::Unavailable(_)) {
+            tracing::info!("netd answers all names itself: {error}");
+        }
+        let reason = match error {
+            BpfError::Program { .. } => "the kernel refused the program; netd's log has the details".to_owned(),
+            BpfError::Missing { .. } => error.to_string(),
+            _ => {
+                self.retry_at = Some(Instant::now() + RETRY);
+                error.to_string()
+            }
+        };
+        self.withdraw(State::Unavailable(reason));
+    }
+
+    /// An incomplete table might answer from the wrong network, so the program must go.
+    fn fail(&mut self, error: &BpfError) {
+        tracing::warn!("netd answers all names itself: {error}");
+        self.retry_at = Some(Instant::now() + RETRY);
+        self.withdraw(State::Failed(error.to_string()));
+    }
+
+    fn withdraw(&mut self, state: State) {
+        self.state = state;
+        if let Err(e) = names::remove(&self.pins) {
+            (self.state, self.retry_at) = (State::Failed(e.to_string()), Some(Instant::now() + RETRY));
+        }
+        detach(&self.namespaces);
+        self.record_refresh();
+    }
+
+    /// Only `netctl status` reads the file, so a failure does not matter.
+    fn record_refresh(&self) {
+        let _ = match self.attached() {
+            0 => fs::remove_file(&self.refreshed_file),
+            _ => fs::File::create(&self.refreshed_file).and_then(|file| file.set_modified(SystemTime::now())),
+        };
+    }
+}
+
+fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Namespace)>) {
+    for (_, namespace) in namespaces {
+        if let Err(e) = names::detach(&namespace.netns) {
+            tracing::debug!(netns = %namespace.path.display(), "cannot detach the DNS program: {}", chain(&e));
+        }
+    }
+}

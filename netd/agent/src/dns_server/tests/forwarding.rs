@@ -1,0 +1,217 @@
+//! Foreign names, with a resolver in the host's namespace.
+
+use super::*;
+
+/// Names that the fake resolver was asked for, by protocol.
+type Log = Arc<Mutex<Vec<String>>>;
+
+/// A resolver on 127.0.0.1:53 of the host's namespace.
+async fn resolver() -> Log {
+    resolver_at("127.0.0.1").await
+}
+
+/// A fake resolver that answers 192.0.2.1, except for these names:
+///
+/// - `big.`: 60 addresses, over TCP
+/// - `forged.`: answered after three forgeries
+/// - `silent.`: never answered
+/// - `lost.`: answered on retry
+/// - `broken.`: refused
+/// - `old.`: no EDNS support
+async fn resolver_at(address: &str) -> Log {
+    let log = Log::default();
+    let socket = tokio::net::UdpSocket::bind((address, 53)).await.unwrap();
+    let seen = log.clone();
+    tokio::spawn(async move {
+        let mut buf = [0; 4096];
+        loop {
+            let (n, from) = socket.recv_from(&mut buf).await.unwrap();
+            let (mut reply, name) = fake(&buf[..n]);
+            let first = {
+                let mut seen = seen.lock().unwrap();
+                let line = format!("udp {name}");
+                seen.push(line.clone());
+                seen.iter().filter(|l| **l == line).count() == 1
+            };
+            if name.starts_with("silent.") || name.starts_with("lost.") && first {
+                continue;
+            }
+            if name.starts_with("big.") {
+                reply.answers.clear();
+                reply.metadata.truncation = true;
+            }
+            if name.starts_with("forged.") {
+                let mut other = reply.clone();
+                other.metadata.id = !reply.metadata.id;
+                let mut another = reply.clone();
+                another.queries[0].set_name(Name::from_ascii("elsewhere.example.com.").unwrap());
+                for forgery in [other.to_vec().unwrap(), another.to_vec().unwrap(), b"x".to_vec()] {
+                    socket.send_to(&forgery, from).await.unwrap();
+                }
+            }
+            socket.send_to(&reply.to_vec().unwrap(), from).await.unwrap();
+        }
+    });
+    let listener = tokio::net::TcpListener::bind((address, 53)).await.unwrap();
+    let seen = log.clone();
+    tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let (reply, name) = fake(&framing::read(&mut stream).await.unwrap());
+            seen.lock().unwrap().push(format!("tcp {name}"));
+            framing::write(&mut stream, &reply.to_vec().unwrap()).await.unwrap();
+        }
+    });
+    log
+}
+
+fn fake(query: &[u8]) -> (Message, String) {
+    let q = Message::from_bytes(query).unwrap();
+    let name = q.queries[0].name().clone();
+    let mut m = Message::new(q.metadata.id, MessageType::Response, OpCode::Query);
+    m.add_query(q.queries[0].clone());
+    let text = name.to_ascii().to_lowercase();
+    let addresses = if text.starts_with("big.") { 1..=60 } else { 1..=1 };
+    m.add_answers(addresses.map(|n| Record::from_rdata(name.clone(), 60, RData::A(A::new(192, 0, 2, n)))));
+    if text.starts_with("broken.") {
+        m.metadata.response_code = ResponseCode::Refused;
+    }
+    if text.starts_with("old.") && q.edns.is_some() {
+        m = Message::new(q.metadata.id, MessageType::Response, OpCode::Query);
+        m.metadata.response_code = ResponseCode::FormErr;
+    }
+    (m, text)
+}
+
+#[test]
+fn foreign_names_are_asked_of_the_hosts_resolvers() {
+    let lab = Lab::new();
+    let (task, other) = (lab.netns("task"), lab.netns("other"));
+    lab.host(|| async {
+        let log = resolver().await;
+        // Nothing listens on the second resolver, so it is skipped at once.
+        let (server, _tables) = server(lab.file(
+            "resolv.conf",
+            "nameserver 127.0.0.2\nnameserver 127.0.0.1\noptions timeout:1 attempts:1\n",
+        ));
+        assert!(
+            server
+                .sync(wanted(&[(&task, &[APP]), (&other, &[APP])]))
+                .await
+                .is_empty()
+        );
+        assert_eq!(udp(&task, "www.example.com.").await, "192.0.2.1");
+        // Namespaces share the cache.
+        assert_eq!(udp(&other, "WWW.example.com.").await, "192.0.2.1");
+        assert_eq!(tcp(&task, &["www.Example.com."]).await, ["192.0.2.1"]);
+        assert_eq!(
+            log.lock().unwrap().drain(..).collect::<Vec<_>>(),
+            ["udp www.example.com."]
+        );
+        assert_eq!(server.stats().cached, 2);
+        // Forged answers are ignored.
+        assert_eq!(udp(&task, "forged.example.com.").await, "192.0.2.1");
+        assert_eq!(server.stats().forged, 3);
+        // A truncated answer is retried over TCP.
+        log.lock().unwrap().clear();
+        assert_eq!(udp(&task, "big.example.com.").await.split(' ').count(), 60);
+        assert_eq!(*log.lock().unwrap(), ["udp big.example.com.", "tcp big.example.com."]);
+        assert_eq!(udp(&task, "broken.example.com.").await, "ServFail");
+        let began = Instant::now();
+        assert_eq!(udp(&task, "silent.example.com.").await, "ServFail");
+        assert!(began.elapsed() >= Duration::from_secs(1));
+        assert_eq!(server.stats().failed, 2);
+        // Cluster names are never forwarded.
+        log.lock().unwrap().clear();
+        for name in ["nobody.", "9.web.", "9.web.app.", "9.1.77.10.in-addr.arpa."] {
+            assert_eq!(udp(&task, name).await, "NXDomain", "{name}");
+        }
+        assert_eq!(*log.lock().unwrap(), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn resolvers_are_asked_as_the_host_asks_them() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let log = resolver().await;
+        // Docker's resolver, if netd runs in a container.
+        let docker = resolver_at("127.0.0.11").await;
+        let asked = |log: &Log| log.lock().unwrap().drain(..).collect::<Vec<_>>();
+        let with = async |conf: &str, name: &str| {
+            let (server, _tables) = server(lab.file("resolv.conf", conf));
+            assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+            let answer = udp(&task, name).await;
+            server.sync(BTreeMap::<EndpointNs, View>::new()).await;
+            answer
+        };
+        assert_eq!(with("nameserver 127.0.0.11\n", "www.example.com.").await, "192.0.2.1");
+        assert_eq!(asked(&docker), ["udp www.example.com."]);
+
+        let one = "nameserver 127.0.0.1\n";
+        assert_eq!(with(one, "lost.example.com.").await, "192.0.2.1");
+        assert_eq!(asked(&log), ["udp lost.example.com."; 2]);
+        assert_eq!(with(one, "old.example.com.").await, "192.0.2.1");
+        assert_eq!(asked(&log), ["udp old.example.com."; 2]);
+
+        let by_tcp = format!("{one}options use-vc\n");
+        assert_eq!(with(&by_tcp, "www.example.com.").await, "192.0.2.1");
+        assert_eq!(with(&by_tcp, "old.example.com.").await, "192.0.2.1");
+        assert_eq!(
+            asked(&log),
+            ["tcp www.example.com.", "tcp old.example.com.", "tcp old.example.com."]
+        );
+        let thrice = format!("{one}options timeout:1 attempts:3\n");
+        assert_eq!(with(&thrice, "silent.example.com.").await, "ServFail");
+        assert_eq!(asked(&log), ["udp silent.example.com."; 3]);
+
+        // In turn.
+        let conf = "nameserver 127.0.0.1\nnameserver 127.0.0.11\noptions rotate\n";
+        let (server, _tables) = server(lab.file("resolv.conf", conf));
+        server.sync(wanted(&[(&task, &[APP])])).await;
+        for n in 0..4 {
+            assert_eq!(udp(&task, &format!("n{n}.example.com.")).await, "192.0.2.1");
+        }
+        assert_eq!((asked(&log).len(), asked(&docker).len()), (2, 2));
+    });
+}
+
+/// Many clients, one question: the resolver sees it once.
+#[test]
+fn equal_questions_are_asked_once() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let log = resolver().await;
+        let conf = "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n";
+        let (server, _tables) = server(lab.file("resolv.conf", conf));
+        server.sync(wanted(&[(&task, &[APP])])).await;
+        let answers = inside(&task, || {
+            let sockets: Vec<UdpSocket> = (0..40).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
+            for s in &sockets {
+                s.send_to(&question("silent.example.com.", 3, 1232), (ADDRESS, 53))
+                    .unwrap();
+            }
+            sockets.iter().filter(|s| s.recv(&mut [0; 512]).is_ok()).count()
+        });
+        assert_eq!(answers.await, 40);
+        assert_eq!(log.lock().unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn internal_networks_ask_nobody() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let log = resolver().await;
+        let (server, _tables) = server(lab.file("resolv.conf", "nameserver 127.0.0.1\n"));
+        assert!(server.sync(wanted(&[(&task, &[SECRET])])).await.is_empty());
+        for n in 0..200 {
+            assert_eq!(udp(&task, &format!("secret{n}.example.com.")).await, "NXDomain");
+        }
+        assert_eq!(tcp(&task, &["www.example.com."]).await, ["NXDomain"]);
+        assert!(log.lock().unwrap().is_empty());
+    });
+}

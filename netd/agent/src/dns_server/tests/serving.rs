@@ -1,0 +1,158 @@
+//! Listeners in tasks' namespaces.
+
+use super::*;
+
+#[test]
+fn names_by_udp_and_tcp_follow_table_and_view() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let (server, tables) = server(lab.file("resolv.conf", ""));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        assert_eq!(udp(&task, "web.").await, "10.77.0.2");
+        assert_eq!(udp(&task, "nobody.").await, "NXDomain");
+        let mut both: Vec<_> = udp(&task, "tasks.web.").await.split(' ').map(str::to_owned).collect();
+        both.sort();
+        assert_eq!(both, ["10.77.1.1", "10.77.1.2"]);
+        assert_eq!(
+            tcp(&task, &["web.", "1.web.app.", "nobody."]).await,
+            ["10.77.0.2", "10.77.1.1", "NXDomain"]
+        );
+        // More than a datagram holds.
+        tables.send(table(200)).unwrap();
+        assert!(udp(&task, "tasks.web.").await.split(' ').count() < 80);
+        assert_eq!(tcp(&task, &["tasks.web."]).await[0].split(' ').count(), 200);
+        tables.send(table(0)).unwrap();
+        assert_eq!(udp(&task, "tasks.web.").await, "NoError");
+        // Another view, the same sockets.
+        assert!(server.sync(wanted(&[(&task, &[SECRET])])).await.is_empty());
+        assert_eq!(udp(&task, "web.").await, "NXDomain");
+        let stats = server.stats();
+        assert_eq!((stats.namespaces, stats.udp, stats.tcp, stats.foreign), (1, 6, 4, 0));
+        assert_eq!(stats.replies, BTreeMap::from([("NOERROR", 7), ("NXDOMAIN", 3)]));
+    });
+}
+
+#[test]
+fn exactly_the_wanted_namespaces_are_served() {
+    let lab = Lab::new();
+    let (one, two) = (lab.netns("one"), lab.netns("two"));
+    lab.host(|| async {
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        let both = || wanted(&[(&one, &[APP]), (&two, &[APP])]);
+        assert!(server.sync(both()).await.is_empty());
+        assert!(server.sync(both()).await.is_empty(), "again: nothing happens");
+        assert_eq!(udp(&two, "web.").await, "10.77.0.2");
+
+        // A path that leads to a namespace twice: one set of sockets, both networks.
+        let alias = lab.file("alias", "");
+        let twice = || wanted(&[(&alias, &[SECRET]), (&one, &[APP]), (&two, &[APP])]);
+        nix::mount::mount(
+            Some(&one),
+            &alias,
+            None::<&str>,
+            nix::mount::MsFlags::MS_BIND,
+            None::<&str>,
+        )
+        .unwrap();
+        assert!(server.sync(twice()).await.is_empty());
+        assert_eq!(udp(&one, "web.").await, "10.77.0.2");
+        assert_eq!(server.stats().namespaces, 2);
+        netns::remove(&alias).unwrap();
+
+        // One vanishes, the other goes on. Once the name is gone, our sockets alone would keep the namespace alive.
+        netns::remove(&two).unwrap();
+        let problems = server.sync(both()).await;
+        assert!(
+            matches!(problems.as_slice(), [(path, DnsProblem::Namespace(e))] if *path == two && e.is_absent()),
+            "{problems:?}"
+        );
+        assert_eq!(udp(&one, "web.").await, "10.77.0.2");
+        assert_eq!(server.stats().namespaces, 1);
+
+        // Another namespace under the same name.
+        netns::create(&two).unwrap();
+        assert!(server.sync(both()).await.is_empty());
+        assert_eq!(udp(&two, "web.").await, "10.77.0.2");
+
+        // Not wanted any more: the address is free when sync returns.
+        assert!(server.sync(wanted(&[(&one, &[APP])])).await.is_empty());
+        let taken = inside(&two, || {
+            (
+                UdpSocket::bind((ADDRESS, 53)).unwrap(),
+                std::net::TcpListener::bind((ADDRESS, 53)).unwrap(),
+            )
+        })
+        .await;
+        let problems = server.sync(both()).await;
+        assert!(
+            matches!(problems.as_slice(), [(_, DnsProblem::Listen { .. })]),
+            "{problems:?}"
+        );
+        assert!(!model::hint::split(&problems[0].1.to_string()).1.is_empty());
+        let told = server.problems().borrow().clone();
+        assert!(told.keys().eq([&two]) && told[&two].contains("in use"), "{told:?}");
+        drop(taken);
+        assert!(server.sync(both()).await.is_empty());
+        assert!(server.problems().borrow().is_empty());
+        assert_eq!(udp(&two, "web.").await, "10.77.0.2");
+
+        // Another `dns.address`.
+        const OTHER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 12);
+        let other = EndpointNs {
+            address: OTHER,
+            ..EndpointNs::new(two.clone())
+        };
+        assert!(server.sync(BTreeMap::from([(other, view(&[APP]))])).await.is_empty());
+        let reply = inside(&two, || {
+            exchange(&question("web.", 7, 1232), (OTHER, 53).into()).unwrap()
+        })
+        .await;
+        assert_eq!(short(&reply), "10.77.0.2");
+    });
+}
+
+#[test]
+fn connections_are_bounded_in_number_and_idle_time() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        server.sync(wanted(&[(&task, &[APP])])).await;
+        let began = Instant::now();
+        let (first, last) = inside(&task, move || {
+            let mut open: Vec<TcpStream> = (0..33).map(|_| connect().unwrap()).collect();
+            let mut closed = |n: usize| open[n].read(&mut [0]).map(|n| (n, began.elapsed())).unwrap();
+            let last = closed(32);
+            (closed(0), last)
+        })
+        .await;
+        assert!(
+            last.0 == 0 && last.1 < Duration::from_secs(9),
+            "one too many is closed at once: {last:?}"
+        );
+        assert!(
+            first.0 == 0 && first.1 > Duration::from_secs(9),
+            "an idle one after 10 s: {first:?}"
+        );
+        assert_eq!(udp(&task, "web.").await, "10.77.0.2");
+    });
+}
+
+/// `ip netns add` leaves the loopback down.
+#[test]
+fn a_namespace_whose_loopback_is_down_has_names() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let down = inside(&task, || {
+            std::process::Command::new("ip")
+                .args(["link", "set", "lo", "down"])
+                .status()
+        });
+        assert!(down.await.unwrap().success());
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        assert_eq!(udp(&task, "web.").await, "10.77.0.2");
+    });
+}

@@ -1,0 +1,165 @@
+//! Names answered in the kernel, and for processes of the host.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, eventually, traffic::Tally};
+use model::api::NamesStatus;
+use tests::containers::{container_ids, form_docker_cluster};
+use tests::{
+    QueryLoad, create_app_network, create_web, dig, in_cluster, rcode_in, replace_name_program, resolve, status,
+    task_addresses, vip_of,
+};
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+#[test]
+fn names_outlive_netd_and_go_with_the_cluster() {
+    in_cluster("kernel-names", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        n1.attach("t1", "app", None)?;
+        create_web(lab, "app", 2)?;
+        the_kernel_follows_changes(n1).context("changes")?;
+        no_query_is_lost(n1).context("kill -9 and a new program")?;
+        switched_off(n1).context("kernel = off")?;
+        for_the_host(n1).context("the host's listener")?;
+        n1.netctl("cluster leave --force")?.ok()?;
+        ensure!(
+            !n1.sh("ss -lnu")?.stdout.contains("127.0.0.153"),
+            "the host's listener stays"
+        );
+        nothing_is_left(n1).context("cluster leave")
+    });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn a_full_table_leaves_all_names_to_netd() {
+    in_cluster("kernel-names-full", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let mut networks = String::new();
+        for n in 0..8 {
+            n1.netctl(&format!("network create net{n}"))?.ok()?;
+            n1.attach(&format!("t{n}"), &format!("net{n}"), None)?;
+            networks += &format!(" --network net{n}");
+        }
+        // An alias has four names on each network.
+        for service in 0..102 {
+            let aliases: String = (0..80).map(|n| format!(" --alias a{:04}", service * 80 + n)).collect();
+            n1.netctl(&format!("service create s{service} -d{networks}{aliases}"))?
+                .ok()?;
+        }
+        let is_full = || Ok(status(n1)?.problems.iter().any(|p| p.contains("the map is full")));
+        eventually("a problem", 4 * LIMIT, is_full)?;
+        nothing_is_left(n1)?;
+        ensure!(resolve(n1, "t1", "a8159 A")?.len() == 1, "the last alias");
+        n1.netctl("endpoint rm t7")?.ok()?;
+        eventually("the retry", 6 * LIMIT, || Ok(names(n1)?.kernel_namespaces == 7)).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn a_container_task_resolves_names_without_netd() {
+    tests::in_lab("kernel-names-container", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        form_docker_cluster(lab, false)?;
+        n1.netctl("service create box --network app --image lab:1 -- lab-tool serve")?
+            .ok()?;
+        tests::known(lab, "box", 1)?;
+        let id = container_ids(lab.nodes())?.pop_first().context("no container")?;
+        n1.kill_netd()?;
+        let seen: Tally = n1
+            .docker(&format!("exec {id} lab-tool tally --to box:80 -n 1"))?
+            .json()?;
+        ensure!(seen.ok() == 1, "{seen:?}");
+        Ok(())
+    });
+}
+
+fn names(host: &Host) -> Result<NamesStatus> {
+    status(host)?.names.context("the status lacks names")
+}
+
+fn restart_with(host: &Host, dns: &str) -> Result<()> {
+    host.kill_netd()?;
+    host.configure(&format!("[dns]\n{dns}"))?;
+    host.start_netd()?;
+    eventually("netd to listen", LIMIT, || Ok(names(host)?.namespaces > 0)).map(drop)
+}
+
+fn the_kernel_follows_changes(n1: &Host) -> Result<()> {
+    let before = names(n1)?;
+    ensure!(before.kernel_namespaces == 3, "{before:?}");
+    n1.netctl("service scale web=1")?.ok()?;
+    eventually("one task", LIMIT, || {
+        Ok(resolve(n1, "t1", "tasks.web A")? == task_addresses(n1)?)
+    })?;
+    let after = names(n1)?;
+    ensure!(after.kernel_answers > before.kernel_answers, "{after:?}");
+    let screen = n1.netctl("status")?.stdout;
+    ensure!(screen.contains("names          in the kernel for"), "{screen}");
+
+    n1.netctl("network create back")?.ok()?;
+    n1.netctl("service create db --network back --alias store")?.ok()?;
+    n1.netctl("endpoint add second --netns /run/netns/t1 --network back")?
+        .ok()?;
+    ensure!(resolve(n1, "t1", "store A")?.len() == 1, "a second network");
+    ensure!(
+        names(n1)?.kernel_answers > after.kernel_answers,
+        "netd gave that answer"
+    );
+    n1.attach("t2", "back", None)?;
+    n1.netctl("endpoint rm second")?.ok()?;
+    ensure!(resolve(n1, "t1", "store A")?.is_empty(), "a network that t1 has left");
+    Ok(())
+}
+
+fn no_query_is_lost(n1: &Host) -> Result<()> {
+    let vip = vip_of(n1, "web")?.v6.context("web has no IPv6 VIP")?.to_string();
+    let load = QueryLoad::start(n1, "t1", &["web", "tasks.web", "1.web.app"], "--rate 300")?;
+    n1.kill_netd()?;
+    ensure!(resolve(n1, "t1", "WEB AAAA")? == [vip].into());
+    for (query, code) in [("web TXT", "NOERROR"), ("www.example.org A", "SERVFAIL")] {
+        let seen = dig(n1, "t1", query)?.stdout;
+        ensure!(rcode_in(&seen) == code, "{seen}");
+    }
+    let error = n1.netctl("status")?.stderr;
+    ensure!(error.contains("from a table last refreshed"), "{error}");
+    n1.start_netd()?;
+    replace_name_program(n1, "t1")?;
+    let report = load.finish()?;
+    ensure!(report.lost == 0 && report.answered > 0, "{report:?}");
+    Ok(())
+}
+
+fn switched_off(n1: &Host) -> Result<()> {
+    restart_with(n1, "kernel = \"off\"")?;
+    ensure!(resolve(n1, "t1", "web A")?.contains(&vip_of(n1, "web")?.v4.to_string()));
+    let names = names(n1)?;
+    ensure!(
+        names.daemon_queries > 0 && names.reason.as_deref() == Some("dns.kernel is off"),
+        "{names:?}"
+    );
+    nothing_is_left(n1)
+}
+
+fn for_the_host(n1: &Host) -> Result<()> {
+    restart_with(n1, "host_listen = \"127.0.0.153:53\"")?;
+    ensure!(names(n1)?.kernel_namespaces > 0, "the program did not return");
+    for (query, service) in [("web.app", "web"), ("+tcp store.back", "db")] {
+        let seen = n1.sh(&format!("dig @127.0.0.153 +short {query}"))?.stdout;
+        ensure!(seen.trim() == vip_of(n1, service)?.v4.to_string(), "{query}: {seen}");
+    }
+    let foreign = n1.sh("dig @127.0.0.153 www.example.org")?.stdout;
+    ensure!(rcode_in(&foreign) == "REFUSED", "{foreign}");
+    Ok(())
+}
+
+fn nothing_is_left(n1: &Host) -> Result<()> {
+    let files = n1.sh("ls /sys/fs/bpf /run/netd")?.ok()?.stdout;
+    let filters = n1.sh_in(Some("t1"), "tc filter show dev lo egress")?.ok()?.stdout;
+    ensure!(!files.contains("names") && filters.is_empty(), "{files}{filters}");
+    Ok(())
+}
