@@ -20,6 +20,7 @@ use anyhow::{Context as _, bail, ensure};
 
 /// Each holds `abi`, `prog`, their object and its lock.
 const FOLDERS: [&str; 2] = ["ebpf", "ebpf/names"];
+const WITH_GLOBAL_FUNCTIONS: &str = "ebpf";
 const TARGET: &str = "bpfel-unknown-none";
 /// Debian packages to install if a tool is missing.
 const PACKAGES: [&str; 4] = ["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf", "llvm-22"];
@@ -41,7 +42,7 @@ pub(crate) fn run(check: bool) -> anyhow::Result<()> {
 
 fn build(root: &Path, folder: &str, check: bool) -> anyhow::Result<()> {
     let bitcode = compile(root, folder)?;
-    let object = lower(&bitcode)?;
+    let object = lower(&bitcode, folder == WITH_GLOBAL_FUNCTIONS)?;
     stack::check(&object).context("older kernels will not take the programs")?;
     let lock = lock(root, folder, &object)?;
     let (object_path, lock_path) = (
@@ -214,21 +215,19 @@ fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Bitcode to the object: BPF code, debug sections stripped, BTF names that the kernel takes.
-fn lower(bitcode: &Path) -> anyhow::Result<Vec<u8>> {
+fn lower(bitcode: &Path, global_functions: bool) -> anyhow::Result<Vec<u8>> {
     let object = bitcode.with_extension("o");
     tool("/usr/bin/llc-22", |c| {
         c.args(["-march=bpf", "-mcpu=v3", "-O2", "-filetype=obj", "-o"])
             .arg(&object)
             .arg(bitcode)
     })?;
-    // Strip line numbers, so that comments and line breaks do not change the object.
+    // `.BTF.ext` is mostly line numbers. But without it, the verifier takes global functions for ordinary ones.
     tool("/usr/bin/llvm-objcopy-22", |c| {
-        c.args([
-            "--strip-debug",
-            "--remove-section=.BTF.ext",
-            "--remove-section=.rel.BTF.ext",
-        ])
-        .arg(&object)
+        if !global_functions {
+            c.args(["--remove-section=.BTF.ext", "--remove-section=.rel.BTF.ext"]);
+        }
+        c.arg("--strip-debug").arg(&object)
     })?;
     let mut bytes = fs::read(&object).with_context(|| format!("reading {}", object.display()))?;
     btf::fit(&mut bytes).context("rewriting the BTF")?;

@@ -8,6 +8,7 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
+    arguments::{self, Arguments},
     budget::Account,
     counters::count,
     flow_counters, host_socket,
@@ -172,6 +173,23 @@ fn is_midstream(p: &Packet) -> bool {
 /// Chooses and records the backend of a flow that is new, or has lost its entry.
 #[inline(always)]
 fn open(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
+    let arguments = arguments::get()?;
+    arguments.packet = *p;
+    arguments.service = *svc;
+    BACKENDS.get(open_flow())
+}
+
+/// Returns the backend's cell.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn open_flow() -> u32 {
+    let Some(Arguments {
+        packet: p,
+        service: svc,
+    }) = arguments::get()
+    else {
+        return NONE;
+    };
     let mut cell = NONE;
     if svc.flags & (SVC_STICKY | SVC_IN_TURN | SVC_LEAST_LOADED) != 0 {
         cell = by_history(p, svc);
@@ -179,14 +197,14 @@ fn open(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
     if cell == NONE {
         cell = by_hash(p, svc);
     }
-    let b = BACKENDS.get(cell)?;
+    let Some(b) = BACKENDS.get(cell) else { return NONE };
     if svc.flags & SVC_STICKY != 0 {
         sticky::record(p, svc, cell);
     }
     if affinity::record(p, svc, cell) {
         probation::admit(&p.flow, Account::affinity(b.vni << 8 | p.proto()));
     }
-    Some(b)
+    cell
 }
 
 /// The choice that follows from earlier flows, or [`NONE`].

@@ -18,6 +18,7 @@
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
 mod affinity;
+mod arguments;
 mod balance;
 mod budget;
 mod clock;

@@ -91,6 +91,8 @@ pub(crate) struct Scratch {
     /// This CPU's next position in `probation`. It lasts from run to run.
     pub(crate) probation: u32,
     pub(crate) lightest: Lightest,
+    /// Room for the arguments of a global function.
+    pub(crate) arguments: [u64; 10],
 }
 
 /// The least loaded backend so far. It lies in the scratch map, whose values the verifier does not follow.

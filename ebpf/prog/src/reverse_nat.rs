@@ -9,6 +9,7 @@ use ebpf_abi::{
 };
 
 use crate::{
+    arguments,
     budget::Account,
     clock::now,
     counters::count,
@@ -58,20 +59,34 @@ pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
         }
         let _ = REVERSE.remove(&*back);
     }
-    // The steps are siblings, so that their stack frames do not add up.
-    let Some(s) = scratch() else { return false };
+    let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
+        return false;
+    };
     describe(p, back, c, s);
-    let mut step = rewritten(p, s);
+    arguments.packet = *p;
+    let recorded = record_reverse() != 0;
+    (back.daddr, back.dport) = (s.back.daddr, s.back.dport);
+    recorded
+}
+
+/// Records the flow in the scratch, and returns 0 on failure. The steps are siblings, to save stack.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_reverse() -> u32 {
+    let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
+        return 0;
+    };
+    let seen = s.back.daddr;
+    let mut step = rewritten(&arguments.packet, s);
     if step == Step::Unknown {
-        s.back = *back;
+        (s.back.daddr, s.back.dport) = (seen, s.way.cport);
         step = claim_port(s);
     }
     if step == Step::Free {
         step = insert(s);
         probation::admit(&s.back, Account::reverse(s.back.net_proto));
     }
-    (back.daddr, back.dport) = (s.back.daddr, s.back.dport);
-    step == Step::Recorded
+    u32::from(step == Step::Recorded)
 }
 
 /// How far a flow without an entry under its original port has come.

@@ -28,12 +28,14 @@ pub(crate) fn update_checksum(skb: Skb, p: &Packet, changed: u32) -> bool {
     // Chunks are padded to whole words.
     let words = (start as u32 + u32::from(u16::from_be(length))).wrapping_sub(p.l4) / 4;
     let Some(factor) = FACTORS.get(words) else { return false };
-    crc ^= multiply(changed, *factor);
+    crc ^= crc_multiply(changed, *factor);
     skb.store(p.l4 + 8, &crc)
 }
 
-#[inline(always)]
-fn multiply(a: u32, b: u32) -> u32 {
+/// A global function, so that the verifier follows the loop only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn crc_multiply(a: u32, b: u32) -> u32 {
     // Opaque, or the compiler turns each multiplication by a bit into a branch that the verifier must follow.
     let one = core::hint::black_box(1);
     let mut product = 0u32;

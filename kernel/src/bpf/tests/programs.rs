@@ -502,3 +502,19 @@ fn costs() {
         }
     });
 }
+
+/// The verifier gives up at a million instructions, and its work delays the first start of netd.
+#[test]
+fn the_verifier_has_room_to_spare() {
+    use std::os::fd::{AsFd as _, AsRawFd as _};
+    isolated(|w| {
+        for (hook, program) in &bench(w).path.programs {
+            let fd = program.fd().unwrap().as_fd().as_raw_fd();
+            let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{fd}")).unwrap();
+            // Linux before 5.16 does not tell.
+            if let Some(count) = info.lines().find_map(|line| line.strip_prefix("verified_insns:")) {
+                assert!(count.trim().parse::<u32>().unwrap() < 400_000, "{hook:?}: {count}");
+            }
+        }
+    });
+}
