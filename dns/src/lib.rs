@@ -18,6 +18,7 @@ pub mod kernel_table;
 mod lookup;
 mod name_buffer;
 mod ports;
+pub mod stub;
 mod table;
 pub mod upstream;
 mod wire;

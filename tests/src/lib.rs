@@ -14,6 +14,7 @@ mod services;
 mod story;
 pub mod swarm;
 pub mod tools;
+mod trace;
 mod traffic;
 
 pub use dns::*;
@@ -21,4 +22,5 @@ pub use flows::*;
 pub use nodes::*;
 pub use services::*;
 pub use story::*;
+pub use trace::*;
 pub use traffic::*;

@@ -11,6 +11,7 @@ mod clock;
 mod error;
 mod flow_counters;
 mod hooks;
+pub mod lookup;
 mod maglev_table;
 mod mirrored_map;
 pub mod names;

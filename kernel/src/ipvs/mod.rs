@@ -8,6 +8,7 @@
 //! no events: only a resync finds foreign changes.
 
 mod autoload;
+pub mod flows;
 mod genl;
 mod message;
 mod probe;

@@ -6,7 +6,8 @@ use std::{
     os::fd::AsFd,
 };
 
-use super::raw_socket::{RawSocket, SNAP, set_option};
+use super::raw_socket::{RawSocket, SNAP};
+use crate::socket_option;
 
 /// Lengths of headers, in bytes.
 const IPV4: usize = 20;
@@ -82,7 +83,7 @@ pub fn allow_fragments(socket: &UdpSocket, allow: bool) -> io::Result<()> {
         libc::IP_PMTUDISC_PROBE
     };
     match socket.local_addr()?.ip() {
-        IpAddr::V4(_) => set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &mode),
-        IpAddr::V6(_) => set_option(socket.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &mode),
+        IpAddr::V4(_) => socket_option::set(socket.as_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &mode),
+        IpAddr::V6(_) => socket_option::set(socket.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &mode),
     }
 }

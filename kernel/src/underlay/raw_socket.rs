@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
+    os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
 };
 
 use libc::c_int;
@@ -10,6 +10,8 @@ use nix::{
     errno::Errno,
     sys::socket::{LinkAddr, MsgFlags, recv, recvfrom},
 };
+
+use crate::socket_option;
 
 /// The kernel cuts received packets to this length, in bytes.
 pub(super) const SNAP: usize = 128;
@@ -41,7 +43,7 @@ impl RawSocket {
         // SAFETY: the descriptor is new, and has no other owner.
         let socket = unsafe { OwnedFd::from_raw_fd(fd) };
         // A user namespace may not raise it, and keeps the default.
-        let _ = set_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE);
+        let _ = socket_option::set(socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE);
         Ok(RawSocket(socket))
     }
 
@@ -65,7 +67,7 @@ impl RawSocket {
             len: program.len() as u16,
             filter: program.as_mut_ptr(),
         };
-        set_option(self.0.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
+        socket_option::set(self.0.as_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
         Ok(self)
     }
 
@@ -104,11 +106,4 @@ fn link_address(device: u32, ethertype: c_int, mac: [u8; 6]) -> libc::sockaddr_l
         sll_halen: 6,
         sll_addr,
     }
-}
-
-pub(super) fn set_option<T>(socket: BorrowedFd<'_>, level: c_int, name: c_int, value: &T) -> io::Result<()> {
-    let value = std::ptr::from_ref(value).cast();
-    // SAFETY: `value` is readable for its size. The options of this module make the kernel write no memory.
-    Errno::result(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, size_of::<T>() as u32) })?;
-    Ok(())
 }

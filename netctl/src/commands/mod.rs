@@ -26,6 +26,7 @@ mod status;
 mod support_bundle;
 mod task;
 mod top;
+mod trace;
 mod ui;
 
 use std::process::ExitCode;
@@ -92,6 +93,8 @@ pub(crate) enum Noun {
     Exec(exec::ExecArgs),
     /// Check the hosts and the network between them, and name the fix for each fault.
     Doctor(doctor::DoctorArgs),
+    /// Follow a connection from a task, a host or outside, hop by hop.
+    Trace(trace::TraceArgs),
     /// Show nodes, networks, services and problems on one screen.
     Status(status::StatusArgs),
     /// Follow connections, bytes, retransmissions and drops of all nodes.
@@ -140,6 +143,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Secret(verb) => files::run(&context, FileKind::Secret, verb).await,
         Noun::Config(verb) => files::run(&context, FileKind::Config, verb).await,
         Noun::Task(verb) => task::run(&context, verb).await,
+        Noun::Trace(args) => trace::run(&context, args).await,
         Noun::Import(verb) => import::run(&context, verb).await,
         Noun::Discover(args) => cluster::discover(&context, args).await,
         Noun::Flows(args) => flows::run(&context, args).await,

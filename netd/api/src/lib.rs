@@ -54,6 +54,7 @@ mod streams;
 mod task_check;
 mod task_files;
 mod tasks;
+mod trace;
 mod upgrade;
 mod version;
 mod watch;

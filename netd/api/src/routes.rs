@@ -28,7 +28,7 @@ use crate::{
     status,
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
-    streams, task_files, tasks, version, watch,
+    streams, task_files, tasks, trace, version, watch,
 };
 
 #[rustfmt::skip]
@@ -67,6 +67,8 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
+        route("POST /v1/trace/steps", Here, Operate, trace::step, "One node's part in a trace").on_any_node(),
         route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
         route("GET /v1/nodes/{id}", View, Read, nodes::one, "One node"),
         route("POST /v1/nodes/{id}", Leader, Administer, nodes::update, "Change availability, labels or task limit"),

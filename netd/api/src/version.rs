@@ -31,6 +31,7 @@ const FEATURES: &[&str] = &[
     "containers",
     "task-history",
     "exec",
+    "trace",
     "streams",
     "node-header",
     "doctor",

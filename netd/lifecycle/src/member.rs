@@ -38,7 +38,7 @@ pub(crate) struct ClusterEntry {
 
 /// This node in a cluster: its agent, and its manager part while it has that role.
 pub struct ClusterMember {
-    agent: Arc<Agent>,
+    pub agent: Arc<Agent>,
     /// This node, as its own manager part sees it.
     pub(crate) node: Arc<OwnNode>,
     pub(crate) manager: watch::Sender<Option<Arc<Manager>>>,

@@ -4,6 +4,7 @@
 
 mod doctor;
 mod faults;
+mod trace;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Options};
@@ -193,6 +194,7 @@ fn wrong_mtu(lab: &Lab) -> Result<()> {
         &["mtu n2"],
         "1500 bytes are lost both ways between n2 and n1, n3; 1400 bytes pass",
     )?;
+    trace::wrong_mtu(n1)?;
     fault.mend()?;
     let fault = faults::narrow_device(n2)?;
     doctor::names(
@@ -200,6 +202,7 @@ fn wrong_mtu(lab: &Lab) -> Result<()> {
         &["mtu n2"],
         "from n1, n3 to n2; 1400 bytes pass; ip link set eth0 mtu 1500",
     )?;
+    trace::wrong_mtu(n1)?;
     fault.mend()
 }
 
@@ -211,6 +214,7 @@ fn closed_tunnel_port(lab: &Lab) -> Result<()> {
         &["ports n2"],
         "4789/udp (tunnel) is lost in the network from n1, n3 to n2",
     )?;
+    trace::closed_tunnel(n1, "lost")?;
     fault.mend()?;
     for (chain, way) in [("INPUT", "from n1, n3 to n2"), ("OUTPUT", "from n2 to n1, n3")] {
         let fault = faults::drop_rule(n2, &format!("{chain} -p udp --dport 4789"))?;
@@ -219,6 +223,7 @@ fn closed_tunnel_port(lab: &Lab) -> Result<()> {
             &["ports n2"],
             &format!("the firewall of n2 drops 4789/udp (tunnel) {way}"),
         )?;
+        trace::closed_tunnel(n1, "tunnel_closed")?;
         fault.mend()?;
     }
     Ok(())
@@ -233,6 +238,7 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
         DoctorVerdict::Ok,
         "dropped by default in chain FORWARD",
     )?;
+    trace::passes(n1)?;
     fault.mend()?;
     // The kernel of the IPVS lane has no nf_tables.
     if by_ipvs() {
@@ -240,6 +246,7 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
     }
     let fault = faults::locked_forward_policy_drop(n2)?;
     doctor::names(n1, &["firewall n2"], "chain forward of nf_tables table inet locked")?;
+    trace::not_forwarded(lab)?;
     fault.mend()
 }
 
@@ -249,6 +256,7 @@ fn clock_off(lab: &Lab) -> Result<()> {
     for asker in [n1, n2] {
         doctor::names(asker, &["clock n2"], "the clock of n2 is 60 min ahead of that of n1")?;
     }
+    trace::passes(n1)?;
     fault.mend()
 }
 
@@ -256,6 +264,7 @@ fn full_disk(lab: &Lab) -> Result<()> {
     let [n1, _, n3] = nodes(lab)?;
     let fault = faults::full_disk(n1)?;
     doctor::names(n3, &["disk n1"], "state/raft is full: 0 MiB")?;
+    trace::passes(n1)?;
     fault.mend()
 }
 
@@ -267,6 +276,7 @@ fn missing_module(lab: &Lab) -> Result<()> {
     };
     doctor::names(n1, &["netd n2"], "its netd does not; sudo netctl doctor")?;
     doctor::names_with(n2, &config_flag(n2), 4, &["netd n2", "kernel n2"], "modprobe -a ip_vs")?;
+    trace::no_daemon(n1)?;
     fault.mend()
 }
 
@@ -280,6 +290,7 @@ fn same_address(lab: &Lab) -> Result<()> {
     let fault = faults::same_address(lab, n3, n2)?;
     let words = format!("n3 and n2 both have the address {}", n2.address());
     doctor::names(lab.host("n1")?, &["address n2", "address n3"], &words)?;
+    trace::same_address(lab.host("n1")?, n3, n2)?;
     fault.mend()
 }
 
@@ -291,6 +302,7 @@ fn dead_resolver(lab: &Lab) -> Result<()> {
         &["names n2"],
         &format!("the resolver {} does not answer", lab.switch().address()),
     )?;
+    trace::dead_resolver(lab)?;
     fault.mend()
 }
 
@@ -298,6 +310,7 @@ fn port_taken(lab: &Lab) -> Result<()> {
     let [n1, n2, _] = nodes(lab)?;
     let fault = faults::port_taken(n2, 80)?;
     doctor::names(n1, &["listeners n2"], "service web publishes 80/tcp, so lab-tool (pid")?;
+    trace::port_taken(n1)?;
     fault.mend()
 }
 
@@ -305,6 +318,7 @@ fn no_runner(lab: &Lab) -> Result<()> {
     let [n1, n2, _] = nodes(lab)?;
     let fault = faults::no_runner(n2)?;
     doctor::names(n1, &["runner n2"], "netd-run does not run on n2")?;
+    trace::no_runner(n1)?;
     fault.mend()
 }
 

@@ -107,12 +107,24 @@ impl Examination {
         findings
     }
 
-    /// The checks `ports` and `mtu`. Links that fail a quick round get a thorough one.
-    pub(crate) async fn links(&self) -> Vec<Finding> {
+    /// The checks `ports` and `mtu`.
+    pub(super) async fn links(&self) -> Vec<Finding> {
+        self.check_links(|_| {}).await
+    }
+
+    /// The same for the tunnel's port alone.
+    pub(crate) async fn tunnels(&self) -> Vec<Finding> {
+        self.check_links(Link::ignore_control_ports).await
+    }
+
+    /// Links that fail a quick round get a thorough one.
+    async fn check_links(&self, adjust: fn(&mut Link)) -> Vec<Finding> {
         let mut links = Links::new();
         let mut gaps = self.probe(self.pairs(), false, &mut links).await;
+        links.values_mut().for_each(adjust);
         let suspects = self.take_suspects(&mut links);
         gaps.extend(self.probe(suspects, true, &mut links).await);
+        links.values_mut().for_each(adjust);
         let mut findings = links::judge(&self.members, &links);
         for (id, e) in gaps {
             findings.push(self.members[&id].assign(Check::PORTS.skipped(e.message, "netctl doctor")));

@@ -48,6 +48,14 @@ impl Link {
         self.faults(from, to).is_empty()
     }
 
+    /// Counts the ports of gossip and of the managers as open.
+    pub fn ignore_control_ports(&mut self) {
+        self.sent.closed.clear();
+        if let Some(received) = &mut self.received {
+            received.delivered.insert(Probe::Gossip);
+        }
+    }
+
     pub(super) fn faults(&self, from: &Member, to: &Member) -> Vec<Fault> {
         let closed = self.sent.closed.clone().into_iter();
         let mut faults: Vec<Fault> = closed.map(|(port, error)| Fault::Tcp { port, error }).collect();

@@ -54,10 +54,10 @@ pub fn answer(octets: &[u8]) {
         2 => zk::look_at(rest),
         _ => {
             for kind in [1, 28, 33] {
-                if let Some(query) = super::dns::query(0x1234, "managers.example.net", kind) {
-                    let _ = super::dns::records(&query, rest, kind);
+                if let Some(query) = ::dns::stub::query(0x1234, "managers.example.net", kind) {
+                    let _ = ::dns::stub::records(&query, rest, kind);
                     // Prefix the matching question, as a resolver would.
-                    let _ = super::dns::records(&query, &[query.as_slice(), rest].concat(), kind);
+                    let _ = ::dns::stub::records(&query, &[query.as_slice(), rest].concat(), kind);
                 }
             }
         }
@@ -66,7 +66,7 @@ pub fn answer(octets: &[u8]) {
 }
 
 pub fn answer_seeds() -> Vec<Vec<u8>> {
-    let mut srv = super::dns::query(0x1234, "managers.example.net", 33).unwrap_or_default();
+    let mut srv = ::dns::stub::query(0x1234, "managers.example.net", 33).unwrap_or_default();
     if let Some(head) = srv.get_mut(2..8) {
         head.copy_from_slice(&[0x81, 0x80, 0, 1, 0, 2]);
     }

@@ -124,13 +124,13 @@ proptest! {
 
     #[test]
     fn dns_garbage_is_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..120), kind in 0u16..40) {
-        let q = super::dns::query(7, "managers.example.net", kind).unwrap();
-        let _ = super::dns::records(&q, &bytes, kind);
-        let _ = super::dns::records(&q, &[q.as_slice(), &bytes].concat(), kind);
+        let q = ::dns::stub::query(7, "managers.example.net", kind).unwrap();
+        let _ = ::dns::stub::records(&q, &bytes, kind);
+        let _ = ::dns::stub::records(&q, &[q.as_slice(), &bytes].concat(), kind);
         let mut many = q.clone();
         many[7] = 9;
         many.extend(bytes);
-        let _ = super::dns::records(&q, &many, kind);
+        let _ = ::dns::stub::records(&q, &many, kind);
     }
 }
 
@@ -140,7 +140,7 @@ fn srv_records_are_read_through_pointers() {
         op::Message,
         rr::{Name, RData, Record, rdata},
     };
-    let q = super::dns::query(7, "_netd._tcp.example.net", 33).unwrap();
+    let q = ::dns::stub::query(7, "_netd._tcp.example.net", 33).unwrap();
     let mut m = Message::from_vec(&q).unwrap();
     m.metadata.message_type = hickory_proto::op::MessageType::Response;
     let name = Name::from_ascii("_netd._tcp.example.net.").unwrap();
@@ -149,20 +149,20 @@ fn srv_records_are_read_through_pointers() {
         m.add_answer(Record::from_rdata(name.clone(), 60, RData::SRV(srv)));
     }
     let bytes = m.to_vec().unwrap();
-    let found = super::dns::records(&q, &bytes, 33).unwrap();
+    let found = ::dns::stub::records(&q, &bytes, 33).unwrap();
     assert_eq!(
         found,
         (0, vec!["m1.example.net:2377".into(), "m2.example.net:12377".into()])
     );
     for cut in 0..bytes.len() {
-        let _ = super::dns::records(&q, &bytes[..cut], 33);
+        let _ = ::dns::stub::records(&q, &bytes[..cut], 33);
     }
     // A pointer to itself must not loop.
     let mut round = q.clone();
     round[7] = 1;
     let at = round.len() as u8;
     round.extend([0xc0, at]);
-    assert_eq!(super::dns::records(&q, &round, 33), None);
+    assert_eq!(::dns::stub::records(&q, &round, 33), None);
 }
 
 /// A mock of Consul's documented HTTP API: sessions with `Behavior: delete`, key acquisition and `recurse`.

@@ -9,6 +9,7 @@ mod raft;
 mod raft_log;
 mod rpc;
 mod state;
+mod trace;
 
 pub use raft::raft_kinds;
 
@@ -70,6 +71,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "exec-stream",
             seeds: exec::seeds,
             open: exec::open,
+        },
+        FuzzTarget {
+            name: "trace",
+            seeds: trace::seeds,
+            open: trace::open,
         },
         FuzzTarget {
             name: "api-json",

@@ -1,0 +1,177 @@
+//! `netctl trace`
+
+use std::{net::Ipv6Addr, str::FromStr, time::Duration};
+
+use clap::Args;
+use model::{
+    ApiError, Code, Proto,
+    api::{Hop, HopState, Trace, TraceRequest},
+};
+
+use crate::{
+    Run,
+    context::{Context, duration},
+    output::{self, Cell, Column, Format, Table, Tone, cell, column, wide},
+};
+
+/// Longer than a trace in which each step waits for a silent node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+const EXAMPLES: &str = "\
+Examples:
+  netctl trace web.1 db:5432            from a task to a service
+  netctl trace web.1 dns:53/udp -6
+  netctl trace n2 web -o wide           from a host to its published port, with the tables that were read
+  netctl trace outside n1:80            another node plays the client
+  netctl trace 203.0.113.7 n1:80        waits for this client's next connection";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct TraceArgs {
+    /// A task, a service, a node, the word outside, or the address of a client to wait for.
+    from: String,
+    /// A DNS name, a task, a node or an address. The port is optional if the destination has only one.
+    #[arg(value_name = "TO[:PORT][/udp]")]
+    to: Destination,
+    /// Use the IPv6 address of a name.
+    #[arg(short = '6', long)]
+    ipv6: bool,
+    /// How long to wait for the answer (default 2s), or for a client (default and maximum 20s).
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    timeout: Option<Duration>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Destination {
+    host: String,
+    port: Option<u16>,
+    proto: Option<Proto>,
+}
+
+impl FromStr for Destination {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Destination, String> {
+        let suffix = text
+            .rsplit_once('/')
+            .and_then(|(rest, proto)| Some((rest, Some(proto.parse().ok()?))));
+        let (rest, proto) = suffix.unwrap_or((text, None));
+        let (host, port) = match rest.rsplit_once(':') {
+            Some((host, port)) if !rest.ends_with(']') && rest.parse::<Ipv6Addr>().is_err() => {
+                let number = port
+                    .parse()
+                    .map_err(|_| format!("{port:?} is no port; write web:80 or web:53/udp"))?;
+                (host, Some(number))
+            }
+            _ => (rest, None),
+        };
+        let host = host.trim_matches(['[', ']']).to_owned();
+        if host.is_empty() {
+            return Err("the name or address is missing; write web:80".to_owned());
+        }
+        Ok(Destination { host, port, proto })
+    }
+}
+
+pub(crate) async fn run(cx: &Context, args: TraceArgs) -> Run {
+    if args.from.parse::<std::net::IpAddr>().is_ok() {
+        output::stderr(&format!(
+            "note: unless {} is a task, connect from there now\n",
+            args.from
+        ));
+    }
+    let request = TraceRequest {
+        from: args.from,
+        to: args.to.host,
+        port: args.to.port,
+        proto: args.to.proto,
+        ipv6: args.ipv6,
+        timeout_ms: args.timeout.map(|time| time.as_millis() as u64),
+    };
+    let trace: Trace = cx
+        .client
+        .clone()
+        .with_timeout(REQUEST_TIMEOUT)
+        .post("/v1/trace", &request)
+        .await?;
+    match cx.out.format {
+        Format::Json => cx.out.one("", &trace)?,
+        _ => cx.out.table(&table(&trace), &[])?,
+    }
+    trace
+        .hops
+        .iter()
+        .find(|hop| hop.state == HopState::Failed)
+        .map_or(Ok(()), |hop| Err(failure(hop)))
+}
+
+fn kind(hop: &Hop) -> String {
+    format!("{:?}", hop.kind).to_lowercase()
+}
+
+fn table(trace: &Trace) -> Table {
+    const COLUMNS: &[Column] = &[
+        column("HOP"),
+        column("NODE"),
+        column("STATE"),
+        column("DETAIL"),
+        wide("EVIDENCE"),
+    ];
+    let mut table = Table::new(COLUMNS);
+    for hop in &trace.hops {
+        let state = match hop.state {
+            HopState::Ok => Cell::toned("ok", Tone::Good),
+            HopState::Unknown => Cell::toned("unknown", Tone::Warn),
+            HopState::Failed => Cell::toned("FAILED", Tone::Bad),
+        };
+        // The error has the whole cause, which a terminal's table might cut.
+        let detail = hop.reason.as_ref().unwrap_or(&hop.detail);
+        table.row(
+            kind(hop),
+            vec![
+                cell(kind(hop)),
+                cell(&hop.node),
+                state,
+                cell(detail),
+                cell(hop.evidence.join(", ")),
+            ],
+            hop,
+        );
+    }
+    table
+}
+
+fn failure(hop: &Hop) -> ApiError {
+    let lines = [std::slice::from_ref(&hop.detail), &hop.evidence].concat();
+    ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destinations() {
+        for (text, host, port, proto) in [
+            ("web", "web", None, None),
+            ("web/udp", "web", None, Some(Proto::Udp)),
+            ("n2/web.1:53/udp", "n2/web.1", Some(53), Some(Proto::Udp)),
+            ("n2/web.1", "n2/web.1", None, None),
+            ("fd18::80", "fd18::80", None, None),
+            ("[fd18::1]", "fd18::1", None, None),
+            ("[fd18::1]:80/tcp", "fd18::1", Some(80), Some(Proto::Tcp)),
+        ] {
+            assert_eq!(
+                text.parse(),
+                Ok(Destination {
+                    host: host.to_owned(),
+                    port,
+                    proto
+                })
+            );
+        }
+        for text in ["", ":80", "web:", "web:65536", "web:80/icmp"] {
+            assert!(text.parse::<Destination>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+use model::{Proto, Vni, api::HopKind::*, spec::Traffic};
+
+use super::*;
+use crate::{
+    packet::{Kind, Outer, Packet},
+    plan::{Balanced, Candidate},
+    source::Source as Client,
+    step::{Entry, Listener, Place, Way},
+};
+
+fn of<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().unwrap()
+}
+
+fn entry<T>(value: T) -> Entry<T> {
+    Entry {
+        value,
+        table: "table".to_owned(),
+    }
+}
+
+/// Node, task, device and direction of each sighting of a SYN from t1 to web.1. The answer passes them in reverse.
+const WAY: [(&str, &str, &str, bool); 5] = [
+    ("@1", "t1", "eth0", true),
+    ("@1", "", "wire", true),
+    ("@2", "", "wire", false),
+    ("@2", "", "nx0", false),
+    ("@2", "web.1", "eth0", false),
+];
+
+fn plan() -> Plan {
+    Plan {
+        source: Client::Task(of("@1"), of("t1")),
+        internal: false,
+        entry: Some(of("@1")),
+        network: Some((of("app"), of("10.0.0.0/16"))),
+        service: Some(Balanced {
+            name: of("web"),
+            traffic: Traffic::default(),
+            problem: None,
+        }),
+        candidates: vec![Candidate {
+            node: of("@2"),
+            id: of("web.1"),
+            vni: Vni::try_from(4097).unwrap(),
+            address: of("10.0.2.1:80"),
+            out: None,
+        }],
+        nodes: [(of("@1"), "n1".to_owned()), (of("@2"), "n2".to_owned())].into(),
+        vnis: [].into(),
+    }
+}
+
+/// Sound tables, and a probe that vanishes after `count` sightings.
+fn ends_after(count: usize) -> Observations {
+    let (from, backend, task) = (of("10.0.1.1:40000"), of("10.0.2.1"), Place::Task(of("web.1")));
+    let near = Report {
+        backend: Some(entry(backend)),
+        ways: [(backend, entry(Way::Tunnel(of("198.18.0.2"))))].into(),
+        ..Report::default()
+    };
+    let far = Report {
+        tapped: vec![task.clone()],
+        ways: [(
+            backend,
+            entry(Way::Device {
+                name: "nv1".to_owned(),
+                up: true,
+            }),
+        )]
+        .into(),
+        listeners: vec![Listener {
+            place: task,
+            address: of("::"),
+            text: "nginx".to_owned(),
+        }],
+        ..Report::default()
+    };
+    let mut seen = Observations {
+        plan: plan(),
+        probe: Probe {
+            proto: Proto::Tcp,
+            from,
+            to: of("10.0.0.1:80"),
+            tag: 1,
+        },
+        response: Response::Silence,
+        reports: [(of("@1"), Ok(near)), (of("@2"), Ok(far))].into(),
+        owners: BTreeMap::new(),
+    };
+    for (i, &(node, task, device, outgoing)) in WAY.iter().chain(WAY.iter().rev()).take(count).enumerate() {
+        let (back, report) = (i >= WAY.len(), report(&mut seen, node));
+        let outer = (device == "wire").then(|| Outer {
+            from: of("198.18.0.1"),
+            to: of("198.18.0.2:4789"),
+            vni: 4097,
+        });
+        let (list, kind) = if back {
+            (&mut report.replies, Kind::SynAck)
+        } else {
+            (&mut report.requests, Kind::Syn)
+        };
+        list.push(Sighting {
+            place: task.parse().map_or(Place::Host, Place::Task),
+            device: device.to_owned(),
+            outgoing: outgoing != back,
+            packet: Packet {
+                outer,
+                from,
+                to: (backend, 80).into(),
+                kind,
+                tag: 1,
+            },
+        });
+    }
+    seen
+}
+
+fn report<'a>(seen: &'a mut Observations, node: &str) -> &'a mut Report {
+    seen.reports.get_mut(&of(node)).unwrap().as_mut().unwrap()
+}
+
+fn last(seen: &Observations) -> (HopKind, String) {
+    let hop = explain(seen).0.pop().unwrap();
+    (
+        hop.kind,
+        format!("{} {}", hop.node, hop.reason.as_deref().unwrap_or("-")),
+    )
+}
+
+#[test]
+fn the_last_sighting_tells_the_hop_unless_an_answer_came() {
+    let ends = [
+        (Source, "n1 not_sent"),
+        (Tunnel, "n1 not_sent"),
+        (Tunnel, "n2 lost"),
+        (Tunnel, "n2 tunnel_closed"),
+        (Device, "n2 dropped"),
+        (Socket, "n2 no_answer"),
+        (Reply, "n2 reply_lost"),
+        (Tunnel, "n2 tunnel_closed"),
+        (Tunnel, "n1 lost"),
+        (Tunnel, "n1 tunnel_closed"),
+        (Reply, "n1 reply_lost"),
+    ];
+    for (count, (kind, text)) in ends.into_iter().enumerate() {
+        let mut seen = ends_after(count);
+        assert_eq!(last(&seen), (kind, text.to_owned()), "{count}");
+        seen.response = Response::Answer(None);
+        assert_eq!(last(&seen), (Reply, "n1 -".to_owned()), "{count}");
+    }
+}
+
+#[test]
+fn tables_and_other_nodes_tell_the_cause() {
+    let case = |count, kind, text: &str, change: fn(&mut Observations)| {
+        let mut seen = ends_after(count);
+        change(&mut seen);
+        assert_eq!(last(&seen), (kind, text.to_owned()));
+    };
+    case(1, Vip, "n1 not_programmed", |s| report(s, "@1").backend = None);
+    case(1, Tunnel, "n1 not_programmed", |s| report(s, "@1").ways.clear());
+    case(2, Tunnel, "n2 node_silent", |s| {
+        s.reports.extend([(of("@2"), Err("n2 is down".to_owned()))])
+    });
+    case(2, Tunnel, "n2 duplicate_address", |s| {
+        s.owners = [(of("198.18.0.2"), vec![of("n2"), of("n3")])].into()
+    });
+    case(3, Device, "n2 not_programmed", |s| report(s, "@2").ways.clear());
+    case(3, Device, "n2 device_down", |s| {
+        report(s, "@2").ways = [(
+            of("10.0.2.1"),
+            entry(Way::Device {
+                name: of("nv1"),
+                up: false,
+            }),
+        )]
+        .into();
+    });
+    case(5, Socket, "n2 no_listener", |s| {
+        report(s, "@2").listeners[0].address = of("127.0.0.1")
+    });
+    case(5, Socket, "n2 refused", |s| s.response = Response::Refused);
+}

@@ -1,0 +1,103 @@
+//! From one node to another.
+
+use model::{
+    NodeId, Vni,
+    api::{
+        Hop,
+        HopKind::{Node, Tunnel},
+    },
+};
+
+use super::{Crossing, Next, Walk, on_vxlan_device, seen_on};
+use crate::{
+    hop::{failed, passed},
+    packet::Outer,
+    plan::Candidate,
+    step::{Entry, Place, Way},
+};
+
+impl<'a> Walk<'a> {
+    pub(super) fn tunnel(&mut self, from: NodeId, backend: &Candidate) -> Next {
+        let to = backend.node;
+        self.crossing = Some(Crossing { from, to });
+        let on_wire = |node, outgoing| self.request(node, |s| s.outgoing == outgoing && s.packet.outer.is_some());
+        let (sent, arrived) = (on_wire(from, true), on_wire(to, false));
+        // With IPsec, the wire shows no VXLAN.
+        let through = arrived.or_else(|| self.request(to, |s| !s.outgoing && on_vxlan_device(s)));
+        let outer = sent.or(arrived).and_then(|s| s.packet.outer);
+        if outer.is_none() && through.is_none() {
+            return self.unsent(from, backend);
+        }
+        let detail = match outer {
+            Some(Outer { from, to, vni }) => format!("VXLAN {from} > {to}, VNI {vni}"),
+            None => format!("VXLAN to {}", self.name(to)),
+        };
+        let way = self
+            .way(from, backend)
+            .filter(|way| outer.is_none_or(|o| way.value == Way::Tunnel(o.to.ip())));
+        let hop = Hop {
+            address: outer.map(|o| o.to),
+            vni: outer.and_then(|o| Vni::try_from(o.vni).ok()),
+            evidence: Vec::from_iter(way.map(|way| way.table.clone())),
+            ..passed(Tunnel, self.name(from), detail)
+        };
+        self.add(sent.into_iter().fold(hop, |hop, s| seen_on(s, hop)))?;
+        match (through, outer) {
+            (Some(_), Some(outer)) if self.stops_before_device(backend) => {
+                self.missing(to, self.closed(to, "the probe", outer))
+            }
+            (Some(s), _) => self.add(seen_on(
+                s,
+                passed(Node, self.name(to), format!("arrives on {}", s.device)),
+            )),
+            (None, Some(outer)) => self.lost(Tunnel, to, outer.to.ip(), &format!("VXLAN for {}/udp", outer.to)),
+            (None, None) => self.gap(Node, to),
+        }
+    }
+
+    pub(super) fn way(&self, node: NodeId, backend: &Candidate) -> Option<&'a Entry<Way>> {
+        self.report(node)?.ways.get(&backend.address.ip())
+    }
+
+    fn unsent(&mut self, node: NodeId, backend: &Candidate) -> Next {
+        let (name, far) = (self.name(node), self.name(backend.node));
+        let (reason, detail) = match self.way(node, backend).map(|way| &way.value) {
+            _ if self.report(node).is_none() => return self.gap(Tunnel, node),
+            Some(Way::Tunnel(vtep)) if self.seen.owners.get(vtep).is_some_and(|owners| owners.len() > 1) => {
+                return self.lost(Tunnel, backend.node, *vtep, "VXLAN");
+            }
+            Some(Way::Tunnel(vtep)) => (
+                "not_sent",
+                format!(
+                    "no VXLAN leaves for {far} at {vtep}: it has no route, answers no ARP or ND, or an output rule drops the packet"
+                ),
+            ),
+            _ => (
+                "not_programmed",
+                format!(
+                    "the kernel of {name} has no tunnel to {} on {far}",
+                    backend.address.ip()
+                ),
+            ),
+        };
+        self.missing(node, failed(Tunnel, name, reason, detail, "netctl doctor"))
+    }
+
+    /// Whether the probe ended between the wire and the VXLAN device. The eBPF programs may bypass that device, so
+    /// other causes must be ruled out.
+    fn stops_before_device(&self, backend: &Candidate) -> bool {
+        let ready = self
+            .way(backend.node, backend)
+            .is_some_and(|way| matches!(way.value, Way::Device { up: true, .. }));
+        let tapped = self.is_tapped(backend.node, &Place::Task(backend.id.clone()));
+        ready && tapped && self.arrival(backend).is_none() && self.request(backend.node, on_vxlan_device).is_none()
+    }
+
+    pub(super) fn closed(&self, node: NodeId, what: &str, outer: Outer) -> Hop {
+        let (name, port) = (self.name(node), outer.to.port());
+        let detail = format!(
+            "{what} reaches {name} but does not leave the tunnel: its firewall drops {port}/udp, or its VXLAN device is down"
+        );
+        failed(Tunnel, name, "tunnel_closed", detail, "netctl doctor")
+    }
+}

@@ -1,0 +1,70 @@
+//! Runs code in the namespace of the host, a sandbox or a task.
+
+use std::{io, path::PathBuf};
+
+use kernel::netns::{self, Netns};
+use model::{ApiError, Code, EndpointId};
+use netd_agent::Agent;
+
+use crate::step::Place;
+
+/// The path of a network namespace; `None`: the host's.
+#[derive(Debug, Clone)]
+pub(super) struct Namespace(Option<PathBuf>);
+
+impl Namespace {
+    pub(super) fn of(agent: &Agent, place: &Place) -> Result<Namespace, ApiError> {
+        Ok(Namespace(match place {
+            Place::Host => None,
+            Place::Sandbox(vni) => Some(overlay::names::sandbox(&agent.config.netns_dir(), *vni)),
+            Place::Task(id) => {
+                let path = agent
+                    .endpoints()
+                    .all()
+                    .get(id)
+                    .filter(|e| !e.ended)
+                    .map(|e| e.netns.clone());
+                let gone = || {
+                    ApiError::new(
+                        Code::NotFound,
+                        format!("no endpoint {id} on {}", agent.hostname),
+                        "netctl task ls",
+                    )
+                };
+                Some(path.ok_or_else(gone)?)
+            }
+        }))
+    }
+
+    pub(super) fn of_client(agent: &Agent, task: Option<EndpointId>) -> Result<Namespace, ApiError> {
+        Namespace::of(agent, &task.map_or(Place::Host, Place::Task))
+    }
+
+    /// Blocks.
+    pub(super) fn run<T: Send>(&self, f: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        let Some(path) = &self.0 else { return f() };
+        Netns::open(path)
+            .and_then(|ns| netns::run_in(&ns, f))
+            .map_err(io::Error::other)?
+    }
+
+    /// Creates or uses a socket there, on a thread that may block.
+    pub(super) async fn socket<T: Send + 'static>(
+        self,
+        f: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        blocking(move || self.run(f).map_err(socket_error)).await
+    }
+}
+
+fn socket_error(error: io::Error) -> ApiError {
+    ApiError::internal("the probe's socket", error)
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    f: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(f)
+        .await
+        .map_err(|e| ApiError::internal("the trace", e))?
+}

@@ -1,0 +1,100 @@
+//! Sends a probe from an ordinary socket in the client's namespace.
+
+use std::{
+    io,
+    net::{self, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::{Duration, Instant},
+};
+
+use kernel::socket_option::set_initial_sequence;
+use model::{ApiError, Proto};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    time::timeout,
+};
+
+use super::namespace::Namespace;
+use crate::{packet::Probe, step::Response};
+
+/// The address and port that the kernel would connect from, or why it has no route.
+pub(super) async fn source(
+    namespace: Namespace,
+    proto: Proto,
+    to: SocketAddr,
+) -> Result<Result<SocketAddr, String>, ApiError> {
+    let choose = move || {
+        let any: IpAddr = if to.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let udp = net::UdpSocket::bind((any, 0))?;
+        udp.connect(to)?;
+        let mut from = udp.local_addr()?;
+        if proto == Proto::Udp {
+            return Ok(from);
+        }
+        from.set_port(0);
+        bound(from)?.local_addr()
+    };
+    namespace
+        .socket(move || Ok(choose().map_err(|e: io::Error| e.to_string())))
+        .await
+}
+
+fn bound(from: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if from.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
+    socket.bind(from)?;
+    Ok(socket)
+}
+
+/// Also returns the connection, whose flow entry lasts while it is open.
+pub(super) async fn probe(
+    namespace: Namespace,
+    probe: Probe,
+    wait: Duration,
+) -> Result<(Response, Option<TcpStream>), ApiError> {
+    if probe.proto == Proto::Udp {
+        let send = move || {
+            let socket = net::UdpSocket::bind(probe.from)?;
+            let (start, payload) = (Instant::now(), [&probe.tag.to_be_bytes()[..], b"netd trace\n"].concat());
+            Ok(response(start, &exchange(&socket, probe.to, &payload, wait)))
+        };
+        return Ok((namespace.socket(send).await?, None));
+    }
+    let open = move || {
+        let socket = bound(probe.from)?;
+        set_initial_sequence(&socket, probe.tag)?;
+        Ok(socket)
+    };
+    let socket = namespace.socket(open).await?;
+    let start = Instant::now();
+    Ok(match timeout(wait, socket.connect(probe.to)).await {
+        Ok(connected) => (response(start, &connected), connected.ok()),
+        Err(_) => (Response::Silence, None),
+    })
+}
+
+/// Sends a datagram and blocks until one returns. Silence is `WouldBlock`.
+pub(super) fn exchange(socket: &net::UdpSocket, to: SocketAddr, payload: &[u8], wait: Duration) -> io::Result<Vec<u8>> {
+    socket.set_read_timeout(Some(wait))?;
+    socket.connect(to)?;
+    socket.send(payload)?;
+    let mut answer = vec![0; 4096];
+    let length = socket.recv(&mut answer)?;
+    answer.truncate(length);
+    Ok(answer)
+}
+
+fn response<T>(start: Instant, result: &io::Result<T>) -> Response {
+    match result {
+        Ok(_) => Response::Answer(Some(start.elapsed())),
+        Err(e) if e.kind() == io::ErrorKind::WouldBlock => Response::Silence,
+        Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => Response::Refused,
+        Err(e) => Response::Error(e.to_string()),
+    }
+}

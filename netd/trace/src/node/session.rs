@@ -1,0 +1,264 @@
+//! The taps of the traces in progress. They are sockets, so nothing outlives netd.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use kernel::{
+    rtnl::Rtnl,
+    tap::{Match, Tap},
+};
+use model::{ApiError, Code, row::Datapath};
+use netd_agent::Agent;
+use tokio::{
+    net::TcpStream,
+    sync::{Semaphore, SemaphorePermit},
+};
+
+use super::namespace::{Namespace, blocking};
+use crate::{
+    packet::{Kind, Packet, Probe},
+    step::{ANSWER_WAIT, Place, Report, Response, Sighting, Watch},
+};
+
+const MAX_SESSIONS: usize = 8;
+/// Most namespaces that one trace taps on a node.
+const MAX_TAPS: usize = 128;
+/// Most sightings in each direction that a node reports.
+const MAX_SIGHTINGS: usize = 64;
+/// A session ends by itself after this time, in case the leading node has died.
+const LIFETIME: Duration = Duration::from_secs(60);
+/// How often a wait for a client reads the host's tap.
+const POLL: Duration = Duration::from_millis(10);
+
+static SESSIONS: Mutex<BTreeMap<u64, Arc<Session>>> = Mutex::new(BTreeMap::new());
+static ROOM: Semaphore = Semaphore::const_new(MAX_SESSIONS);
+
+struct PlacedTap {
+    place: Place,
+    tap: Tap,
+    devices: BTreeMap<u32, String>,
+}
+
+pub(super) struct Session {
+    pub(super) watch: Watch,
+    /// The data path's counters at the start.
+    pub(super) counters: BTreeMap<String, u64>,
+    /// Sightings that a wait for a client has taken from the taps.
+    taken: Mutex<Vec<Sighting>>,
+    connection: Mutex<Option<TcpStream>>,
+    /// The first one is the host's.
+    taps: Vec<PlacedTap>,
+    problems: Vec<String>,
+    _room: SemaphorePermit<'static>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) async fn open(agent: Arc<Agent>, watch: Watch) -> Result<(), ApiError> {
+    // Finished traces may still be closing their taps.
+    let Ok(Ok(room)) = tokio::time::timeout(ANSWER_WAIT, ROOM.acquire()).await else {
+        let message = format!("{} already takes part in {MAX_SESSIONS} traces", agent.hostname);
+        return Err(ApiError::new(
+            Code::Unavailable,
+            message,
+            "repeat the command in a minute",
+        ));
+    };
+    let id = watch.id;
+    let session = blocking(move || Session::new(&agent, watch, room)).await?;
+    lock(&SESSIONS).insert(id, Arc::new(session));
+    tokio::spawn(async move {
+        tokio::time::sleep(LIFETIME).await;
+        close(id);
+    });
+    Ok(())
+}
+
+pub(super) fn find(id: u64) -> Result<Arc<Session>, ApiError> {
+    let gone = || {
+        ApiError::new(
+            Code::Unavailable,
+            "the trace has expired, or netd restarted during it",
+            "repeat the command",
+        )
+    };
+    lock(&SESSIONS).get(&id).cloned().ok_or_else(gone)
+}
+
+pub(super) fn close(id: u64) {
+    if let Some(session) = lock(&SESSIONS).remove(&id) {
+        tokio::task::spawn_blocking(move || drop(session));
+    }
+}
+
+/// The sandboxes and tasks to tap.
+fn places(agent: &Agent, watch: &Watch) -> Vec<Place> {
+    let routed = agent.reconciler.chosen().datapath == Datapath::Ipvs;
+    let sandboxes = watch.networks.iter().filter(|_| routed).map(|vni| Place::Sandbox(*vni));
+    let named: Vec<_> = watch
+        .tasks
+        .iter()
+        .filter(|(node, _)| *node == agent.me)
+        .map(|(_, id)| id)
+        .collect();
+    let table = agent.endpoints();
+    let backends = table
+        .all()
+        .iter()
+        .filter(|(id, e)| e.service.is_some() && e.service == watch.service && !named.contains(id));
+    let tasks = named.iter().copied().chain(backends.map(|(id, _)| id));
+    sandboxes
+        .chain(tasks.cloned().map(Place::Task))
+        .take(MAX_TAPS - 1)
+        .collect()
+}
+
+impl PlacedTap {
+    fn open(agent: &Agent, place: Place, filter: &Match) -> Result<PlacedTap, ApiError> {
+        let namespace = Namespace::of(agent, &place)?;
+        let opened = namespace.run(|| {
+            let links = Rtnl::open()
+                .and_then(|mut rtnl| rtnl.links())
+                .map_err(io::Error::other)?;
+            let devices = links.into_iter().map(|link| (link.index, link.name)).collect();
+            Ok(PlacedTap {
+                place,
+                tap: Tap::open(filter)?,
+                devices,
+            })
+        });
+        opened.map_err(|e| {
+            let message = format!("{} cannot open a packet socket: {e}", agent.hostname);
+            ApiError::new(
+                Code::Unsupported,
+                message,
+                "give netd CAP_NET_RAW and the address family AF_PACKET",
+            )
+        })
+    }
+}
+
+impl Session {
+    fn new(agent: &Agent, watch: Watch, room: SemaphorePermit<'static>) -> Result<Session, ApiError> {
+        let filter = watch.filter.lower(watch.vxlan_port);
+        let mut taps = vec![PlacedTap::open(agent, Place::Host, &filter)?];
+        let mut problems = agent.reconciled().problems.clone();
+        for place in places(agent, &watch) {
+            match PlacedTap::open(agent, place, &filter) {
+                Ok(tap) => taps.push(tap),
+                Err(e) => problems.push(e.message),
+            }
+        }
+        Ok(Session {
+            watch,
+            counters: agent.reconciler.counters(),
+            taken: Mutex::default(),
+            connection: Mutex::default(),
+            taps,
+            problems,
+            _room: room,
+        })
+    }
+
+    /// Keeps the probe's connection open until the session ends.
+    pub(super) fn hold(&self, connection: Option<TcpStream>) {
+        *lock(&self.connection) = connection;
+    }
+
+    fn read(&self, tap: &PlacedTap) -> Vec<Sighting> {
+        let copies = tap.tap.read().into_iter();
+        let sightings = copies.filter_map(|copy| {
+            Some(Sighting {
+                packet: Packet::parse(&copy.bytes, self.watch.vxlan_port)?,
+                place: tap.place.clone(),
+                device: tap.devices.get(&copy.ifindex)?.clone(),
+                outgoing: copy.outgoing,
+            })
+        });
+        sightings.collect()
+    }
+
+    /// Blocks until the host's tap has a `wanted` packet. Collects the packets in `seen`, up to a bound.
+    fn wait_for(
+        &self,
+        seen: &mut Vec<Sighting>,
+        wait: Duration,
+        wanted: impl Fn(&Sighting) -> bool,
+    ) -> Option<Sighting> {
+        let deadline = Instant::now() + wait;
+        loop {
+            if let Some(found) = seen.iter().find(|s| wanted(s)) {
+                return Some(found.clone());
+            }
+            if Instant::now() > deadline {
+                return None;
+            }
+            seen.truncate(16 * MAX_SIGHTINGS);
+            std::thread::sleep(POLL);
+            seen.extend(self.read(self.taps.first()?));
+        }
+    }
+
+    /// Blocks until `client` has sent to `to`, and then until the answer has left.
+    pub(super) fn expect(&self, client: IpAddr, to: SocketAddr, wait: Duration) -> Option<(Probe, Response)> {
+        // Earlier packets may have passed other nodes before those had their taps.
+        self.read(self.taps.first()?);
+        let mut seen = Vec::new();
+        let request = self.wait_for(&mut seen, wait, |Sighting { packet: p, .. }| {
+            matches!(p.kind, Kind::Syn | Kind::Datagram) && p.outer.is_none() && (p.from.ip(), p.to) == (client, to)
+        })?;
+        seen = seen.into_iter().skip_while(|s| *s != request).collect();
+        let leaves = |s: &Sighting| s.outgoing && s.packet.from == to && s.answers(&request);
+        let response = match self.wait_for(&mut seen, ANSWER_WAIT, leaves) {
+            Some(reply) if reply.packet.kind == Kind::Reset => Response::Refused,
+            Some(_) => Response::Answer(None),
+            None => Response::Silence,
+        };
+        *lock(&self.taken) = seen;
+        let Packet { from, tag, .. } = request.packet;
+        Some((
+            Probe {
+                proto: self.watch.filter.proto,
+                from,
+                to,
+                tag,
+            },
+            response,
+        ))
+    }
+
+    /// A report with the packets of the probe's connection.
+    pub(super) fn sightings(&self, probe: &Probe, ports: &[u16]) -> Report {
+        let mut all = std::mem::take(&mut *lock(&self.taken));
+        all.extend(self.taps.iter().flat_map(|tap| self.read(tap)));
+        let requests = distinct(all.iter().filter(|s| probe.is(&s.packet, ports)));
+        Report {
+            tapped: self.taps.iter().map(|tap| tap.place.clone()).collect(),
+            replies: distinct(all.iter().filter(|s| requests.iter().any(|request| s.answers(request)))),
+            requests,
+            problems: self.problems.clone(),
+            ..Report::default()
+        }
+    }
+}
+
+/// Leaves out retransmissions and further datagrams.
+fn distinct<'a>(all: impl Iterator<Item = &'a Sighting>) -> Vec<Sighting> {
+    let mut out = Vec::new();
+    for mut sighting in all.cloned() {
+        if sighting.packet.kind == Kind::Datagram {
+            sighting.packet.tag = 0;
+        }
+        if out.len() < MAX_SIGHTINGS && !out.contains(&sighting) {
+            out.push(sighting);
+        }
+    }
+    out
+}

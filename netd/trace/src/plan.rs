@@ -1,0 +1,185 @@
+//! Works out from the view which nodes and tasks a probe may reach. The kernels tell which ones it did reach.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use cluster::view::{self, EndpointFact};
+use ipnet::IpNet;
+use model::{
+    EndpointId, Intent, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
+    intent::{PublishedPort, Service, Vip},
+    row::listens,
+    spec::Traffic,
+};
+
+use crate::source::{Source, View, address_of};
+
+/// An endpoint that may get the probe.
+#[derive(Debug, Clone)]
+pub(crate) struct Candidate {
+    pub node: NodeId,
+    pub id: EndpointId,
+    pub vni: Vni,
+    pub address: SocketAddr,
+    /// Why it gets no new connections of its service.
+    pub out: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Balanced {
+    pub name: Name,
+    pub traffic: Traffic,
+    /// Why it may lack tasks.
+    pub problem: Option<String>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Plan {
+    pub source: Source,
+    /// Whether all networks of the client are internal.
+    pub internal: bool,
+    /// The node that balances or routes the probe, or has its address. `None`: the destination is outside.
+    pub entry: Option<NodeId>,
+    /// The network that contains the destination.
+    pub network: Option<(Name, IpNet)>,
+    pub service: Option<Balanced>,
+    pub candidates: Vec<Candidate>,
+    /// Host names of all nodes above.
+    pub nodes: BTreeMap<NodeId, String>,
+    pub vnis: BTreeSet<Vni>,
+}
+
+impl Plan {
+    /// `owner` is the node that has the address of `to`.
+    pub(crate) fn new(view: View<'_>, source: Source, proto: Proto, to: SocketAddr, owner: Option<NodeId>) -> Plan {
+        let network = view::inside(view.intent, to.ip()).map(|(name, subnet)| (name.clone(), subnet));
+        let (entry, service) = match network {
+            Some(_) => (source.node(), vip_owner(view.intent, to.ip())),
+            None => (owner, owner.and_then(|_| publisher(view.intent, proto, to))),
+        };
+        let port = service.and_then(|(_, s)| s.ports.values().find(|p| has_number(p, proto, to)));
+        let local = network.is_none() && port.is_some_and(|p| p.spec.mode == PublishMode::Host);
+        let candidate = |e: EndpointFact<'_>| {
+            let address = address_of(&e, to.is_ipv6())?;
+            let wanted = service.map_or(address == to.ip(), |(name, _)| e.row.service.as_ref() == Some(name));
+            let near = network
+                .as_ref()
+                .map_or(!local || entry == Some(e.node), |(_, n)| n.contains(&address));
+            let port = service.map(|(_, service)| service).zip(port);
+            (wanted && near).then(|| Candidate::new(view, e, SocketAddr::new(address, to.port()), port))
+        };
+        let candidates: Vec<_> = view.endpoints().filter_map(candidate).collect();
+        let nodes = candidates.iter().map(|c| c.node).chain(entry).chain(source.node());
+        let own = view.networks_of(&source);
+        let named = service
+            .into_iter()
+            .flat_map(|(_, s)| s.networks())
+            .chain(network.iter().map(|(name, _)| name));
+        let named = named.filter_map(|name| view.intent.networks.get(name)).map(|n| n.vni);
+        Plan {
+            internal: !own.is_empty()
+                && view
+                    .intent
+                    .networks
+                    .values()
+                    .all(|n| n.internal || !own.contains(&n.vni)),
+            nodes: nodes.map(|node| (node, view.name(node))).collect(),
+            vnis: named.chain(own).collect(),
+            service: service.map(|(name, service)| Balanced {
+                name: name.clone(),
+                traffic: service.spec.traffic.clone(),
+                problem: match local {
+                    true => Some("a port of mode host leads only to tasks on its own node".to_owned()),
+                    false => service.problem.clone().or_else(|| placed_on(view, name)),
+                },
+            }),
+            source,
+            entry,
+            network,
+            candidates,
+        }
+    }
+
+    /// The destination port and its targets.
+    pub(crate) fn ports(&self, to: SocketAddr) -> Vec<u16> {
+        let all: BTreeSet<u16> = self
+            .candidates
+            .iter()
+            .map(|c| c.address.port())
+            .chain([to.port()])
+            .collect();
+        all.into_iter().collect()
+    }
+}
+
+impl Candidate {
+    fn new(
+        view: View<'_>,
+        e: EndpointFact<'_>,
+        mut address: SocketAddr,
+        port: Option<(&Service, &PublishedPort)>,
+    ) -> Candidate {
+        let mut out = view::out_because(view.intent, view.facts, e);
+        if let Some((service, port)) = port {
+            let (proto, target) = (
+                port.spec.proto,
+                view::target_there(service, e.row, port).unwrap_or(port.spec.target),
+            );
+            address.set_port(target);
+            if !listens(&e.row.listening, (proto, target)) {
+                out.get_or_insert_with(|| format!("nothing listens on {target}/{proto}"));
+            }
+        }
+        if e.row.extras.weight.get() == 0 {
+            out.get_or_insert_with(|| "weight 0".to_owned());
+        }
+        Candidate {
+            node: e.node,
+            id: e.id.clone(),
+            vni: e.row.vni,
+            address,
+            out,
+        }
+    }
+}
+
+/// Names a node that should run a task of a service without any endpoint.
+fn placed_on(view: View<'_>, service: &Name) -> Option<String> {
+    let node = view.intent.placements.get(service)?.keys().next()?;
+    let none = view.endpoints().all(|e| e.row.service.as_ref() != Some(service));
+    none.then(|| {
+        format!(
+            "a task is placed on {}, but no runner there has started it",
+            view.name(*node)
+        )
+    })
+}
+
+fn has_number(port: &PublishedPort, proto: Proto, to: SocketAddr) -> bool {
+    (port.spec.proto, port.spec.published) == (proto, to.port())
+}
+
+pub(crate) fn vip_owner(intent: &Intent, address: IpAddr) -> Option<(&Name, &Service)> {
+    let is_it = |vip: &Vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address);
+    intent
+        .services
+        .iter()
+        .find(|(_, service)| service.vips.values().any(is_it))
+}
+
+/// The service that publishes `to`, given that a node has the address.
+pub(crate) fn publisher(intent: &Intent, proto: Proto, to: SocketAddr) -> Option<(&Name, &Service)> {
+    let rank = |port: &PublishedPort| match port.spec.on {
+        _ if !has_number(port, proto, to) => None,
+        PublishAddress::Address(address) => (address == to.ip()).then_some(0),
+        PublishAddress::All => Some(1),
+        PublishAddress::Device(_) => Some(2),
+    };
+    let ranked = intent
+        .services
+        .iter()
+        .filter_map(|s| Some((s.1.ports.values().filter_map(rank).min()?, s)));
+    ranked.min_by_key(|(rank, _)| *rank).map(|(_, service)| service)
+}
