@@ -22,6 +22,8 @@ fn netd_is_a_service_of_the_system() {
             MOUNTS,
             OTHER_USERS,
             TASKS,
+            DIAGNOSIS,
+            PAGE,
             GROUPS,
             MANUAL,
             COMPLETION,
@@ -74,6 +76,22 @@ const TASKS: &str = r"
     netctl service logs web | grep ready
     test -d /sys/fs/cgroup/system.slice/netd-tasks.service";
 
+/// The hardening leaves netd its probes. The doctor may find other faults in a lab.
+const DIAGNOSIS: &str = "
+    netctl trace job.1 web:80
+    netctl flows --total | grep web
+    netctl doctor -o wide | tee /tmp/report | grep neighbours
+    fails grep -iE 'not permitted|denied|not supported by protocol' /tmp/report";
+
+const PAGE: &str = r#"
+    fails systemctl is-enabled netd-ui
+    (umask 077; head -c 24 /dev/urandom | base64 >/etc/netd/ui-token)
+    systemctl start netd-ui
+    until ss -ltn | grep :7780; do systemctl -q is-active netd-ui; sleep 0.1; done
+    exec 3<>/dev/tcp/127.0.0.1/7780
+    printf 'GET / HTTP/1.1\r\nHost: 127.0.0.1:7780\r\n\r\n' >&3
+    head -1 <&3 | grep 200"#;
+
 const GROUPS: &str = r#"
     as() { setpriv --reuid 54321 --regid 54321 --groups $1 netctl "${@:2}"; }
     as users service ls 2>&1 | grep role
@@ -99,6 +117,8 @@ const COMPLETION: &str = r#"
     test "$(tab serv)" = service
     test "$(tab service ps w)" = web
     test "$(tab node drain n)" = n1
+    test "$(tab doctor --node n)" = n1
+    test "$(tab trace job.1 w)" = web
     test "$(tab service create x --network a)" = app
     # zsh completes only in a terminal.
     timeout 30 zsh -c 'zmodload zsh/zpty; zpty z zsh -f; zpty -w z "autoload compinit; compinit -D"
