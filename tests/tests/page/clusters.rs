@@ -57,19 +57,25 @@ pub(crate) fn company(lab: &Lab) -> Result<()> {
     const PARTS: &str = "admin api cache db events gateway indexer queue web worker";
     lab.form_cluster()?;
     let n1 = lab.host("n1")?;
-    n1.netctl("network create app --subnet 10.64.0.0/14")?.ok()?;
+    // The dead node keeps its tasks while the script looks at them.
+    n1.netctl("cluster update node-grace=1h")?.ok()?;
+    n1.netctl("network create app --subnet 10.77.0.0/16")?.ok()?;
     serve(n1, "edge -d --global --publish 80")?;
     let names = TEAMS
         .split(' ')
         .flat_map(|team| PARTS.split(' ').map(move |part| format!("{team}-{part}")));
-    for (n, name) in (0..199).zip(names) {
-        let publish = if name.ends_with("-api") {
-            format!(" --publish {}:80", 8000 + n)
-        } else {
-            String::new()
-        };
-        serve(n1, &format!("{name} -d --replicas {}{publish}", 1 + n % 3))?;
+    let (published, inner): (Vec<_>, Vec<_>) = (0..199).zip(names).partition(|(_, name)| name.ends_with("-api"));
+    // Every node must confirm a port in time, so these come before the bursts.
+    for (n, name) in published {
+        serve(n1, &format!("{name} -d --replicas 4 --publish {}:80", 8000 + n))?;
     }
+    // In bursts, so that each daemon applies many changes in one pass.
+    let create = r#"tool=$1; shift
+        printf '%s\n' "$@" | xargs -P30 -L1 sh -c 'netctl service create "$@" -d --network app -- $0 serve' $tool"#;
+    let line = |(_, name): (u16, String)| format!("{name} --replicas {}", 1 + u8::from(name.ends_with("-web")));
+    let arguments = Vec::from_iter([n1.tool()].into_iter().chain(inner.into_iter().map(line)));
+    n1.script(create, &Vec::from_iter(arguments.iter().map(String::as_str)))?
+        .ok()?;
     eventually("all tasks to be ready", Duration::from_secs(600), || {
         // A status of this size is too costly for the usual pace.
         std::thread::sleep(Duration::from_secs(2));

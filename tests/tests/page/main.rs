@@ -46,8 +46,10 @@ fn chromium_at_three_nodes() {
 #[test]
 #[ignore = "lane operations"]
 fn chromium_at_fifty_nodes() {
+    // From 10 on, for a machine that is too small or busy.
+    let nodes = std::env::var("PAGE_NODES").map_or(50, |n| n.parse().unwrap());
     let options = Options {
-        nodes: 50,
+        nodes,
         ..Options::default()
     };
     in_lab_with("page-fifty", options.without_ipv6(), |lab| {

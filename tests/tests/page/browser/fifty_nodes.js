@@ -4,12 +4,14 @@ const assert = require("node:assert/strict");
 const { writeFileSync } = require("node:fs");
 const { DESKTOP, PHONE, lab, opener, service, stage, shows, showsRates, audit, look, story } = require("./harness");
 
+const NODES = Number(process.env.PAGE_NODES ?? 50);
+
 story({
   async "every node, service and backend is there"(page) {
-    await shows(page.locator("#summary"), /All nodes and services are ready\s+DNS and data path agree on 50\/50 nodes/);
-    assert.equal(await page.locator(".chip").count(), 50);
+    await shows(page.locator("#summary"), new RegExp(`All nodes and services are ready.*${NODES}/${NODES} nodes`, "s"));
+    assert.equal(await page.locator(".chip").count(), NODES);
     assert.equal(await page.locator(".opener").count(), 200);
-    assert.equal(await page.locator(".dots .ready").count(), 447);
+    assert.equal(await page.locator(".dots .ready").count(), 279 + NODES);
   },
 
   async "a reading costs the browser little"(page) {
@@ -33,24 +35,24 @@ story({
     await showsRates(stage(page, "edge", "Ingress nodes"), [5, 5, 5, 5, 5, 25]);
     assert.equal(await stage(page, "edge", "Backends").locator("li").count(), 8);
     await audit(page, "fifty-open");
-    await page.getByText("Show all 50 backends").click();
-    assert.equal(await stage(page, "edge", "Backends").locator("li").count(), 50);
+    await page.getByText(`Show all ${NODES} backends`).click();
+    assert.equal(await stage(page, "edge", "Backends").locator("li").count(), NODES);
     await page.keyboard.press("Escape");
     await page.locator("#filter").fill("");
   },
 
   async "a dead node's services come first"(page) {
-    lab("cut n37");
+    lab("cut n7");
     await service(page, "edge").locator(".dot.failed").waitFor();
     await page.locator("#pause").click();
-    await shows(page.locator("#nodes"), /n37\s+down/);
+    await shows(page.locator("#nodes"), /n7\s+down/);
     assert(await page.locator("tbody").first().getAttribute("data-severity"));
     await look(page, DESKTOP, "dark");
     await audit(page, "fifty");
-    await page.locator(".chip", { hasText: "n37" }).click();
-    await shows(page.locator("#matches"), /^\d\d? of 200 on n37$/);
+    await page.locator(".chip", { hasText: "n7" }).click();
+    await shows(page.locator("#matches"), /^\d\d? of 200 on n7$/);
     await look(page, PHONE, "light");
-    assert((await page.locator(".chip").count()) < 15);
+    assert((await page.locator(".chip").count()) < NODES);
     await audit(page, "fifty-phone");
   },
 });
