@@ -5,7 +5,7 @@ use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, 
 use crate::{
     counters::count,
     maps::{FRAGMENTS, SERVICES},
-    skb::{ETH, Skb},
+    skb::{ETH, GSO_BY_FRAGS, Skb},
 };
 
 /// Marks IPv6 in a word whose low byte is the IP protocol.
@@ -106,7 +106,8 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
 #[inline(always)]
 pub(crate) fn parse_at(skb: Skb, l3: usize, vni: u32, p: &mut Packet) -> Parsed {
     let linear = skb.linear();
-    if linear < HEADS && (linear as u32) < skb.len() {
+    // In a batch of SCTP packets, a pull would cut into the first chunk.
+    if linear < HEADS && (linear as u32) < skb.len() && skb.gso_size() != GSO_BY_FRAGS {
         let want = if skb.len() < HEADS as u32 {
             skb.len()
         } else {

@@ -10,6 +10,9 @@ use crate::{
     skb::{ETH, Skb},
 };
 
+/// Bytes before the first chunk.
+const HEADER: u32 = 12;
+
 #[btf_map(name = "crc_factors")]
 static FACTORS: Array<u32, { crc32c::FACTORS as usize }> = Array::new();
 
@@ -25,8 +28,11 @@ pub(crate) fn update_checksum(skb: Skb, p: &Packet, changed: u32) -> bool {
     if crc == 0 {
         return true;
     }
+    let here = (start as u32 + u32::from(u16::from_be(length))).wrapping_sub(p.l4);
+    // A first fragment does not tell the whole length. But a sender fragments only a single chunk that is too large.
+    skb.load(p.l4 + HEADER + 2, &mut length);
     // Chunks are padded to whole words.
-    let words = (start as u32 + u32::from(u16::from_be(length))).wrapping_sub(p.l4) / 4;
+    let words = here.max(HEADER + u32::from(u16::from_be(length)) + 3) / 4;
     let Some(factor) = FACTORS.get(words) else { return false };
     crc ^= crc_multiply(changed, *factor);
     skb.store(p.l4 + 8, &crc)

@@ -19,7 +19,7 @@ pub(crate) const LO: u32 = 1;
 pub(crate) const ETH: usize = 14;
 
 /// `gso_size` of SCTP, whose segments differ in length (linux/skbuff.h).
-const GSO_BY_FRAGS: u32 = 0xffff;
+pub(crate) const GSO_BY_FRAGS: u32 = 0xffff;
 const PACKET_HOST: u32 = 0;
 const BPF_F_INGRESS: u64 = 1;
 

@@ -13,6 +13,7 @@ mod options;
 mod packets;
 mod probe;
 mod programs;
+mod sctp;
 mod traffic;
 mod tunnel;
 mod world;

@@ -241,7 +241,9 @@ fn sctp_has_a_valid_checksum_after_its_ports_change() {
                     ..Spec::new(SCTP, from, to)
                 }
                 .build();
-                let sctp = packet.split_off(packet.len() - 8 - payload);
+                let mut sctp = packet.split_off(packet.len() - 8 - payload);
+                // The length of the first chunk.
+                sctp[14..16].copy_from_slice(&[0, 4]);
                 packet.extend(with_crc(&sctp));
                 let given = Read::new(&b.run(Hook::Netdev, &packet).1);
                 assert_eq!(given.ports().1, 8080);
