@@ -1,4 +1,4 @@
-//! The table of what each data path supports. Refusals and the lowering consult [`Datapath::supports`].
+//! The table of what each data path supports. Users meet a difference only on eBPF nodes of release 0.1.
 
 use std::fmt;
 
@@ -21,8 +21,6 @@ pub enum Feature {
     SourceIp(SourceIp),
     /// Timeouts of idle flows other than the defaults.
     IdleTimeout,
-    /// Tunnels between IPv6 addresses.
-    Ipv6Underlay,
     /// Translating a packet's destination on the backend's node. Without it, the sending node translates.
     LateTranslation,
 }
@@ -33,6 +31,11 @@ impl Datapath {
 
     /// Whether this data path implements `feature`.
     pub const fn supports(self, feature: Feature) -> bool {
+        !matches!((self, feature), (Datapath::Ipvs, Feature::LateTranslation))
+    }
+
+    /// The same for a node that runs release 0.1.
+    pub const fn supported_in_0_1(self, feature: Feature) -> bool {
         #[rustfmt::skip]
         let (ebpf, ipvs) = match feature {
             Feature::Lb(Lb::Maglev)                    => (true,  true),
@@ -43,7 +46,6 @@ impl Datapath {
             Feature::SourceIp(SourceIp::Preserve)      => (true,  true),
             Feature::SourceIp(SourceIp::Masquerade)    => (false, true),
             Feature::IdleTimeout                       => (false, true),
-            Feature::Ipv6Underlay                      => (false, true),
             Feature::LateTranslation                   => (true,  false),
         };
         match self {
@@ -61,34 +63,6 @@ impl Datapath {
     }
 }
 
-impl Feature {
-    /// What a node without the feature does. Completes the sentence "the node ...".
-    pub const fn fallback(self) -> &'static str {
-        match self {
-            Feature::Lb(_) => "balances by maglev",
-            Feature::AllowFrom => "keeps the published ports of such a service closed",
-            Feature::Protocol(_) => "carries only tcp and udp",
-            Feature::SourceIp(_) => "shows tasks the client's own address",
-            Feature::IdleTimeout => "keeps flows until its maps are full",
-            Feature::Ipv6Underlay => "sends to IPv4 alone",
-            Feature::LateTranslation => "leaves the translation to the sending node",
-        }
-    }
-
-    /// What to type instead, as a hint. Every data path supports it. Empty if users have no choice.
-    pub const fn alternative(self) -> &'static str {
-        match self {
-            Feature::Lb(_) => "--lb maglev",
-            Feature::AllowFrom => "--allow-from all",
-            Feature::Protocol(_) => "80/tcp or 53/udp",
-            Feature::SourceIp(_) => "--source-ip preserve",
-            Feature::IdleTimeout => "--idle-timeout tcp=usual,tcp-fin=usual,udp=usual",
-            Feature::Ipv6Underlay => "an IPv4 datapath.address",
-            Feature::LateTranslation => "",
-        }
-    }
-}
-
 impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -97,19 +71,13 @@ impl fmt::Display for Feature {
             Feature::Protocol(proto) => write!(f, "{proto}"),
             Feature::SourceIp(source) => write!(f, "--source-ip {source}"),
             Feature::IdleTimeout => f.write_str("--idle-timeout"),
-            Feature::Ipv6Underlay => f.write_str("tunnels over IPv6"),
             Feature::LateTranslation => f.write_str("translation on the backend's node"),
         }
     }
 }
 
 impl Traffic {
-    /// Features that the options need, except for options at their defaults.
-    pub fn features(&self) -> impl Iterator<Item = Feature> + use<> {
-        self.features_since(&Traffic::default())
-    }
-
-    /// As [`Traffic::features`], but only for options that differ from `old`.
+    /// Features that the options need, except for options at their defaults or as in `old`.
     pub fn features_since(&self, old: &Traffic) -> impl Iterator<Item = Feature> + use<> {
         fn is_new<T: Default + PartialEq>(value: &T, old: &T) -> bool {
             value != old && *value != T::default()
@@ -139,8 +107,8 @@ mod tests {
     #[test]
     fn every_data_path_supports_the_defaults() {
         for datapath in Datapath::ALL {
-            assert!(datapath.supports(Feature::Lb(Lb::default())));
-            assert!(datapath.supports(Feature::SourceIp(SourceIp::default())));
+            assert!(datapath.supported_in_0_1(Feature::Lb(Lb::default())));
+            assert!(datapath.supported_in_0_1(Feature::SourceIp(SourceIp::default())));
         }
     }
 
@@ -153,7 +121,7 @@ mod tests {
         };
         let old = from("192.0.2.0/24");
         assert_eq!(
-            Vec::from_iter(old.features()),
+            Vec::from_iter(old.features_since(&Traffic::default())),
             [Feature::Lb(Lb::Rr), Feature::AllowFrom]
         );
         assert_eq!(

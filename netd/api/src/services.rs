@@ -211,13 +211,13 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
 
 /// Refuses `what` if a living node runs release 0.1 with a data path that lacked `feature` then.
 fn require(c: &ClusterMember, feature: Feature, what: &str) -> Result<(), Fail> {
-    if Datapath::ALL.iter().all(|datapath| datapath.supports(feature)) {
+    if Datapath::ALL.iter().all(|datapath| datapath.supported_in_0_1(feature)) {
         return Ok(());
     }
     let (intent, facts) = (c.intent(), c.facts());
     for id in intent.nodes.keys().filter(|id| view::forwards(&facts, **id)) {
         let datapath = c.node_row(&facts, *id).map(|row| row.datapath);
-        if let Some(datapath) = datapath.filter(|datapath| !datapath.supports(feature)) {
+        if let Some(datapath) = datapath.filter(|datapath| !datapath.supported_in_0_1(feature)) {
             view::known_to_node(&facts, *id, Release(0, 2), &format!("{what} with {}", datapath.title()))?;
         }
     }
