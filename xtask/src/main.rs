@@ -15,6 +15,7 @@ mod stories;
 mod test;
 mod test_docker;
 mod test_kernels;
+mod test_long;
 mod test_programs;
 mod tools;
 mod ui;

@@ -175,6 +175,36 @@ pub(crate) const PACKAGING: &[Package] = &[
     },
 ];
 
+/// Extra packages for the lane `operations`.
+pub(crate) const OPERATIONS: &[Package] = &[
+    TCPDUMP,
+    Package {
+        name: "chromium",
+        program: "chromium",
+        purpose: "testing the page",
+    },
+    Package {
+        name: "npm",
+        program: "npm",
+        purpose: "the browser's driver",
+    },
+    Package {
+        name: "tmux",
+        program: "tmux",
+        purpose: "a terminal for netctl top",
+    },
+    Package {
+        name: "faketime",
+        program: "faketime",
+        purpose: "a node with a wrong clock",
+    },
+    Package {
+        name: "mmdebstrap",
+        program: "mmdebstrap",
+        purpose: "a Debian root for the packages",
+    },
+];
+
 /// Packages for a lab.
 pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.

@@ -12,8 +12,8 @@ use crate::test_programs::{Sums, TestProgram};
 
 /// Programs that run concurrently.
 const WORKERS: usize = 2;
-/// These run alone.
-const ALONE: &[&str] = &["node_failures", "mesh"];
+/// These measure short times, or start 50 nodes, so they run alone.
+const ALONE: &[&str] = &["node_failures", "mesh", "page"];
 /// These make hundreds of connections per second for minutes, so they start first and run in sequence.
 const LOADED: &[&str] = &["rolling_updates", "global_services", "docker_under_load"];
 

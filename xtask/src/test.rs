@@ -18,6 +18,7 @@ use crate::test_kernels::{
     self,
     Lane::{Ipvs, Kernel61, Kernel510},
 };
+use crate::test_long;
 use crate::test_programs::{self, Sums, TestProgram};
 use crate::ui::table;
 
@@ -25,6 +26,8 @@ use crate::ui::table;
 enum Lane {
     Kernel(test_kernels::Lane),
     Docker,
+    Operations,
+    Packets,
 }
 
 impl ValueEnum for Lane {
@@ -34,6 +37,8 @@ impl ValueEnum for Lane {
             Lane::Kernel(Kernel510),
             Lane::Kernel(Ipvs),
             Lane::Docker,
+            Lane::Operations,
+            Lane::Packets,
         ]
     }
 
@@ -41,6 +46,12 @@ impl ValueEnum for Lane {
         match self {
             Lane::Kernel(kernel) => kernel.to_possible_value(),
             Lane::Docker => Some(PossibleValue::new("docker").help("All stories with containers, on Docker 20 and 28")),
+            Lane::Operations => {
+                Some(PossibleValue::new("operations").help("Packages, doctor, trace, metrics and the page"))
+            }
+            Lane::Packets => {
+                Some(PossibleValue::new("packets").help("Every walk of a packet, uncommon packets, floods"))
+            }
         }
     }
 }
@@ -53,7 +64,7 @@ pub(crate) struct Args {
     /// Only unit and property tests (some of them need root too) and the simulation.
     #[arg(long)]
     unit: bool,
-    /// Run a lane's tests instead: on another kernel, or with Docker.
+    /// Run a lane's tests instead: on another kernel, with Docker, or long ones.
     #[arg(long, value_enum)]
     lane: Option<Lane>,
     /// Lane ipvs: guests at once; default: as many as there are CPUs.
@@ -88,8 +99,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let start = Instant::now();
     let filter = args.filter.as_deref();
     let (mut parts, mut broken) = (Vec::new(), Vec::new());
-    if args.lane == Some(Lane::Docker) {
-        broken.extend((!test_docker::run(filter, &mut parts)?).then_some("the lane with Docker"));
+    let lane_passed = match args.lane {
+        Some(Lane::Docker) => Some(test_docker::run(filter, &mut parts)?),
+        Some(Lane::Operations) => Some(test_long::OPERATIONS.run(filter, &mut parts)?),
+        Some(Lane::Packets) => Some(test_long::PACKETS.run(filter, &mut parts)?),
+        Some(Lane::Kernel(_)) | None => None,
+    };
+    if let Some(passed) = lane_passed {
+        broken.extend((!passed).then_some("the lane"));
         return summarize(&parts, &broken, start);
     }
     let (tests, programs) = (test_programs::everything()?, build::target_dir()?.join("debug"));

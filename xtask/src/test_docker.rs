@@ -20,6 +20,7 @@ pub(crate) fn run(filter: Option<&str>, sums: &mut Vec<Sums>) -> anyhow::Result<
     for program in TestProgram::chosen(programs, filter)? {
         runs.extend(engines.iter().map(|engine| TestProgram {
             engine: Some(*engine),
+            whole: true,
             ..program.clone()
         }));
     }

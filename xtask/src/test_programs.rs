@@ -19,8 +19,10 @@ pub(crate) struct TestProgram {
     /// Its target's name: of a crate, or of a file in `tests/`.
     pub(crate) name: String,
     pub(crate) path: PathBuf,
-    /// Set in the lane `docker`, which also runs the ignored tests and shows their output.
+    /// Set in the lane `docker`.
     pub(crate) engine: Option<Engine>,
+    /// Also run the ignored tests, and show the output of all.
+    pub(crate) whole: bool,
 }
 
 /// A test program's totals.
@@ -81,12 +83,12 @@ impl TestProgram {
             // One stream keeps both in order.
             .stdout(write.try_clone().context("sharing a pipe")?)
             .stderr(write);
-        if let Some(engine) = self.engine {
+        if self.whole {
             command
                 .args(["--include-ignored", "--show-output"])
-                .args(tools::skip_missing())
-                .env(Engine::VARIABLE, engine.name());
+                .args(tools::skip_missing());
         }
+        command.envs(self.engine.map(|engine| (Engine::VARIABLE, engine.name())));
         let mut child = command
             .spawn()
             .with_context(|| format!("running {}", self.path.display()))?;
@@ -195,6 +197,7 @@ fn executables(messages: &str) -> Vec<TestProgram> {
                 name: m["target"]["name"].as_str()?.to_owned(),
                 path: Path::new(m["executable"].as_str()?).to_owned(),
                 engine: None,
+                whole: false,
             })
         })
         .collect();
@@ -235,6 +238,7 @@ mod tests {
             name: "own".to_owned(),
             path: std::env::current_exe().unwrap(),
             engine: None,
+            whole: false,
         }
     }
 

@@ -24,6 +24,12 @@ impl Work {
     /// `options` needs a leading space.
     pub(super) fn of(program: TestProgram, options: &str, keep: impl Fn(&str) -> bool) -> anyhow::Result<Option<Work>> {
         let tests = program.list(|test| keep(&format!("{}::{test}", program.name)))?;
+        // Their long tests need what only a guest may have: IPVS, SCTP, WireGuard.
+        let whole = ["real_packets", "trace", "walks"].contains(&program.name.as_str());
+        let options = &format!(
+            "{options}{}",
+            if whole { " --include-ignored --show-output" } else { "" }
+        );
         Ok((!tests.is_empty()).then(|| Work {
             script: test_output::script(&program.path, options, &tests),
             tests: Some(tests.len()),

@@ -7,6 +7,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
+    net::{Ipv4Addr, UdpSocket},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -27,6 +28,10 @@ pub(super) fn run(daemons: &[String]) -> io::Result<()> {
     for daemon in daemons {
         running.insert(start(daemon)?, daemon);
     }
+    if daemons.is_empty() {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53))?;
+        std::thread::spawn(move || deny_all_names(&socket));
+    }
     let startup = std::thread::spawn(await_line);
     loop {
         let Ok(status) = wait() else {
@@ -44,6 +49,17 @@ pub(super) fn run(daemons: &[String]) -> io::Result<()> {
             std::thread::sleep(PAUSE);
             running.insert(start(daemon)?, daemon);
         }
+    }
+}
+
+/// The client is the nodes' resolver. No foreign name exists in a lab, and tasks learn that at once.
+fn deny_all_names(socket: &UdpSocket) {
+    let mut message = [0; 512];
+    while let Ok((len, asker)) = socket.recv_from(&mut message) {
+        // The query becomes its own answer: QR, RA and NXDOMAIN (RFC 1035, 4.1.1).
+        message[2] |= 0x80;
+        message[3] = 0x83;
+        let _ = socket.send_to(&message[..len], asker);
     }
 }
 

@@ -91,12 +91,18 @@ async fn build(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Run {
 fn write_files(host: &Host, all: &[Host], args: &UpArgs) -> Result<(), Box<dyn Error>> {
     let names = all.iter().map(|host| format!("{} {}\n", host.address(), host.name));
     let names = format!("127.0.0.1 localhost\n::1 localhost\n{}", names.collect::<String>());
+    let client = all.first().ok_or("the lab has no client")?;
+    let resolver = format!("nameserver {}\n", client.address());
     let (address, mode) = (host.address(), args.datapath.to_lowercase());
     let config = format!("[cluster]\nadvertise = \"{address}\"\n\n[datapath]\nmode = \"{mode}\"\n");
     // Tasks of any user read these, whatever the caller's umask.
     fs::create_dir(&host.folder)?;
     fs::set_permissions(&host.folder, Permissions::from_mode(0o755))?;
-    for (name, text) in [("hosts", &*names), ("resolv.conf", ""), (folder::CONFIG, &config)] {
+    for (name, text) in [
+        ("hosts", &*names),
+        ("resolv.conf", &resolver),
+        (folder::CONFIG, &config),
+    ] {
         fs::write(host.folder.join(name), text)?;
         fs::set_permissions(host.folder.join(name), Permissions::from_mode(0o644))?;
     }
