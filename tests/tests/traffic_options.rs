@@ -17,7 +17,7 @@ fn update(host: &Host, words: &str) -> anyhow::Result<()> {
 
 /// A client that is not let in: its packets are dropped, and nothing of the node answers in the task's place.
 fn kept_out(client: &Host, to: &str, words: &str) -> anyhow::Result<()> {
-    let seen = tally(client, None, &format!("--to {to} -n 2 --timeout-ms 100 {words}"))?;
+    let seen = tally(client, None, &format!("--to {to} -n 3 --timeout-ms 500 {words}"))?;
     ensure!(
         seen.ok() == 0 && !seen.failed.contains_key("refused"),
         "{}, to {to} {words}: {seen}",
