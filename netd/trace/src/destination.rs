@@ -238,6 +238,7 @@ impl<N: Nodes> Lookup<'_, N> {
 
 /// Refuses addresses that name no single host, and link-local ones, which include the clouds' metadata service.
 pub(crate) fn check(address: IpAddr, source: &Source) -> Result<(), ApiError> {
+    let address = address.to_canonical();
     let special = match address {
         IpAddr::V4(a) => a.is_link_local() || a.is_broadcast(),
         IpAddr::V6(a) => a.is_unicast_link_local(),
