@@ -177,7 +177,6 @@ pub(crate) const PACKAGING: &[Package] = &[
 
 /// Extra packages for the lane `operations`.
 pub(crate) const OPERATIONS: &[Package] = &[
-    TCPDUMP,
     Package {
         name: "chromium",
         program: "chromium",
@@ -227,6 +226,7 @@ pub(crate) const ALL: &[Package] = &[
     JSONSCHEMA,
     JQ,
     ETHTOOL,
+    TCPDUMP,
     WIREGUARD,
     IPTABLES,
 ];

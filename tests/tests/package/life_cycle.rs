@@ -28,6 +28,13 @@ fn the_deb_is_upgraded_downgraded_and_removed_without_loss() {
         without_loss(lab, "downgrade", OLDER)?;
         without_loss(lab, "second-upgrade", INSTALL)?;
         without_loss(lab, "reinstall", REMOVE_AND_INSTALL)?;
+        // The only manager of another node keeps the cluster's state.
+        sh(
+            n1,
+            &format!("cp /etc/netd/config.toml /root; apt-get -y purge netd; test -d /var/lib/netd/raft; {INSTALL}"),
+        )?;
+        sh(n1, "mv /root/config.toml /etc/netd; systemctl restart netd")?;
+        wait_for(n2, "netctl status")?;
         upgrade_keeps_the_administrators_choices(n2)?;
         purge_leaves_only_volumes(n2)?;
         ensure!(list_nodes(n1)?.len() == 1, "the purged node is still a member");

@@ -17,7 +17,7 @@ use nix::sys::signal::Signal;
 
 use crate::Run;
 
-const ROOT: &str = "/run/netctl-lab";
+pub(crate) const ROOT: &str = "/run/netctl-lab";
 pub(super) const MAX_NODES: u8 = 64;
 pub(super) const CONFIG: &str = "netd.toml";
 /// Holds the pid and the start time of a host's PID 1.

@@ -15,6 +15,7 @@ use model::{ApiError, Code, Name};
 use nix::sys::signal::{SigSet, Signal};
 
 use self::folder::Lab;
+pub(crate) use self::folder::ROOT;
 use crate::{
     Run,
     context::Context,

@@ -5,7 +5,7 @@ use std::{path::Path, process::Stdio, time::Duration};
 use netd_client::Target;
 use tokio::{process::Command, task::JoinSet};
 
-use crate::progress::Progress;
+use crate::{commands::lab, progress::Progress};
 
 const PATIENCE: Duration = Duration::from_secs(45);
 
@@ -62,7 +62,7 @@ pub(super) async fn read_all(socket: &Target, progress: &mut Progress) -> Vec<(&
         commands.push((*part, netctl));
     }
     let mut parts = Vec::new();
-    if matches!(socket, Target::Unix(_)) {
+    if matches!(socket, Target::Unix(path) if !path.starts_with(lab::ROOT)) {
         commands.extend(COMMANDS.iter().map(|(part, words)| (*part, command(words))));
         let logs = LAB_LOGS.iter().filter(|(_, file)| Path::new(file).exists());
         commands.extend(logs.map(|(part, file)| (*part, command(&format!("tail -n 20000 {file}")))));
