@@ -20,7 +20,10 @@ const TICK: Duration = Duration::from_secs(1);
 /// The state after the last operation, for readers that must not block.
 #[derive(Clone, Default)]
 pub(super) struct KernelReport {
+    /// Since netd started. The kernel's counter survives a restart, which Prometheus would show as a burst.
     pub(super) answers: u64,
+    /// The last reading of that counter; `None` until netd has adopted it.
+    counter: Option<u64>,
     pub(super) problem: Option<String>,
 }
 
@@ -49,9 +52,12 @@ impl KernelKeeper {
         let run = move || {
             let mut names = names.lock().unwrap_or_else(|e| e.into_inner());
             let result = f(&mut names);
-            report.send_replace(KernelReport {
-                answers: names.status().kernel_answers,
-                problem: names.problem(),
+            let (counter, problem) = (names.status().kernel_answers, names.problem());
+            report.send_modify(|report| {
+                if let Some(last) = &mut report.counter {
+                    report.answers += counter.saturating_sub(std::mem::replace(last, counter));
+                }
+                report.problem = problem;
             });
             result
         };
@@ -64,7 +70,13 @@ impl KernelKeeper {
 
     pub(super) async fn serve(&self, namespaces: Namespaces) {
         self.has_namespaces.send_replace(!namespaces.is_empty());
-        self.with(|names| names.serve(namespaces)).await;
+        let serve = |names: &mut KernelNames| {
+            names.serve(namespaces);
+            names.status().kernel_answers
+        };
+        let counter = self.with(serve).await;
+        self.report
+            .send_modify(|report| report.counter = report.counter.or(counter));
     }
 
     /// Follows the table until its sender is dropped. Sleeps while the node has no namespace.

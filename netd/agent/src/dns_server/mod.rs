@@ -289,7 +289,7 @@ impl DnsServer {
         context.forwarder().is_top_level(name, &context.stats).await
     }
 
-    /// Counters since netd started. The replies include all answers from the kernel's table, at most a second late.
+    /// Counters since netd started. The replies include answers from the kernel's table, at most a second late.
     pub fn stats(&self) -> Stats {
         let mut stats = self.context.stats.read();
         if let Some(answers @ 1..) = self.kernel.as_ref().map(|kernel| kernel.report().answers) {
