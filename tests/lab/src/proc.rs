@@ -17,7 +17,8 @@ impl Identity {
     /// `None` when there is no such process, or when it is a zombie.
     pub(crate) fn of(pid: u32) -> Option<Identity> {
         let stat = Stat::read(pid)?;
-        (stat.state != 'Z' && stat.state != 'X').then_some(Identity { pid, start: stat.start })
+        // The first thread is a zombie before the last one has closed the process's sockets.
+        (!matches!(stat.state, 'Z' | 'X') || stat.threads > 1).then_some(Identity { pid, start: stat.start })
     }
 
     pub(crate) fn alive(self) -> bool {
@@ -42,6 +43,7 @@ impl std::fmt::Display for Identity {
 struct Stat {
     state: char,
     parent: u32,
+    threads: u32,
     start: u64,
 }
 
@@ -53,7 +55,8 @@ impl Stat {
         Some(Stat {
             state: fields.next()?.chars().next()?,
             parent: fields.next()?.parse().ok()?,
-            start: fields.nth(17)?.parse().ok()?,
+            threads: fields.nth(15)?.parse().ok()?,
+            start: fields.nth(1)?.parse().ok()?,
         })
     }
 }
