@@ -185,7 +185,7 @@ pub enum MeshProblem {
     NoMark(u32, String, u32),
     /// A map is full.
     #[error(
-        "{what} is left out: map `{map}` is full ({size} entries); hint: use fewer services, published ports or tasks in this cluster"
+        "{what} is left out: map `{map}` is full ({size} entries); hint: give this node more memory, or use fewer services, published ports or tasks in this cluster"
     )]
     Full {
         map: &'static str,
@@ -196,7 +196,7 @@ pub enum MeshProblem {
     },
     /// A Maglev row is shorter than its number of backends requires.
     #[error(
-        "service #{service} is balanced less evenly: its row has {got} cells of {wanted}, map `lut` is nearly full; hint: use fewer services or published ports in this cluster"
+        "service #{service} is balanced less evenly: its row has {got} cells of {wanted}, map `lut` is nearly full; hint: raise datapath.lookup_cells in netd's configuration, or use --lb rr, which needs one cell for each task"
     )]
     ShortRow {
         service: u32,

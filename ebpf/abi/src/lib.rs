@@ -10,12 +10,12 @@
 pub mod crc32c;
 pub mod flow_counters;
 pub mod flow_state;
+pub mod migration;
 pub mod options;
-
-/// Version of every layout below. A daemon that finds another number in a pinned map does not touch it.
-pub const ABI: u32 = 1;
-
 pub mod underlay;
+
+/// Changes when a build cannot take over another's maps. A daemon that finds another number does not touch them.
+pub const ABI: u32 = 1;
 
 /// An IPv4 or IPv6 address in network byte order. IPv4 is IPv4-mapped (`::ffff:a.b.c.d`, RFC 4291 2.5.5.2).
 #[repr(C)]
@@ -488,6 +488,7 @@ counters! {
     C_OVER_BUDGET = 20, "flows_over_budget";
     C_RECYCLED = 21, "flows_recycled";
     C_EXPIRED = 22, "flows_expired";
+    C_FLOW_ENTRIES = 23, "flow_entries_made";
     C_UNCOUNTED = 29, "flow_counters_full";
     D_NOT_MEMBER = 32, "drop_vxlan_from_stranger";
     D_SPOOF = 33, "drop_task_source_not_its_own";
@@ -513,33 +514,31 @@ counters! {
 /// Cells of the counter array.
 pub const COUNTER_CELLS: u32 = 64;
 
-/// Default sizes of the maps, entries. User space may raise them when it makes the maps.
+/// Entries of the maps of an idle node. User space replaces some of them with larger ones.
 pub mod size {
     pub const SERVICES: u32 = 65_536;
     pub const BACKENDS: u32 = 65_536;
     /// Cells hold 4 bytes, but the kernel pads each to 8. User space maps them into memory.
-    pub const LUT: u32 = 4 << 20;
+    pub const LUT: u32 = 1 << 18;
     /// Endpoint maps.
     pub const ENDPOINTS: u32 = 16_384;
     pub const ROUTES: u32 = 131_072;
     pub const MEMBERS: u32 = 16_384;
     pub const POOLS: u32 = 8_192;
     /// `affinity`, `reverse`.
-    pub const FLOWS: u32 = 262_144;
-    /// Slots of `probation`, a power of two.
-    pub const PROBATION: u32 = FLOWS / 4;
+    pub const FLOWS: u32 = 32_768;
+    /// `forward`, `sticky` and `probation` have one entry for so many flows.
+    pub const FLOWS_PER_EXTRA: u32 = 4;
+    pub const FLOW_EXTRAS: u32 = FLOWS / FLOWS_PER_EXTRA;
     pub const OPTIONS: u32 = 262_144;
-    pub const STICKY: u32 = 16_384;
     pub const TURNS: u32 = 8_192;
-    /// `forward`.
-    pub const REWRITTEN: u32 = 65_536;
     pub const FRAGMENTS: u32 = 8_192;
     pub const TARGETS: u32 = 65_536;
     /// `bursts`: a cell for each UDP source port of the tunnel.
     pub const BURSTS: u32 = 65_536;
 }
 
-/// Checks each layout's size at compile time. Any change of layout needs a new [`ABI`].
+/// Checks each layout's size at compile time. A value may get fields at its end; any other change needs a new [`ABI`].
 const _: () = {
     assert!(size_of::<NodeCfg>() == 56);
     assert!(size_of::<SvcKey>() == 24 && size_of::<SvcVal>() == 16);

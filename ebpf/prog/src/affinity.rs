@@ -1,7 +1,7 @@
 //! Affinity entries: the backend and the state of each flow that this node balances.
 
 use ebpf_abi::{
-    AffVal, Backend, C_EXPIRED, Flow, SvcVal,
+    AffVal, Backend, C_EXPIRED, SvcVal,
     flow_state::{AFF_TIME, CLOSED, COUNTED, KEPT, NEW, ticks_since},
     options::{SVC_LEAST_LOADED, SVC_STICKY},
 };
@@ -21,16 +21,10 @@ use crate::{
 /// A SYN repeats an earlier one if it comes within so many ticks.
 const SYN_GAP: u32 = 4;
 
-#[inline(always)]
-pub(crate) fn entry(f: &Flow) -> Option<&'static mut AffVal> {
-    // SAFETY: an entry of an LRU map stays readable during the run; racing writers store nearly the same.
-    AFFINITY.get_ptr_mut(f).map(|a| unsafe { &mut *a })
-}
-
 /// The backend of a known flow. Records the packet in the flow's entry.
 #[inline(always)]
 pub(crate) fn follow(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
-    let a = entry(&p.flow)?;
+    let a = AFFINITY.get(&p.flow)?;
     let b = schedule::serving(a.backend, p.v6)?;
     let unchanged = (a.ts ^ now()) & AFF_TIME | a.state() & NEW | u32::from(p.ends) == 0;
     (unchanged || advance(p, svc, a, b)).then_some(b)
@@ -59,7 +53,7 @@ fn advance(p: &Packet, svc: &SvcVal, a: &mut AffVal, b: &Backend) -> bool {
 /// The cell that got the same SYN a moment ago. With another choice, two backends would answer.
 #[inline(never)]
 pub(crate) fn of_repeated_syn(p: &Packet) -> u32 {
-    let Some(a) = entry(&p.flow) else { return NONE };
+    let Some(a) = AFFINITY.get(&p.flow) else { return NONE };
     let repeats = p.syn && a.state() & NEW != 0 && ticks_since(a.ts, now()) <= SYN_GAP;
     if repeats && schedule::active(a.backend, p.v6).is_some() {
         a.backend
@@ -72,11 +66,9 @@ pub(crate) fn of_repeated_syn(p: &Packet) -> u32 {
 #[inline(never)]
 pub(crate) fn record(p: &Packet, svc: &SvcVal, cell: u32) -> bool {
     let counted = if svc.flags & SVC_LEAST_LOADED != 0 { COUNTED } else { 0 };
-    let Some(a) = entry(&p.flow) else {
+    let Some(a) = AFFINITY.get(&p.flow) else {
         loads::change(cell, p.proto(), 0, NEW | counted);
-        return AFFINITY
-            .insert(&p.flow, AffVal::new(cell, NEW | counted, now()), 0)
-            .is_ok();
+        return AFFINITY.insert(&p.flow, &AffVal::new(cell, NEW | counted, now()), 0);
     };
     // An entry never becomes new again: the probation of its former flow could end during the handshake.
     let state = a.state() & (NEW | KEPT) | counted;

@@ -12,7 +12,7 @@ use crate::{
     budget::Account,
     counters::count,
     flow_counters, host_socket,
-    maps::{BACKENDS, SERVICES, TARGETS},
+    maps::{AFFINITY, BACKENDS, SERVICES, TARGETS},
     options,
     parse::{Packet, TCP, of_family},
     probation,
@@ -234,7 +234,7 @@ fn by_hash(p: &Packet, svc: &SvcVal) -> u32 {
 /// The backend that the flow has, while it is active or draining.
 #[inline(always)]
 pub(crate) fn known(f: &Flow, v6: bool) -> Option<&'static Backend> {
-    schedule::serving(affinity::entry(f)?.backend, v6)
+    schedule::serving(AFFINITY.get(f)?.backend, v6)
 }
 
 /// The likely backend of a flow without an entry. Records nothing, or an ICMP error could open an allow list.

@@ -1,12 +1,9 @@
 //! Limits how fast each network may add lasting entries to `affinity` and `reverse`. See also [`crate::probation`].
 
 use aya_ebpf::{btf_maps::Array, macros::btf_map};
-use ebpf_abi::{
-    flow_state::{KEPT, ticks_since},
-    size::FLOWS,
-};
+use ebpf_abi::flow_state::{KEPT, ticks_since};
 
-use crate::{clock::now, parse::TCP};
+use crate::{clock::now, flow_map, parse::TCP};
 
 /// Networks share accounts if their VNIs are equal modulo this.
 const NETWORKS: u32 = 1024;
@@ -68,17 +65,18 @@ fn bucket(account: Account, allowance: Allowance) -> Option<&'static mut Bucket>
 /// Takes one token. All bursts of a network and the flows on probation together leave an eighth of a map free.
 #[inline(always)]
 pub(crate) fn spend(account: Account, allowance: Allowance) -> bool {
+    let flows = flow_map::flows();
     let (burst, per_tick) = match allowance {
-        Allowance::Unchecked => (FLOWS / 32, 32),
-        Allowance::Established => (FLOWS / 8 + u32::from(account.0 & 1) * (FLOWS / 4), 256),
-        Allowance::Displaced => (FLOWS / 32, 1024),
+        Allowance::Unchecked => (flows / 32, flows / 8192),
+        Allowance::Established => (flows / 8 + u32::from(account.0 & 1) * (flows / 4), flows / 1024),
+        Allowance::Displaced => (flows / 32, flows / 256),
     };
     let Some(b) = bucket(account, allowance) else {
         return false;
     };
     let now = now();
     if b.refilled != now {
-        let earned = u64::from(ticks_since(b.refilled, now)) * per_tick;
+        let earned = u64::from(ticks_since(b.refilled, now)) * u64::from(per_tick);
         (b.spent, b.refilled) = (u64::from(b.spent).saturating_sub(earned) as u32, now);
     }
     let granted = b.spent < burst;

@@ -127,8 +127,7 @@ fn sender_of(p: &Packet, vni: u32) -> Option<&'static Backend> {
         // The backend saw the node's address in place of 127.0.0.1.
         request.saddr = p.flow.saddr;
     }
-    // SAFETY: entries of both maps stay readable during the run.
-    unsafe { Some(&*BACKENDS.get_ptr((*AFFINITY.get_ptr(&*request)?).backend)?) }
+    BACKENDS.get(AFFINITY.get(request)?.backend)
 }
 
 #[inline(never)]

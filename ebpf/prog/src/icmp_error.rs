@@ -107,17 +107,13 @@ pub(crate) fn to_endpoint(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
     if s.to.port != 0 {
         s.back.sport = s.to.port;
     }
-    if let Some(f) = FORWARD.get_ptr(&s.arrived) {
-        // SAFETY: an entry of an LRU map stays readable during the run.
-        let f = unsafe { &*f };
+    if let Some(f) = FORWARD.get(&s.arrived) {
         s.back.dport = f.sport;
         if f.pad & MASQUERADE != 0 {
             s.back.daddr = s.quoted.saddr;
         }
     }
-    let Some(v) = REVERSE.get_ptr(&s.back) else { return NEXT };
-    // SAFETY: as above.
-    let v = unsafe { &*v };
+    let Some(v) = REVERSE.get(&s.back) else { return NEXT };
     if !same(&v.oaddr, &s.quoted.saddr) || v.oport != s.quoted.sport || v.cport != s.quoted.dport {
         return NEXT;
     }
@@ -156,9 +152,7 @@ pub(crate) fn from_backend(skb: Skb, p: &Packet) -> Option<&'static RevVal> {
         return None;
     }
     turn(&s.quoted, &mut s.back);
-    let r = REVERSE.get_ptr(&s.back)?;
-    // SAFETY: an entry of an LRU map stays readable during the run.
-    s.way = unsafe { *r };
+    s.way = *REVERSE.get(&s.back)?;
     if !same(&p.flow.saddr, &s.back.saddr) || !same(&p.flow.daddr, &s.back.daddr) {
         return None;
     }

@@ -27,6 +27,7 @@ mod deliver;
 mod encap;
 mod fib;
 mod flow_counters;
+mod flow_map;
 mod hooks;
 mod host_socket;
 mod icmp_answer;

@@ -2,7 +2,7 @@
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
-    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, lpm_trie::Key},
+    btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, lpm_trie::Key},
     macros::btf_map,
 };
 use ebpf_abi::{
@@ -10,6 +10,8 @@ use ebpf_abi::{
     FragKey, FragVal, FwdKey, FwdVal, Mac, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal,
     TargetKey, TargetVal, size,
 };
+
+use crate::flow_map::flow_map;
 
 pub(crate) const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const MMAP: usize = BPF_F_MMAPABLE as usize;
@@ -39,14 +41,11 @@ pub(crate) static MEMBERS: HashMap<u32, MemberVal, { size::MEMBERS as usize }, O
 pub(crate) static POOLS: LpmTrie<Addr, u32, { size::POOLS as usize }, ON_DEMAND> = LpmTrie::new();
 #[btf_map(name = "targets")]
 pub(crate) static TARGETS: HashMap<TargetKey, TargetVal, { size::TARGETS as usize }, ON_DEMAND> = HashMap::new();
-#[btf_map(name = "affinity")]
-pub(crate) static AFFINITY: LruHashMap<Flow, AffVal, { size::FLOWS as usize }> = LruHashMap::new();
-#[btf_map(name = "reverse")]
-pub(crate) static REVERSE: LruHashMap<Flow, RevVal, { size::FLOWS as usize }> = LruHashMap::new();
-#[btf_map(name = "forward")]
-pub(crate) static FORWARD: LruHashMap<FwdKey, FwdVal, { size::REWRITTEN as usize }> = LruHashMap::new();
-#[btf_map(name = "fragments")]
-pub(crate) static FRAGMENTS: LruHashMap<FragKey, FragVal, { size::FRAGMENTS as usize }> = LruHashMap::new();
+flow_map!(AFFINITY: Flow => AffVal, size::FLOWS, 0, "affinity", "former_affinity");
+flow_map!(REVERSE: Flow => RevVal, size::FLOWS, 1, "reverse", "former_reverse");
+flow_map!(FORWARD: FwdKey => FwdVal, size::FLOW_EXTRAS, 2, "forward", "former_forward");
+flow_map!(FRAGMENTS: FragKey => FragVal, size::FRAGMENTS, 3, "fragments", "former_fragments");
+flow_map!(STICKY: Flow => AffVal, size::FLOW_EXTRAS, 4, "sticky", "former_sticky");
 #[btf_map(name = "bursts")]
 pub(crate) static BURSTS: Array<BurstVal, { size::BURSTS as usize }> = Array::new();
 #[btf_map(name = "counters")]

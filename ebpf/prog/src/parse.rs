@@ -305,15 +305,14 @@ const OVERTAKEN: u32 = 0;
 #[inline(never)]
 fn later_ports(f: &mut Flow, id: u32) -> bool {
     let mut key = frag_key(f, id);
-    let Some(v) = FRAGMENTS.get_ptr(&key) else {
+    let Some(v) = FRAGMENTS.get(&key) else {
         if key.net_proto >> 8 == 0 {
             key.net_proto = OVERTAKEN;
-            let _ = FRAGMENTS.insert(&key, FragVal::default(), 0);
+            FRAGMENTS.insert(&key, &FragVal::default(), 0);
         }
         return false;
     };
-    // SAFETY: an entry of an LRU map stays readable during the run.
-    unsafe { (f.sport, f.dport) = ((*v).sport, (*v).dport) };
+    (f.sport, f.dport) = (v.sport, v.dport);
     true
 }
 
@@ -324,9 +323,9 @@ fn first_fragment(f: &Flow, id: u32) {
     let overtaken = {
         let mut key = frag_key(f, id);
         let (sport, dport) = (f.sport, f.dport);
-        let _ = FRAGMENTS.insert(&key, FragVal { sport, dport }, 0);
+        FRAGMENTS.insert(&key, &FragVal { sport, dport }, 0);
         key.net_proto = OVERTAKEN;
-        FRAGMENTS.remove(&key).is_ok()
+        FRAGMENTS.remove(&key)
     };
     let published = || SvcKey {
         addr: f.daddr,

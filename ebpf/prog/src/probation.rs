@@ -5,18 +5,17 @@
 
 use aya_ebpf::{btf_maps::Array, macros::btf_map};
 use ebpf_abi::{
-    AffVal, C_OVER_BUDGET, C_RECYCLED, Flow,
+    AffVal, C_FLOW_ENTRIES, C_OVER_BUDGET, C_RECYCLED, Flow,
     flow_state::{CLOSED, KEPT, NEW, ticks_since},
-    size::PROBATION,
+    size::{FLOW_EXTRAS, FLOWS_PER_EXTRA},
 };
 
 use crate::{
-    affinity,
     budget::{Account, Allowance, spend},
     clock::now,
     counters::count,
-    loads,
-    maps::{AFFINITY, scratch},
+    flow_map, loads,
+    maps::{AFFINITY, REVERSE, scratch},
     reverse_entry,
 };
 
@@ -38,19 +37,20 @@ struct Slot {
 }
 
 #[btf_map(name = "probation")]
-static RING: Array<Slot, { PROBATION as usize }> = Array::new();
+static RING: Array<Slot, { FLOW_EXTRAS as usize }> = Array::new();
 #[btf_map(name = "probation_head")]
 static HEAD: Array<u32, 1> = Array::new();
 
 /// Accounts for a new entry with the key `flow`.
 #[inline(never)]
 pub(crate) fn admit(flow: &Flow, account: Account) {
+    count(C_FLOW_ENTRIES);
     if spend(account, Allowance::Unchecked) {
         return;
     }
     count(C_OVER_BUDGET);
     let Some(position) = next_position() else { return };
-    let Some(slot) = RING.get_ptr_mut(position % PROBATION) else {
+    let Some(slot) = RING.get_ptr_mut(position & (slots() - 1)) else {
         return;
     };
     // SAFETY: a cell of an array map lives as long as the map.
@@ -64,13 +64,18 @@ pub(crate) fn admit(flow: &Flow, account: Account) {
 }
 
 #[inline(always)]
+fn slots() -> u32 {
+    flow_map::flows() / FLOWS_PER_EXTRA
+}
+
+#[inline(always)]
 fn next_position() -> Option<u32> {
     let own = &mut scratch()?.probation;
     // SAFETY: as above.
     let head = unsafe { &mut *HEAD.get_ptr_mut(0)? };
     let mut position = *own;
     // An idle CPU gives up its batch before the head comes round to it.
-    if position % BATCH == 0 || head.wrapping_sub(position) > PROBATION / 8 {
+    if position % BATCH == 0 || head.wrapping_sub(position) > slots() / 8 {
         position = *head;
         *head = position.wrapping_add(BATCH);
     }
@@ -82,7 +87,7 @@ fn next_position() -> Option<u32> {
 #[inline(always)]
 fn end(slot: &Slot, next: Account) {
     if slot.account.is_reverse() {
-        let Some(r) = reverse_entry::get(&slot.flow) else {
+        let Some(r) = REVERSE.get(&slot.flow) else {
             return;
         };
         match judge(slot, next, r.state(), r.ts) {
@@ -91,13 +96,13 @@ fn end(slot: &Slot, next: Account) {
             Outcome::Remove => reverse_entry::remove(&slot.flow, r),
         }
     } else {
-        let Some(a) = affinity::entry(&slot.flow) else { return };
+        let Some(a) = AFFINITY.get(&slot.flow) else { return };
         match judge(slot, next, a.state(), a.ts) {
             Outcome::Keep => a.ts |= AffVal::new(0, KEPT, 0).ts,
             Outcome::Spare => {}
             Outcome::Remove => {
                 loads::change(a.backend, slot.flow.net_proto & 0xff, a.state(), 0);
-                let _ = AFFINITY.remove(&slot.flow);
+                AFFINITY.remove(&slot.flow);
             }
         }
     }

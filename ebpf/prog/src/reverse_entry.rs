@@ -14,25 +14,21 @@ use crate::{
     parse::{Packet, RST, TCP},
 };
 
+/// Records a client's packet in the entry `r` under the key `back`. If the packet begins a new flow, and `flags` differ
+/// in [`MASQUERADE`], removes the entry and returns false.
 #[inline(always)]
-pub(crate) fn get(back: &Flow) -> Option<&'static mut RevVal> {
-    // SAFETY: an entry of an LRU map stays readable during the run; racing writers store nearly the same.
-    REVERSE.get_ptr_mut(back).map(|r| unsafe { &mut *r })
-}
-
-/// Records a client's packet. Returns false if it begins a new flow, and `flags` differ in [`MASQUERADE`].
-#[inline(always)]
-pub(crate) fn on_request(r: &mut RevVal, p: &Packet, net_proto: u32, flags: u16) -> bool {
+pub(crate) fn on_request(r: &mut RevVal, p: &Packet, back: &Flow, flags: u16) -> bool {
     let unchanged = r.ts ^ now() | r.state() & NEW | u32::from(p.syn) | u32::from(p.ends) == 0;
-    unchanged || advance(r, p, net_proto, flags)
+    unchanged || advance(r, p, back, flags)
 }
 
 #[inline(never)]
-fn advance(r: &mut RevVal, p: &Packet, net_proto: u32, flags: u16) -> bool {
-    let now = now();
+fn advance(r: &mut RevVal, p: &Packet, back: &Flow, flags: u16) -> bool {
+    let (now, net_proto) = (now(), back.net_proto);
     if (r.flags ^ flags) & MASQUERADE != 0
         && (p.syn || p.proto() != TCP && options::expired(net_proto, r.state(), ticks_since(r.ts, now)))
     {
+        REVERSE.remove(back);
         return false;
     }
     r.ts = now;
@@ -77,16 +73,12 @@ pub(crate) fn remove(back: &Flow, r: &RevVal) {
         // A flow to one of this node's published ports arrived without a network.
         for net_proto in [back.net_proto, back.net_proto & 0xff] {
             key.flow.net_proto = net_proto;
-            // SAFETY: as above.
-            if FORWARD
-                .get_ptr(&*key)
-                .is_some_and(|f| unsafe { (*f).sport } == back.dport)
-            {
-                let _ = FORWARD.remove(&*key);
+            if FORWARD.get(key).is_some_and(|f| f.sport == back.dport) {
+                FORWARD.remove(key);
             }
         }
     }
-    let _ = REVERSE.remove(back);
+    REVERSE.remove(back);
 }
 
 /// Handles a packet that goes straight to a task. Its port may have reached that task through a service before.
@@ -107,7 +99,7 @@ fn forget(f: &Flow) {
         net_proto: f.net_proto,
     };
     // Unlike a removal, a lookup takes no lock.
-    if get(&back).is_some() {
-        let _ = REVERSE.remove(&back);
+    if REVERSE.get(&back).is_some() {
+        REVERSE.remove(&back);
     }
 }

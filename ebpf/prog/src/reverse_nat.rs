@@ -51,13 +51,11 @@ fn is_of(r: &RevVal, p: &Packet, vtep: u32) -> bool {
 /// backend will see. On false, the caller must drop the packet; the drop is already counted.
 #[inline(always)]
 pub(crate) fn remember(p: &Packet, back: &mut Flow, c: &Client) -> bool {
-    if let Some(r) = reverse_entry::get(back)
+    if let Some(r) = REVERSE.get(back)
         && is_of(r, p, c.vtep)
+        && reverse_entry::on_request(r, p, back, c.flags)
     {
-        if reverse_entry::on_request(r, p, back.net_proto, c.flags) {
-            return true;
-        }
-        let _ = REVERSE.remove(&*back);
+        return true;
     }
     let (Some(s), Some(arguments)) = (scratch(), arguments::get()) else {
         return false;
@@ -133,19 +131,17 @@ fn is_inside(f: &Flow, vni: u32) -> bool {
 /// Continues a flow that already has another port.
 #[inline(never)]
 fn rewritten(p: &Packet, s: &mut Scratch) -> Step {
-    let Some(f) = FORWARD.get_ptr_mut(&s.arrived) else {
+    let Some(f) = FORWARD.get(&s.arrived) else {
         return Step::Unknown;
     };
-    // SAFETY: an entry of an LRU map stays readable during the run.
-    let f = unsafe { &mut *f };
     f.ts = s.way.ts;
     s.back.dport = f.sport;
     if f.pad & MASQUERADE != 0 {
         s.back.daddr = s.way.oaddr;
     }
-    if let Some(r) = reverse_entry::get(&s.back) {
+    if let Some(r) = REVERSE.get(&s.back) {
         let own = is_of(r, p, s.way.vtep) && same(&r.caddr, &s.way.caddr);
-        if own && reverse_entry::on_request(r, p, s.back.net_proto, s.way.flags) {
+        if own && reverse_entry::on_request(r, p, &s.back, s.way.flags) {
             return Step::Recorded;
         }
     } else if (f.pad ^ s.way.flags) & MASQUERADE == 0 {
@@ -153,7 +149,7 @@ fn rewritten(p: &Packet, s: &mut Scratch) -> Step {
         return Step::Free;
     }
     // Another flow holds that port by now, or `--source-ip` has changed.
-    let _ = FORWARD.remove(&s.arrived);
+    FORWARD.remove(&s.arrived);
     Step::Unknown
 }
 
@@ -190,13 +186,13 @@ fn draw_port(s: &mut Scratch) -> bool {
         0x8000 | random
     };
     s.back.dport = (port as u16).to_be();
-    REVERSE.get_ptr(&s.back).is_none()
+    REVERSE.get(&s.back).is_none()
 }
 
 /// Frees the key `back`, unless another flow still needs it.
 #[inline(never)]
 fn vacate(back: &Flow, scarce: bool) -> bool {
-    let Some(r) = reverse_entry::get(back) else { return true };
+    let Some(r) = REVERSE.get(back) else { return true };
     let idle = ticks_since(r.ts, now());
     let yields = if back.net_proto & 0xff == TCP {
         TCP_YIELDS
@@ -215,10 +211,7 @@ fn vacate(back: &Flow, scarce: bool) -> bool {
 fn insert(s: &Scratch) -> Step {
     let rewritten = s.way.flags & REV_PORT != 0;
     // Another CPU may have drawn the same port.
-    if REVERSE
-        .insert(&s.back, &s.way, if rewritten { BPF_NOEXIST } else { 0 })
-        .is_err()
-    {
+    if !REVERSE.insert(&s.back, &s.way, if rewritten { BPF_NOEXIST } else { 0 }) {
         return no_port(s);
     }
     count(C_REVERSE_NEW);
@@ -228,7 +221,7 @@ fn insert(s: &Scratch) -> Step {
             sport: s.back.dport,
             pad: s.way.flags & MASQUERADE,
         };
-        let _ = FORWARD.insert(&s.arrived, port, 0);
+        FORWARD.insert(&s.arrived, &port, 0);
     }
     Step::Recorded
 }

@@ -1,23 +1,18 @@
 //! Remembers the backend of each client address (`--sticky`).
 
-use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{
     AffVal, Flow, SvcVal,
     flow_state::{exceeds, ticks_since},
     options::OptionKey,
-    size,
 };
 
 use crate::{
     clock::now,
-    maps::scratch,
+    maps::{STICKY, scratch},
     options,
     parse::Packet,
     schedule::{self, NONE},
 };
-
-#[btf_map(name = "sticky")]
-static CLIENTS: LruHashMap<Flow, AffVal, { size::STICKY as usize }> = LruHashMap::new();
 
 /// The flow without its source port. As in IPVS, all unpublished ports of a VIP share an entry.
 #[inline(always)]
@@ -34,8 +29,7 @@ fn key(p: &Packet, svc: &SvcVal) -> Option<&'static Flow> {
 
 #[inline(always)]
 fn entry(p: &Packet, svc: &SvcVal) -> Option<&'static mut AffVal> {
-    // SAFETY: an entry of an LRU map stays readable during the run.
-    CLIENTS.get_ptr_mut(key(p, svc)?).map(|last| unsafe { &mut *last })
+    STICKY.get(key(p, svc)?)
 }
 
 /// The cell of the client's last backend, if that still takes new flows on this port.
@@ -60,7 +54,7 @@ pub(crate) fn recall(p: &Packet, svc: &SvcVal) -> u32 {
 #[inline(never)]
 pub(crate) fn record(p: &Packet, svc: &SvcVal, cell: u32) {
     if let Some(key) = key(p, svc) {
-        let _ = CLIENTS.insert(key, AffVal::new(cell, 0, now()), 0);
+        STICKY.insert(key, &AffVal::new(cell, 0, now()), 0);
     }
 }
 

@@ -12,7 +12,7 @@ use ebpf_abi::{
     options::OptionKey,
 };
 
-use super::{BpfError, MirroredMap, clock, sys};
+use super::{BpfError, MirroredMap, batch, clock, sys};
 
 #[derive(Debug)]
 pub struct Balancing {
@@ -39,7 +39,7 @@ impl Balancing {
         let now = clock::now();
         let mut sums: BTreeMap<u32, u64> = backends.keys().map(|cell| (*cell, 0)).collect();
         let mut expired = Vec::new();
-        sys::read_all(self.affinity.as_fd(), |flow: Flow, entry: AffVal| {
+        batch::read_all(self.affinity.as_fd(), |flow: Flow, entry: AffVal| {
             let (proto, state) = (flow.net_proto & 0xff, entry.state());
             let Some(backend) = backends.get(&entry.backend).filter(|_| state & COUNTED != 0) else {
                 return;
@@ -53,7 +53,7 @@ impl Balancing {
         })
         .map_err(failed("affinity", "read"))?;
         let (cells, sums): (Vec<u32>, Vec<u64>) = sums.into_iter().unzip();
-        sys::update_all(self.loads.as_fd(), &cells, &sums)
+        batch::update_all(self.loads.as_fd(), &cells, &sums)
             .1
             .map_err(failed("loads", "write"))?;
         self.remove_unchanged(&expired).map_err(failed("affinity", "delete"))
@@ -79,7 +79,7 @@ fn fill_crc_factors(map: &OwnedFd) -> io::Result<()> {
         return Ok(());
     }
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0u32..).zip(crc32c::factors()).unzip();
-    sys::update_all(map.as_fd(), &cells, &factors).1
+    batch::update_all(map.as_fd(), &cells, &factors).1
 }
 
 fn failed(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {

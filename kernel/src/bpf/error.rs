@@ -23,7 +23,7 @@ pub enum BpfError {
         path: PathBuf,
         source: io::Error,
     },
-    /// A pinned map's type or size differs from the expected one.
+    /// A pinned map has another type or other keys, so its entries cannot be copied.
     #[error(
         "the pinned map {path} has {found}, this netd needs {wanted}: it was left by another version; hint: stop the \
          services of this node, `netctl cluster leave`, or remove the folder {folder}",

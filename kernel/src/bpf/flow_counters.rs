@@ -14,7 +14,7 @@ use ebpf_abi::{
 };
 use model::api::FlowCounts;
 
-use super::{BpfError, DataPath, bpffs, object, purge, sys};
+use super::{BpfError, DataPath, batch, bpffs, object, purge, sys};
 
 const MAP: &str = "flow_counters";
 
@@ -35,7 +35,7 @@ impl FlowCounters {
     /// Reads the maps pinned in `dir`. Needs no [`DataPath`], so it never delays a pass.
     pub fn read(dir: &Path) -> Result<FlowCounters, BpfError> {
         let mut out = FlowCounters::default();
-        sys::read_all(open(dir, MAP)?.as_fd(), |key, n| out.insert(key, n)).map_err(unreadable(MAP))?;
+        batch::read_all(open(dir, MAP)?.as_fd(), |key, n| out.insert(key, n)).map_err(unreadable(MAP))?;
         let counters = open(dir, "counters")?;
         let cpus = sys::possible_cpus().map_err(unreadable("counters"))?;
         for (cell, _) in COUNTERS.iter().filter(|(cell, _)| !BY_SERVICE.contains(cell)) {

@@ -6,10 +6,7 @@ use std::{
     os::fd::{AsFd as _, OwnedFd},
 };
 
-use super::{
-    BpfError,
-    sys::{self, Plain},
-};
+use super::{BpfError, batch, sys::Plain};
 
 fn is_full(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
@@ -63,7 +60,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     pub fn refresh(&mut self) -> Result<bool, BpfError> {
         let mut seen = BTreeMap::new();
         let array = self.array;
-        sys::read_all(self.fd.as_fd(), |k: K, v: V| {
+        batch::read_all(self.fd.as_fd(), |k: K, v: V| {
             if !array || v != V::default() {
                 seen.insert(k, v);
             }
@@ -155,7 +152,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     }
 
     fn put(&mut self, keys: &[K], values: &[V], what: &'static str) -> Result<(), BpfError> {
-        let (done, outcome) = sys::update_all(self.fd.as_fd(), keys, values);
+        let (done, outcome) = batch::update_all(self.fd.as_fd(), keys, values);
         self.mirror
             .extend(keys.iter().copied().zip(values.iter().copied()).take(done));
         self.stale = outcome.is_err();
@@ -165,9 +162,9 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     fn take(&mut self, keys: &[K]) -> Result<(), BpfError> {
         let (done, outcome) = if self.array {
             let zeros = vec![V::default(); keys.len()];
-            sys::update_all(self.fd.as_fd(), keys, &zeros)
+            batch::update_all(self.fd.as_fd(), keys, &zeros)
         } else {
-            sys::delete_all(self.fd.as_fd(), keys)
+            batch::delete_all(self.fd.as_fd(), keys)
         };
         for k in keys.iter().take(done) {
             self.mirror.remove(k);

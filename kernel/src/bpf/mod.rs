@@ -6,13 +6,16 @@
 //! Interfaces are those of the calling thread's network namespace. Only this module uses aya.
 
 mod balancing;
+mod batch;
 mod bpffs;
 mod clock;
 mod error;
 mod flow_counters;
 mod hooks;
+mod install;
 pub mod lookup;
 mod maglev_table;
+mod map_copy;
 mod mirrored_map;
 pub mod names;
 mod object;
@@ -35,8 +38,8 @@ use ebpf_abi::{
     ABI, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey, FwdVal,
     MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
 };
+use mesh::ebpf::Sizes;
 
-use self::hooks::{Devices, HookState};
 pub use self::{
     balancing::Balancing,
     error::BpfError,
@@ -46,11 +49,15 @@ pub use self::{
     mirrored_map::{MirroredMap, SyncCount},
     sys::Plain,
 };
+use self::{
+    hooks::{Devices, HookState},
+    object::no_program,
+};
 
 /// Outcome of [`DataPath::open`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenReport {
-    /// Every map was there.
+    /// Every map was there, with the right shape.
     pub adopted_maps: bool,
     /// Programs of another version ran and were replaced.
     pub replaced_programs: bool,
@@ -71,6 +78,7 @@ pub struct PurgeCount {
 pub struct DataPath {
     dir: PathBuf,
     programs: BTreeMap<Hook, SchedClassifier>,
+    sizes: Sizes,
     devices: Devices,
     /// Devices where a foreign filter runs first and no position ahead of it is free.
     behind: BTreeSet<u32>,
@@ -115,32 +123,34 @@ pub struct DataPath {
 
 impl DataPath {
     /// Opens the data path pinned in `dir`, creating the directory and the bpffs if needed. Adopts existing maps and
-    /// programs, and replaces programs of another version. If the pins have another ABI, fails without touching them.
+    /// programs, and replaces those of another build. If the pins have another ABI, fails without touching them.
     pub fn open(dir: &Path) -> Result<(DataPath, OpenReport), BpfError> {
-        bpffs::ensure(dir)?;
-        let shapes = object::shapes()?;
-        let there = object::compare(dir, &shapes)?;
-        let before = pinned_config(dir)?;
-        let fresh = before.object != object::HASH || !object::all_pinned(dir) || there != shapes.len();
-        let programs = if fresh {
-            object::load(dir, &shapes)?
-        } else {
-            object::pinned(dir)?
-        };
+        DataPath::open_sized(dir, |found| found)
+    }
+
+    /// Like [`DataPath::open`]. `choose` gets the present sizes, and returns those that the maps shall have.
+    pub fn open_sized(dir: &Path, choose: impl FnOnce(Sizes) -> Sizes) -> Result<(DataPath, OpenReport), BpfError> {
+        let installed = install::install(dir, object::THIS_BUILD, choose)?;
         let map = |name: &'static str| -> Result<OwnedFd, BpfError> {
             let path = object::map_pin(dir, name);
             sys::get(&path).map_err(|e| bpffs::path("open the map at", &path, e))
         };
-        let lut_cells = shapes.get("lut").map_or(0, |s| s.entries);
-        let mut path = DataPath {
+        let config_map = map("config")?;
+        let config = sys::lookup(config_map.as_fd(), &0u32).map_err(|source| BpfError::Map {
+            map: "config",
+            what: "read",
+            source,
+        })?;
+        let path = DataPath {
             dir: dir.to_owned(),
-            programs,
+            programs: installed.programs,
+            sizes: installed.sizes,
             devices: hooks::read(dir)?,
             behind: BTreeSet::new(),
-            config: before,
+            config: config.unwrap_or_default(),
             cpus: sys::possible_cpus()
                 .map_err(|e| bpffs::path("read", Path::new("/sys/devices/system/cpu/possible"), e))?,
-            config_map: map("config")?,
+            config_map,
             affinity_map: map("affinity")?,
             reverse_map: map("reverse")?,
             forward_map: map("forward")?,
@@ -160,34 +170,32 @@ impl DataPath {
             l3_devices: MirroredMap::open("l3_devices", map("l3_devices")?, false)?,
             pools: MirroredMap::open("pools", map("pools")?, false)?,
             targets: MirroredMap::open("targets", map("targets")?, false)?,
-            lut: Lut::new(map("lut")?, lut_cells),
+            lut: Lut::new(map("lut")?, installed.sizes.lut),
         };
-        let replaced_programs = if fresh { path.replace_all()? } else { false };
-        if fresh && path.config.abi != 0 {
-            // Record the version last, so that the next netd finishes the replacements if this one dies midway.
-            let config = path.config;
-            path.set_config(config)?;
-        }
         let report = OpenReport {
-            adopted_maps: there == shapes.len(),
-            replaced_programs,
+            adopted_maps: installed.adopted_maps,
+            replaced_programs: installed.replaced_programs,
             loaded_object: object::HASH,
         };
         Ok((path, report))
     }
 
-    /// Upgrades every attached program and returns whether any differed. Leaves vanished devices to
-    /// [`DataPath::sweep`], since their ifindex may have been reused.
-    fn replace_all(&mut self) -> Result<bool, BpfError> {
-        let mut replaced = false;
-        for ((hook, ifindex), kind) in self.devices.clone() {
-            let program = self.programs.get_mut(&hook).ok_or_else(|| no_program(hook))?;
-            if hooks::state(&self.dir, hook, ifindex, kind, program)? == HookState::Other {
-                hooks::replace(&self.dir, hook, ifindex, kind, program)?;
-                replaced = true;
-            }
-        }
-        Ok(replaced)
+    pub fn sizes(&self) -> Sizes {
+        self.sizes
+    }
+
+    /// Replaces maps with ones of these sizes, under load. After a failure, the data path goes on with what is pinned.
+    pub fn resize(&mut self, sizes: Sizes) -> Result<(), BpfError> {
+        let (path, outcome) = match DataPath::open_sized(&self.dir, |_| sizes) {
+            Ok((path, _)) => (path, Ok(())),
+            Err(e) => (DataPath::open(&self.dir)?.0, Err(e)),
+        };
+        *self = DataPath {
+            clsact: self.clsact,
+            behind: std::mem::take(&mut self.behind),
+            ..path
+        };
+        outcome
     }
 
     /// The node's configuration as the programs read it; `abi` 0: none yet.
@@ -288,18 +296,17 @@ impl DataPath {
     pub fn counters(&self) -> Result<BTreeMap<&'static str, u64>, BpfError> {
         COUNTERS
             .iter()
-            .map(|(cell, name)| {
-                let sum = sys::lookup_per_cpu(self.counters_map.as_fd(), *cell, self.cpus);
-                Ok((
-                    *name,
-                    sum.map_err(|source| BpfError::Map {
-                        map: "counters",
-                        what: "read",
-                        source,
-                    })?,
-                ))
-            })
+            .map(|(cell, name)| Ok((*name, self.counter(*cell)?)))
             .collect()
+    }
+
+    /// One cell of the counters, summed over the CPUs.
+    pub fn counter(&self, cell: u32) -> Result<u64, BpfError> {
+        sys::lookup_per_cpu(self.counters_map.as_fd(), cell, self.cpus).map_err(|source| BpfError::Map {
+            map: "counters",
+            what: "read",
+            source,
+        })
     }
 
     /// Deletes the flow entries of a removed backend, so that its cell and address can be reused. `was` is the former
@@ -350,7 +357,7 @@ impl DataPath {
             }
         };
         let (mut keys, mut values) = (Vec::new(), Vec::new());
-        sys::read_all(self.reverse_map.as_fd(), |k: Flow, mut v: RevVal| {
+        batch::read_all(self.reverse_map.as_fd(), |k: Flow, mut v: RevVal| {
             if let Some(new) = moved.get(&v.vtep) {
                 v.vtep = *new;
                 keys.push(k);
@@ -358,11 +365,11 @@ impl DataPath {
             }
         })
         .map_err(failed("reverse"))?;
-        let (reverse, outcome) = sys::update_all(self.reverse_map.as_fd(), &keys, &values);
+        let (reverse, outcome) = batch::update_all(self.reverse_map.as_fd(), &keys, &values);
         outcome.map_err(failed("reverse"))?;
         // Here the address is part of the key.
         let (mut old, mut new, mut values) = (Vec::new(), Vec::new(), Vec::new());
-        sys::read_all(self.forward_map.as_fd(), |k: FwdKey, v: FwdVal| {
+        batch::read_all(self.forward_map.as_fd(), |k: FwdKey, v: FwdVal| {
             if let Some(vtep) = moved.get(&k.vtep) {
                 old.push(k);
                 new.push(FwdKey { vtep: *vtep, ..k });
@@ -370,9 +377,9 @@ impl DataPath {
             }
         })
         .map_err(failed("forward"))?;
-        let (_, outcome) = sys::delete_all(self.forward_map.as_fd(), &old);
+        let (_, outcome) = batch::delete_all(self.forward_map.as_fd(), &old);
         outcome.map_err(failed("forward"))?;
-        let (forward, outcome) = sys::update_all(self.forward_map.as_fd(), &new, &values);
+        let (forward, outcome) = batch::update_all(self.forward_map.as_fd(), &new, &values);
         outcome.map_err(failed("forward"))?;
         Ok(reverse + forward)
     }
@@ -408,30 +415,6 @@ pub fn remove(dir: &Path) -> Result<(), BpfError> {
     }
 }
 
-fn no_program(hook: Hook) -> BpfError {
-    BpfError::Object(format!("it has no program {}", hook.program()))
-}
-
-/// The configuration of the maps that are there; all zeros when there are none.
-fn pinned_config(dir: &Path) -> Result<NodeCfg, BpfError> {
-    let path = object::map_pin(dir, "config");
-    let fd = match sys::get(&path) {
-        Ok(fd) => fd,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(NodeCfg::default()),
-        Err(e) => return Err(object::syscall("open pinned maps", e, &path)),
-    };
-    let config: Option<NodeCfg> = sys::lookup(fd.as_fd(), &0u32).map_err(|e| bpffs::path("read", &path, e))?;
-    let config = config.unwrap_or_default();
-    if config.abi != 0 && config.abi != ABI {
-        return Err(BpfError::Abi {
-            path: dir.to_owned(),
-            found: config.abi,
-            wanted: ABI,
-        });
-    }
-    Ok(config)
-}
-
 /// Deletes the entries that `goes` picks.
 fn purge<K, V>(map: &OwnedFd, name: &'static str, mut goes: impl FnMut(&K, &V) -> bool) -> Result<usize, BpfError>
 where
@@ -439,7 +422,7 @@ where
     V: Plain + Default,
 {
     let mut keys = Vec::new();
-    sys::read_all(map.as_fd(), |k: K, v: V| {
+    batch::read_all(map.as_fd(), |k: K, v: V| {
         if goes(&k, &v) {
             keys.push(k);
         }
@@ -449,7 +432,7 @@ where
         what: "read",
         source,
     })?;
-    let (done, outcome) = sys::delete_all(map.as_fd(), &keys);
+    let (done, outcome) = batch::delete_all(map.as_fd(), &keys);
     outcome.map_err(|source| BpfError::Map {
         map: name,
         what: "delete",

@@ -1,4 +1,4 @@
-//! The embedded BPF object: creates or adopts its maps, and loads its programs.
+//! The embedded BPF object: the shapes of its maps, and the loading of its programs.
 
 use std::{
     collections::BTreeMap,
@@ -13,17 +13,18 @@ use aya::{
     programs::{ProgramError, SchedClassifier},
 };
 use aya_obj::Object;
+use ebpf_abi::migration::LoadSettings;
 
 use super::{BpfError, bpffs, clock, hooks::Hook, sys};
 
 /// The programs as committed (`cargo xtask ebpf`).
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../ebpf/netd.bpf.o");
+pub(super) static THIS_BUILD: Build<'static> = Build {
+    elf: aya::include_bytes_aligned!("../../../ebpf/netd.bpf.o"),
+    hash: HASH,
+};
 
 /// First eight bytes of the object's SHA-256, as stored in `NodeCfg`.
 pub(super) const HASH: [u32; 2] = hash(env!("NETD_BPF_OBJECT").as_bytes());
-
-/// This map holds no state, so it is not kept across restarts.
-const TRANSIENT: &str = "scratch";
 
 const fn hash(hex: &[u8]) -> [u32; 2] {
     let mut words = [0u32; 2];
@@ -45,78 +46,76 @@ pub(super) fn program_pin(dir: &Path, hook: Hook) -> PathBuf {
     dir.join(format!("prog_{}", hook.program()))
 }
 
-/// Shapes of the maps that are pinned, by name.
-pub(super) fn shapes() -> Result<BTreeMap<String, sys::Shape>, BpfError> {
-    let object = Object::parse(OBJECT).map_err(text)?;
-    Ok(object
-        .maps
-        .iter()
-        .filter(|(name, _)| name.as_str() != TRANSIENT)
-        .map(|(name, m)| {
-            let shape = sys::Shape {
-                kind: m.map_type(),
-                key: m.key_size(),
-                value: m.value_size(),
-                entries: m.max_entries(),
-            };
-            (name.clone(), shape)
-        })
-        .collect())
+/// The maps that are pinned, by name.
+pub(super) type Shapes = BTreeMap<String, sys::Shape>;
+
+/// An object with the first eight bytes of its SHA-256.
+#[derive(Clone, Copy)]
+pub(super) struct Build<'a> {
+    pub(super) elf: &'a [u8],
+    pub(super) hash: [u32; 2],
 }
 
-/// Checks the pinned maps against `shapes` and returns how many exist.
-pub(super) fn compare(dir: &Path, shapes: &BTreeMap<String, sys::Shape>) -> Result<usize, BpfError> {
-    let mut there = 0;
-    for (name, wanted) in shapes {
-        let path = map_pin(dir, name);
-        let fd = match sys::get(&path) {
-            Ok(fd) => fd,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(syscall("open pinned maps", e, &path)),
+impl Build<'_> {
+    pub(super) fn shapes(self) -> Result<Shapes, BpfError> {
+        let object = Object::parse(self.elf).map_err(text)?;
+        let pinned = object.maps.iter().filter(|(name, _)| !is_transient(name));
+        let shape = |m: &aya_obj::Map| sys::Shape {
+            kind: m.map_type(),
+            key: m.key_size(),
+            value: m.value_size(),
+            entries: m.max_entries(),
         };
-        let found = sys::shape(fd.as_fd()).map_err(|e| bpffs::path("examine", &path, e))?;
-        if found != *wanted {
-            return Err(BpfError::Shape {
-                path,
-                found: describe(&found),
-                wanted: describe(wanted),
-            });
+        Ok(pinned.map(|(name, m)| (name.clone(), shape(m))).collect())
+    }
+
+    /// Loads the programs with the maps at `pins`. Creates and pins the missing ones, in the sizes of `shapes`.
+    pub(super) fn load(
+        self,
+        dir: &Path,
+        shapes: &Shapes,
+        pins: &BTreeMap<String, PathBuf>,
+        settings: &LoadSettings,
+    ) -> Result<aya::Ebpf, BpfError> {
+        let mut loader = EbpfLoader::new();
+        for (name, pin) in pins {
+            loader.map_pin_path(name, pin);
         }
-        there += 1;
+        for (name, shape) in shapes {
+            loader.map_max_entries(name, shape.entries);
+        }
+        let words = [&[settings.flows][..], &settings.former_value].concat();
+        loader.override_global("LOAD_SETTINGS", words.as_slice(), true);
+        let object = clock::adapt(self.elf).map_err(text)?;
+        let mut bpf = loader.load(&object).map_err(|e| loading(&e, dir))?;
+        for hook in Hook::ALL {
+            let program = program(&mut bpf, hook)?;
+            undisturbed(|| program.load()).map_err(|e| BpfError::Program {
+                program: hook.program(),
+                reason: tail(&chain(&e)),
+            })?;
+        }
+        Ok(bpf)
     }
-    Ok(there)
 }
 
-fn describe(s: &sys::Shape) -> String {
-    format!(
-        "type {}, keys of {} and values of {} octets, {} entries",
-        s.kind, s.key, s.value, s.entries
-    )
+/// Whether a map holds no state, so that each load has its own.
+fn is_transient(name: &str) -> bool {
+    matches!(name, "scratch" | "padded_values") || name.starts_with(".rodata") || name.starts_with("former_")
 }
 
-/// Creates missing maps, loads the programs, and pins both.
-pub(super) fn load(
-    dir: &Path,
-    shapes: &BTreeMap<String, sys::Shape>,
-) -> Result<BTreeMap<Hook, SchedClassifier>, BpfError> {
-    let mut loader = EbpfLoader::new();
-    for name in shapes.keys() {
-        loader.map_pin_path(name, map_pin(dir, name));
-    }
-    let object = clock::adapt(OBJECT).map_err(text)?;
-    let mut bpf = loader.load(&object).map_err(|e| loading(&e, dir))?;
+pub(super) fn pin_programs(dir: &Path, bpf: &mut aya::Ebpf) -> Result<(), BpfError> {
     for hook in Hook::ALL {
-        let program = program(&mut bpf, hook)?;
-        undisturbed(|| program.load()).map_err(|e| BpfError::Program {
-            program: hook.program(),
-            reason: tail(&chain(&e)),
-        })?;
         let pin = program_pin(dir, hook);
         bpffs::unpin(&pin)?;
-        let fd = program.fd().map_err(text)?;
+        let fd = program(bpf, hook)?.fd().map_err(text)?;
         sys::pin(fd.as_fd(), &pin).map_err(|e| bpffs::path("pin a program at", &pin, e))?;
     }
-    pinned(dir)
+    Ok(())
+}
+
+pub(super) fn no_program(hook: Hook) -> BpfError {
+    BpfError::Object(format!("it has no program {}", hook.program()))
 }
 
 /// Retries a load on EAGAIN. The verifier aborts whenever its thread has a signal pending (`do_check` in
@@ -132,8 +131,7 @@ pub(super) fn undisturbed(mut load: impl FnMut() -> Result<(), ProgramError>) ->
 }
 
 fn program(bpf: &mut aya::Ebpf, hook: Hook) -> Result<&mut SchedClassifier, BpfError> {
-    let program = bpf.program_mut(hook.program());
-    let program = program.ok_or_else(|| BpfError::Object(format!("it has no program {}", hook.program())))?;
+    let program = bpf.program_mut(hook.program()).ok_or_else(|| no_program(hook))?;
     program.try_into().map_err(text)
 }
 

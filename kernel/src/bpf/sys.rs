@@ -1,4 +1,4 @@
-//! The parts of bpf(2) that aya lacks: batches, map info, links by ifindex, memory-mapped arrays.
+//! The parts of bpf(2) that aya lacks: typed entries, map info, links by ifindex, memory-mapped arrays.
 //!
 //! Each attribute struct is a prefix of the command's member of `union bpf_attr` (include/uapi/linux/bpf.h). The kernel
 //! treats omitted fields as zero.
@@ -15,18 +15,14 @@ use std::{
     sync::atomic::AtomicU32,
 };
 
-const MAP_LOOKUP_ELEM: libc::c_int = 1;
-const MAP_UPDATE_ELEM: libc::c_int = 2;
+pub(super) const MAP_LOOKUP_ELEM: libc::c_int = 1;
+pub(super) const MAP_UPDATE_ELEM: libc::c_int = 2;
 const MAP_DELETE_ELEM: libc::c_int = 3;
-const MAP_GET_NEXT_KEY: libc::c_int = 4;
 const OBJ_PIN: libc::c_int = 6;
 const OBJ_GET: libc::c_int = 7;
 #[cfg(test)]
 pub(super) const PROG_TEST_RUN: libc::c_int = 10;
 const OBJ_GET_INFO_BY_FD: libc::c_int = 15;
-const MAP_LOOKUP_BATCH: libc::c_int = 24;
-const MAP_UPDATE_BATCH: libc::c_int = 26;
-const MAP_DELETE_BATCH: libc::c_int = 27;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
 const LINK_DETACH: libc::c_int = 34;
@@ -111,12 +107,12 @@ pub(super) fn addr<T>(p: *const T) -> u64 {
 
 #[repr(C)]
 #[derive(Default)]
-struct Element {
-    map_fd: u32,
-    pad: u32,
-    key: u64,
-    value: u64,
-    flags: u64,
+pub(super) struct Element {
+    pub(super) map_fd: u32,
+    pub(super) pad: u32,
+    pub(super) key: u64,
+    pub(super) value: u64,
+    pub(super) flags: u64,
 }
 
 pub(super) fn update<K: Plain, V: Plain>(map: BorrowedFd<'_>, key: &K, value: &V) -> io::Result<()> {
@@ -173,165 +169,6 @@ pub(super) fn lookup_per_cpu(map: BorrowedFd<'_>, cell: u32, cpus: usize) -> io:
     let mut values = vec![0u64; cpus];
     lookup_into(map, &cell, &mut values)?;
     Ok(values.iter().fold(0, |sum: u64, v| sum.wrapping_add(*v)))
-}
-
-/// The key after `key`, or the first key. Returns `None` at the end.
-fn next_key<K: Plain + Default>(map: BorrowedFd<'_>, key: Option<&K>) -> io::Result<Option<K>> {
-    let mut next = K::default();
-    let mut a = Element {
-        map_fd: raw(map),
-        key: key.map_or(0, |k| addr(k)),
-        value: addr(std::ptr::from_mut(&mut next)),
-        ..Element::default()
-    };
-    // SAFETY: `key` is readable and `next` writable for the map's key size.
-    match unsafe { bpf(MAP_GET_NEXT_KEY, &mut a) } {
-        Ok(_) => Ok(Some(next)),
-        Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-        Err(e) => Err(e),
-    }
-}
-
-#[repr(C)]
-#[derive(Default)]
-struct Batch {
-    in_batch: u64,
-    out_batch: u64,
-    keys: u64,
-    values: u64,
-    count: u32,
-    map_fd: u32,
-    elem_flags: u64,
-    flags: u64,
-}
-
-/// Entries per batch.
-const BATCH: usize = 4096;
-
-/// Whether the error means that the map does not support batches.
-fn no_batch(e: &io::Error) -> bool {
-    matches!(e.raw_os_error(), Some(ENOTSUPP | libc::EOPNOTSUPP | libc::EINVAL))
-}
-
-/// Reads a whole map. May miss entries that are added or deleted meanwhile, but never sees a torn one.
-pub(super) fn read_all<K, V>(map: BorrowedFd<'_>, mut see: impl FnMut(K, V)) -> io::Result<()>
-where
-    K: Plain + Default,
-    V: Plain + Default,
-{
-    let mut size = BATCH;
-    let (mut keys, mut values) = (vec![K::default(); size], vec![V::default(); size]);
-    // The cursor is the kernel's: a bucket number for hashes, a key for others.
-    let (mut cursor, mut next) = ([0u64; 32], [0u64; 32]);
-    let mut first = true;
-    loop {
-        let mut a = Batch {
-            in_batch: if first { 0 } else { addr(cursor.as_ptr()) },
-            out_batch: addr(next.as_mut_ptr()),
-            keys: addr(keys.as_mut_ptr()),
-            values: addr(values.as_mut_ptr()),
-            count: size as u32,
-            map_fd: raw(map),
-            ..Batch::default()
-        };
-        // SAFETY: keys and values are writable for `count` entries, the cursors are larger than any key of ours.
-        let end = match unsafe { bpf(MAP_LOOKUP_BATCH, &mut a) } {
-            Ok(_) => false,
-            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => true,
-            Err(e) if e.raw_os_error() == Some(libc::ENOSPC) => {
-                // One bucket holds more than a batch.
-                size *= 2;
-                keys.resize(size, K::default());
-                values.resize(size, V::default());
-                continue;
-            }
-            Err(e) if first && no_batch(&e) => return read_singly(map, see),
-            Err(e) => return Err(e),
-        };
-        for (k, v) in keys.iter().zip(&values).take(a.count as usize) {
-            see(*k, *v);
-        }
-        if end {
-            return Ok(());
-        }
-        first = false;
-        cursor = next;
-    }
-}
-
-fn read_singly<K, V>(map: BorrowedFd<'_>, mut see: impl FnMut(K, V)) -> io::Result<()>
-where
-    K: Plain + Default,
-    V: Plain + Default,
-{
-    let mut key = next_key::<K>(map, None)?;
-    while let Some(k) = key {
-        if let Some(v) = lookup(map, &k)? {
-            see(k, v);
-        }
-        key = next_key(map, Some(&k))?;
-    }
-    Ok(())
-}
-
-/// Returns how many entries were written, and the error that stopped it.
-pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) -> (usize, io::Result<()>) {
-    let mut done = 0;
-    for (ks, vs) in keys.chunks(BATCH).zip(values.chunks(BATCH)) {
-        let mut a = Batch {
-            keys: addr(ks.as_ptr()),
-            values: addr(vs.as_ptr()),
-            count: ks.len().min(vs.len()) as u32,
-            map_fd: raw(map),
-            ..Batch::default()
-        };
-        let wanted = a.count as usize;
-        // SAFETY: keys and values are readable for `count` entries.
-        let batch = unsafe { bpf(MAP_UPDATE_BATCH, &mut a) };
-        match batch {
-            Ok(_) => done += wanted,
-            Err(e) if no_batch(&e) => {
-                for (k, v) in ks.iter().zip(vs) {
-                    if let Err(e) = update(map, k, v) {
-                        return (done, Err(e));
-                    }
-                    done += 1;
-                }
-            }
-            Err(e) => return (done + (a.count as usize).min(wanted), Err(e)),
-        }
-    }
-    (done, Ok(()))
-}
-
-/// Deletes entries, ignoring missing ones. Returns how many were processed, and the error that stopped it.
-pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, io::Result<()>) {
-    let mut done = 0;
-    while let Some(rest) = keys.get(done..).filter(|r| !r.is_empty()) {
-        let chunk = rest.get(..BATCH).unwrap_or(rest);
-        let mut a = Batch {
-            keys: addr(chunk.as_ptr()),
-            count: chunk.len() as u32,
-            map_fd: raw(map),
-            ..Batch::default()
-        };
-        // SAFETY: keys are readable for `count` entries.
-        match unsafe { bpf(MAP_DELETE_BATCH, &mut a) } {
-            Ok(_) => done += chunk.len(),
-            // The batch stops at a missing key: skip that key.
-            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => done += (a.count as usize).min(chunk.len() - 1) + 1,
-            Err(e) if no_batch(&e) => {
-                for k in chunk {
-                    if let Err(e) = delete(map, k) {
-                        return (done, Err(e));
-                    }
-                    done += 1;
-                }
-            }
-            Err(e) => return (done + (a.count as usize).min(chunk.len()), Err(e)),
-        }
-    }
-    (done, Ok(()))
 }
 
 fn c_path(path: &Path) -> io::Result<CString> {

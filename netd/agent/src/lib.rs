@@ -21,7 +21,7 @@ mod handover;
 pub mod host;
 pub mod join_client;
 mod local_tasks;
-mod machine;
+pub mod machine;
 mod manager_questions;
 pub mod name_table;
 pub mod own_rows;

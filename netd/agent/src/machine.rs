@@ -1,26 +1,27 @@
-//! Describes this machine for placement.
+//! Describes this machine for placement, and for the sizes of the eBPF maps.
 
 use std::{net::IpAddr, sync::OnceLock};
 
 use model::{intent::Machine, spec::Resources};
 
-/// Describes this machine, reading the hardware only once. `address` is the current data-path address.
+/// `address` is the current data-path address.
 pub(crate) fn look(address: IpAddr) -> Machine {
-    static SEEN: OnceLock<Machine> = OnceLock::new();
-    let seen = SEEN.get_or_init(|| Machine {
+    Machine {
         os: std::env::consts::OS.into(),
         arch: std::env::consts::ARCH.into(),
-        capacity: Resources {
-            // Count only the CPUs that this process may use; its tasks get no others.
-            cpu_milli: std::thread::available_parallelism().map_or(0, |n| n.get() as u64 * 1000),
-            memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| memory(&text)),
-        },
-        address: None,
-    });
-    Machine {
+        capacity: capacity(),
         address: Some(address),
-        ..seen.clone()
     }
+}
+
+/// Reads the hardware only once.
+pub fn capacity() -> Resources {
+    static SEEN: OnceLock<Resources> = OnceLock::new();
+    *SEEN.get_or_init(|| Resources {
+        // Count only the CPUs that this process may use; its tasks get no others.
+        cpu_milli: std::thread::available_parallelism().map_or(0, |n| n.get() as u64 * 1000),
+        memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| memory(&text)),
+    })
 }
 
 /// Total memory in bytes, or 0 if unknown.

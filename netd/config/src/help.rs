@@ -36,6 +36,8 @@ const HELP: &[(&str, &str)] = &[
         "an address or a device of this host, such as \"eth0\"",
     ),
     ("datapath.port", "a port, such as 4789"),
+    ("datapath.flows", "a number of flows, such as 262144"),
+    ("datapath.lookup_cells", "a number of cells, such as 4194304"),
     ("dns.address", "a loopback address, such as \"127.0.0.11\""),
     ("dns.resolv_conf", "a file with resolvers, such as \"/etc/resolv.conf\""),
     ("dns.kernel", "\"auto\" or \"off\""),

@@ -126,6 +126,10 @@ pub struct DatapathSection {
     /// UDP port of VXLAN in a cluster made on this node. Default 4789 (RFC 7348). Later `netctl cluster update
     /// data-path-port=N` changes it, on all nodes.
     pub port: u16,
+    /// eBPF: flows that the node remembers, 8,192 to 16,777,216, rounded up to a power of two. Default: by memory.
+    pub flows: Option<u32>,
+    /// eBPF: least size of the table that spreads flows over tasks, up to 134,217,728. Default: it grows on demand.
+    pub lookup_cells: Option<u32>,
 }
 
 /// `[datapath] mode`.
@@ -194,6 +198,8 @@ impl Default for DatapathSection {
             mode: Mode::Auto,
             address: None,
             port: 4789,
+            flows: None,
+            lookup_cells: None,
         }
     }
 }
@@ -313,6 +319,17 @@ impl Config {
         };
         if self.datapath.port == 0 || self.cluster.gossip_port == 0 {
             return value("datapath.port / cluster.gossip_port", "is 0", "4789 and 7946");
+        }
+        if let Some(n) = self.datapath.flows.filter(|n| !(1 << 13..=1 << 24).contains(n)) {
+            return value(
+                "datapath.flows",
+                &format!("is {n}, not 8192 to 16777216"),
+                "flows = 262144",
+            );
+        }
+        if let Some(n) = self.datapath.lookup_cells.filter(|n| *n > 1 << 27) {
+            let why = format!("is {n}, more than 134217728");
+            return value("datapath.lookup_cells", &why, "lookup_cells = 4194304");
         }
         if !self.cluster.join.is_empty() && self.cluster.token_file.is_none() {
             return value(

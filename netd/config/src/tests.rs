@@ -41,6 +41,13 @@ fn what_is_unknown_or_wrong_is_refused_by_name() {
         ("[what]\na = 1", None, "what"),
         ("[cluster]\nnode_grace = \"fast\"", None, "fast"),
         ("[datapath]\nmode = \"lvs\"", None, "lvs"),
+        ("[datapath]\nflows = 100", None, "datapath.flows"),
+        ("[datapath]\nflows = \"many\"", None, "a number of flows"),
+        (
+            "",
+            Some(("NETD_DATAPATH__LOOKUP_CELLS", "999999999")),
+            "datapath.lookup_cells",
+        ),
         ("[dns]\nhost_listen = \"0.0.0.0:53\"", None, "dns.host_listen"),
         ("[dns]\naddress = \"10.0.0.1\"", None, "dns.address"),
         ("", Some(("NETD_DATAPATH__PROT", "1")), "prot"),

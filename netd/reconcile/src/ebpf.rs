@@ -15,7 +15,7 @@ use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::{self, OverlayKind},
 };
-use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, Sizes};
+use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps};
 use model::{Intent, api::DatapathLocation, error::chain, intent::Service};
 use netd_agent::{
     datapath::RuleLocations,
@@ -24,6 +24,7 @@ use netd_agent::{
 
 use crate::{
     desired::{self, ViewInputs},
+    map_growth::MapGrowth,
     network_timeouts::NetworkTimeouts,
     outcome::{KernelError, PassInputs, PassOutcome, failures},
     rule_locations,
@@ -39,6 +40,7 @@ pub(crate) struct Ebpf {
     folder: PathBuf,
     /// `None` once unloaded.
     path: Option<DataPath>,
+    growth: MapGrowth,
     stale: bool,
     timeouts: NetworkTimeouts,
     /// The last pass, if it had no problems.
@@ -59,17 +61,12 @@ struct CleanPass {
 
 impl Ebpf {
     /// Opens the data path in the calling thread's namespace, adopting existing pins under `bpffs`.
-    pub(crate) fn open(bpffs: &Path, folder: &Path) -> Result<Ebpf, KernelError> {
-        let (path, report) = DataPath::open(bpffs)?;
-        tracing::info!(
-            adopted = report.adopted_maps,
-            replaced = report.replaced_programs,
-            "data path opened"
-        );
+    pub(crate) fn open(bpffs: &Path, folder: &Path, growth: MapGrowth) -> Result<Ebpf, KernelError> {
         Ok(Ebpf {
             bpffs: bpffs.to_owned(),
             folder: folder.to_owned(),
-            path: Some(path),
+            path: Some(growth.open(bpffs)?),
+            growth,
             stale: false,
             timeouts: NetworkTimeouts::default(),
             last: None,
@@ -80,6 +77,17 @@ impl Ebpf {
     /// Makes the next pass read the maps instead of trusting its cached copy.
     pub(crate) fn forget_mirrors(&mut self) {
         self.stale = true;
+        self.growth.forget_failure();
+    }
+
+    /// Whether [`Self::must_grow`] must be polled.
+    pub(crate) fn awaits_traffic(&self) -> bool {
+        self.path.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
+    }
+
+    /// Whether the next pass will enlarge the maps of flows.
+    pub(crate) fn must_grow(&self) -> bool {
+        self.path.as_ref().is_some_and(|dp| self.growth.is_due(dp))
     }
 
     /// Makes the next pass resync all objects.
@@ -140,7 +148,7 @@ impl Ebpf {
     /// After a clean pass, handles only changed services.
     pub(crate) fn pass(&mut self, world: &mut PassInputs<'_>, done: &mut PassOutcome) -> Result<(), KernelError> {
         if self.path.is_none() {
-            self.path = Some(DataPath::open(&self.bpffs)?.0);
+            self.path = Some(self.growth.open(&self.bpffs)?);
         }
         let Some(dp) = self.path.as_mut() else {
             return Ok(());
@@ -185,7 +193,7 @@ impl Ebpf {
             Some(last) => Some((last.index, last.held)),
             None => {
                 let wanted = desired::mesh_wanted(world.intent, world.facts, &world.here, world.endpoints);
-                let observed = balance(dp, &wanted, only_add, done)?;
+                let observed = balance(dp, &self.growth, &wanted, only_add, done)?;
                 let clean = !only_add && done.problems.is_empty();
                 clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
             }
@@ -194,6 +202,7 @@ impl Ebpf {
             // The next service may get the same index.
             dp.sweep_flow_counters()?;
         }
+        self.growth.follow_traffic(dp, done);
         if let Some((index, held)) = kept.filter(|_| done.problems.is_empty() && done.endpoints.is_empty()) {
             self.last = Some(CleanPass {
                 basis: now,
@@ -426,12 +435,17 @@ fn attach(
 /// Writes all services, backends and lookup tables. Returns the resulting map contents.
 fn balance(
     dp: &mut DataPath,
+    growth: &MapGrowth,
     wanted: &mesh::DesiredMesh,
     only_add: bool,
     done: &mut PassOutcome,
 ) -> Result<ObservedMaps, KernelError> {
     let mut observed = mesh_observed(dp)?;
-    let plan = mesh::ebpf::plan(wanted, &observed);
+    let mut plan = mesh::ebpf::plan(wanted, &observed);
+    while growth.make_room(dp, &plan.problems, done) {
+        observed.sizes = dp.sizes();
+        plan = mesh::ebpf::plan(wanted, &observed);
+    }
     let plan = if only_add { plan.additions(&observed) } else { plan };
     done.problems.extend(plan.problems.iter().map(|p| p.to_string()));
     for step in &plan.steps {
@@ -487,12 +501,8 @@ fn mesh_observed(dp: &mut DataPath) -> Result<ObservedMaps, BpfError> {
         .map(|s| s.lut_off.saturating_add(s.lut_len))
         .max()
         .unwrap_or(0);
-    let lut = dp.lut();
-    let sizes = Sizes {
-        lut: lut.cells(),
-        ..Sizes::default()
-    };
-    let lut = lut.read_row(0, reach.min(sizes.lut))?;
+    let sizes = dp.sizes();
+    let lut = dp.lut().read_row(0, reach.min(sizes.lut))?;
     Ok(ObservedMaps {
         services,
         backends,

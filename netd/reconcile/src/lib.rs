@@ -11,6 +11,7 @@ pub mod desired;
 mod ebpf;
 mod foreign_chains;
 mod ipvs;
+mod map_growth;
 mod network_timeouts;
 mod outcome;
 mod pass;

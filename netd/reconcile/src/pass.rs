@@ -26,6 +26,7 @@ use crate::{
     ebpf::Ebpf,
     foreign_chains::ForeignChains,
     ipvs::Ipvs,
+    map_growth::MapGrowth,
     outcome::{KernelError, PassInputs, PassOutcome},
     reserved_ports::{PublishedNumbers, ReserveInTasks, ReservedPorts},
     sysctl_restore::SysctlRestore,
@@ -90,7 +91,10 @@ impl KernelHandles {
         };
         let way = match offers {
             DatapathSupport::Ipvs(offers) => DatapathHandles::Ipvs(Box::new(Ipvs::open(&folders.netns, offers)?)),
-            DatapathSupport::Ebpf => DatapathHandles::Ebpf(Box::new(Ebpf::open(&folders.bpffs, &folders.netns)?)),
+            DatapathSupport::Ebpf => {
+                let growth = MapGrowth::new(config);
+                DatapathHandles::Ebpf(Box::new(Ebpf::open(&folders.bpffs, &folders.netns, growth)?))
+            }
         };
         Ok(KernelHandles {
             rtnl: Rtnl::open()?,
@@ -157,14 +161,14 @@ impl KernelHandles {
 
     /// Whether `is_disturbed` must be polled.
     pub fn watches(&self) -> bool {
-        self.trusts() || self.others.polls()
+        self.trusts() || self.others.polls() || matches!(&self.way, DatapathHandles::Ebpf(e) if e.awaits_traffic())
     }
 
-    /// Whether another program changed our objects without raising an event.
+    /// Whether something that raises no event needs a pass: another program's change to our objects, or the first traffic.
     pub fn is_disturbed(&mut self) -> bool {
         let others = self.others.polls() && self.others.look();
         let ours = match &mut self.way {
-            DatapathHandles::Ebpf(_) => false,
+            DatapathHandles::Ebpf(e) => e.must_grow(),
             DatapathHandles::Ipvs(i) => i.is_disturbed(),
         };
         ours || others

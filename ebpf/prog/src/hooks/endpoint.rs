@@ -65,11 +65,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
     }
     if ep.flags & EP_BACKEND != 0 {
         let way = match seen {
-            Parsed::Ports => match REVERSE.get_ptr_mut(&p.flow) {
-                // SAFETY: an entry of an LRU map stays readable during the run; a lost race on the timestamp costs
-                // nothing.
+            Parsed::Ports => match REVERSE.get(&p.flow) {
                 Some(v) => {
-                    let v = unsafe { &mut *v };
                     reverse_entry::on_reply(v, &p);
                     if !deliver::translate_back(skb, &p, v) {
                         return drop(D_CHECKSUM);

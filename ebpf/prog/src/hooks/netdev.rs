@@ -15,12 +15,12 @@ use crate::{
 
 /// Decapsulates simple VXLAN packets if `CFG_DIRECT` allows it. The VXLAN device handles the rest.
 #[inline(always)]
-fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &Packet) -> i32 {
+fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &mut Packet) -> i32 {
     if cfg.flags & CFG_DIRECT == 0 {
         return NEXT;
     }
     match tunnel::take(skb, cfg, p) {
-        Some(from) => overlay::walk(skb, cfg, from.vni, from.vtep),
+        Some(from) => overlay::walk(skb, cfg, from.vni, from.vtep, p),
         None => NEXT,
     }
 }
@@ -38,7 +38,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         _ => return NEXT,
     }
     if p.proto() == UDP && u32::from(p.flow.dport) == cfg.vxlan_port {
-        return tunnelled(skb, cfg, &p);
+        return tunnelled(skb, cfg, &mut p);
     }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
     match pick(&p, svc, Origin::Wire(skb)) {

@@ -27,16 +27,16 @@ const LOCALHOST: u32 = u32::from_ne_bytes([127, 0, 0, 1]);
 pub(crate) fn run(skb: Skb) -> i32 {
     let Some(cfg) = config() else { return SHOT };
     match tunnel_key::sender(skb, cfg) {
-        Ok(from) => walk(skb, cfg, from.vni, from.vtep),
+        Ok(from) => walk(skb, cfg, from.vni, from.vtep, &mut Packet::default()),
         Err(reason) => drop(reason),
     }
 }
 
-/// Handles a decapsulated packet that member `vtep` sent into network `vni`.
+/// Handles a decapsulated packet that member `vtep` sent into network `vni`. Overwrites `p`, which saves stack.
 #[inline(always)]
-pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
-    let mut p = Packet::default();
-    let seen = parse(skb, vni, &mut p);
+pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32, p: &mut Packet) -> i32 {
+    *p = Packet::default();
+    let seen = parse(skb, vni, p);
     if matches!(seen, Parsed::Bad | Parsed::NotIp) {
         return drop(D_MALFORMED);
     }
@@ -45,13 +45,13 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
     };
     let mut flags = REV_OUTSIDE;
     let t = if same_mac(&dst, &cfg.mac) {
-        let e = match to_this_node(skb, cfg, &p, seen, vtep) {
+        let e = match to_this_node(skb, cfg, p, seen, vtep) {
             Ok(verdict) => return verdict,
             Err(e) => e,
         };
         match seen {
-            Parsed::Ports if is_early_target(&p) => {}
-            Parsed::Icmp => return early_error(skb, cfg, &p, vtep, e),
+            Parsed::Ports if is_early_target(p) => {}
+            Parsed::Icmp => return early_error(skb, cfg, p, vtep, e),
             _ => return drop(p.why_no_ports()),
         }
         count(C_OVERLAY_EARLY);
@@ -70,7 +70,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         let e = unsafe { &*e };
         match seen {
             Parsed::Ports => {}
-            Parsed::Icmp => return late_error(skb, cfg, &p, vtep, e),
+            Parsed::Icmp => return late_error(skb, cfg, p, vtep, e),
             _ => return drop(p.why_no_ports()),
         }
         let addr = of_family(p.v6, e.addr4, &e.addr6);
@@ -95,7 +95,7 @@ pub(super) fn walk(skb: Skb, cfg: &NodeCfg, vni: u32, vtep: u32) -> i32 {
         mac: [0; 3],
         flags,
     };
-    deliver::to_backend(skb, cfg, &p, &t, p.flow.saddr, c)
+    deliver::to_backend(skb, cfg, p, &t, p.flow.saddr, c)
 }
 
 /// Handles traffic between tasks, and replies to this node's clients. Returns `Err` with the endpoint for an external
@@ -159,11 +159,9 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
 fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) -> i32 {
     let v = match seen {
         Parsed::Ports => {
-            let Some(v) = REVERSE.get_ptr_mut(&p.flow) else {
+            let Some(v) = REVERSE.get(&p.flow) else {
                 return NEXT;
             };
-            // SAFETY: an entry of an LRU map stays readable during the run; a lost race on the timestamp costs nothing.
-            let v = unsafe { &mut *v };
             if !is_of_node(&p.flow, vtep) {
                 return drop(D_SPOOF_MEMBER);
             }

@@ -23,6 +23,7 @@ pub use self::{
     pins::remove,
 };
 use super::{
+    batch,
     error::BpfError,
     mirrored_map::MirroredMap,
     sys::{self, Plain},
@@ -80,7 +81,7 @@ impl NameProgram {
                 wanted.remove(&key);
             }
         };
-        sys::read_all(self.names.as_fd(), compare).map_err(map_error("names", "read"))?;
+        batch::read_all(self.names.as_fd(), compare).map_err(map_error("names", "read"))?;
         self.apply(&wanted)?;
         Ok(wanted.len())
     }

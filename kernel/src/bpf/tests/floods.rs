@@ -1,11 +1,12 @@
 //! Tests that floods leave other flows their entries. No packet leaves `BPF_PROG_TEST_RUN`.
 
 use ebpf_abi::Backend;
+use mesh::ebpf::Sizes;
 
 use super::{
     detached::{Bench, NODE_MAC, REDIRECT, TASK_MAC, VNI, bench},
     packets::{ACK, Read, SYN, Spec, TCP, UDP},
-    world::isolated,
+    world::{World, isolated},
 };
 use crate::bpf::Hook;
 
@@ -15,8 +16,21 @@ const SOURCE: usize = 26;
 const DESTINATION: usize = 30;
 const PORTS: usize = 34;
 
+/// With the maps that traffic brings about on a machine of 4 to 32 GiB.
+fn busy_bench(w: &World) -> Bench {
+    let mut b = bench(w);
+    let flows = 262_144;
+    b.path
+        .resize(Sizes {
+            flows,
+            ..b.path.sizes()
+        })
+        .unwrap();
+    b
+}
+
 /// Flows of both protocols and families to port 80, with the last packet of each as the task got it.
-fn open(b: &Bench, ports: std::ops::Range<u16>, packets: &[u8]) -> Vec<(Spec, Read)> {
+pub(super) fn open(b: &Bench, ports: std::ops::Range<u16>, packets: &[u8]) -> Vec<(Spec, Read)> {
     let one = |port: u16| {
         let (from, to) =
             [("198.18.0.9", "198.18.0.1:80"), ("[2001:db8::9]", "[2001:db8::1]:80")][usize::from(port / 2 % 2)];
@@ -32,7 +46,7 @@ fn open(b: &Bench, ports: std::ops::Range<u16>, packets: &[u8]) -> Vec<(Spec, Re
 }
 
 /// Counts the flows that have lost an entry. The task sends first, and the hash now leads elsewhere.
-fn broken(b: &mut Bench, flows: &[(Spec, Read)]) -> usize {
+pub(super) fn broken(b: &mut Bench, flows: &[(Spec, Read)]) -> usize {
     b.path.lut().write_row(0, &[2]).unwrap();
     let intact = |(spec, given): &(Spec, Read)| {
         let (client, task) = given.ends();
@@ -84,7 +98,7 @@ fn flood(b: &Bench, proto: u8, port: u16, packets: &[u8], sources: std::ops::Ran
 
 fn established_flows_survive(proto: u8, sources: u32) {
     isolated(move |w| {
-        let mut b = bench(w);
+        let mut b = busy_bench(w);
         let mut flows = open(&b, 10_000..12_000, &[SYN, ACK]);
         flood(&b, proto, 80, &[SYN], 0..sources / 10);
         flows.extend(open(&b, 20_000..22_000, &[SYN, ACK]));
@@ -105,7 +119,7 @@ fn a_million_syns_or_udp_sources_break_no_established_flow() {
 #[ignore = "lane packets"]
 fn a_million_established_flows_of_one_network_break_none_of_another() {
     isolated(|w| {
-        let mut b = bench(w);
+        let mut b = busy_bench(w);
         let other = Backend {
             vni: VNI + 1,
             addr4: u32::from_ne_bytes([10, 88, 1, 2]),

@@ -9,6 +9,7 @@ mod guards;
 mod ipvs_peer;
 mod lab;
 mod lifecycle;
+mod migration;
 mod options;
 mod packets;
 mod probe;

@@ -15,7 +15,7 @@ use super::{
     packets::{ACK, Read, SYN, Spec, TCP, UDP},
     world::{World, isolated},
 };
-use crate::bpf::{Hook, sys};
+use crate::bpf::{Hook, batch, sys};
 
 const FIN: u8 = 1;
 const SCTP: u8 = 132;
@@ -66,7 +66,7 @@ fn backend(b: &Bench, proto: u8, port: u16, flags: u8) -> [u8; 6] {
 fn age(w: &World, map: &str, ticks: u32) {
     let map = sys::get(&w.folder("netd").join(format!("map_{map}"))).unwrap();
     let mut all = Vec::new();
-    sys::read_all(map.as_fd(), |flow: Flow, entry: AffVal| all.push((flow, entry))).unwrap();
+    batch::read_all(map.as_fd(), |flow: Flow, entry: AffVal| all.push((flow, entry))).unwrap();
     for (flow, entry) in all {
         let older = AffVal::new(entry.backend, entry.state(), entry.ts.wrapping_sub(ticks));
         sys::update(map.as_fd(), &flow, &older).unwrap();

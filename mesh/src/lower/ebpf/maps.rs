@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, options::OptionKey, size};
+use ebpf_abi::{Backend, SvcKey, SvcVal, TargetKey, TargetVal, options::OptionKey};
+
+use super::sizes::Sizes;
 
 /// This node's maps, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -16,28 +18,6 @@ pub struct ObservedMaps {
     pub targets: BTreeMap<TargetKey, TargetVal>,
     pub options: BTreeMap<OptionKey, u32>,
     pub sizes: Sizes,
-}
-
-/// How many entries each map has room for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes {
-    pub services: u32,
-    pub backends: u32,
-    pub lut: u32,
-    pub targets: u32,
-    pub options: u32,
-}
-
-impl Default for Sizes {
-    fn default() -> Self {
-        Sizes {
-            services: size::SERVICES,
-            backends: size::BACKENDS,
-            lut: size::LUT,
-            targets: size::TARGETS,
-            options: size::OPTIONS,
-        }
-    }
 }
 
 /// One write. Apply steps in order, which keeps every intermediate state valid. Replan if one fails.

@@ -12,9 +12,11 @@ mod maps;
 mod options;
 mod plan;
 mod round_robin;
+mod sizes;
 #[cfg(test)]
 mod tests;
 
 pub use applied::AppliedMaps;
-pub use maps::{MapStep, ObservedMaps, PurgedBackend, Sizes};
+pub use maps::{MapStep, ObservedMaps, PurgedBackend};
 pub use plan::{MapPlan, plan};
+pub use sizes::{Sizes, Sizing};

@@ -1,0 +1,217 @@
+//! Reads, writes and deletes many entries of a map with few system calls.
+
+use std::{io, os::fd::BorrowedFd};
+
+use super::sys::{ENOTSUPP, Element, MAP_LOOKUP_ELEM, MAP_UPDATE_ELEM, Plain, addr, bpf, delete, raw};
+
+const MAP_GET_NEXT_KEY: libc::c_int = 4;
+const MAP_LOOKUP_BATCH: libc::c_int = 24;
+const MAP_UPDATE_BATCH: libc::c_int = 26;
+const MAP_DELETE_BATCH: libc::c_int = 27;
+
+#[repr(C)]
+#[derive(Default)]
+struct Batch {
+    in_batch: u64,
+    out_batch: u64,
+    keys: u64,
+    values: u64,
+    count: u32,
+    map_fd: u32,
+    elem_flags: u64,
+    flags: u64,
+}
+
+/// Entries per batch.
+const BATCH: usize = 4096;
+
+/// Whether the error means that the map does not support batches.
+fn no_batch(e: &io::Error) -> bool {
+    matches!(e.raw_os_error(), Some(ENOTSUPP | libc::EOPNOTSUPP | libc::EINVAL))
+}
+
+/// A map that is not per CPU, with the sizes of its keys and values in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Entries<'a> {
+    pub(super) map: BorrowedFd<'a>,
+    pub(super) key: usize,
+    pub(super) value: usize,
+}
+
+impl<'a> Entries<'a> {
+    fn of<K, V>(map: BorrowedFd<'a>) -> Self {
+        let (key, value) = (size_of::<K>(), size_of::<V>());
+        Entries { map, key, value }
+    }
+
+    /// Passes each key and value. May miss entries that are added or deleted meanwhile, but never sees a torn one.
+    pub(super) fn read(self, mut see: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        let mut size = BATCH;
+        let (mut keys, mut values) = (vec![0; size * self.key], vec![0; size * self.value]);
+        // The cursor is the kernel's: a bucket number for hashes, a key for others.
+        let (mut cursor, mut next) = ([0u64; 32], [0u64; 32]);
+        let mut first = true;
+        loop {
+            let mut a = Batch {
+                in_batch: if first { 0 } else { addr(cursor.as_ptr()) },
+                out_batch: addr(next.as_mut_ptr()),
+                keys: addr(keys.as_mut_ptr()),
+                values: addr(values.as_mut_ptr()),
+                count: size as u32,
+                map_fd: raw(self.map),
+                ..Batch::default()
+            };
+            // SAFETY: keys and values are writable for `count` entries, the cursors are larger than any key of ours.
+            let end = match unsafe { bpf(MAP_LOOKUP_BATCH, &mut a) } {
+                Ok(_) => false,
+                Err(e) if e.raw_os_error() == Some(libc::ENOENT) => true,
+                Err(e) if e.raw_os_error() == Some(libc::ENOSPC) => {
+                    // One bucket holds more than a batch.
+                    size *= 2;
+                    keys.resize(size * self.key, 0);
+                    values.resize(size * self.value, 0);
+                    continue;
+                }
+                Err(e) if first && no_batch(&e) => return self.read_singly(see),
+                Err(e) => return Err(e),
+            };
+            for (key, value) in keys
+                .chunks(self.key)
+                .zip(values.chunks(self.value))
+                .take(a.count as usize)
+            {
+                see(key, value);
+            }
+            if end {
+                return Ok(());
+            }
+            first = false;
+            cursor = next;
+        }
+    }
+
+    fn read_singly(self, mut see: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+        let (mut key, mut next, mut value) = (vec![0; self.key], vec![0; self.key], vec![0; self.value]);
+        let mut more = self.fetch(MAP_GET_NEXT_KEY, None, &mut key)?;
+        while more {
+            if self.fetch(MAP_LOOKUP_ELEM, Some(&key), &mut value)? {
+                see(&key, &value);
+            }
+            more = self.fetch(MAP_GET_NEXT_KEY, Some(&key), &mut next)?;
+            std::mem::swap(&mut key, &mut next);
+        }
+        Ok(())
+    }
+
+    /// Reads a key's value, or the key after it. Returns false if there is none.
+    fn fetch(self, command: libc::c_int, key: Option<&[u8]>, out: &mut [u8]) -> io::Result<bool> {
+        let mut a = Element {
+            map_fd: raw(self.map),
+            key: key.map_or(0, |key| addr(key.as_ptr())),
+            value: addr(out.as_mut_ptr()),
+            ..Element::default()
+        };
+        // SAFETY: `read_singly` passes buffers of the map's sizes.
+        match unsafe { bpf(command, &mut a) } {
+            Ok(_) => Ok(true),
+            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(false),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// `flags` are those of `BPF_MAP_UPDATE_ELEM`.
+    pub(super) fn write_one(self, key: &[u8], value: &[u8], flags: u64) -> io::Result<()> {
+        assert_eq!((key.len(), value.len()), (self.key, self.value));
+        let mut a = Element {
+            map_fd: raw(self.map),
+            key: addr(key.as_ptr()),
+            value: addr(value.as_ptr()),
+            flags,
+            ..Element::default()
+        };
+        // SAFETY: key and value are readable for the map's sizes.
+        unsafe { bpf(MAP_UPDATE_ELEM, &mut a) }.map(drop)
+    }
+
+    /// Returns how many entries were written, and the error that stopped it.
+    pub(super) fn write(self, keys: &[u8], values: &[u8]) -> (usize, io::Result<()>) {
+        let mut done = 0;
+        for (keys, values) in keys.chunks(BATCH * self.key).zip(values.chunks(BATCH * self.value)) {
+            let wanted = (keys.len() / self.key).min(values.len() / self.value);
+            let mut a = Batch {
+                keys: addr(keys.as_ptr()),
+                values: addr(values.as_ptr()),
+                count: wanted as u32,
+                map_fd: raw(self.map),
+                ..Batch::default()
+            };
+            // SAFETY: keys and values are readable for `count` entries.
+            match unsafe { bpf(MAP_UPDATE_BATCH, &mut a) } {
+                Ok(_) => done += wanted,
+                Err(e) if no_batch(&e) => {
+                    for (key, value) in keys.chunks(self.key).zip(values.chunks(self.value)) {
+                        if let Err(e) = self.write_one(key, value, 0) {
+                            return (done, Err(e));
+                        }
+                        done += 1;
+                    }
+                }
+                Err(e) => return (done + (a.count as usize).min(wanted), Err(e)),
+            }
+        }
+        (done, Ok(()))
+    }
+}
+
+/// [`Entries::read`] with types.
+pub(super) fn read_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, mut see: impl FnMut(K, V)) -> io::Result<()> {
+    Entries::of::<K, V>(map).read(|key, value| {
+        // SAFETY: the slices have the sizes of the types, and any bytes are a valid `Plain`.
+        unsafe {
+            see(
+                key.as_ptr().cast::<K>().read_unaligned(),
+                value.as_ptr().cast::<V>().read_unaligned(),
+            )
+        }
+    })
+}
+
+/// [`Entries::write`] with types.
+pub(super) fn update_all<K: Plain, V: Plain>(map: BorrowedFd<'_>, keys: &[K], values: &[V]) -> (usize, io::Result<()>) {
+    Entries::of::<K, V>(map).write(bytes(keys), bytes(values))
+}
+
+fn bytes<T: Plain>(all: &[T]) -> &[u8] {
+    // SAFETY: a `Plain` has no padding.
+    unsafe { std::slice::from_raw_parts(all.as_ptr().cast(), size_of_val(all)) }
+}
+
+/// Deletes entries, ignoring missing ones. Returns how many were processed, and the error that stopped it.
+pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, io::Result<()>) {
+    let mut done = 0;
+    while let Some(rest) = keys.get(done..).filter(|r| !r.is_empty()) {
+        let chunk = rest.get(..BATCH).unwrap_or(rest);
+        let mut a = Batch {
+            keys: addr(chunk.as_ptr()),
+            count: chunk.len() as u32,
+            map_fd: raw(map),
+            ..Batch::default()
+        };
+        // SAFETY: keys are readable for `count` entries.
+        match unsafe { bpf(MAP_DELETE_BATCH, &mut a) } {
+            Ok(_) => done += chunk.len(),
+            // The batch stops at a missing key: skip that key.
+            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => done += (a.count as usize).min(chunk.len() - 1) + 1,
+            Err(e) if no_batch(&e) => {
+                for k in chunk {
+                    if let Err(e) = delete(map, k) {
+                        return (done, Err(e));
+                    }
+                    done += 1;
+                }
+            }
+            Err(e) => return (done + (a.count as usize).min(chunk.len()), Err(e)),
+        }
+    }
+    (done, Ok(()))
+}

@@ -1,0 +1,254 @@
+//! Tests of the change to another build and to other sizes of the maps.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    os::fd::AsFd as _,
+    path::Path,
+    process::Command,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use aya::programs::{SchedClassifier, TcAttachType};
+use ebpf_abi::{NodeCfg, migration::FLOW_MAPS};
+use mesh::ebpf::Sizes;
+use object::{Object as _, ObjectSection as _};
+
+use super::{
+    detached::bench,
+    floods::{broken, open},
+    lab::{Lab, TARGET, vip4, vip6},
+    lifecycle::overwrite_config,
+    packets::{ACK, SYN},
+    traffic::serve,
+    world::{World, ifindex, ip, isolated, run},
+};
+use crate::{
+    bpf::{
+        DataPath, Hook, bpffs,
+        install::{former_pin, install},
+        object::{Build, THIS_BUILD, map_pin},
+        sys,
+    },
+    testing::hear,
+};
+
+/// The object of a build that has appended eight bytes to the values of flows, services, endpoints and the node.
+fn wider_object() -> Vec<u8> {
+    const STRUCT: u32 = 4;
+    let mut elf = THIS_BUILD.elf.to_vec();
+    let file = object::File::parse(THIS_BUILD.elf).unwrap();
+    let (start, len) = file.section_by_name(".BTF").unwrap().file_range().unwrap();
+    let btf = &mut elf[start as usize..][..len as usize];
+    let word = |btf: &[u8], at: usize| u32::from_le_bytes(btf[at..at + 4].try_into().unwrap());
+    let [header, types, types_len, strings] = [4, 8, 12, 16].map(|at| word(btf, at) as usize);
+    for name in [
+        "AffVal", "RevVal", "FwdVal", "FragVal", "SvcVal", "Backend", "EpCfg", "NodeCfg",
+    ] {
+        let text = format!("\0{name}\0");
+        let mut table = btf[header + strings..].windows(text.len());
+        let offset = table.position(|w| w == text.as_bytes()).unwrap() as u32 + 1;
+        // A type begins with its name, its kind and its size.
+        let mut words = (header + types..header + types + types_len).step_by(4);
+        let is_it = |at: &usize| word(btf, *at) == offset && word(btf, at + 4) >> 24 == STRUCT;
+        let size = words.find(is_it).unwrap() + 8;
+        let wider = word(btf, size) + 8;
+        btf[size..size + 4].copy_from_slice(&wider.to_le_bytes());
+    }
+    elf
+}
+
+fn shape(dir: &Path, map: &str) -> (u32, u32) {
+    let shape = sys::shape(sys::get(&map_pin(dir, map)).unwrap().as_fd()).unwrap();
+    (shape.value, shape.entries)
+}
+
+/// Sends datagrams without a repetition until `stop`, each second one as a new flow. Returns their number, and those
+/// that got no answer or whose flow got another port at the backend.
+fn converse(w: &World, netns: &str, to: SocketAddr, stop: &AtomicBool) -> (u32, u32) {
+    w.within(netns, || {
+        let connect = || {
+            let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            socket.connect(to).unwrap();
+            socket
+        };
+        let ask = |socket: &UdpSocket| {
+            let mut answer = [0; 100];
+            let heard = socket.send(b"?").and_then(|_| hear(socket, &mut answer));
+            heard.ok().map(|_| answer)
+        };
+        let lasting = connect();
+        let first = ask(&lasting);
+        let (mut sent, mut failed) = (0, u32::from(first.is_none()));
+        while !stop.load(Relaxed) {
+            failed += u32::from(ask(&connect()).is_none()) + u32::from(ask(&lasting) != first);
+            sent += 2;
+        }
+        (sent, failed)
+    })
+}
+
+#[test]
+fn another_build_takes_over_under_load_and_hands_back() {
+    let wider = wider_object();
+    isolated(move |w| {
+        let lab = Lab::new(w);
+        serve(w, "a1", TARGET);
+        serve(w, "b1", TARGET);
+        let other = Build {
+            elf: &wider,
+            hash: [1, 2],
+        };
+        let [a4, a6] = [IpAddr::V4(lab.nodes[0].v4), IpAddr::V6(lab.nodes[0].v6)];
+        // Each writes its entries at one hook and reads them at another.
+        let ways = [("c", a4, 81), ("c", a6, 82), ("a2", vip4(11), 80), ("b1", vip6(11), 80)];
+        let stop = AtomicBool::new(false);
+        let change = |build, flows, reverse_value| {
+            for node in ["a", "b"] {
+                let (dir, lut) = (w.folder(node), flows * 8);
+                let installed = w.within(node, || install(&dir, build, |found| Sizes { flows, lut, ..found }));
+                assert!(installed.unwrap().replaced_programs);
+                assert_eq!(shape(&dir, "reverse"), (reverse_value, flows));
+                assert_eq!(shape(&dir, "lut").1, lut);
+            }
+        };
+        std::thread::scope(|scope| {
+            let clients = ways.map(|(netns, ip, port)| {
+                let stop = &stop;
+                scope.spawn(move || converse(w, netns, (ip, port).into(), stop))
+            });
+            let changes = scope.spawn(|| {
+                change(other, 65_536, 64);
+                change(THIS_BUILD, 32_768, 56);
+            });
+            let changed = changes.join();
+            stop.store(true, Relaxed);
+            changed.unwrap();
+            for (client, way) in clients.into_iter().zip(ways) {
+                let (sent, failed) = client.join().unwrap();
+                assert!(failed == 0 && sent >= 100, "{way:?}: {failed} of {sent}{}", lab.said());
+            }
+        });
+    });
+}
+
+#[test]
+fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
+    let wider = wider_object();
+    isolated(move |w| {
+        let (mut b, dir) = (bench(w), w.folder("netd"));
+        let flows = open(&b, 10_000..13_000, &[SYN, ACK]);
+        let (counters, pins) = (b.path.counters().unwrap(), bpffs::names(&dir).unwrap());
+        let larger = Sizes {
+            flows: 131_072,
+            backends: 100_000,
+            lut: 1 << 20,
+            services: 100_000,
+            ..b.path.sizes()
+        };
+        b.path.resize(larger).unwrap();
+        let other = Build {
+            elf: &wider,
+            hash: [1, 2],
+        };
+        install(&dir, other, |found| found).unwrap();
+        b.path = DataPath::open(&dir).unwrap().0;
+        assert_eq!((b.path.sizes(), b.path.counters().unwrap()), (larger, counters));
+        assert_eq!(bpffs::names(&dir).unwrap(), pins, "no former map stays");
+        assert_eq!(broken(&mut b, &flows), 0);
+    });
+}
+
+#[test]
+fn the_next_netd_finishes_an_interrupted_change() {
+    isolated(|w| {
+        let (mut b, dir) = (bench(w), w.folder("netd"));
+        let flows = open(&b, 10_000..10_100, &[SYN, ACK]);
+        // netd died when the flows were still in the former maps.
+        let object = [0; 2];
+        overwrite_config(
+            &dir,
+            &NodeCfg {
+                object,
+                ..*b.path.config()
+            },
+        );
+        for name in FLOW_MAPS {
+            fs::rename(map_pin(&dir, name), former_pin(&dir, name)).unwrap();
+        }
+        b.path = DataPath::open(&dir).unwrap().0;
+        assert_eq!(broken(&mut b, &flows), 0);
+        assert!(!former_pin(&dir, "reverse").exists());
+    });
+}
+
+#[test]
+fn maps_that_the_kernel_refuses_leave_the_data_path_as_it_was() {
+    isolated(|w| {
+        let (mut b, dir) = (bench(w), w.folder("netd"));
+        b.path.attach(Hook::Host, 1).unwrap();
+        let flows = open(&b, 10_000..10_100, &[SYN, ACK]);
+        let (sizes, pins) = (b.path.sizes(), bpffs::names(&dir).unwrap());
+        let impossible = Sizes {
+            flows: 65_536,
+            services: u32::MAX,
+            ..sizes
+        };
+        b.path.resize(impossible).unwrap_err();
+        assert_eq!((b.path.sizes(), bpffs::names(&dir).unwrap()), (sizes, pins));
+        assert_eq!(broken(&mut b, &flows), 0);
+    });
+}
+
+#[test]
+fn the_programs_of_others_keep_their_place_in_a_change() {
+    isolated(|w| {
+        let [mut theirs, mut ours] = ["theirs", "netd"].map(|folder| DataPath::open(&w.folder(folder)).unwrap().0);
+        // Before Linux 6.6, the devices have only filters.
+        let has_tcx = SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok();
+        if has_tcx {
+            // The last to come runs first.
+            theirs.attach(Hook::Netdev, 1).unwrap();
+            ours.attach(Hook::Host, 1).unwrap();
+            theirs.attach(Hook::Overlay, 1).unwrap();
+        }
+        ip("link add v0 type veth peer name v1");
+        ours.clsact = true;
+        ours.attach(Hook::Netdev, ifindex("v0")).unwrap();
+        for priority in [1, 60_000] {
+            run(
+                "tc",
+                &format!("filter add dev v0 ingress prio {priority} protocol ip u32 match u32 0 0"),
+            );
+        }
+        let order = || {
+            let links = SchedClassifier::query_tcx("lo", TcAttachType::Ingress).map_or(Vec::new(), |(_, all)| all);
+            let filters = Command::new("tc")
+                .args(["filter", "show", "dev", "v0", "ingress"])
+                .output();
+            let filters = String::from_utf8(filters.unwrap().stdout).unwrap();
+            let links = links.iter().map(|p| format!("{} {}", p.name_as_str().unwrap(), p.id()));
+            Vec::from_iter(links.chain(filters.lines().map(str::to_owned)))
+        };
+        let before = order();
+        let flows = 65_536;
+        ours.resize(Sizes { flows, ..ours.sizes() }).unwrap();
+        let after = order();
+        let changed = Vec::from_iter(before.iter().zip(&after).filter(|(was, is)| was != is));
+        assert_eq!(
+            (after.len(), changed.len()),
+            (before.len(), 1 + usize::from(has_tcx)),
+            "{after:?}"
+        );
+        for (was, is) in changed {
+            let name = if was.starts_with("filter") {
+                "from_netdev"
+            } else {
+                "from_host"
+            };
+            assert!(was.contains(name) && is.contains(name), "{was} became {is}");
+        }
+    });
+}
