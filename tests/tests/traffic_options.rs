@@ -300,6 +300,30 @@ fn idle_flows_expire(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A client that only listens keeps its task, on that task's node and on the others.
+fn replies_keep_a_flow(lab: &Lab) -> anyhow::Result<()> {
+    let (n1, client) = (lab.host("n1")?, lab.client()?);
+    let script = n1.folder().join("pushes.py");
+    std::fs::write(&script, include_str!("pushes.py"))?;
+    let script = script.display();
+    n1.netctl(&format!(
+        "service create push --network app --replicas 2 --lb rr --idle-timeout udp=1s -p 82/udp -- python3 {script} serve 82"
+    ))?
+    .ok()?;
+    let nodes = Vec::from_iter(
+        lab.nodes()
+            .iter()
+            .flat_map(|node| [node.v4().to_string(), node.v6().to_string()]),
+    );
+    client
+        .sh(&format!("python3 {script} listen 82 {}", nodes.join(" ")))?
+        .ok()?;
+    let vip = vip_of(n1, "push")?.v4;
+    n1.sh_in(Some("t1"), &format!("python3 {script} listen 82 {vip}"))?
+        .ok()?;
+    n1.netctl("service rm push")?.ok().map(drop)
+}
+
 fn publish_web(lab: &Lab) -> anyhow::Result<&Host> {
     let n1 = lab.host("n1")?;
     create_app_network(n1)?;
@@ -335,6 +359,7 @@ fn every_option_has_its_effect() {
         schedulers(n1, &client).context("schedulers")?;
         sticky_clients(n1, &client).context("sticky clients")?;
         idle_flows_expire(n1, &client)?;
+        replies_keep_a_flow(lab).context("a client that only listens")?;
         update(n1, "--lb maglev --idle-timeout udp=usual")?;
         who_may_come(lab)?;
         whom_tasks_see(lab)?;

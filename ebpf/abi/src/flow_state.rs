@@ -2,20 +2,22 @@
 //!
 //! The state lies in bits that release 0.1 does not interpret. State 0, which that release writes, means established.
 
-use crate::{AffVal, RevVal};
+use crate::{AffVal, Flow, RevVal};
 
 /// The client has sent one packet, or only SYNs.
 pub const NEW: u32 = 1;
 /// The connection has seen a FIN or a reset.
 pub const CLOSED: u32 = 2;
-/// The flow counts in its backend's cell of `loads`.
+/// The flow counts in `port_loads`.
 pub const COUNTED: u32 = 4;
 /// The flow holds a part of its network's budget for established flows.
 pub const KEPT: u32 = 8;
+/// The flow goes to a port of a VIP that is not published. Only `affinity` has room for this bit.
+pub const ANY_PORT: u32 = 16;
 
-const AFF_SHIFT: u32 = 28;
+const AFF_SHIFT: u32 = 27;
 const REV_SHIFT: u32 = 12;
-/// The bits of [`AffVal::ts`] that hold the time. They wrap after nine years.
+/// The bits of [`AffVal::ts`] that hold the time. They wrap after four years.
 pub const AFF_TIME: u32 = (1 << AFF_SHIFT) - 1;
 
 const TCP: u32 = 6;
@@ -76,6 +78,30 @@ pub const fn load(proto: u32, state: u32) -> u64 {
     }
 }
 
+/// Key of map `port_loads`. As in IPVS, each port, protocol and family has its own load, and all unpublished ports of a
+/// VIP share one. Value: `u64`.
+#[repr(C)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct LoadKey {
+    /// Cell of `backends`.
+    pub backend: u32,
+    port: u16,
+    proto: u8,
+    is_v4: u8,
+}
+
+impl LoadKey {
+    #[inline(always)]
+    pub const fn new(backend: u32, flow: &Flow, state: u32) -> Self {
+        LoadKey {
+            backend,
+            port: if state & ANY_PORT == 0 { flow.dport } else { 0 },
+            proto: flow.net_proto as u8,
+            is_v4: flow.daddr.is_v4() as u8,
+        }
+    }
+}
+
 /// Value of map `timeouts`, by VNI, in seconds. A network without an entry has the default.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,7 +136,7 @@ impl IdleTimeouts {
     }
 }
 
-const _: () = assert!(size_of::<IdleTimeouts>() == 12);
+const _: () = assert!(size_of::<IdleTimeouts>() == 12 && size_of::<LoadKey>() == 8);
 
 #[cfg(test)]
 mod tests {

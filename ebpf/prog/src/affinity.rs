@@ -1,9 +1,9 @@
 //! Affinity entries: the backend and the state of each flow that this node balances.
 
 use ebpf_abi::{
-    AffVal, Backend, C_EXPIRED, SvcVal,
-    flow_state::{AFF_TIME, CLOSED, COUNTED, KEPT, NEW, ticks_since},
-    options::{SVC_LEAST_LOADED, SVC_STICKY},
+    AffVal, Backend, C_EXPIRED, Flow, REV_HOST, REV_OUTSIDE, RevVal, SvcVal,
+    flow_state::{AFF_TIME, CLOSED, KEPT, NEW, ticks_since},
+    options::SVC_STICKY,
 };
 
 use crate::{
@@ -11,9 +11,9 @@ use crate::{
     clock::now,
     counters::count,
     loads,
-    maps::AFFINITY,
+    maps::{AFFINITY, BACKENDS, scratch},
     options,
-    parse::Packet,
+    parse::{Packet, TCP},
     schedule::{self, NONE},
     sticky,
 };
@@ -26,7 +26,9 @@ const SYN_GAP: u32 = 4;
 pub(crate) fn follow(p: &Packet, svc: &SvcVal) -> Option<&'static Backend> {
     let a = AFFINITY.get(&p.flow)?;
     let b = schedule::serving(a.backend, p.v6)?;
-    let unchanged = (a.ts ^ now()) & AFF_TIME | a.state() & NEW | u32::from(p.ends) == 0;
+    // A reply may have written the time, but it does not refresh a sticky client.
+    let unchanged =
+        (a.ts ^ now()) & AFF_TIME | a.state() & NEW | u32::from(p.ends) | u32::from(svc.flags & SVC_STICKY) == 0;
     (unchanged || advance(p, svc, a, b)).then_some(b)
 }
 
@@ -38,16 +40,64 @@ fn advance(p: &Packet, svc: &SvcVal, a: &mut AffVal, b: &Backend) -> bool {
         count(C_EXPIRED);
         return false;
     }
-    let mut state = if p.later { old } else { old & !NEW };
-    if p.ends != 0 {
-        state = budget::refund(Account::affinity(net_proto), state) | CLOSED;
-    }
-    a.ts = AffVal::new(0, state, now).ts;
-    loads::change(a.backend, p.proto(), old, state);
+    store(&p.flow, a, net_proto, if p.later { old } else { old & !NEW }, p.ends);
     if svc.flags & SVC_STICKY != 0 {
         sticky::refresh(p, svc);
     }
     true
+}
+
+/// Writes the time and the state. `ends` has the packet's FIN and RST.
+#[inline(always)]
+fn store(flow: &Flow, a: &mut AffVal, net_proto: u32, mut state: u32, ends: u8) {
+    if ends != 0 {
+        state = budget::refund(Account::affinity(net_proto), state) | CLOSED;
+    }
+    let old = a.state();
+    a.ts = AffVal::new(0, state, now()).ts;
+    loads::change(a.backend, flow, old, state);
+}
+
+/// Records a reply that another node has translated, and returns its backend. `vni` is the VIP's network, or 0.
+#[inline(never)]
+pub(crate) fn on_reply(p: &Packet, vni: u32) -> Option<&'static Backend> {
+    let request = &mut scratch()?.quoted;
+    // The backend saw the node's address in place of 127.0.0.1.
+    let loopback = !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127;
+    request.saddr = if loopback { p.flow.saddr } else { p.flow.daddr };
+    request.daddr = p.flow.saddr;
+    (request.sport, request.dport) = (p.flow.dport, p.flow.sport);
+    request.net_proto = vni << 8 | p.proto();
+    answered(request, p.ends)
+}
+
+/// Records a reply that this node translates for one of its own clients.
+#[inline(never)]
+pub(crate) fn on_local_reply(p: &Packet, way: &RevVal) {
+    let Some(request) = scratch().map(|s| &mut s.quoted) else {
+        return;
+    };
+    (request.saddr, request.daddr) = (way.caddr, way.oaddr);
+    (request.sport, request.dport) = (way.cport, way.oport);
+    // A task has used a VIP of this network, or a published port.
+    request.net_proto = p.flow.net_proto;
+    if way.flags & (REV_OUTSIDE | REV_HOST) != 0 || answered(request, p.ends).is_none() {
+        request.net_proto = p.proto();
+        answered(request, p.ends);
+    }
+}
+
+#[inline(never)]
+fn answered(request: &Flow, ends: u8) -> Option<&'static Backend> {
+    let a = AFFINITY.get(request)?;
+    let b = BACKENDS.get(a.backend)?;
+    let proto = request.net_proto & 0xff;
+    // The answers to a forged SYN must not keep its entry.
+    let handshake = proto == TCP && a.state() & NEW != 0;
+    if ends != 0 || ((a.ts ^ now()) & AFF_TIME != 0 && !handshake) {
+        store(request, a, b.vni << 8 | proto, a.state(), ends);
+    }
+    Some(b)
 }
 
 /// The cell that got the same SYN a moment ago. With another choice, two backends would answer.
@@ -65,15 +115,15 @@ pub(crate) fn of_repeated_syn(p: &Packet) -> u32 {
 /// Records the backend of a new flow. Returns whether the map has one more entry.
 #[inline(never)]
 pub(crate) fn record(p: &Packet, svc: &SvcVal, cell: u32) -> bool {
-    let counted = if svc.flags & SVC_LEAST_LOADED != 0 { COUNTED } else { 0 };
+    let counted = loads::counted_as(svc);
     let Some(a) = AFFINITY.get(&p.flow) else {
-        loads::change(cell, p.proto(), 0, NEW | counted);
+        loads::change(cell, &p.flow, 0, NEW | counted);
         return AFFINITY.insert(&p.flow, &AffVal::new(cell, NEW | counted, now()), 0);
     };
     // An entry never becomes new again: the probation of its former flow could end during the handshake.
     let state = a.state() & (NEW | KEPT) | counted;
-    loads::change(a.backend, p.proto(), a.state(), 0);
-    loads::change(cell, p.proto(), 0, state);
+    loads::change(a.backend, &p.flow, a.state(), 0);
+    loads::change(cell, &p.flow, 0, state);
     *a = AffVal::new(cell, state, now());
     false
 }

@@ -11,7 +11,7 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use ebpf_abi::{
-    Addr, Backend, C_REFUSED, C_UNCOUNTED, Flow, NodeCfg, SvcVal,
+    Addr, Backend, C_REFUSED, C_UNCOUNTED, NodeCfg, SvcVal,
     flow_counters::{
         BYTES_IN, BYTES_OUT, CONNECTIONS, ENTRIES, FlowCounterKey, RECENT_SYNS, REPEATED_SYNS, SAMPLING_SHIFT,
     },
@@ -19,7 +19,7 @@ use ebpf_abi::{
 
 use crate::{
     counters::count,
-    maps::{AFFINITY, BACKENDS, config, scratch},
+    maps::config,
     parse::{Packet, TCP, of_family},
     skb::{ETH, Skb},
 };
@@ -61,13 +61,11 @@ pub(crate) fn from_backend(skb: Skb, cfg: &NodeCfg, p: &Packet) {
     }
 }
 
-/// Counts a reply that another node has translated. `vni` is the VIP's network, or 0 for a published port.
+/// Counts a reply that another node has translated.
 #[inline(never)]
-pub(crate) fn from_service(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) {
+pub(crate) fn from_service(skb: Skb, cfg: &NodeCfg, p: &Packet, b: &Backend) {
     if let Some(bytes) = sample(skb, cfg) {
-        if let Some(b) = sender_of(p, vni) {
-            add_for_backend(b, p.v6, BYTES_OUT, bytes);
-        }
+        add_for_backend(b, p.v6, BYTES_OUT, bytes);
     }
 }
 
@@ -110,24 +108,6 @@ fn classify_syn(skb: Skb, p: &Packet) -> u32 {
     } else {
         CONNECTIONS
     }
-}
-
-/// The backend that this node chose for the flow of a reply.
-#[inline(never)]
-fn sender_of(p: &Packet, vni: u32) -> Option<&'static Backend> {
-    let request = &mut scratch()?.quoted;
-    *request = Flow {
-        saddr: p.flow.daddr,
-        daddr: p.flow.saddr,
-        sport: p.flow.dport,
-        dport: p.flow.sport,
-        net_proto: vni << 8 | p.proto(),
-    };
-    if !p.v6 && u32::from_be(p.flow.saddr.w[3]) >> 24 == 127 {
-        // The backend saw the node's address in place of 127.0.0.1.
-        request.saddr = p.flow.saddr;
-    }
-    BACKENDS.get(AFFINITY.get(request)?.backend)
 }
 
 #[inline(never)]

@@ -100,6 +100,9 @@ pub(crate) struct Lightest {
     pub(crate) load: u64,
     pub(crate) weight: u32,
     pub(crate) cell: u32,
+    /// Position in the row at which the comparison began.
+    pub(crate) first: u32,
+    pub(crate) compared: u32,
 }
 
 /// One per CPU. Programs do not interrupt each other, because softirqs are off.

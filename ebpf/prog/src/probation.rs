@@ -101,7 +101,7 @@ fn end(slot: &Slot, next: Account) {
             Outcome::Keep => a.ts |= AffVal::new(0, KEPT, 0).ts,
             Outcome::Spare => {}
             Outcome::Remove => {
-                loads::change(a.backend, slot.flow.net_proto & 0xff, a.state(), 0);
+                loads::change(a.backend, &slot.flow, a.state(), 0);
                 AFFINITY.remove(&slot.flow);
             }
         }

@@ -43,16 +43,18 @@ fn advance(r: &mut RevVal, p: &Packet, back: &Flow, flags: u16) -> bool {
     true
 }
 
-/// Records a backend's packet.
+/// Records a backend's packet. Returns whether it changed the entry.
 #[inline(always)]
-pub(crate) fn on_reply(r: &mut RevVal, p: &Packet) {
+pub(crate) fn on_reply(r: &mut RevVal, p: &Packet) -> bool {
     let now = now();
-    if r.ts != now {
+    let is_later = r.ts != now;
+    if is_later {
         r.ts = now;
     }
     if p.ends != 0 {
         close(r, p.flow.net_proto);
     }
+    is_later || p.ends != 0
 }
 
 #[inline(always)]

@@ -4,7 +4,7 @@ use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{BACKEND_ACTIVE, BACKEND_GONE, Backend, Flow, SvcVal, options::SVC_BY_ADDRESS, size};
 
 use crate::{
-    loads,
+    arguments, loads,
     maps::{BACKENDS, LUT, Lightest, scratch},
     options,
     parse::Packet,
@@ -16,7 +16,9 @@ pub(crate) const NONE: u32 = u32::MAX;
 /// backends that take no new flows.
 const TRIES: u32 = 4;
 /// Backends whose loads one choice compares. In a longer row, this window moves on with each flow.
-const WINDOW: u32 = 16;
+const WINDOW: u32 = 1024;
+/// The verifier follows each round of a loop, so the window has two nested ones.
+const STEP: u32 = 16;
 
 /// New flows so far, by service, and by port, protocol and address family.
 #[btf_map(name = "turns")]
@@ -81,37 +83,50 @@ pub(crate) fn in_turn(p: &Packet, svc: &SvcVal) -> u32 {
     cell_at(svc, next_turn(p, svc))
 }
 
-/// Backends with equal loads take turns.
-#[inline(never)]
+/// Backends with equal loads take turns. `p` and `svc` must be the [`arguments`].
+#[inline(always)]
 pub(crate) fn least_loaded(p: &Packet, svc: &SvcVal) -> u32 {
     let Some(s) = scratch() else { return NONE };
     s.lightest = Lightest {
         load: 1,
         weight: 0,
         cell: NONE,
+        first: next_turn(p, svc),
+        compared: 0,
     };
-    let first = next_turn(p, svc);
-    for n in 0..WINDOW {
-        if !compare(svc, first, n, &mut s.lightest) {
+    for _ in 0..WINDOW / STEP {
+        if compare_some() == 0 {
             break;
         }
     }
     s.lightest.cell
 }
 
-/// Compares the `n`th backend after `first`. Returns false at the end of the row.
+/// Compares the next [`STEP`] backends. Returns 0 at the end of the row.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn compare(svc: &SvcVal, first: u32, n: u32, lightest: &mut Lightest) -> bool {
-    let cell = cell_at(svc, first.wrapping_add(n));
-    let Some(b) = BACKENDS.get(cell) else { return false };
-    let (weight, load) = (options::weight(svc, b), loads::of(cell));
-    if load * u64::from(lightest.weight) < lightest.load * u64::from(weight) {
-        *lightest = Lightest { load, weight, cell };
-    }
-    n + 1 < svc.lut_len
+extern "C" fn compare_some() -> u32 {
+    let (Some(s), Some(a)) = (scratch(), arguments::get()) else {
+        return 0;
+    };
+    u32::from((0..STEP).all(|_| compare(&a.packet.flow, &a.service, &mut s.lightest)))
 }
 
-#[inline(always)]
+/// Compares the next backend. Returns false at the end of the row.
+#[inline(never)]
+fn compare(flow: &Flow, svc: &SvcVal, lightest: &mut Lightest) -> bool {
+    let cell = cell_at(svc, lightest.first.wrapping_add(lightest.compared));
+    let Some(b) = BACKENDS.get(cell) else { return false };
+    let (weight, load) = (options::weight(svc, b), loads::of(cell, flow, loads::counted_as(svc)));
+    if load * u64::from(lightest.weight) < lightest.load * u64::from(weight) {
+        (lightest.load, lightest.weight, lightest.cell) = (load, weight, cell);
+    }
+    lightest.compared += 1;
+    // No backend has less than none.
+    lightest.load != 0 && lightest.compared < svc.lut_len
+}
+
+#[inline(never)]
 fn next_turn(p: &Packet, svc: &SvcVal) -> u32 {
     // All unpublished ports of a VIP share their turns.
     let port = if svc.tport == 0 { 0 } else { p.flow.dport };

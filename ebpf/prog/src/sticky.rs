@@ -61,7 +61,7 @@ pub(crate) fn record(p: &Packet, svc: &SvcVal, cell: u32) {
 /// Restarts the client's time, since one of its flows is active.
 #[inline(never)]
 pub(crate) fn refresh(p: &Packet, svc: &SvcVal) {
-    if let Some(last) = entry(p, svc) {
+    if let Some(last) = entry(p, svc).filter(|last| last.ts != now()) {
         last.ts = now();
     }
 }

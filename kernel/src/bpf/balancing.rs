@@ -1,14 +1,14 @@
 //! The maps behind the traffic options: allow lists and weights, timeouts, and the loads of backends.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     os::fd::{AsFd as _, OwnedFd},
 };
 
 use ebpf_abi::{
     AffVal, Backend, Flow, crc32c,
-    flow_state::{COUNTED, IdleTimeouts, exceeds, load, ticks_since},
+    flow_state::{COUNTED, IdleTimeouts, LoadKey, exceeds, load, ticks_since},
     options::OptionKey,
 };
 
@@ -29,7 +29,7 @@ impl Balancing {
         Ok(Balancing {
             options: MirroredMap::open("options", map("options")?, false)?,
             timeouts: MirroredMap::open("timeouts", map("timeouts")?, false)?,
-            loads: map("loads")?,
+            loads: map("port_loads")?,
             affinity: map("affinity")?,
         })
     }
@@ -37,7 +37,7 @@ impl Balancing {
     /// Computes the loads anew from the flows. The programs do not notice a flow that is evicted or times out.
     pub fn recount_loads(&self, backends: &BTreeMap<u32, Backend>) -> Result<(), BpfError> {
         let now = clock::now();
-        let mut sums: BTreeMap<u32, u64> = backends.keys().map(|cell| (*cell, 0)).collect();
+        let mut sums: BTreeMap<LoadKey, u64> = BTreeMap::new();
         let mut expired = Vec::new();
         batch::read_all(self.affinity.as_fd(), |flow: Flow, entry: AffVal| {
             let (proto, state) = (flow.net_proto & 0xff, entry.state());
@@ -48,14 +48,17 @@ impl Balancing {
             if exceeds(ticks_since(entry.ts, now), timeouts.of(proto, state)) {
                 expired.push((flow, entry));
             } else {
-                *sums.entry(entry.backend).or_default() += load(proto, state);
+                *sums.entry(LoadKey::new(entry.backend, &flow, state)).or_default() += load(proto, state);
             }
         })
         .map_err(failed("affinity", "read"))?;
-        let (cells, sums): (Vec<u32>, Vec<u64>) = sums.into_iter().unzip();
-        batch::update_all(self.loads.as_fd(), &cells, &sums)
+        batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
+            !sums.contains_key(key)
+        })?;
+        let (keys, sums): (Vec<LoadKey>, Vec<u64>) = sums.into_iter().unzip();
+        batch::update_all(self.loads.as_fd(), &keys, &sums)
             .1
-            .map_err(failed("loads", "write"))?;
+            .map_err(failed("port_loads", "write"))?;
         self.remove_unchanged(&expired).map_err(failed("affinity", "delete"))
     }
 
@@ -69,8 +72,11 @@ impl Balancing {
         Ok(())
     }
 
-    pub(super) fn clear_load(&self, cell: u32) -> Result<(), BpfError> {
-        sys::update(self.loads.as_fd(), &cell, &0u64).map_err(failed("loads", "write"))
+    pub(super) fn clear_loads(&self, cells: &BTreeSet<u32>) -> Result<(), BpfError> {
+        batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
+            cells.contains(&key.backend)
+        })
+        .map(drop)
     }
 }
 

@@ -1,7 +1,11 @@
 //! Reads, writes and deletes many entries of a map with few system calls.
 
-use std::{io, os::fd::BorrowedFd};
+use std::{
+    io,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+};
 
+use super::BpfError;
 use super::sys::{ENOTSUPP, Element, MAP_LOOKUP_ELEM, MAP_UPDATE_ELEM, Plain, addr, bpf, delete, raw};
 
 const MAP_GET_NEXT_KEY: libc::c_int = 4;
@@ -214,4 +218,34 @@ pub(super) fn delete_all<K: Plain>(map: BorrowedFd<'_>, keys: &[K]) -> (usize, i
         }
     }
     (done, Ok(()))
+}
+
+/// Deletes the entries that `goes` picks.
+pub(super) fn purge<K, V>(
+    map: &OwnedFd,
+    name: &'static str,
+    mut goes: impl FnMut(&K, &V) -> bool,
+) -> Result<usize, BpfError>
+where
+    K: Plain + Default,
+    V: Plain + Default,
+{
+    let mut keys = Vec::new();
+    read_all(map.as_fd(), |k: K, v: V| {
+        if goes(&k, &v) {
+            keys.push(k);
+        }
+    })
+    .map_err(|source| BpfError::Map {
+        map: name,
+        what: "read",
+        source,
+    })?;
+    let (done, outcome) = delete_all(map.as_fd(), &keys);
+    outcome.map_err(|source| BpfError::Map {
+        map: name,
+        what: "delete",
+        source,
+    })?;
+    Ok(done)
 }

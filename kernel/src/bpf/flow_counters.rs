@@ -14,7 +14,7 @@ use ebpf_abi::{
 };
 use model::api::FlowCounts;
 
-use super::{BpfError, DataPath, batch, bpffs, object, purge, sys};
+use super::{BpfError, DataPath, batch, bpffs, object, sys};
 
 const MAP: &str = "flow_counters";
 
@@ -75,7 +75,7 @@ impl DataPath {
             true => !services.get_or_insert_with(service_ids).contains(&key.service),
             false => !backends.get_or_insert_with(addresses).contains(&key.backend),
         };
-        purge(&open(&self.dir, MAP)?, MAP, is_stale).map(drop)
+        batch::purge(&open(&self.dir, MAP)?, MAP, is_stale).map(drop)
     }
 }
 

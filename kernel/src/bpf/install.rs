@@ -236,7 +236,7 @@ fn resize(shapes: &mut Shapes, sizes: Sizes) {
             "affinity" | "reverse" => sizes.flows,
             "forward" | "sticky" | "probation" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
-            "backends" | "loads" => sizes.backends,
+            "backends" | "port_loads" => sizes.backends,
             "lut" => sizes.lut,
             "targets" => sizes.targets,
             "options" => sizes.options,

@@ -35,10 +35,10 @@ use std::{
 
 use aya::programs::SchedClassifier;
 use ebpf_abi::{
-    ABI, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey, FwdVal,
-    MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
+    ABI, Addr, AffVal, Backend, COUNTERS, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, Flow, FwdKey,
+    FwdVal, MemberVal, NodeCfg, PoolKey, RevVal, RouteKey, RouteVal, SvcKey, SvcVal, TargetKey, TargetVal,
 };
-use mesh::ebpf::Sizes;
+use mesh::ebpf::{PurgedBackend, Sizes};
 
 pub use self::{
     balancing::Balancing,
@@ -50,6 +50,7 @@ pub use self::{
     sys::Plain,
 };
 use self::{
+    batch::purge,
     hooks::{Devices, HookState},
     object::no_program,
 };
@@ -65,7 +66,7 @@ pub struct OpenReport {
     pub loaded_object: [u32; 2],
 }
 
-/// Entries that [`DataPath::purge_backend`] deleted, by map.
+/// Entries that [`DataPath::purge_backends`] deleted, by map.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PurgeCount {
     pub affinity: usize,
@@ -109,9 +110,9 @@ pub struct DataPath {
     /// Nodes that may send VXLAN here.
     pub members: MirroredMap<u32, MemberVal>,
     /// On an IPv6 underlay: the members' addresses by handle.
-    pub vtep_addrs: MirroredMap<u32, ebpf_abi::Addr>,
+    pub vtep_addrs: MirroredMap<u32, Addr>,
     /// The inverse of `vtep_addrs`.
-    pub vtep_handles: MirroredMap<ebpf_abi::Addr, u32>,
+    pub vtep_handles: MirroredMap<Addr, u32>,
     /// Ifindexes of devices without Ethernet headers.
     pub l3_devices: MirroredMap<u32, u32>,
     /// Subnets of all networks.
@@ -309,21 +310,19 @@ impl DataPath {
         })
     }
 
-    /// Deletes the flow entries of a removed backend, so that its cell and address can be reused. `was` is the former
-    /// value of `cell`. Safe to retry.
-    pub fn purge_backend(&mut self, cell: u32, was: &Backend) -> Result<PurgeCount, BpfError> {
-        let is_its = |a: &ebpf_abi::Addr| {
-            if a.is_v4() {
-                was.addr4 != 0 && a.w[3] == was.addr4
-            } else {
-                *a != ebpf_abi::Addr::default() && *a == was.addr6
-            }
-        };
-        let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, v: &AffVal| v.backend == cell)?;
-        self.balancing.clear_load(cell)?;
+    /// Deletes the flow entries of removed backends, so that their cells and addresses can be reused. Safe to retry.
+    pub fn purge_backends(&mut self, gone: &[PurgedBackend]) -> Result<PurgeCount, BpfError> {
+        let cells: BTreeSet<u32> = gone.iter().map(|g| g.cell).collect();
+        // No flow has the zeros that stand for a missing address.
+        let addresses = |b: &Backend| [(b.vni, Addr::v4_word(b.addr4)), (b.vni, b.addr6)];
+        let addresses: BTreeSet<(u32, Addr)> = gone.iter().flat_map(|g| addresses(&g.backend)).collect();
+        let affinity = purge(&self.affinity_map, "affinity", |_: &Flow, v: &AffVal| {
+            cells.contains(&v.backend)
+        })?;
+        self.balancing.clear_loads(&cells)?;
         let mut rewritten = BTreeSet::new();
         let reverse = purge(&self.reverse_map, "reverse", |k: &Flow, v: &RevVal| {
-            let its = k.net_proto >> 8 == was.vni && is_its(&k.saddr);
+            let its = addresses.contains(&(k.net_proto >> 8, k.saddr));
             if its && v.flags & ebpf_abi::REV_PORT != 0 {
                 rewritten.insert((v.caddr, v.oaddr, v.cport, v.oport, v.vtep));
             }
@@ -413,30 +412,4 @@ pub fn remove(dir: &Path) -> Result<(), BpfError> {
         Err(e) if !gone(&e) => Err(bpffs::path("remove", dir, e)),
         _ => Ok(()),
     }
-}
-
-/// Deletes the entries that `goes` picks.
-fn purge<K, V>(map: &OwnedFd, name: &'static str, mut goes: impl FnMut(&K, &V) -> bool) -> Result<usize, BpfError>
-where
-    K: Plain + Default,
-    V: Plain + Default,
-{
-    let mut keys = Vec::new();
-    batch::read_all(map.as_fd(), |k: K, v: V| {
-        if goes(&k, &v) {
-            keys.push(k);
-        }
-    })
-    .map_err(|source| BpfError::Map {
-        map: name,
-        what: "read",
-        source,
-    })?;
-    let (done, outcome) = batch::delete_all(map.as_fd(), &keys);
-    outcome.map_err(|source| BpfError::Map {
-        map: name,
-        what: "delete",
-        source,
-    })?;
-    Ok(done)
 }

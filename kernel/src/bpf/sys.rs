@@ -58,6 +58,7 @@ plain!(
     ebpf_abi::SvcVal,
     ebpf_abi::options::OptionKey,
     ebpf_abi::flow_state::IdleTimeouts,
+    ebpf_abi::flow_state::LoadKey,
     ebpf_abi::Backend,
     ebpf_abi::EpMacKey,
     ebpf_abi::EpMacVal,

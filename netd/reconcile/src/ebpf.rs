@@ -469,13 +469,9 @@ fn write(dp: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> {
         MapStep::RemoveService { key } => u64::from(dp.services.remove(key)?),
         MapStep::RemoveTarget { key } => u64::from(dp.targets.remove(key)?),
         MapStep::Purge { gone } => {
-            let mut n = 0;
-            for g in gone {
-                let c = dp.purge_backend(g.cell, &g.backend)?;
-                n += c.affinity + c.reverse + c.forward;
-            }
+            let purged = dp.purge_backends(gone)?;
             dp.sweep_flow_counters()?;
-            n as u64
+            (purged.affinity + purged.reverse + purged.forward) as u64
         }
     })
 }

@@ -7,6 +7,7 @@ use ebpf_abi::{
 };
 
 use crate::{
+    affinity,
     balance::{Origin, Picked, pick, published, service, wildcard},
     counters::{count, drop},
     deliver, encap, flow_counters,
@@ -67,7 +68,9 @@ pub(crate) fn run(skb: Skb) -> i32 {
         let way = match seen {
             Parsed::Ports => match REVERSE.get(&p.flow) {
                 Some(v) => {
-                    reverse_entry::on_reply(v, &p);
+                    if reverse_entry::on_reply(v, &p) && v.vtep == 0 {
+                        affinity::on_local_reply(&p, v);
+                    }
                     if !deliver::translate_back(skb, &p, v) {
                         return drop(D_CHECKSUM);
                     }

@@ -7,6 +7,7 @@ use ebpf_abi::{
 };
 
 use crate::{
+    affinity,
     balance::published_source,
     counters::{count, drop},
     deliver, fib, flow_counters, icmp_error,
@@ -131,7 +132,7 @@ fn to_this_node(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
                     }
                     count(C_OVERLAY_PLAIN);
                     if r.kind == ROUTE_VIP {
-                        flow_counters::from_service(skb, cfg, p, vni);
+                        note_reply(skb, cfg, p, vni);
                     }
                     return Ok(deliver::plain(skb, cfg, e.ifindex, &e.mac));
                 }
@@ -165,7 +166,9 @@ fn early_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed, vtep: u32) ->
             if !is_of_node(&p.flow, vtep) {
                 return drop(D_SPOOF_MEMBER);
             }
-            reverse_entry::on_reply(v, p);
+            if reverse_entry::on_reply(v, p) {
+                affinity::on_local_reply(p, v);
+            }
             if !translate_back(skb, p, v) {
                 return drop(D_CHECKSUM);
             }
@@ -240,12 +243,20 @@ fn is_return(skb: Skb, cfg: &NodeCfg, p: &Packet, seen: Parsed) -> bool {
             let found = published_source(&p.flow);
             if found {
                 count(C_OVERLAY_RETURN);
-                flow_counters::from_service(skb, cfg, p, 0);
+                note_reply(skb, cfg, p, 0);
             }
             found
         }
         Parsed::Icmp => icmp_error::is_return(skb, p),
         _ => false,
+    }
+}
+
+/// `vni` is the VIP's network, or 0 for a published port.
+#[inline(always)]
+fn note_reply(skb: Skb, cfg: &NodeCfg, p: &Packet, vni: u32) {
+    if let Some(b) = affinity::on_reply(p, vni) {
+        flow_counters::from_service(skb, cfg, p, b);
     }
 }
 

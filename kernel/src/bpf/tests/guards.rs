@@ -359,10 +359,11 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
         backends.get_mut(&2).unwrap().state = BACKEND_GONE;
         let was = backends[&2];
         lab.nodes[0].path.backends.sync(&backends).unwrap();
-        let purged = lab.nodes[0].path.purge_backend(2, &was).unwrap();
+        let gone = [mesh::ebpf::PurgedBackend { cell: 2, backend: was }];
+        let purged = lab.nodes[0].path.purge_backends(&gone).unwrap();
         assert_eq!((purged.affinity, purged.reverse), (1, 0));
         let was = lab.nodes[1].path.backends.get_all()[&2];
-        assert_eq!(lab.nodes[1].path.purge_backend(2, &was).unwrap().reverse, 1);
+        assert_eq!(lab.nodes[1].path.purge_backends(&gone).unwrap().reverse, 1);
     });
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, os::fd::AsFd as _};
 
 use ebpf_abi::{
-    AffVal, Flow, SvcVal,
+    AffVal, Backend, Flow, SvcVal,
     flow_state::IdleTimeouts,
     mac,
     options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
@@ -153,6 +153,39 @@ fn a_connection_loads_its_backend_until_it_ends_or_times_out() {
         age(w, "affinity", 8000);
         recount();
         assert_eq!(chosen(400).len(), 2);
+    });
+}
+
+#[test]
+fn the_lightest_of_many_backends_gets_the_flow_and_each_port_counts_its_own() {
+    isolated(|w| {
+        let mut b = bench(w);
+        let remote = b.path.backends.get_all()[&2];
+        let cells = Vec::from_iter(10..110);
+        for cell in &cells {
+            let mac = mac([2, 0x77, 0, 0, 1, *cell as u8]);
+            b.path.backends.upsert(*cell, Backend { mac, ..remote }).unwrap();
+            set(&mut b, OptionKey::weight(1, VNI, mac), 1);
+        }
+        b.path.lut().write_row(0, &cells).unwrap();
+        configure(&mut b, SVC_LEAST_LOADED, 100);
+        let connect = |port| [SYN, ACK].map(|flags| backend(&b, TCP, port, flags))[1];
+        let first = Vec::from_iter((0..100).map(|n| connect(1000 + n)));
+        assert_eq!(BTreeSet::from_iter(&first).len(), 100);
+        for n in [70, 30, 95] {
+            backend(&b, TCP, 1000 + n, FIN | ACK);
+            assert_eq!(connect(2000 + n), first[usize::from(n)]);
+        }
+        // Port 81 has no connections, so its backends take turns, however light one is on port 80.
+        backend(&b, TCP, 1050, FIN | ACK);
+        let other_port = |port: u16| {
+            let syn = Spec {
+                flags: SYN,
+                ..Spec::new(TCP, &format!("198.18.0.9:{port}"), "198.18.0.1:81")
+            };
+            Read::new(&b.run(Hook::Netdev, &syn.build()).1).dst_mac
+        };
+        assert_eq!(BTreeSet::from_iter((1..=10).map(other_port)).len(), 10);
     });
 }
 
