@@ -23,6 +23,7 @@ use super::{
     hooks::{self, Hook, HookState},
     map_copy::UntypedMap,
     object::{self, Build, Shapes, map_pin},
+    sys,
 };
 
 /// `NodeCfg::object` while an installation is under way. No build has this hash, so each one starts over.
@@ -37,116 +38,127 @@ pub(super) struct Installed {
     pub(super) replaced_programs: bool,
 }
 
-/// `choose` gets the sizes of the pinned maps, or else the build's own. Fails before any change if the maps have
-/// another ABI, or if the kernel refuses a map or a program.
-pub(super) fn install(
-    dir: &Path,
-    build: Build<'_>,
-    choose: impl FnOnce(Sizes) -> Sizes,
-) -> Result<Installed, BpfError> {
-    bpffs::ensure(dir)?;
-    let mut wanted = build.shapes()?;
-    let found = pinned_shapes(dir, &wanted)?;
-    let running = running_object(dir)?;
-    let sizes = choose(sizes_of(&found));
-    resize(&mut wanted, sizes);
-    let adopted_maps = found == wanted;
-    let mut replaced_programs = false;
-    if !adopted_maps || running != build.hash || !object::all_pinned(dir) {
-        let changed = found.iter().filter(|(name, shape)| wanted.get(*name) != Some(shape));
-        let work = Installation {
-            dir,
-            build,
-            wanted: &wanted,
-            flows: sizes.flows,
-            changed: changed.map(|(name, _)| name.as_str()).collect(),
-        };
-        let done = work.run();
-        work.unpin_successors()?;
-        replaced_programs = done?;
-    }
-    Ok(Installed {
-        programs: object::pinned(dir)?,
-        sizes,
-        adopted_maps,
-        replaced_programs,
-    })
-}
-
-struct Installation<'a> {
-    dir: &'a Path,
-    build: Build<'a>,
-    wanted: &'a Shapes,
-    flows: u32,
+/// Verified programs and empty maps, ready to replace the running ones.
+pub struct Installation {
+    dir: PathBuf,
+    hash: [u32; 2],
+    wanted: Shapes,
+    sizes: Sizes,
+    adopted_maps: bool,
     /// Pinned maps that get a successor of another shape.
-    changed: Vec<&'a str>,
+    changed: Vec<String>,
+    /// Programs that also use the former maps of flows, if there are any.
+    bridging: Option<aya::Ebpf>,
+    /// `None` if the right programs run already.
+    lasting: Option<aya::Ebpf>,
 }
 
-impl Installation<'_> {
-    /// Returns whether it replaced an attached program.
-    fn run(&self) -> Result<bool, BpfError> {
-        let dir = self.dir;
-        self.unpin_successors()?;
+impl Installation {
+    /// The slow part, which changes nothing that runs. `choose` gets the sizes of the pinned maps, or else the build's
+    /// own. Fails if the maps have another ABI, or if the kernel refuses a map or a program.
+    pub(super) fn prepare(dir: &Path, build: Build<'_>, choose: impl FnOnce(Sizes) -> Sizes) -> Result<Self, BpfError> {
+        bpffs::ensure(dir)?;
+        let mut wanted = build.shapes()?;
+        let found = pinned_shapes(dir, &wanted)?;
+        let running = running_object(dir)?;
+        let sizes = choose(sizes_of(&found));
+        resize(&mut wanted, sizes);
+        let changed = found.iter().filter(|(name, shape)| wanted.get(*name) != Some(shape));
+        let mut work = Installation {
+            dir: dir.to_owned(),
+            hash: build.hash,
+            sizes,
+            adopted_maps: found == wanted,
+            changed: changed.map(|(name, _)| name.clone()).collect(),
+            wanted,
+            bridging: None,
+            lasting: None,
+        };
+        if !work.adopted_maps || running != build.hash || !object::all_pinned(dir) {
+            work.unpin_successors()?;
+            if let Err(e) = work.load_both(build) {
+                work.unpin_successors()?;
+                return Err(e);
+            }
+        }
+        Ok(work)
+    }
+
+    /// Exchanges maps and programs. Nothing may have replaced a map since [`Installation::prepare`].
+    pub(super) fn finish(mut self) -> Result<Installed, BpfError> {
+        let mut replaced_programs = false;
+        if let Some(lasting) = self.lasting.take() {
+            let dir = &self.dir;
+            record_object(dir, UNFINISHED)?;
+            self.changed.iter().try_for_each(|name| self.succeed(name))?;
+            if let Some(bridging) = self.bridging.take() {
+                switch(dir, bridging)?;
+                FLOW_MAPS.iter().try_for_each(|name| merge_former(dir, name))?;
+            }
+            replaced_programs = switch(dir, lasting)?;
+            for pin in bpffs::names(dir)? {
+                if pin
+                    .strip_prefix("map_")
+                    .is_some_and(|name| !self.wanted.contains_key(name))
+                {
+                    bpffs::unpin(&dir.join(pin))?;
+                }
+            }
+            record_object(dir, self.hash)?;
+        }
+        Ok(Installed {
+            programs: object::pinned(&self.dir)?,
+            sizes: self.sizes,
+            adopted_maps: self.adopted_maps,
+            replaced_programs,
+        })
+    }
+
+    /// Programs hold on to their maps, so the lasting ones must not know the former maps.
+    fn load_both(&mut self, build: Build<'_>) -> Result<(), BpfError> {
         let mut formers = BTreeMap::new();
         for name in FLOW_MAPS {
             // A former map that is already there stems from an unfinished installation.
-            let pin = if self.changed.contains(&name) {
-                merge_former(dir, name)?;
-                map_pin(dir, name)
+            let pin = if self.is_changed(name) {
+                merge_former(&self.dir, name)?;
+                map_pin(&self.dir, name)
             } else {
-                former_pin(dir, name)
+                former_pin(&self.dir, name)
             };
             formers.extend(open(&pin)?.map(|map| (name, (pin, map.shape.value))));
         }
-        let programs = self.load(&self.changed, &formers)?;
-        record_object(dir, UNFINISHED)?;
-        for name in &self.changed {
-            self.succeed(name)?;
-        }
-        let replaced = switch(dir, programs)?;
         if !formers.is_empty() {
-            formers.keys().try_for_each(|name| merge_former(dir, name))?;
-            // Programs hold on to their maps.
-            switch(dir, self.load(&[], &BTreeMap::new())?)?;
+            self.bridging = Some(self.load(build, &formers)?);
         }
-        for pin in bpffs::names(dir)? {
-            if pin
-                .strip_prefix("map_")
-                .is_some_and(|name| !self.wanted.contains_key(name))
-            {
-                bpffs::unpin(&dir.join(pin))?;
-            }
-        }
-        record_object(dir, self.build.hash)?;
-        Ok(replaced)
+        self.lasting = Some(self.load(build, &BTreeMap::new())?);
+        Ok(())
     }
 
-    /// Loads the programs with new maps for `successors`. `formers` has a pin and the bytes of a value.
-    fn load(&self, successors: &[&str], formers: &BTreeMap<&str, (PathBuf, u32)>) -> Result<aya::Ebpf, BpfError> {
-        let pin = |name: &str| match successors.contains(&name) {
-            true => successor_pin(self.dir, name),
-            false => map_pin(self.dir, name),
+    /// `formers` has a pin and the bytes of a value.
+    fn load(&self, build: Build<'_>, formers: &BTreeMap<&str, (PathBuf, u32)>) -> Result<aya::Ebpf, BpfError> {
+        let pin = |name: &str| match self.is_changed(name) {
+            true => successor_pin(&self.dir, name),
+            false => map_pin(&self.dir, name),
         };
         let current = self.wanted.keys().map(|name| (name.clone(), pin(name)));
         let former = formers
             .iter()
             .map(|(name, (pin, _))| (format!("former_{name}"), pin.clone()));
         let settings = LoadSettings {
-            flows: self.flows,
+            flows: self.sizes.flows,
             former_value: FLOW_MAPS.map(|name| formers.get(name).map_or(0, |(_, bytes)| *bytes)),
         };
-        self.build
-            .load(self.dir, self.wanted, &current.chain(former).collect(), &settings)
+        build.load(&self.dir, &self.wanted, &current.chain(former).collect(), &settings)
     }
 
     /// Puts a map's successor in its place.
     fn succeed(&self, name: &str) -> Result<(), BpfError> {
-        let (pin, next) = (map_pin(self.dir, name), successor_pin(self.dir, name));
+        let (pin, next) = (map_pin(&self.dir, name), successor_pin(&self.dir, name));
         if let Some((old, new)) = open(&pin)?.zip(open(&next)?) {
             if FLOW_MAPS.contains(&name) {
-                let former = former_pin(self.dir, name);
+                let former = former_pin(&self.dir, name);
                 bpffs::unpin(&former)?;
-                super::sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path("pin a map at", &former, e))?;
+                sys::pin(old.fd.as_fd(), &former).map_err(|e| bpffs::path("pin a map at", &former, e))?;
             } else {
                 old.copy_to(&new).map_err(|e| bpffs::path("copy the map", &pin, e))?;
             }
@@ -154,8 +166,12 @@ impl Installation<'_> {
         fs::rename(&next, &pin).map_err(|e| bpffs::path("rename", &next, e))
     }
 
+    fn is_changed(&self, name: &str) -> bool {
+        self.changed.iter().any(|changed| changed == name)
+    }
+
     fn unpin_successors(&self) -> Result<(), BpfError> {
-        let mut pins = self.changed.iter().map(|name| successor_pin(self.dir, name));
+        let mut pins = self.changed.iter().map(|name| successor_pin(&self.dir, name));
         pins.try_for_each(|pin| bpffs::unpin(&pin))
     }
 }

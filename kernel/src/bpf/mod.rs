@@ -45,6 +45,7 @@ pub use self::{
     error::BpfError,
     flow_counters::FlowCounters,
     hooks::{Attached, Hook},
+    install::Installation,
     maglev_table::Lut,
     mirrored_map::{MirroredMap, SyncCount},
     sys::Plain,
@@ -131,7 +132,11 @@ impl DataPath {
 
     /// Like [`DataPath::open`]. `choose` gets the present sizes, and returns those that the maps shall have.
     pub fn open_sized(dir: &Path, choose: impl FnOnce(Sizes) -> Sizes) -> Result<(DataPath, OpenReport), BpfError> {
-        let installed = install::install(dir, object::THIS_BUILD, choose)?;
+        DataPath::adopt(dir, Installation::prepare(dir, object::THIS_BUILD, choose)?)
+    }
+
+    fn adopt(dir: &Path, installation: Installation) -> Result<(DataPath, OpenReport), BpfError> {
+        let installed = installation.finish()?;
         let map = |name: &'static str| -> Result<OwnedFd, BpfError> {
             let path = object::map_pin(dir, name);
             sys::get(&path).map_err(|e| bpffs::path("open the map at", &path, e))
@@ -187,7 +192,17 @@ impl DataPath {
 
     /// Replaces maps with ones of these sizes, under load. After a failure, the data path goes on with what is pinned.
     pub fn resize(&mut self, sizes: Sizes) -> Result<(), BpfError> {
-        let (path, outcome) = match DataPath::open_sized(&self.dir, |_| sizes) {
+        self.finish_resize(self.prepare_resize(sizes)()?)
+    }
+
+    /// The slow part of [`DataPath::resize`], which may run in another thread. Only one may be under way.
+    pub fn prepare_resize(&self, sizes: Sizes) -> impl FnOnce() -> Result<Installation, BpfError> + use<> {
+        let dir = self.dir.clone();
+        move || Installation::prepare(&dir, object::THIS_BUILD, |_| sizes)
+    }
+
+    pub fn finish_resize(&mut self, prepared: Installation) -> Result<(), BpfError> {
+        let (path, outcome) = match DataPath::adopt(&self.dir, prepared) {
             Ok((path, _)) => (path, Ok(())),
             Err(e) => (DataPath::open(&self.dir)?.0, Err(e)),
         };

@@ -85,7 +85,7 @@ impl Ebpf {
         self.path.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
     }
 
-    /// Whether the next pass will enlarge the maps of flows.
+    /// Whether the next pass will take a step to enlarge the maps of flows.
     pub(crate) fn must_grow(&self) -> bool {
         self.path.as_ref().is_some_and(|dp| self.growth.is_due(dp))
     }
@@ -137,7 +137,8 @@ impl Ebpf {
         for failure in failures(&round) {
             tracing::warn!("{failure}");
         }
-        if let Some(dp) = self.path.take() {
+        if let Some(mut dp) = self.path.take() {
+            self.growth.finish(&mut dp, &mut PassOutcome::default());
             dp.unload()?;
         }
         Ok(())
@@ -193,7 +194,7 @@ impl Ebpf {
             Some(last) => Some((last.index, last.held)),
             None => {
                 let wanted = desired::mesh_wanted(world.intent, world.facts, &world.here, world.endpoints);
-                let observed = balance(dp, &self.growth, &wanted, only_add, done)?;
+                let observed = balance(dp, &mut self.growth, &wanted, only_add, done)?;
                 let clean = !only_add && done.problems.is_empty();
                 clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
             }
@@ -435,7 +436,7 @@ fn attach(
 /// Writes all services, backends and lookup tables. Returns the resulting map contents.
 fn balance(
     dp: &mut DataPath,
-    growth: &MapGrowth,
+    growth: &mut MapGrowth,
     wanted: &mesh::DesiredMesh,
     only_add: bool,
     done: &mut PassOutcome,

@@ -1,9 +1,13 @@
 //! Lets the eBPF maps grow when traffic or services need it.
 
-use std::path::Path;
+use std::{
+    error::Error,
+    path::Path,
+    thread::{Builder, JoinHandle},
+};
 
 use ebpf_abi::C_FLOW_ENTRIES;
-use kernel::bpf::{BpfError, DataPath};
+use kernel::bpf::{BpfError, DataPath, Installation};
 use mesh::{
     MeshProblem,
     ebpf::{Sizes, Sizing},
@@ -15,6 +19,8 @@ use crate::outcome::PassOutcome;
 
 pub(crate) struct MapGrowth {
     sizing: Sizing,
+    /// Verifying the programs takes over a second, which a dead backend must not wait for.
+    preparing: Option<JoinHandle<Result<Installation, BpfError>>>,
     /// Why the maps of flows did not grow. It holds back further attempts.
     failure: Option<String>,
 }
@@ -29,6 +35,7 @@ impl MapGrowth {
                 flows: config.datapath.flows,
                 lookup_cells: config.datapath.lookup_cells,
             },
+            preparing: None,
             failure: None,
         }
     }
@@ -47,11 +54,16 @@ impl MapGrowth {
 
     /// Whether [`Self::is_due`] must be polled.
     pub(crate) fn awaits_traffic(&self, path: &DataPath) -> bool {
-        self.failure.is_none() && !path.services.get_all().is_empty() && self.sizing.awaits_traffic(path.sizes())
+        self.preparing.is_some()
+            || self.failure.is_none() && !path.services.get_all().is_empty() && self.sizing.awaits_traffic(path.sizes())
     }
 
+    /// Whether [`Self::follow_traffic`] has work to do.
     pub(crate) fn is_due(&self, path: &DataPath) -> bool {
-        self.due(path).is_some()
+        match &self.preparing {
+            Some(thread) => thread.is_finished(),
+            None => self.due(path).is_some(),
+        }
     }
 
     fn due(&self, path: &DataPath) -> Option<Sizes> {
@@ -67,31 +79,61 @@ impl MapGrowth {
 
     /// Gives the maps of flows their full size, once the node has traffic.
     pub(crate) fn follow_traffic(&mut self, path: &mut DataPath, done: &mut PassOutcome) {
-        if let Some(sizes) = self.due(path) {
-            self.failure = grow(path, sizes, done).err();
+        if self.preparing.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.finish(path, done);
+        } else if let Some(sizes) = self.due(path).filter(|_| self.preparing.is_none()) {
+            match Builder::new()
+                .name("map-growth".into())
+                .spawn(path.prepare_resize(sizes))
+            {
+                Ok(thread) => self.preparing = Some(thread),
+                Err(e) => self.failure = Some(failure("flows", &e)),
+            }
         }
         done.notes.extend(self.failure.clone());
     }
 
+    /// Waits for the growth that is being prepared, and completes it.
+    pub(crate) fn finish(&mut self, path: &mut DataPath, done: &mut PassOutcome) {
+        let Some(thread) = self.preparing.take() else { return };
+        let prepared = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        match prepared.and_then(|prepared| path.finish_resize(prepared)) {
+            Ok(()) => grown(path, done),
+            Err(e) => self.failure = Some(failure("flows", &e)),
+        }
+    }
+
     /// Makes room for what a plan has left out. Returns whether there is more now.
-    pub(crate) fn make_room(&self, path: &mut DataPath, problems: &[MeshProblem], done: &mut PassOutcome) -> bool {
+    pub(crate) fn make_room(&mut self, path: &mut DataPath, problems: &[MeshProblem], done: &mut PassOutcome) -> bool {
         let Some(sizes) = self.sizing.for_problems(path.sizes(), problems) else {
             return false;
         };
-        grow(path, sizes, done).map_err(|why| done.problems.push(why)).is_ok()
+        self.finish(path, done);
+        let flows = path.sizes().flows;
+        let outcome = path.resize(Sizes { flows, ..sizes });
+        match &outcome {
+            Ok(()) => grown(path, done),
+            Err(e) => done.problems.push(failure("services", e)),
+        }
+        outcome.is_ok()
     }
 }
 
-fn grow(path: &mut DataPath, sizes: Sizes, done: &mut PassOutcome) -> Result<(), String> {
-    path.resize(sizes).map_err(|e| {
-        format!(
-            "the eBPF maps cannot grow to {} flows and {} lookup cells: {}; hint: check this host's memory: free -m",
-            sizes.flows,
-            sizes.lut,
-            chain(&e)
-        )
-    })?;
-    tracing::info!(?sizes, "the eBPF maps have grown");
+impl Drop for MapGrowth {
+    /// The next owner of the pins must be the only one.
+    fn drop(&mut self) {
+        drop(self.preparing.take().map(JoinHandle::join));
+    }
+}
+
+fn grown(path: &DataPath, done: &mut PassOutcome) {
+    tracing::info!(sizes = ?path.sizes(), "the eBPF maps have grown");
     done.writes += 1;
-    Ok(())
+}
+
+fn failure(of: &str, e: &(dyn Error + 'static)) -> String {
+    format!(
+        "the eBPF maps of {of} cannot grow: {}; hint: check this host's memory: free -m",
+        chain(e)
+    )
 }

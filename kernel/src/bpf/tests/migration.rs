@@ -27,7 +27,7 @@ use super::{
 use crate::{
     bpf::{
         DataPath, Hook, bpffs,
-        install::{former_pin, install},
+        install::{Installation, Installed, former_pin},
         object::{Build, THIS_BUILD, map_pin},
         sys,
     },
@@ -57,6 +57,10 @@ fn wider_object() -> Vec<u8> {
         btf[size..size + 4].copy_from_slice(&wider.to_le_bytes());
     }
     elf
+}
+
+fn install(dir: &Path, build: Build<'_>, choose: impl FnOnce(Sizes) -> Sizes) -> Installed {
+    Installation::prepare(dir, build, choose).unwrap().finish().unwrap()
 }
 
 fn shape(dir: &Path, map: &str) -> (u32, u32) {
@@ -109,7 +113,7 @@ fn another_build_takes_over_under_load_and_hands_back() {
             for node in ["a", "b"] {
                 let (dir, lut) = (w.folder(node), flows * 8);
                 let installed = w.within(node, || install(&dir, build, |found| Sizes { flows, lut, ..found }));
-                assert!(installed.unwrap().replaced_programs);
+                assert!(installed.replaced_programs);
                 assert_eq!(shape(&dir, "reverse"), (reverse_value, flows));
                 assert_eq!(shape(&dir, "lut").1, lut);
             }
@@ -153,7 +157,7 @@ fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
             elf: &wider,
             hash: [1, 2],
         };
-        install(&dir, other, |found| found).unwrap();
+        install(&dir, other, |found| found);
         b.path = DataPath::open(&dir).unwrap().0;
         assert_eq!((b.path.sizes(), b.path.counters().unwrap()), (larger, counters));
         assert_eq!(bpffs::names(&dir).unwrap(), pins, "no former map stays");

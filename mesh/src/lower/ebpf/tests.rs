@@ -133,6 +133,7 @@ fn any_traffic() -> impl Strategy<Value = Traffic> {
 fn small() -> ObservedMaps {
     ObservedMaps {
         sizes: Sizes {
+            flows: 0,
             services: 1000,
             backends: 64,
             lut: 40_000,

@@ -71,6 +71,7 @@ fn an_allow_list_that_does_not_fit_closes_the_ports() {
 fn full_maps_are_said_and_do_not_stop_the_rest() {
     let mut o = small();
     o.sizes = Sizes {
+        flows: 0,
         options: 0,
         services: 4,
         backends: 3,
