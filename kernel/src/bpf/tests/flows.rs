@@ -108,12 +108,21 @@ fn every_way_works_by_tcp() {
 
 #[test]
 fn every_way_works_by_udp() {
-    both_tunnels(|w| {
+    every_way_carries_datagrams(&[0, 11]);
+}
+
+#[test]
+fn every_way_carries_fragments() {
+    every_way_carries_datagrams(&[4_000]);
+}
+
+fn every_way_carries_datagrams(sizes: &'static [usize]) {
+    both_tunnels(move |w| {
         let lab = Lab::new(w);
         servers(&lab);
         let mut wrong = Vec::new();
         for way in ways(&lab) {
-            for octets in [0, 11, 4_000] {
+            for &octets in sizes {
                 match udp(w, way.from, way.to, octets) {
                     Ok(h) if h.who == way.reaches && h.saw.ip() == way.sees => {}
                     other => wrong.push(format!(

@@ -45,10 +45,16 @@ pub(super) const KERNEL510: Stock = Stock {
     lane: "kernel510",
     series: "5.10.",
     suite: Some("bullseye-security"),
-    inapplicable: &[(
-        "a_chain_that_takes_no_rule_is_named_with_its_cure",
-        "tables have owners from Linux 5.12 on",
-    )],
+    inapplicable: &[
+        (
+            "a_chain_that_takes_no_rule_is_named_with_its_cure",
+            "tables have owners from Linux 5.12 on",
+        ),
+        (
+            "every_way_carries_fragments",
+            "before Linux 5.12, bpf_redirect_peer drops a fragment that exceeds the task's MTU",
+        ),
+    ],
 };
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 4] = [
