@@ -118,6 +118,37 @@ impl Load {
     }
 }
 
+/// Datagrams at a steady rate, each a new flow. None is repeated, so the load notices a single lost packet.
+pub struct Datagrams {
+    process: Process,
+    over: PathBuf,
+}
+
+impl Datagrams {
+    /// `rate` is in datagrams a second. The load lasts from `seconds` to ten times as long.
+    pub fn start(client: &Host, name: &str, to: &str, rate: u32, seconds: u32) -> anyhow::Result<Datagrams> {
+        let over = client.folder().join(format!("{name}.over"));
+        let (rate, until) = (crate::rate(rate), over.display());
+        let words = format!("--to {to} --udp --rate {rate} --duration {seconds} --until {until} --timeout-ms 2000");
+        let process = crate::start_tally(client, name, &words)?;
+        Ok(Datagrams { process, over })
+    }
+
+    pub fn finish(mut self) -> anyhow::Result<Tally> {
+        ensure!(self.process.ended().is_none(), "the datagrams ended early");
+        fs::write(&self.over, "").context("ending the load")?;
+        report(&mut self.process)
+    }
+
+    /// Stops the client, and checks that every datagram was answered.
+    pub fn unharmed(self, what: &str) -> anyhow::Result<()> {
+        let seen = self.finish()?;
+        println!("{what}: datagrams {seen}");
+        ensure!(seen.errors() == 0 && seen.tried > 0, "{what}: datagrams: {seen}");
+        Ok(())
+    }
+}
+
 /// Parses a client's final report.
 fn report<T: serde::de::DeserializeOwned>(process: &mut Process) -> anyhow::Result<T> {
     let done = process.wait(Duration::from_secs(90))?.ok()?;

@@ -84,3 +84,19 @@ pub fn attached(host: &Host) -> anyhow::Result<(Vec<String>, usize)> {
     let veths = if by_ipvs() { of("") - of("h") - of("up") } else { of("") };
     Ok((own.into_iter().map(str::to_owned).collect(), veths))
 }
+
+/// Kills netd and starts it with these lines in `[datapath]`.
+pub fn restart_with_data_path_settings(host: &Host, lines: &str) -> anyhow::Result<()> {
+    host.configure(&format!("[datapath]\n{lines}\n"))?;
+    host.kill_netd()?;
+    host.start_netd().map(drop)
+}
+
+/// The entries that a pinned eBPF map has room for.
+pub fn map_size(host: &Host, map: &str) -> anyhow::Result<u64> {
+    let line = format!("bpftool --json map show pinned /sys/fs/bpf/netd/map_{map}");
+    let shown: serde_json::Value = host.sh(&line)?.json()?;
+    shown["max_entries"]
+        .as_u64()
+        .with_context(|| format!("{line}: {shown}"))
+}

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
 use model::api::{ServiceView, TaskState, TaskView};
-use tests::load::{Load, command, releases};
+use tests::load::{Datagrams, Load, command, releases};
 use tests::managers::{SETTLED, all_reached, leader, voters};
 use tests::{
     SERVICE, address_kept, create_app_network, desired_tasks, in_lab, known, list_nodes, running, status, tally,
@@ -24,6 +24,9 @@ fn after_a_downgrade_the_kernel_gives_no_stale_name() {
         n1.netctl("service create web --network app")?.ok()?;
         n2.attach("t1", "app", None)?;
         let rcode = || anyhow::Ok(tests::rcode_in(&tests::dig(n2, "t1", "web A")?.stdout).to_owned());
+        // The step of docs/install.md before a return to 0.1.
+        tests::restart_with_data_path_settings(n2, "flows = 262144\nlookup_cells = 4194304")?;
+        n2.configure("")?;
         n2.stop_netd()?;
         ensure!(rcode()? == "NOERROR", "the kernel does not answer");
         n2.use_programs(Some(&old_programs()?))?;
@@ -83,6 +86,7 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
         form(lab, &["n1", "n2", "n3", "n4"], 3)?;
         let n1 = lab.host("n1")?;
         create_and_publish(lab, n1)?;
+        n1.netctl(&format!("service publish {SERVICE} 80/udp"))?.ok()?;
         let processes = |host: &Host| -> anyhow::Result<Vec<_>> {
             let tasks = desired_tasks(host)?.into_iter();
             Ok(tasks
@@ -91,6 +95,7 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
         };
         let before = processes(n1)?;
         let mut load = Load::start(lab.client()?, "upgrade", &n1.at(80), 15)?;
+        let datagrams = Datagrams::start(lab.client()?, "datagrams", &n1.at(80), 500, 15)?;
         for node in lab.nodes() {
             // The order of docs/install.md: the runner first.
             node.use_programs(None)?;
@@ -112,6 +117,7 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
         }
         ensure!(load.runs(), "the load ended before the upgrade did");
         load.unharmed("the upgrade")?;
+        datagrams.unharmed("the upgrade")?;
         read_everywhere(lab, leader(lab, n1)?)?;
         change_and_remove(lab, n1)
     });

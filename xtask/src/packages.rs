@@ -90,6 +90,11 @@ const WIREGUARD: Package = Package {
     program: "wg",
     purpose: "published ports on a WireGuard device",
 };
+const BPFTOOL: Package = Package {
+    name: "bpftool",
+    program: "bpftool",
+    purpose: "the sizes of the eBPF maps",
+};
 const JQ: Package = Package {
     name: "jq",
     program: "jq",
@@ -115,6 +120,10 @@ const ETCD_CLIENT: Package = Package {
 
 /// The contender of `bench raft`.
 pub(crate) const ETCD: &[Package] = &[ETCD_SERVER, ETCD_CLIENT];
+/// For `bench maps`.
+pub(crate) const MAPS: &[Package] = &[BPFTOOL];
+/// For `bench mesh`.
+pub(crate) const MESH: &[Package] = &[NFTABLES, DIG];
 /// The contender of `bench gossip`.
 pub(crate) const SERF: &[Package] = &[SERF_PACKAGE];
 const QEMU: Package = Package {
@@ -229,6 +238,7 @@ pub(crate) const ALL: &[Package] = &[
     TCPDUMP,
     WIREGUARD,
     IPTABLES,
+    BPFTOOL,
 ];
 /// Extra packages for the stock kernel lanes.
 pub(crate) const KERNEL61: &[Package] = &[

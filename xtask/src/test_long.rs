@@ -20,7 +20,7 @@ pub(crate) const OPERATIONS: LongLane = LongLane {
 };
 
 pub(crate) const PACKETS: LongLane = LongLane {
-    programs: &["kernel_names", "real_packets", "walks"],
+    programs: &["kernel_names", "map_sizes", "real_packets", "walks"],
     kernel_tests: Some("floods"),
     packages: &[],
 };

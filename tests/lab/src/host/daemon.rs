@@ -282,16 +282,24 @@ impl Host {
         let level = self.daemon_options.level.as_deref().unwrap_or("info");
         let (own, listen) = (self.address(), self.at(2377));
         let cluster = self.daemon_options.cluster.replace("{name}", self.name());
+        let more = self.more_config()?;
+        // A section may stand only once.
+        let (datapath, more) = match more.strip_prefix("[datapath]\n") {
+            Some(lines) if !self.daemon_options.no_addresses => (lines, ""),
+            _ => ("", more.as_str()),
+        };
         let addresses = match self.daemon_options.no_addresses {
             true => String::new(),
-            false => format!("[cluster]\nlisten = \"{listen}\"\n{cluster}\n[datapath]\naddress = \"{own}\"\n\n"),
+            false => {
+                format!("[cluster]\nlisten = \"{listen}\"\n{cluster}\n[datapath]\naddress = \"{own}\"\n{datapath}\n")
+            }
         };
         let text = format!(
             "[node]\nname = \"{name}\"\nstate_dir = \"{state}\"\n\n{addresses}\
              [log]\nlevel = \"{level}\"\n{more}",
             name = self.name(),
             state = state.display(),
-            more = format_args!("{}\n{}", self.daemon_options.config, self.more_config()?),
+            more = format_args!("{}\n{}", self.daemon_options.config, more),
         );
         fs::write(&path, with_data_path(&text, &self.data_path()?))
             .with_context(|| format!("writing {}", path.display()))?;

@@ -38,8 +38,8 @@ const KERNEL: [(&str, &str); 4] = [
 ];
 /// The prefix of the tests that need nf_tables.
 const NFTABLES: &str = "firewall::tests::nft::";
-/// The end-to-end tests that are for kernels with both data paths (lane `kernel61`).
-const BOTH: [&str; 2] = ["two_datapaths::", "datapath_switch::"];
+/// The end-to-end tests that need the eBPF data path (lane `kernel61`).
+const WITH_EBPF: [&str; 3] = ["two_datapaths::", "datapath_switch::", "map_sizes::"];
 /// The prefix of xtask's own tests of failing guests.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.
@@ -146,7 +146,7 @@ fn by_hand() -> anyhow::Result<Work> {
 fn chosen(programs: Vec<TestProgram>, within: &str, filter: Option<&str>, options: &str) -> anyhow::Result<Vec<Work>> {
     let keep = |name: &str| {
         let test = name.split_once("::").map_or(name, |(_, test)| test);
-        let elsewhere = test.starts_with(NFTABLES) || BOTH.iter().any(|b| name.starts_with(b));
+        let elsewhere = test.starts_with(NFTABLES) || WITH_EBPF.iter().any(|b| name.starts_with(b));
         test.starts_with(within) && !elsewhere && name.contains(filter.unwrap_or_default())
     };
     let work = programs.into_iter().map(|program| Work::of(program, options, keep));
