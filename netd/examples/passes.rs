@@ -1,7 +1,7 @@
 //! Benchmarks reconciler passes over many services, without cluster, log or gossip. Generates intent and facts, and
 //! programs the daemon's real data path in the calling namespace.
 //!
-//! `passes FOLDER VTEP SERVICES BACKENDS rr|maglev|...` programs the services, each with remote backends and a
+//! `passes FOLDER VTEP SERVICES BACKENDS rr|maglev|... [ebpf]` programs the services, each with remote backends and a
 //! published port. It then changes single backends one at a time, unless `NETD_PASSES=again` is set. `FOLDER` keeps the
 //! state for a later run, which finds everything already in the kernel. Prints `key=value` lines; the exit status
 //! reports success.
@@ -49,6 +49,7 @@ struct Load {
     vni: Vni,
     network: Network,
     changes: bool,
+    datapath: Datapath,
 }
 
 fn main() -> ExitCode {
@@ -63,8 +64,12 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &[String]) -> anyhow::Result<()> {
+    let (args, datapath) = match args {
+        [args @ .., last] if last == "ebpf" => (args, Datapath::Ebpf),
+        _ => (args, Datapath::Ipvs),
+    };
     let [folder, vtep, services, backends, lb] = args else {
-        bail!("try: passes FOLDER VTEP SERVICES BACKENDS rr|maglev|...");
+        bail!("try: passes FOLDER VTEP SERVICES BACKENDS rr|maglev|... [ebpf]");
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let vni = Vni::try_from(4097)?;
@@ -81,6 +86,7 @@ fn run(args: &[String]) -> anyhow::Result<()> {
             mtu: None,
         },
         changes: std::env::var("NETD_PASSES").as_deref() != Ok("again"),
+        datapath,
     };
     ensure!(
         (1..=20_000).contains(&load.services) && (1..=100).contains(&load.backends),
@@ -94,7 +100,10 @@ impl Load {
         let mut config = Config::default();
         config.node.state_dir = folder.join("state");
         config.node.run_dir = folder.join("run");
-        config.datapath.mode = Mode::Ipvs;
+        config.datapath.mode = match self.datapath {
+            Datapath::Ebpf => Mode::Ebpf,
+            Datapath::Ipvs => Mode::Ipvs,
+        };
         std::fs::create_dir_all(&config.node.state_dir)?;
         std::fs::create_dir_all(&config.node.run_dir)?;
         let intent = Arc::new(self.intent()?);
@@ -255,7 +264,7 @@ impl Load {
                 datapath_port: 4789,
                 gossip: SocketAddr::new(address, 7946),
                 mac: node_mac(id),
-                datapath: Datapath::Ipvs,
+                datapath: self.datapath,
                 version: String::new(),
             };
             rows.entry(id)

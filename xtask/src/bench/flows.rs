@@ -41,11 +41,9 @@ fn measure(side: &Side, sampling: u16) -> anyhow::Result<Vec<f64>> {
     ingress.stop_netd()?;
     ingress.start_netd()?;
     let before = tests::balanced_connections(ingress)?;
-    mesh::measure(side, "short", 0.1)?;
+    let way = side.way("netd")?;
+    way.measure("short", 0.1)?;
     let counted = tests::balanced_connections(ingress)? > before;
     ensure!(counted == (sampling != 0), "sampling = {sampling} is not in effect");
-    METRICS
-        .iter()
-        .map(|(_, load, _)| mesh::measure(side, load, SECONDS))
-        .collect()
+    METRICS.iter().map(|(_, load, _)| way.measure(load, SECONDS)).collect()
 }

@@ -10,6 +10,7 @@ mod gossip;
 mod growth;
 mod ipvs;
 mod joins;
+mod maps;
 mod mesh;
 mod placement;
 mod process;
@@ -17,6 +18,7 @@ mod raft;
 mod services;
 mod socket;
 mod swarm;
+mod unpack;
 mod watches;
 
 use std::path::PathBuf;
@@ -31,12 +33,14 @@ use crate::packages;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Name {
-    /// Connections, requests and one stream through a published port of another node.
+    /// Connections, requests and one stream through a published port, between tasks, and to a VIP.
     Mesh,
-    /// The same over IPVS, beside Docker Swarm's rules and a bare virtual server: in User-Mode Linux.
+    /// The published port over IPVS, beside Docker Swarm's rules and a bare virtual server: in User-Mode Linux.
     Ipvs,
     /// The cost of the traffic counters at 1:100, on the path of `mesh`.
     Flows,
+    /// The memory of the eBPF maps; packets lost while netd is killed and the maps are replaced.
+    Maps,
     /// The CPU time of a name in the kernel and in netd, beside Knot; queries lost in restarts.
     Dns,
     /// How soon all nodes know of a row and of a death; what an idle daemon costs.
@@ -148,6 +152,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             None => ipvs::build(part)?,
         },
         Name::Joins | Name::Placement => build::programs_and_examples(Profile::Release, build::ALL, &[joins::LOAD])?,
+        Name::Maps => build::programs_and_examples(Profile::Release, build::ALL, &[maps::LOAD])?,
         _ if args.baseline => build::programs(Profile::Release, build::LAB)?,
         _ => build::programs(Profile::Release, build::ALL)?,
     };
@@ -180,6 +185,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             flows::run(&programs, effort)?
         }
         Name::Dns => pin().and_then(|_| dns::run(&programs, effort))?,
+        Name::Maps => maps::run(&programs, effort)?,
         Name::Raft => raft::run(&programs, effort)?,
         Name::Placement => placement::run(&programs, effort)?,
         Name::Services if args.extra.create => growth::run(&programs, effort)?,

@@ -18,7 +18,7 @@ use lab::traffic::Tally;
 use lab::{Host, Lab, eventually};
 
 use super::figure::Figure;
-use super::mesh::{METRICS, Side, measure};
+use super::mesh::{METRICS, Side, in_turns};
 use super::{Effort, direct, mesh};
 use crate::build::{self, Profile};
 use crate::test_kernels::ipvs;
@@ -106,9 +106,13 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
         sides.push(("swarm", swarm::side(programs)?));
         Ok(sides)
     })?;
+    let ways: Vec<_> = sides
+        .iter()
+        .map(|(name, side)| side.way(name))
+        .collect::<Result<_, _>>()?;
     let mut figures = Vec::new();
     for (metric, load, unit) in METRICS {
-        let values = ui::during(metric, || in_turns(&sides, load, unit, effort))?;
+        let values = ui::during(metric, || in_turns(&ways, load, unit, effort))?;
         let of = |name: &str| {
             let at = sides.iter().position(|(n, _)| *n == name);
             at.and_then(|at| values.get(at)).cloned().unwrap_or_default()
@@ -132,31 +136,6 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
         figures.extend(restart::run(programs, effort)?);
     }
     Ok(figures)
-}
-
-/// The values of each side, one a round.
-fn in_turns(sides: &[(&str, Side)], load: &str, unit: &str, effort: Effort) -> anyhow::Result<Vec<Vec<f64>>> {
-    // Warm up caches and neighbours for every side.
-    for (name, side) in sides {
-        measure(side, load, 0.3).with_context(|| format!("{name}'s side"))?;
-    }
-    let mut values = vec![Vec::new(); sides.len()];
-    for round in 0..effort.rounds as usize {
-        // Rotate the order, so that drift favours no side.
-        for turn in 0..sides.len() {
-            let at = (turn + round) % sides.len();
-            if let (Some((name, side)), Some(values)) = (sides.get(at), values.get_mut(at)) {
-                values.push(measure(side, load, effort.seconds).with_context(|| format!("{name}'s side"))?);
-            }
-        }
-        let told: Vec<String> = sides
-            .iter()
-            .zip(&values)
-            .map(|((name, _), v)| format!("{name} {:.2}", v.last().copied().unwrap_or(0.0)))
-            .collect();
-        eprintln!("    {} {unit}", told.join(", "));
-    }
-    Ok(values)
 }
 
 /// netd's own side: a cluster whose data path is IPVS (the guest says so to its labs), with the client's address kept.
