@@ -172,13 +172,20 @@ fn addresses(qtype: u16, a: &Addresses, spin: u32, reply: &mut Reply<'_, '_>) ->
 
 /// Yields each item once. `spin` varies both the first item and the step, so that clients of a dead task fall back
 /// evenly on the others.
-fn shuffled<T>(all: &[T], spin: u32) -> impl Iterator<Item = &T> {
-    let (n, spin) = (all.len().max(1), spin as usize);
-    // A step coprime to the length visits each index once; n + 1 always qualifies.
+pub(crate) fn shuffled<T>(all: &[T], spin: u32) -> impl Iterator<Item = &T> {
+    let (n, spin) = (all.len(), spin as usize);
+    // Most names have one address, which needs no division.
+    let (first, step) = if n < 2 { (0, 0) } else { (spin % n, step(n, spin) % n) };
+    let next = move |at: &usize| Some(if at + step < n { at + step } else { at + step - n });
+    std::iter::successors(Some(first), next)
+        .take(n)
+        .filter_map(|at| all.get(at))
+}
+
+/// A step coprime to the length visits each index once; n + 1 always qualifies.
+fn step(n: usize, spin: usize) -> usize {
     let round = (spin / n).wrapping_mul(0x9e37_79b1) >> 7;
-    let from = round % n + 1;
-    let step = (from..=n + 1).find(|s| coprime(*s, n)).unwrap_or(1);
-    (0..all.len()).filter_map(move |i| all.get((spin % n + i * step) % n))
+    (round % n + 1..=n + 1).find(|s| coprime(*s, n)).unwrap_or(1)
 }
 
 fn coprime(mut a: usize, mut b: usize) -> bool {

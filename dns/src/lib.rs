@@ -18,6 +18,7 @@ pub mod kernel_table;
 mod lookup;
 mod name_buffer;
 mod ports;
+mod prepared;
 pub mod stub;
 mod table;
 pub mod upstream;
@@ -25,6 +26,7 @@ mod wire;
 
 pub use answer::{QueryAction, answer, answer_host};
 pub use names_abi::TTL;
+pub use prepared::PreparedNames;
 pub use table::{Addresses, NameTable, View};
 pub use wire::{Transport, rcode};
 

@@ -15,14 +15,24 @@ pub struct DatagramBatch {
     /// [`BATCH`] buffers of equal size.
     requests: Vec<u8>,
     replies: [Vec<u8>; BATCH],
+    /// Linked to `requests` once. The kernel changes only lengths and flags, and an IPv4 address keeps its length.
+    incoming: Headers,
+    outgoing: Headers,
 }
 
 impl DatagramBatch {
     /// Longer requests than `max_request` bytes arrive truncated.
     pub fn new(max_request: usize) -> Self {
+        let size = max_request.max(1);
+        let (mut requests, mut incoming) = (vec![0; BATCH * size], Headers::new());
+        for (i, buffer) in incoming.buffers.iter_mut().enumerate() {
+            (buffer.iov_base, buffer.iov_len) = (requests.as_mut_ptr().wrapping_add(i * size).cast(), size);
+        }
         DatagramBatch {
-            requests: vec![0; BATCH * max_request.max(1)],
+            requests,
             replies: [const { Vec::new() }; BATCH],
+            incoming,
+            outgoing: Headers::new(),
         }
     }
 
@@ -33,39 +43,32 @@ impl DatagramBatch {
         socket: &UdpSocket,
         mut answer: impl FnMut(&[u8], SocketAddrV4, &mut Vec<u8>),
     ) -> io::Result<usize> {
-        let size = self.requests.len() / BATCH;
-        let mut headers = Headers::new();
-        for (buffer, request) in headers.buffers.iter_mut().zip(self.requests.chunks_mut(size)) {
-            *buffer = iovec(request);
-        }
-        let messages = headers.link(0..BATCH);
+        let messages = self.incoming.messages.as_mut_ptr();
         // SAFETY: each of the messages points to a writable address and buffer of the stated size.
         let received = unsafe { libc::recvmmsg(socket.as_raw_fd(), messages, BATCH as _, 0, ptr::null_mut()) };
         let received = usize::try_from(received).map_err(|_| io::Error::last_os_error())?;
 
+        let requests = self.requests.chunks(self.requests.len() / BATCH);
         let mut replies = 0;
-        for (i, (request, reply)) in self
-            .requests
-            .chunks(size)
-            .zip(&mut self.replies)
-            .take(received)
-            .enumerate()
-        {
-            let peer = headers.peers[i];
+        for (i, (request, reply)) in requests.zip(&mut self.replies).take(received).enumerate() {
+            let peer = self.incoming.peers[i];
             let from = SocketAddrV4::new(
                 Ipv4Addr::from(u32::from_be(peer.sin_addr.s_addr)),
                 u16::from_be(peer.sin_port),
             );
             reply.clear();
-            answer(&request[..headers.messages[i].msg_len as usize], from, reply);
-            if !reply.is_empty() {
-                (headers.peers[replies], headers.buffers[replies]) = (peer, iovec(reply));
+            answer(&request[..self.incoming.messages[i].msg_len as usize], from, reply);
+            if received == 1 && !reply.is_empty() {
+                // Cheaper than sendmmsg(2), which copies a header in and a length out.
+                let _ = socket.send_to(reply, from);
+            } else if !reply.is_empty() {
+                self.outgoing.set(replies, peer, reply);
                 replies += 1;
             }
         }
         let mut next = 0;
         while next < replies {
-            let messages = headers.link(next..replies);
+            let messages = self.outgoing.messages[next..].as_mut_ptr();
             // SAFETY: each of the messages points to an address and a reply, which have not moved since.
             let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), messages, (replies - next) as _, 0) };
             next += sent.max(1) as usize;
@@ -74,34 +77,37 @@ impl DatagramBatch {
     }
 }
 
+/// [`BATCH`] messages, each pointing to its peer and its buffer. The vectors never grow, so the pointers stay valid.
 struct Headers {
-    messages: [libc::mmsghdr; BATCH],
-    peers: [libc::sockaddr_in; BATCH],
-    buffers: [libc::iovec; BATCH],
+    messages: Vec<libc::mmsghdr>,
+    peers: Vec<libc::sockaddr_in>,
+    buffers: Vec<libc::iovec>,
 }
 
 impl Headers {
     fn new() -> Self {
         // SAFETY: all fields are integers or raw pointers.
-        unsafe { mem::zeroed() }
-    }
-
-    /// Points these messages to their peers and buffers, and returns the first.
-    fn link(&mut self, range: std::ops::Range<usize>) -> *mut libc::mmsghdr {
-        for i in range.clone() {
-            let header = &mut self.messages[i].msg_hdr;
-            header.msg_name = (&raw mut self.peers[i]).cast();
+        let (message, peer, buffer) = unsafe { mem::zeroed() };
+        let mut headers = Headers {
+            messages: vec![message; BATCH],
+            peers: vec![peer; BATCH],
+            buffers: vec![buffer; BATCH],
+        };
+        for (i, message) in headers.messages.iter_mut().enumerate() {
+            let header = &mut message.msg_hdr;
+            header.msg_name = headers.peers.as_mut_ptr().wrapping_add(i).cast();
             header.msg_namelen = size_of::<libc::sockaddr_in>() as _;
-            header.msg_iov = &raw mut self.buffers[i];
+            header.msg_iov = headers.buffers.as_mut_ptr().wrapping_add(i);
             header.msg_iovlen = 1;
         }
-        self.messages[range].as_mut_ptr()
+        headers
     }
-}
 
-fn iovec(buffer: &mut [u8]) -> libc::iovec {
-    libc::iovec {
-        iov_base: buffer.as_mut_ptr().cast(),
-        iov_len: buffer.len(),
+    fn set(&mut self, index: usize, peer: libc::sockaddr_in, data: &mut [u8]) {
+        self.peers[index] = peer;
+        self.buffers[index] = libc::iovec {
+            iov_base: data.as_mut_ptr().cast(),
+            iov_len: data.len(),
+        };
     }
 }

@@ -4,6 +4,7 @@ mod aliases;
 mod answers;
 mod follow;
 mod foreign;
+mod prepared;
 mod properties;
 
 use hickory_proto::{

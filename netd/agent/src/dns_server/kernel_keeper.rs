@@ -1,11 +1,13 @@
 //! Drives [`KernelNames`] from async code.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use dns::NameTable;
+use model::Vni;
 use netd_config::Config;
 use tokio::{
     sync::watch,
@@ -68,15 +70,17 @@ impl KernelKeeper {
         self.report.borrow().clone()
     }
 
-    pub(super) async fn serve(&self, namespaces: Namespaces) {
+    /// Returns the networks of the namespaces in which netd must answer everything.
+    pub(super) async fn serve(&self, namespaces: Namespaces) -> BTreeSet<Vni> {
         self.has_namespaces.send_replace(!namespaces.is_empty());
         let serve = |names: &mut KernelNames| {
             names.serve(namespaces);
-            names.status().kernel_answers
+            (names.status().kernel_answers, names.networks_left_out())
         };
-        let counter = self.with(serve).await;
+        let (counter, left_out) = self.with(serve).await.unzip();
         self.report
             .send_modify(|report| report.counter = report.counter.or(counter));
+        left_out.unwrap_or_default()
     }
 
     /// Follows the table until its sender is dropped. Sleeps while the node has no namespace.

@@ -1,7 +1,7 @@
 //! Keeps the kernel's DNS program in step with the name table and the served namespaces. All methods block.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::PathBuf,
     sync::Arc,
@@ -17,6 +17,7 @@ use kernel::{
     netns::Netns,
 };
 use model::{
+    Vni,
     api::{NAMES_REFRESHED_FILE, NamesStatus},
     error::chain,
 };
@@ -42,6 +43,10 @@ impl PartialEq for Namespace {
 
 /// By inode.
 pub(super) type Namespaces = BTreeMap<u64, Namespace>;
+
+pub(super) fn networks_of<'n>(namespaces: impl Iterator<Item = &'n Namespace>) -> BTreeSet<Vni> {
+    namespaces.flat_map(|n| &n.view.networks).copied().collect()
+}
 
 struct Loaded {
     program: NameProgram,
@@ -155,6 +160,14 @@ impl KernelNames {
         ))
     }
 
+    /// The networks of the namespaces without the program.
+    pub(super) fn networks_left_out(&self) -> BTreeSet<Vni> {
+        match &self.state {
+            State::Loaded(loaded) => networks_of(loaded.refused.keys().filter_map(|inode| self.namespaces.get(inode))),
+            _ => networks_of(self.namespaces.values()),
+        }
+    }
+
     fn attached(&self) -> usize {
         match &self.state {
             State::Loaded(loaded) => self.namespaces.len().saturating_sub(loaded.refused.len()),
@@ -165,12 +178,7 @@ impl KernelNames {
     fn wanted_table(&self) -> KernelTable {
         KernelTable {
             names: self.table.borrow().clone(),
-            networks: self
-                .namespaces
-                .values()
-                .flat_map(|n| &n.view.networks)
-                .copied()
-                .collect(),
+            networks: networks_of(self.namespaces.values()),
         }
     }
 

@@ -8,11 +8,13 @@ mod framing;
 mod host_listener;
 mod kernel_keeper;
 mod kernel_names;
+mod prepared_table;
 mod resolvers;
 mod serve;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod udp_thread;
 
 use dns::{NameTable, View};
 use std::{
@@ -31,7 +33,7 @@ use kernel::{
     netns::{Netns, NetnsError, NetnsId, loopback_up, run_in},
 };
 use kernel_keeper::KernelKeeper;
-use kernel_names::{KernelNames, Namespace};
+use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
 use serve::{Context, Serving, Sockets, Upstreams};
@@ -139,13 +141,15 @@ impl DnsServer {
 
     /// A server in user space alone. Nothing is opened yet.
     fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
-        let context = Context::new(table, DnsForwarder::new(forward));
+        let context = Context::new(table.clone(), DnsForwarder::new(forward));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(context.prepared.clone().run(table));
         DnsServer {
             context: Arc::new(context),
             serving: Mutex::default(),
             kernel: None,
             host_listener: watch::Sender::default(),
-            tasks: Mutex::default(),
+            tasks: Mutex::new(tasks),
             problems: watch::Sender::default(),
         }
     }
@@ -194,10 +198,11 @@ impl DnsServer {
                 Err(e) => problems.push((path, e)),
             }
         }
-        if let Some(kernel) = &self.kernel {
-            let namespaces = serving.iter().map(|((id, _), (_, n))| (id.inode, n.clone())).collect();
-            kernel.serve(namespaces).await;
-        }
+        let namespaces: Namespaces = serving.iter().map(|((id, _), (_, n))| (id.inode, n.clone())).collect();
+        self.context.prepared.prepare(match &self.kernel {
+            Some(kernel) => kernel.serve(namespaces).await,
+            None => networks_of(namespaces.values()),
+        });
         self.context.stats.namespaces(serving.len());
         self.tell(&problems);
         problems

@@ -2,7 +2,6 @@
 
 use dns::{NameTable, QueryAction, Transport, View, rcode, upstream::UpstreamQuery};
 use std::{
-    cell::RefCell,
     io,
     net::{IpAddr, SocketAddrV4, UdpSocket},
     sync::{
@@ -13,14 +12,10 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use kernel::{
-    bpf::names::bind_as_keeper,
-    datagrams::{BATCH, DatagramBatch},
-    firewall::NatBypass,
-};
+use kernel::{bpf::names::bind_as_keeper, datagrams::DatagramBatch, firewall::NatBypass};
 use tokio::{
-    io::{Interest, unix::AsyncFd},
     net::{TcpListener, TcpStream},
+    runtime::Handle,
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
@@ -30,11 +25,11 @@ use super::{
     docker::{DockerResolver, is_relayed, rcode_of},
     forward::DnsForwarder,
     framing::{read, write},
+    prepared_table::PreparedTable,
     stats::Counters,
+    udp_thread::{Registration, UdpThread},
 };
 
-/// In bytes. A longer UDP query is truncated and thus malformed. Real ones have a few hundred at most.
-const QUERY_MAX: usize = 4096;
 /// Forwarded UDP queries in flight per namespace. Further ones get SERVFAIL, so that one task cannot starve the others.
 const FOREIGN_MAX: usize = 64;
 /// TCP connections that one namespace may have open; more are closed at once.
@@ -81,6 +76,8 @@ struct Lookup {
 /// State shared by all namespaces.
 pub(super) struct Context {
     table: watch::Receiver<Arc<NameTable>>,
+    pub(super) prepared: Arc<PreparedTable>,
+    udp_thread: UdpThread,
     forwarder: DnsForwarder,
     spin: AtomicU32,
     pub(super) stats: Counters,
@@ -90,6 +87,8 @@ impl Context {
     pub(super) fn new(table: watch::Receiver<Arc<NameTable>>, forwarder: DnsForwarder) -> Self {
         Context {
             table,
+            prepared: Arc::new(PreparedTable::new()),
+            udp_thread: UdpThread::default(),
             forwarder,
             spin: AtomicU32::new(0),
             stats: Counters::default(),
@@ -167,7 +166,8 @@ impl Sockets {
 /// A namespace being served; its sockets are closed when this is dropped.
 pub(super) struct Serving {
     view: SharedView,
-    tasks: [JoinHandle<()>; 2],
+    udp: Registration,
+    tcp: JoinHandle<()>,
     upstreams: Arc<Upstreams>,
     _bypass: Option<NatBypass>,
 }
@@ -181,23 +181,23 @@ impl Serving {
     ) -> io::Result<Self> {
         let upstreams = Arc::new(upstreams);
         let view = Arc::new(ArcSwapOption::from_pointee(view));
-        #[allow(deprecated, reason = "its replacement is unsafe, and the socket owns its descriptor")]
-        let socket = AsyncFd::with_interest(sockets.udp, Interest::READABLE)?;
-        let udp = UdpServer {
+        let (socket, tcp) = (Arc::new(sockets.udp), TcpListener::from_std(sockets.tcp)?);
+        let mut udp = UdpServer {
             context: context.clone(),
             view: view.clone(),
             upstreams: upstreams.clone(),
-            socket: Arc::new(socket),
+            socket: socket.clone(),
+            runtime: Handle::current(),
             forwarded: JoinSet::new(),
+            spin: rand::random(),
         };
-        let tcp = TcpListener::from_std(sockets.tcp)?;
-        let tasks = [
-            tokio::spawn(udp.run()),
-            tokio::spawn(connections(context, view.clone(), upstreams.clone(), tcp)),
-        ];
+        let handler = Box::new(move |socket: &UdpSocket, buffers: &mut DatagramBatch| udp.serve_batch(socket, buffers));
+        let udp = context.udp_thread.serve(socket, handler)?;
+        let tcp = tokio::spawn(connections(context, view.clone(), upstreams.clone(), tcp));
         Ok(Serving {
             view,
-            tasks,
+            udp,
+            tcp,
             upstreams,
             _bypass: sockets.bypass,
         })
@@ -216,67 +216,49 @@ impl Serving {
 
     /// Whether a serving task has exited, which happens only after a fault.
     pub(super) fn is_dead(&self) -> bool {
-        self.tasks.iter().any(JoinHandle::is_finished)
+        self.udp.has_panicked() || self.tcp.is_finished()
     }
 
     /// Closes the sockets; afterwards the addresses are free.
     pub(super) async fn close(mut self) {
-        for task in &mut self.tasks {
-            task.abort();
-            let _ = task.await;
-        }
+        self.tcp.abort();
+        let _ = (&mut self.tcp).await;
     }
 }
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
+        self.tcp.abort();
     }
-}
-
-thread_local! {
-    /// Shared by all namespaces, since no batch spans an await.
-    static BUFFERS: RefCell<DatagramBatch> = RefCell::new(DatagramBatch::new(QUERY_MAX));
 }
 
 struct UdpServer {
     context: Arc<Context>,
     view: SharedView,
     upstreams: Arc<Upstreams>,
-    /// Registered for reading only: a send on the loopback never waits, and each would wake the runtime.
-    socket: Arc<AsyncFd<UdpSocket>>,
+    socket: Arc<UdpSocket>,
+    runtime: Handle,
     forwarded: JoinSet<()>,
+    spin: u32,
 }
 
 impl UdpServer {
-    async fn run(mut self) {
-        let socket = self.socket.clone();
-        while let Ok(mut ready) = socket.readable().await {
-            match self.serve_batch(socket.get_ref()) {
-                Ok(BATCH) => tokio::task::yield_now().await,
-                // A short batch has emptied the queue.
-                Ok(_) => ready.clear_ready(),
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
-                Err(e) => {
-                    tracing::debug!(error = %e, "receiving a query");
-                    sleep(PAUSE).await;
-                }
+    fn serve_batch(&mut self, socket: &UdpSocket, buffers: &mut DatagramBatch) -> io::Result<usize> {
+        let (context, view) = (self.context.clone(), self.view.load());
+        let (table, view) = (context.table(), view.as_deref());
+        let prepared = view.and_then(|view| Some((context.prepared.get(&table, view)?, view)));
+        buffers.serve(socket, |query, from, reply| {
+            Counters::add(&context.stats.udp);
+            self.spin = self.spin.wrapping_add(1);
+            if let Some((prepared, view)) = &prepared
+                && prepared.names.answer(view, query, self.spin, reply)
+            {
+                return context.stats.reply(reply);
             }
-        }
-    }
-
-    fn serve_batch(&mut self, socket: &UdpSocket) -> io::Result<usize> {
-        let (table, view) = (self.context.table(), self.view.load());
-        BUFFERS.with_borrow_mut(|buffers| {
-            buffers.serve(socket, |query, from, reply| {
-                Counters::add(&self.context.stats.udp);
-                let verdict = self
-                    .context
-                    .answer(&table, view.as_deref(), query, Transport::Udp, reply);
-                if let Some(lookup) = self.upstreams.lookup((*from.ip()).into(), verdict, reply) {
-                    self.forward(lookup, query, from, reply);
-                }
-            })
+            let verdict = context.answer(&table, view, query, Transport::Udp, reply);
+            if let Some(lookup) = self.upstreams.lookup((*from.ip()).into(), verdict, reply) {
+                self.forward(lookup, query, from, reply);
+            }
         })
     }
 
@@ -286,11 +268,12 @@ impl UdpServer {
         if self.forwarded.len() < FOREIGN_MAX {
             let (context, socket) = (self.context.clone(), self.socket.clone());
             let (query, mut reply) = (query.to_vec(), reply.split_off(0));
-            self.forwarded.spawn(async move {
+            let lookup = async move {
                 context.forward(lookup, &query, Transport::Udp, &mut reply).await;
                 // The client retries, as for any lost datagram.
-                let _ = socket.get_ref().send_to(&reply, from);
-            });
+                let _ = socket.send_to(&reply, from);
+            };
+            self.forwarded.spawn_on(lookup, &self.runtime);
         } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
             Counters::add(&self.context.stats.failed);
             foreign.fail(rcode::SERVFAIL, reply);

@@ -33,7 +33,9 @@ unsafe impl GlobalAlloc for Counting {
 fn a_batch_of_queries_allocates_nothing() {
     let mut row = endpoint(0, 9, "shop", 10);
     row.extras.aliases.add("cache.eu").unwrap();
-    let names = table([("shop", service(2, &[0]))], &[row]).names;
+    let table = table([("shop", service(2, &[0]))], &[row]);
+    let mut prepared = dns::PreparedNames::new(1);
+    prepared.apply(&table.changes_since(&KernelTable::default()));
     let view = View { networks: vec![vni(0)] };
     // Name, type, and the number of answers unless netd forwards the query.
     let cases = [
@@ -55,8 +57,11 @@ fn a_batch_of_queries_allocates_nothing() {
             }
             let (before, mut served) = (ALLOCATIONS.get(), 0);
             while served < cases.len() {
-                let answer =
-                    |query: &[u8], _, out: &mut _| _ = dns::answer(&names, &view, query, dns::Transport::Udp, 0, out);
+                let answer = |query: &[u8], _, out: &mut _| {
+                    if !prepared.answer(&view, query, 0, out) {
+                        dns::answer(&table.names, &view, query, dns::Transport::Udp, 0, out);
+                    }
+                };
                 served += batch.serve(&server, answer).unwrap_or(0);
             }
             let allocations = ALLOCATIONS.get() - before;

@@ -1,6 +1,6 @@
-//! Random tables, views and queries: the kernel replies like `dns::answer`, or passes the query on.
+//! Random tables, views and queries: the kernel and the prepared table reply like `dns::answer`, or pass the query on.
 
-use dns::{QueryAction, Transport};
+use dns::{PreparedNames, QueryAction, Transport};
 use model::spec::EndpointMode;
 
 use super::*;
@@ -112,6 +112,7 @@ fn the_kernel_and_user_space_give_the_same_answers() {
         let (client, listener) = (client(), bind_as_keeper(SERVER).unwrap());
         let (mut random, mut services, mut before) = (Random(1), BTreeMap::new(), KernelTable::default());
         let (mut answered, mut expected) = (0, Vec::new());
+        let (mut prepared, mut prepared_answers, mut reply) = (PreparedNames::new(1), 0, Vec::new());
         for round in 0..tables {
             let name = random.pick(&LABELS);
             if name.parse::<model::Name>().is_ok() {
@@ -125,7 +126,9 @@ fn the_kernel_and_user_space_give_the_same_answers() {
             let view = view(&random.networks());
             now.networks
                 .retain(|vni| view.networks.contains(vni) || random.below(4) > 0);
-            program.apply(&now.changes_since(&before)).unwrap();
+            let changes = now.changes_since(&before);
+            program.apply(&changes).unwrap();
+            prepared.apply(&changes);
             let whole = now.changes_since(&KernelTable::default());
             assert_eq!(program.name_count(), whole.len(), "table {round}");
             assert_eq!(program.replace(whole).unwrap(), 0, "table {round}: a change was missed");
@@ -135,11 +138,15 @@ fn the_kernel_and_user_space_give_the_same_answers() {
                 networks: view.networks,
             };
             for _ in 0..QUERIES {
-                let query = random.query();
+                let (query, spin) = (random.query(), random.below(1000) as u32);
+                let action = dns::answer(&now.names, &view, &query, Transport::Udp, spin, &mut expected);
+                if prepared.answer(&view, &query, spin, &mut reply) {
+                    assert_eq!(reply, expected, "table {round}: {}", query.escape_ascii());
+                    prepared_answers += 1;
+                }
                 let Some(reply) = exchange(&client, &listener, &query) else {
                     continue;
                 };
-                let action = dns::answer(&now.names, &view, &query, Transport::Udp, 0, &mut expected);
                 assert_eq!(action, QueryAction::Reply, "table {round}: {}", query.escape_ascii());
                 assert_eq!(
                     sorted(reply),
@@ -153,6 +160,7 @@ fn the_kernel_and_user_space_give_the_same_answers() {
         }
         println!("the kernel answered {answered} of {} queries", tables * QUERIES);
         assert!(answered > tables * QUERIES / 5, "{answered}");
+        assert!(prepared_answers > answered / 4, "{prepared_answers}");
         assert_eq!(program.answers().unwrap(), answered);
     });
 }

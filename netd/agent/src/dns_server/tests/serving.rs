@@ -34,6 +34,31 @@ fn names_by_udp_and_tcp_follow_table_and_view() {
 }
 
 #[test]
+fn the_prepared_table_follows_and_is_never_used_stale() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let (server, tables) = server(lab.file("resolv.conf", ""));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        let is_prepared = |networks| server.context.prepared.get(&tables.borrow(), &view(networks)).is_some();
+        for endpoints in [3, 1, 15] {
+            tables.send(table(endpoints)).unwrap();
+            assert!(!is_prepared(&[APP]), "the runtime's only thread has not yielded yet");
+            let began = Instant::now();
+            while !is_prepared(&[APP]) {
+                assert!(began.elapsed() < Duration::from_secs(10));
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            assert!(!is_prepared(&[APP, SECRET]));
+            assert_eq!(
+                udp(&task, "tasks.web.").await.split(' ').count(),
+                usize::from(endpoints)
+            );
+        }
+    });
+}
+
+#[test]
 fn exactly_the_wanted_namespaces_are_served() {
     let lab = Lab::new();
     let (one, two) = (lab.netns("one"), lab.netns("two"));

@@ -1,0 +1,187 @@
+//! The entries of the kernel's table, in a hash table for user space. A lookup costs two cache misses at any size.
+
+use std::hash::{DefaultHasher, Hasher as _};
+
+use names_abi::{NameEntry, NameKey, rank};
+
+use crate::{
+    answer::shuffled,
+    kernel_table::NameChanges,
+    table::View,
+    wire::{CLASS_IN, QUESTION_NAME, Query, Reply, Section, Transport, rcode, rtype},
+};
+
+/// Answers address queries like [`crate::answer`], for the networks of a [`crate::kernel_table::KernelTable`].
+#[derive(Debug)]
+pub struct PreparedNames {
+    /// Open addressing with linear probing. The length is a power of two, and at least a fifth is empty.
+    slots: Vec<Option<Slot>>,
+    len: usize,
+    seed: u64,
+}
+
+#[derive(Debug, Clone)]
+struct Slot {
+    hash: u64,
+    /// The key, the rank, the number of IPv4 addresses or [`DEFERRED`], the IPv4 and the IPv6 addresses.
+    bytes: Box<[u8]>,
+}
+
+/// Marks an entry whose addresses only the name table has.
+const DEFERRED: u8 = u8::MAX;
+
+/// A VNI and a name in wire form. No key is the prefix of another, because a name ends with its only empty label.
+#[derive(Clone, Copy)]
+struct Key<'n> {
+    vni: [u8; 4],
+    name: &'n [u8],
+}
+
+impl Slot {
+    fn new(hash: u64, key: Key<'_>, entry: &NameEntry) -> Slot {
+        let count = if entry.deferred == 0 { entry.v4_count } else { DEFERRED };
+        let v4 = entry.v4.iter().take(entry.v4_count.into());
+        let v6 = entry.v6_suffixes.iter().take(entry.v6_count.into());
+        let words = v4.chain(v6.flat_map(|suffix| entry.v6_prefix.iter().chain([suffix])));
+        let addresses: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
+        let bytes = [&key.vni, key.name, &[entry.rank, count], &addresses].concat().into();
+        Slot { hash, bytes }
+    }
+
+    /// The bytes behind the key, if it is this slot's.
+    fn value(&self, hash: u64, key: Key<'_>) -> Option<&[u8]> {
+        let bytes = (self.hash == hash).then_some(&self.bytes)?;
+        bytes.strip_prefix(&key.vni)?.strip_prefix(key.name)
+    }
+}
+
+impl PreparedNames {
+    /// An empty table. A random `seed` keeps users from choosing names that collide.
+    pub fn new(seed: u64) -> Self {
+        PreparedNames {
+            slots: vec![None],
+            len: 0,
+            seed,
+        }
+    }
+
+    pub fn apply(&mut self, changes: &NameChanges) {
+        for (NameKey { network, name }, entry) in changes {
+            let padded = name.map(u64::to_ne_bytes);
+            let padded = padded.as_flattened();
+            let len = padded.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 2);
+            let key = Key {
+                vni: (*network as u32).to_ne_bytes(),
+                name: padded.get(..len).unwrap_or(padded),
+            };
+            self.set(key, entry.as_ref());
+        }
+        if self.len * 8 < self.slots.len() {
+            self.resize();
+        }
+    }
+
+    /// Writes the reply to a UDP query that gets addresses. Returns `false` for any other, which [`crate::answer`] must
+    /// handle. The table must have all networks of `view`.
+    pub fn answer(&self, view: &View, query: &[u8], spin: u32, out: &mut Vec<u8>) -> bool {
+        let Ok(query) = &Query::parse(query) else { return false };
+        if query.qclass != CLASS_IN || query.edns.is_some_and(|edns| edns.version > 0) {
+            return false;
+        }
+        match (query.qtype, self.find(view, query.name.wire())) {
+            (rtype::A, Some((v4 @ [_, ..], _))) => reply::<4>(query, v4, spin, out),
+            (rtype::AAAA, Some((_, v6 @ [_, ..]))) => reply::<16>(query, v6, spin, out),
+            _ => return false,
+        }
+        true
+    }
+
+    /// The IPv4 and IPv6 addresses of the entry that the kernel's program would choose.
+    fn find(&self, view: &View, name: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (mut best_rank, mut best) = (u8::MAX, None);
+        for vni in view.networks.iter().map(|vni| vni.get().to_ne_bytes()) {
+            let key = Key { vni, name };
+            if let (_, Some([rank, count, addresses @ ..])) = self.probe(self.hash(key), key)
+                && *rank < best_rank
+            {
+                (best_rank, best) = (*rank, Some((*count, addresses)));
+            }
+            if best_rank == rank::SERVICE {
+                break;
+            }
+        }
+        let (count, addresses) = best.filter(|(count, _)| *count != DEFERRED)?;
+        addresses.split_at_checked(4 * usize::from(count))
+    }
+
+    fn hash(&self, key: Key<'_>) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        hasher.write_u64(self.seed ^ u64::from(u32::from_ne_bytes(key.vni)));
+        hasher.write(key.name);
+        hasher.finish()
+    }
+
+    fn wrap(&self, index: usize) -> usize {
+        index & (self.slots.len() - 1)
+    }
+
+    /// The index of the key's slot with its value, or that of the empty slot where it belongs.
+    fn probe(&self, hash: u64, key: Key<'_>) -> (usize, Option<&[u8]>) {
+        let mut at = self.wrap(hash as usize);
+        while let Some(slot) = &self.slots[at] {
+            if let Some(value) = slot.value(hash, key) {
+                return (at, Some(value));
+            }
+            at = self.wrap(at + 1);
+        }
+        (at, None)
+    }
+
+    fn set(&mut self, key: Key<'_>, entry: Option<&NameEntry>) {
+        let hash = self.hash(key);
+        let (at, _) = self.probe(hash, key);
+        let new = entry.map(|entry| Slot::new(hash, key, entry));
+        match (std::mem::replace(&mut self.slots[at], new), entry) {
+            (None, Some(_)) => self.len += 1,
+            (Some(_), None) => {
+                self.len -= 1;
+                self.close_gap(at);
+            }
+            _ => {}
+        }
+        if self.len * 5 > self.slots.len() * 4 {
+            self.resize();
+        }
+    }
+
+    /// Places the slots behind a new gap again, since a probe for them would stop there.
+    fn close_gap(&mut self, gap: usize) {
+        let mut at = self.wrap(gap + 1);
+        while let Some(slot) = self.slots[at].take() {
+            self.place(slot);
+            at = self.wrap(at + 1);
+        }
+    }
+
+    fn resize(&mut self) {
+        let empty = vec![None; (self.len * 3 / 2 + 1).next_power_of_two()];
+        for slot in std::mem::replace(&mut self.slots, empty).into_iter().flatten() {
+            self.place(slot);
+        }
+    }
+
+    fn place(&mut self, slot: Slot) {
+        let mut at = self.wrap(slot.hash as usize);
+        while self.slots[at].is_some() {
+            at = self.wrap(at + 1);
+        }
+        self.slots[at] = Some(slot);
+    }
+}
+
+fn reply<const SIZE: usize>(query: &Query<'_>, addresses: &[u8], spin: u32, out: &mut Vec<u8>) {
+    let mut reply = Reply::new(query, Transport::Udp, out);
+    shuffled(addresses.as_chunks::<SIZE>().0, spin)
+        .all(|ip| reply.record(Section::Answer, &QUESTION_NAME, query.qtype, crate::TTL, &[ip]));
+    reply.finish(Transport::Udp, rcode::NOERROR, true);
+}
