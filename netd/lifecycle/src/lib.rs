@@ -369,6 +369,7 @@ impl Daemon {
             intent_file::CHANGES,
             netd_agent::ended_jobs::FILE,
             "endpoints.json",
+            "endpoint-extras",
             "node.json",
         ] {
             match std::fs::remove_file(state.join(name)) {

@@ -1,6 +1,7 @@
 //! The persistent table of this node's endpoints. Allocates their addresses from the node's blocks, without a manager
 //! as long as a block has room.
 
+mod extras_log;
 mod process;
 mod reservations;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
     EndpointId, EndpointState, Intent, Mac, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
@@ -145,6 +147,9 @@ struct EndpointsFile {
     /// Blocks being returned to the log. No addresses are allocated from them.
     #[serde(default)]
     released: BTreeSet<(Vni, u32)>,
+    /// Random, and new with each write. It ties the lines of [`ExtrasLog`] to this table.
+    #[serde(default)]
+    epoch: Option<u64>,
 }
 
 /// Endpoints of this node.
@@ -152,6 +157,7 @@ struct EndpointsFile {
 pub struct Endpoints {
     file: PathBuf,
     kept: EndpointsFile,
+    extras_log: ExtrasLog,
 }
 
 fn now_s() -> u64 {
@@ -178,7 +184,11 @@ impl Endpoints {
         for e in kept.endpoints.values_mut() {
             e.ended = e.process.as_ref().is_some_and(EndpointProcess::has_ended);
         }
-        Ok(Endpoints { file, kept })
+        let (extras_log, changes) = ExtrasLog::open(state_dir, kept.epoch)?;
+        for (id, extras) in changes.into_iter().flatten() {
+            kept.endpoints.entry(id).and_modify(|e| e.extras = extras);
+        }
+        Ok(Endpoints { file, kept, extras_log })
     }
 
     pub fn all(&self) -> &BTreeMap<EndpointId, Endpoint> {
@@ -281,6 +291,12 @@ impl Endpoints {
 
     /// Adds or replaces endpoints atomically. They are on disk when this returns.
     pub fn put(&mut self, group: BTreeMap<EndpointId, Endpoint>) -> std::io::Result<()> {
+        if let Some(change) = self.extras_change(&group)
+            && self.extras_log.append(&change)
+        {
+            self.kept.endpoints.extend(group);
+            return Ok(());
+        }
         let mut before = Vec::new();
         for (id, e) in group {
             before.push((id.clone(), self.kept.endpoints.insert(id, e)));
@@ -294,6 +310,16 @@ impl Endpoints {
                 };
             }
         })
+    }
+
+    /// The new extras, if the endpoints differ from the table in nothing else.
+    fn extras_change(&self, group: &BTreeMap<EndpointId, Endpoint>) -> Option<ExtrasChange> {
+        let change = |(id, new): (&EndpointId, &Endpoint)| {
+            let mut old = self.get(id)?.clone();
+            old.extras.clone_from(&new.extras);
+            (old == *new).then(|| (id.clone(), old.extras))
+        };
+        group.iter().map(change).collect()
     }
 
     /// Applies a runner's report to each endpoint of the task. Returns whether anything changed.
@@ -340,9 +366,13 @@ impl Endpoints {
         Ok(group)
     }
 
-    fn save(&self) -> std::io::Result<()> {
+    fn save(&mut self) -> std::io::Result<()> {
+        self.extras_log.reset(None);
+        self.kept.epoch = Some(rand::random());
         let bytes = serde_json::to_vec_pretty(&self.kept).map_err(std::io::Error::other)?;
-        netd_config::write_atomic(&self.file, &bytes, 0o600)
+        netd_config::write_atomic(&self.file, &bytes, 0o600)?;
+        self.extras_log.reset(self.kept.epoch);
+        Ok(())
     }
 }
 
