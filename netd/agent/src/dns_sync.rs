@@ -9,6 +9,8 @@ use crate::{
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
 const NAMES_AGAIN: Duration = Duration::from_secs(5);
+/// Interval of the check that each path still leads to the same namespace, and that its sockets are served.
+const RESYNC: Duration = Duration::from_secs(10);
 
 impl Agent {
     /// Makes the DNS server serve exactly the namespaces of this node's endpoints.
@@ -40,13 +42,13 @@ impl Agent {
     }
 
     pub(crate) async fn keep_names(self: Arc<Self>) {
-        let (mut reconciled, mut endpoints) = (self.reconciled.clone(), self.endpoint_changes());
+        let (mut attachments, mut endpoints) = (self.attachment_changes(), self.endpoint_changes());
         loop {
             self.names_follow().await;
             let missing = !self.names.problems().borrow().is_empty();
             let r = tokio::select! {
-                () = tokio::time::sleep(NAMES_AGAIN), if missing => continue,
-                r = reconciled.changed() => r,
+                () = tokio::time::sleep(if missing { NAMES_AGAIN } else { RESYNC }) => continue,
+                r = attachments.changed() => r,
                 r = endpoints.changed() => r,
             };
             if r.is_err() {
@@ -79,12 +81,9 @@ impl Agent {
             }
             let (decided, heard) = (intent.borrow_and_update().clone(), facts.borrow_and_update().clone());
             names.follow(decided, heard);
-            self.name_table.send_if_modified(|t| {
-                let now = names.table();
-                let new = !Arc::ptr_eq(t, &now) && *t != now;
-                *t = now;
-                new
-            });
+            let now = names.table();
+            self.name_table
+                .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));
         }
     }
 }

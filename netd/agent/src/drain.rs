@@ -65,7 +65,9 @@ impl Agent {
             let refusal = ApiError::new(Code::Conflict, message, "netctl task ls");
             return Err(refusal.because("wrong_state").about("endpoint", id));
         }
-        self.change_endpoint(id, |e| e.cancelled_drains += u64::from(std::mem::take(&mut e.draining)))
+        let view = self.change_endpoint(id, |e| e.cancelled_drains += u64::from(std::mem::take(&mut e.draining)))?;
+        self.endpoints_changed();
+        Ok(view)
     }
 
     async fn drain_flows(

@@ -120,15 +120,19 @@ impl Agent {
         let mut table = self.endpoints();
         let mut group = table.group(id);
         group.values_mut().for_each(change);
-        if group.iter().any(|(id, e)| table.get(id) != Some(e)) {
+        let differs = group.iter().any(|(id, e)| table.get(id) != Some(e));
+        if differs {
             table
                 .put(group)
                 .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
-            self.endpoints_changed();
         }
-        table
-            .get(id)
-            .map(|e| self.endpoint_view(id, e))
-            .ok_or_else(|| not_found(id))
+        let view = table.get(id).map(|e| self.endpoint_view(id, e));
+        drop(table);
+        if differs {
+            self.publish_now(id);
+            // The row may be the same, while the mesh also reads the endpoint itself.
+            self.reconciler.heard();
+        }
+        view.ok_or_else(|| not_found(id))
     }
 }

@@ -45,7 +45,7 @@ use cluster::{
     rows::Facts,
     view::{self, Release, known_to_managers},
 };
-use datapath::{DatapathInputs, Reconcile, Reconciled, StartDatapath};
+use datapath::{AttachmentChanges, DatapathInputs, Reconcile, Reconciled, StartDatapath};
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 use dns_server::DnsServer;
 use ended_jobs::EndedJobs;
@@ -336,6 +336,10 @@ impl Agent {
         self.reconciled.clone()
     }
 
+    pub(crate) fn attachment_changes(&self) -> AttachmentChanges {
+        AttachmentChanges::new(self.reconcile_changes())
+    }
+
     /// Endpoints of this node. Never held over an await.
     pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
         // A panic under the lock would leave the table consistent.
@@ -485,7 +489,7 @@ impl Agent {
             let r = tokio::select! {
                 r = intent.changed() => r.map(|()| self.reconciler.decided()),
                 r = facts.changed() => r.map(|()| self.reconciler.heard()),
-                r = endpoints.changed() => r.map(|()| self.reconciler.look()),
+                r = endpoints.changed() => r.map(|()| self.reconciler.heard()),
             };
             if r.is_err() {
                 return;

@@ -58,6 +58,25 @@ impl Agent {
         self.publish_gated(id, &ExtrasGate::default())
     }
 
+    /// Publishes the rows of an endpoint and its secondary endpoints with the listening ports of the last poll. Names and
+    /// the reconciler see them without waiting for the next poll, or for gossip's tick.
+    pub(crate) fn publish_now(&self, id: &EndpointId) {
+        // No endpoint counts as attached before the first pass. `keep_rows` publishes all after it.
+        if self.reconciled().writes.runs == 0 {
+            return;
+        }
+        let group = {
+            let mut table = self.endpoints();
+            table.remember(&self.intent());
+            table.group(id)
+        };
+        let gate = ExtrasGate::default();
+        for id in group.keys() {
+            self.publish_gated(id, &gate);
+        }
+        self.gossip.flush_facts();
+    }
+
     fn publish_gated(&self, id: &EndpointId, gate: &ExtrasGate) -> u64 {
         // Keep the lock, or an older state could get the newer version.
         let table = self.endpoints();
@@ -125,18 +144,17 @@ impl Agent {
     /// Maintains the rows until the node leaves. Starts after the first reconciler pass, so that a restart withdraws
     /// nothing.
     pub(crate) async fn keep_rows(self: Arc<Self>) {
-        let mut reconciled = self.reconcile_changes();
-        if reconciled.wait_for(|s| s.writes.runs > 0).await.is_err() {
+        if self.reconcile_changes().wait_for(|s| s.writes.runs > 0).await.is_err() {
             return;
         }
         let mut intent = self.intent_changes();
         let mut endpoints = self.endpoint_changes();
+        let mut attachments = self.attachment_changes();
         let mut changed = Instant::now();
         loop {
             // Mark the intent as seen first, so that a change during the poll triggers another.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
-            reconciled.mark_unchanged();
             self.endpoints().follow(&now);
             self.look_who_listens().await;
             self.endpoints().remember(&now);
@@ -154,7 +172,7 @@ impl Agent {
                     Ok(()) => changed = Instant::now(),
                     Err(_) => return,
                 },
-                r = reconciled.changed() => if r.is_err() { return },
+                r = attachments.changed() => if r.is_err() { return },
             }
         }
     }

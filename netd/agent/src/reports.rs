@@ -164,6 +164,7 @@ impl Agent {
             .record_status(&self.intent(), &id, &status)
             .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
         if changed {
+            self.publish_now(&id);
             self.endpoints_changed();
         }
         self.ended_jobs

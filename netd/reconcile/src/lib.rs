@@ -101,7 +101,7 @@ impl Reconcile for Reconciler {
         self.bell.ring();
     }
 
-    /// Requests a pass for changed facts, without a full resync.
+    /// Requests a pass for changed facts or endpoints, without a full resync.
     fn heard(&self) {
         let _ = self.wake.try_send(Wake::Heard);
     }

@@ -44,6 +44,8 @@ pub struct KernelHandles {
     way: DatapathHandles,
     others: ForeignChains,
     absence: AddressGrace,
+    /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
+    host: Option<(IpAddr, host::Host)>,
 }
 
 /// The directories of the data paths.
@@ -104,6 +106,7 @@ impl KernelHandles {
             way,
             others: ForeignChains::default(),
             absence: AddressGrace::default(),
+            host: None,
         })
     }
 
@@ -144,6 +147,7 @@ impl KernelHandles {
 
     /// Makes the next pass resync all objects, including unchanged ones.
     pub fn look_again(&mut self) {
+        self.host = None;
         match &mut self.way {
             DatapathHandles::Ebpf(e) => e.look_again(),
             DatapathHandles::Ipvs(i) => i.look_again(),
@@ -233,7 +237,10 @@ impl KernelHandles {
         done: &mut PassOutcome,
     ) -> Result<(), KernelError> {
         let vtep = inputs.addresses.borrow().source;
-        let seen = host::look(&mut self.rtnl, vtep)?;
+        let seen = match &self.host {
+            Some((address, seen)) if *address == vtep => seen.clone(),
+            _ => self.host.insert((vtep, host::look(&mut self.rtnl, vtep)?)).1.clone(),
+        };
         tell(&seen.addresses);
         done.addresses = Some(seen.addresses.clone());
         done.again = self.absence.wait(seen.underlay.is_some(), Instant::now());

@@ -20,6 +20,8 @@ use crate::{pass::KernelHandles, problem_names, wake::Wake};
 
 /// Delay before a pass, so that a burst of changes costs one plan.
 const GATHER: Duration = Duration::from_millis(3);
+/// A changed row or endpoint gets its pass at once, if the last pass ended this long ago.
+const QUIET: Duration = Duration::from_millis(10);
 /// Interval of the full resync, which finds changes that raised no event.
 pub(crate) const IDLE: Duration = Duration::from_secs(10);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
@@ -52,7 +54,10 @@ pub(crate) struct Loop {
 }
 
 enum WakeEffect {
+    /// A pass after [`GATHER`].
     Pass,
+    /// The same, or at once after [`QUIET`].
+    Hurry,
     Wait,
     End,
 }
@@ -77,6 +82,14 @@ fn same_kernel(a: &Intent, b: &Intent) -> bool {
         && a.placements == b.placements
         && a.leaving == b.leaving
         && a.settings.data_path_port == b.settings.data_path_port
+}
+
+/// The delay before the pass for a changed row or endpoint. A resync always waits, since kernel events come in bursts.
+fn gather_time(since_last_pass: Duration, resyncs: bool) -> Duration {
+    match since_last_pass >= QUIET && !resyncs {
+        true => Duration::ZERO,
+        false => GATHER,
+    }
 }
 
 impl Loop {
@@ -135,7 +148,8 @@ impl Loop {
 
     /// Waits until a pass is due. Returns `false` to stop.
     fn wait(&mut self, pause: Duration) -> bool {
-        let until = Instant::now() + pause;
+        let began = Instant::now();
+        let (until, mut gather) = (began + pause, GATHER);
         loop {
             let mut left = until.saturating_duration_since(Instant::now());
             if self.kernel.watches() && left > RULES {
@@ -144,6 +158,10 @@ impl Loop {
             match self.woken.recv_timeout(left) {
                 Ok(wake) => match self.heed(wake) {
                     WakeEffect::Pass => break,
+                    WakeEffect::Hurry => {
+                        gather = gather_time(began.elapsed(), self.look.load(Ordering::Acquire));
+                        break;
+                    }
                     // A resync request may have found the channel full.
                     WakeEffect::Wait if self.look.load(Ordering::Acquire) => break,
                     WakeEffect::Wait => {}
@@ -165,7 +183,7 @@ impl Loop {
                 }
             }
         }
-        std::thread::sleep(GATHER);
+        std::thread::sleep(gather);
         // One pass handles all pending wakes.
         while let Ok(wake) = self.woken.try_recv() {
             if matches!(self.heed(wake), WakeEffect::End) {
@@ -177,7 +195,8 @@ impl Loop {
 
     fn heed(&mut self, wake: Wake) -> WakeEffect {
         match wake {
-            Wake::Look | Wake::Heard => WakeEffect::Pass,
+            Wake::Look => WakeEffect::Pass,
+            Wake::Heard => WakeEffect::Hurry,
             Wake::Others => match self.kernel.follow_others() {
                 true => WakeEffect::Pass,
                 false => WakeEffect::Wait,
@@ -330,6 +349,13 @@ impl Loop {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_first_change_after_a_quiet_time_skips_the_gathering() {
+        assert_eq!(gather_time(QUIET, false), Duration::ZERO);
+        assert_eq!(gather_time(QUIET / 2, false), GATHER);
+        assert_eq!(gather_time(IDLE, true), GATHER);
+    }
 
     #[test]
     fn settings_ask_nothing_of_the_kernel() {

@@ -12,7 +12,7 @@ use crate::pass_loop::IDLE;
 
 pub(crate) enum Wake {
     Look,
-    /// The facts have changed.
+    /// The facts or this node's endpoints have changed.
     Heard,
     /// Another program has changed its packet filter.
     Others,

@@ -40,7 +40,7 @@ impl ViewInputs {
     /// Like `has_overlay_of`, ignoring services and their VIPs.
     pub(crate) fn has_ground_of(&self, before: &ViewInputs) -> bool {
         self.has_host_of(before)
-            && self.endpoints == before.endpoints
+            && same_attachments(&before.endpoints, &self.endpoints)
             && self.intent.blocks == before.intent.blocks
             && same_node_rows(&before.facts, &self.facts)
     }
@@ -81,6 +81,22 @@ impl ViewInputs {
         });
         Some(out)
     }
+}
+
+/// Whether the endpoints differ at most in their readiness and their share of traffic, which only the mesh reads.
+fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId, Endpoint>) -> bool {
+    let bare = |e: &Endpoint| Endpoint {
+        extras: Default::default(),
+        draining: false,
+        cancelled_drains: 0,
+        healthy: None,
+        running: None,
+        made: None,
+        listening: BTreeSet::new(),
+        served: false,
+        ..e.clone()
+    };
+    a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| a == b || bare(a) == bare(b))
 }
 
 /// Whether both have the same nodes with the same node rows.

@@ -192,3 +192,49 @@ fn what_is_decided_is_about_its_service_or_about_all() {
     assert_eq!(now.services_changed(&before), None);
     assert!(!now.has_overlay_of(&before));
 }
+
+#[test]
+fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
+    let own = Endpoint {
+        vni: vni(),
+        network: name("app"),
+        netns: "/run/netns/w".into(),
+        ours: false,
+        interface: "eth0".into(),
+        offset: 9,
+        service: Some(name("web")),
+        slot: None,
+        of: None,
+        extras: Default::default(),
+        runner: None,
+        process: None,
+        docker: false,
+        dns: Vec::new(),
+        ended: false,
+        draining: false,
+        cancelled_drains: 0,
+        healthy: None,
+        running: None,
+        made: None,
+        listening: BTreeSet::new(),
+        served: false,
+        attached: true,
+        problem: None,
+    };
+    let mut before = basis();
+    let id: EndpointId = "w".parse().unwrap();
+    before.endpoints.insert(id.clone(), own);
+    let with = |change: fn(&mut Endpoint)| {
+        let mut now = before.clone();
+        change(now.endpoints.get_mut(&id).unwrap());
+        now
+    };
+    let overlay = |v: &ViewInputs| crate::desired::overlay_desired(&v.intent, &v.facts, &v.here, &v.endpoints);
+    let now =
+        with(|e| (e.extras.healthy, e.healthy, e.running, e.draining) = (Some(false), Some(true), Some(true), true));
+    assert!(now.has_overlay_of(&before) && overlay(&now) == overlay(&before));
+    assert_eq!(now.services_changed(&before), Some([name("web")].into()));
+    assert!(!with(|e| e.offset += 1).has_overlay_of(&before));
+    assert!(!with(|e| e.netns.push("other")).has_overlay_of(&before));
+    assert!(!basis().has_overlay_of(&before));
+}
