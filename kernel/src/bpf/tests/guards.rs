@@ -362,7 +362,8 @@ fn a_draining_backend_keeps_its_flows_and_takes_no_new_ones() {
         let gone = [mesh::ebpf::PurgedBackend { cell: 2, backend: was }];
         let purged = lab.nodes[0].path.purge_backends(&gone).unwrap();
         assert_eq!((purged.affinity, purged.reverse), (1, 0));
-        let was = lab.nodes[1].path.backends.get_all()[&2];
+        let backend = lab.nodes[1].path.backends.get_all()[&2];
+        let gone = [mesh::ebpf::PurgedBackend { cell: 2, backend }];
         assert_eq!(lab.nodes[1].path.purge_backends(&gone).unwrap().reverse, 1);
     });
 }
