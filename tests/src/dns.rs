@@ -59,12 +59,24 @@ impl QueryLoad {
     }
 }
 
-/// Restarts netd without the pin of its DNS program, as an upgrade would. Waits until `netns` runs the new program.
+/// Kills netd and starts it without the pin of its DNS program, as a build with the same maps would find the kernel.
 pub fn replace_name_program(host: &Host, netns: &str) -> anyhow::Result<()> {
-    let filter = || anyhow::Ok(host.sh_in(Some(netns), "tc filter show dev lo egress")?.ok()?.stdout);
     host.kill_netd()?;
+    start_without_pins(host, netns, "prog_*")
+}
+
+/// Stops netd as a package does, and starts it without any of its DNS pins. Like a build with other maps, it must fill
+/// new ones while the old program answers. Unlike such a build, it keeps the mark of its listeners.
+pub fn upgrade_name_program(host: &Host, netns: &str) -> anyhow::Result<()> {
+    host.stop_netd()?;
+    start_without_pins(host, netns, "*")
+}
+
+/// Waits until `netns` runs a new program.
+fn start_without_pins(host: &Host, netns: &str, pins: &str) -> anyhow::Result<()> {
+    let filter = || anyhow::Ok(host.sh_in(Some(netns), "tc filter show dev lo egress")?.ok()?.stdout);
     let old = filter()?;
-    host.script("rm /sys/fs/bpf/netd-names/prog_*", &[])?.ok()?;
+    host.script(&format!("rm /sys/fs/bpf/netd-names/{pins}"), &[])?.ok()?;
     host.start_netd()?;
     let is_replaced = || filter().map(|new| new != old && new.contains("netd_names"));
     eventually("a new DNS program", LIMIT, is_replaced).map(drop)

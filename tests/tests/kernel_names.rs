@@ -8,7 +8,7 @@ use model::api::NamesStatus;
 use tests::containers::{container_ids, form_docker_cluster};
 use tests::{
     QueryLoad, create_app_network, create_web, dig, in_cluster, rcode_in, replace_name_program, resolve, status,
-    task_addresses, vip_of,
+    task_addresses, upgrade_name_program, vip_of,
 };
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -22,6 +22,7 @@ fn names_outlive_netd_and_go_with_the_cluster() {
         create_web(lab, "app", 2)?;
         the_kernel_follows_changes(n1).context("changes")?;
         no_query_is_lost(n1).context("kill -9 and a new program")?;
+        answers_count_from_the_start(n1).context("the metric")?;
         switched_off(n1).context("kernel = off")?;
         for_the_host(n1).context("the host's listener")?;
         n1.netctl("cluster leave --force")?.ok()?;
@@ -129,9 +130,33 @@ fn no_query_is_lost(n1: &Host) -> Result<()> {
     ensure!(error.contains("from a table last refreshed"), "{error}");
     n1.start_netd()?;
     replace_name_program(n1, "t1")?;
+    upgrade_name_program(n1, "t1")?;
     let report = load.finish()?;
     ensure!(report.lost == 0 && report.answered > 0, "{report:?}");
     Ok(())
+}
+
+fn answers_count_from_the_start(n1: &Host) -> Result<()> {
+    let counted = || -> Result<u64> {
+        let text = n1
+            .sh("curl -fsS --unix-socket /run/netd/netd.sock http://netd/v1/metrics")?
+            .ok()?
+            .stdout;
+        let mut lines = text.lines();
+        let value = lines.find_map(|line| line.strip_prefix("netd_dns_requests_total{rcode=\"NOERROR\"} "));
+        Ok(value.context("no such metric")?.parse()?)
+    };
+    resolve(n1, "t1", "web A")?;
+    restart_with(n1, "")?;
+    let before = names(n1)?.kernel_answers;
+    ensure!(
+        before > 0 && counted()? == 0,
+        "the kernel has {before}, the metric {}",
+        counted()?
+    );
+    resolve(n1, "t1", "web A")?;
+    ensure!(names(n1)?.kernel_answers == before + 1, "netd gave that answer");
+    eventually("one answer in the metric", LIMIT, || Ok(counted()? == 1)).map(drop)
 }
 
 fn switched_off(n1: &Host) -> Result<()> {
