@@ -1,4 +1,4 @@
-//! CPU time per query: the kernel's program, netd in user space, and Knot, with the same names and client.
+//! CPU time per query: the kernel's program, netd in user space, Knot and a bare echo, with the same names and client.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,6 +15,8 @@ use crate::ui;
 
 /// Queries in flight for a busy server.
 const WINDOW: u32 = 32;
+/// The namespace of the echo.
+const ECHO: &str = "echo";
 
 struct Side<'a> {
     host: &'a Host,
@@ -31,6 +33,8 @@ struct Cost {
 
 pub(super) fn run(kernel: &Host, user: &Host, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     ui::during("Knot", || knot::unpack(user))?;
+    user.make_netns(ECHO)?;
+    user.sh_in(Some(ECHO), "ip link set lo up")?.ok()?;
     let (mut names, mut figures) = (Vec::new(), Vec::new());
     // Services and the aliases of each. All count twice, with and without the network: 1,000 and 100,000 names.
     let steps = match effort.quick {
@@ -83,46 +87,52 @@ fn compare(kernel: &Host, user: &Host, names: &[String], effort: Effort) -> anyh
         std::fs::write(host.folder().join("names"), shuffled.join("\n"))?;
     }
     let knotd = knot::start(user, names)?;
+    let line = format!("nsenter --net=/run/netns/{ECHO} lab-tool echo --listen 127.0.0.11:53");
+    let mut echo = user.spawn(&format!("echo-{}", names.len()), &Vec::from_iter(line.split(' ')))?;
+    echo.line("ready", Duration::from_secs(30))?;
     let side = |host, netns, server| Side { host, netns, server };
     let (in_kernel, in_netd) = (
         side(kernel, CLIENT, kernel.netd_pid()?),
         side(user, CLIENT, user.netd_pid()?),
     );
     let knot = side(user, knot::NETNS, knotd.pid()?);
+    let bare = side(user, ECHO, echo.pid()?);
     let runs = [
         (&in_kernel, 1),
         (&knot, 1),
         (&in_netd, 1),
+        (&bare, 1),
         (&knot, WINDOW),
         (&in_netd, WINDOW),
+        (&bare, WINDOW),
     ];
-    let (mut totals, mut single, mut busy) = (Vec::new(), Vec::new(), Vec::new());
+    let mut rounds = Vec::new();
     for round in 0..effort.rounds {
-        let mut costs = [Cost::default(); 5];
+        let mut costs = [Cost::default(); 7];
         for i in 0..runs.len() {
             // Alternate the order, so that drift favours no side.
             let i = if round % 2 == 0 { i } else { runs.len() - 1 - i };
             costs[i] = measure(runs[i].0, runs[i].1, effort.seconds.min(1.5))?;
         }
-        let [in_kernel, knot, in_netd, busy_knot, busy_netd] = costs;
-        totals.push((in_kernel.total, knot.total));
-        single.push((in_netd.server, knot.server));
-        busy.push((busy_netd.server, busy_knot.server));
+        rounds.push(costs);
     }
     let seen = status(kernel)?.names.unwrap_or_default();
     ensure!(
         seen.kernel_names >= names.len() as u64,
         "the kernel lacks names: {seen:?}"
     );
-    let rows = [
-        ("kernel".to_owned(), "CPU µs/query with the client", totals),
-        ("user_1_in_flight".to_owned(), "CPU µs/query", single),
-        (format!("user_{WINDOW}_in_flight"), "CPU µs/query", busy),
-    ];
-    let figures = rows.iter().filter_map(|(metric, unit, rounds)| {
-        Figure::of_costs("dns", format!("{metric}_{}_names", names.len()), "knot", unit, rounds)
-    });
-    Ok(figures.collect())
+    let pairs = |own: usize, other: usize, of: fn(Cost) -> f64| -> Vec<(f64, f64)> {
+        rounds.iter().map(|costs| (of(costs[own]), of(costs[other]))).collect()
+    };
+    let metric = |what: &str| format!("{what}_{}_names", names.len());
+    let (unit, totals) = ("CPU µs/query with the client", pairs(0, 1, |cost| cost.total));
+    let mut figures = Vec::from_iter(Figure::of_costs("dns", metric("kernel"), "knot", unit, &totals));
+    for (own, other, contender) in [(2, 1, "knot"), (2, 3, "echo"), (5, 4, "knot"), (5, 6, "echo")] {
+        let metric = metric(&format!("user_{}_in_flight", runs[own].1));
+        let costs = pairs(own, other, |cost| cost.server);
+        figures.extend(Figure::of_costs("dns", metric, contender, "CPU µs/query", &costs));
+    }
+    Ok(figures)
 }
 
 fn measure(side: &Side, window: u32, seconds: f64) -> anyhow::Result<Cost> {

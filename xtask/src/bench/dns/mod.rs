@@ -3,11 +3,13 @@
 mod change;
 mod cost;
 mod knot;
+mod probe;
+mod spread;
 
 use std::path::Path;
 
 use lab::{Host, Lab, Options};
-use tests::{QueryLoad, create_app_network, replace_name_program};
+use tests::{QueryLoad, create_app_network, replace_name_program, upgrade_name_program};
 
 use super::{Effort, figure::Figure};
 use crate::ui;
@@ -16,6 +18,13 @@ use crate::ui;
 const CLIENT: &str = "client";
 
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
+    let mut figures = on_one_node(programs, effort)?;
+    let label = format!("changes on {} nodes", spread::NODES);
+    figures.extend(ui::during(&label, || spread::run(programs, effort))?);
+    Ok(figures)
+}
+
+fn on_one_node(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     let (kernel, user) = ui::during("two clusters", || {
         Ok((cluster(programs, "auto")?, cluster(programs, "off")?))
     })?;
@@ -52,8 +61,9 @@ fn losses(host: &Host, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     for _ in 0..restarts {
         replace_name_program(host, CLIENT)?;
     }
+    upgrade_name_program(host, CLIENT)?;
     let report = load.finish()?;
-    let metric = format!("lost_in_{restarts}_kills_and_{restarts}_replacements");
+    let metric = format!("lost_in_{restarts}_kills_{restarts}_replacements_1_upgrade");
     Ok(vec![
         Figure::own("dns", metric, "queries", &[report.lost as f64]),
         Figure::own(

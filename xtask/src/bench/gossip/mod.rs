@@ -165,7 +165,7 @@ fn wait(
 }
 
 /// Returns 0 for empty input.
-fn percentile(all: &mut [f64], share: f64) -> f64 {
+pub(super) fn percentile(all: &mut [f64], share: f64) -> f64 {
     all.sort_by(f64::total_cmp);
     #[allow(
         clippy::cast_possible_truncation,

@@ -7,6 +7,7 @@
 mod answer;
 mod attempt;
 mod crowd;
+mod echo;
 mod guests;
 mod hold;
 mod load;
@@ -48,6 +49,8 @@ enum Verb {
     Names(names::Args),
     /// Send DNS queries and count the answers.
     Queries(queries::Args),
+    /// Return each DNS query to its sender, counted as answered.
+    Echo(echo::Args),
 }
 
 fn main() -> ExitCode {
@@ -58,6 +61,7 @@ fn main() -> ExitCode {
         Verb::Send(args) => transfer::send(&args),
         Verb::Hold(args) => hold::run(&args),
         Verb::Load(args) => load::run(&args),
+        Verb::Echo(args) => echo::run(&args),
         Verb::Names(args) => names::run(&args),
         Verb::Queries(args) => queries::run(&args).and_then(|queries| report(&queries)),
     };
