@@ -112,8 +112,8 @@ mod tests {
         let (id, (_, vni)): (EndpointId, _) = ("a".parse().unwrap(), intent());
         let (table_file, log_file) = (dir.join("endpoints.json"), dir.join("endpoint-extras"));
         let put = |table: &mut Endpoints, offset, healthy| {
-            let mut e = endpoint(vni, offset);
-            e.extras.healthy = healthy;
+            let mut e = table.get(&id).cloned().unwrap_or(endpoint(vni, offset));
+            (e.offset, e.extras.healthy) = (offset, healthy);
             table.put([(id.clone(), e)].into()).unwrap();
         };
         let saved = || Endpoints::open(&dir).unwrap().get(&id).unwrap().extras.healthy;
