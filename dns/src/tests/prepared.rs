@@ -25,15 +25,15 @@ fn it_has_exactly_the_names_of_the_last_table() {
     for step in [1, 2, 3, 100, 1] {
         let now = with_services((0..800).step_by(step));
         prepared.apply(&now.changes_since(&before));
-        for n in 0..800 {
+        for n in 0..800_usize {
             let query = query(&format!("S{n}.app."), RecordType::A, None);
             assert_eq!(
                 prepared.answer(&view, &query, 0, &mut reply),
-                n % step == 0,
+                n.is_multiple_of(step),
                 "{n} of every {step}"
             );
             answer(&now.names, &view, &query, Transport::Udp, 0, &mut expected);
-            assert!(n % step != 0 || reply == expected, "{n} of every {step}");
+            assert!(!n.is_multiple_of(step) || reply == expected, "{n} of every {step}");
         }
         before = now;
     }

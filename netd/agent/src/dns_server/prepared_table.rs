@@ -54,7 +54,10 @@ impl PreparedTable {
             };
             let networks = networks.borrow_and_update().clone();
             is_wanted = !networks.is_empty();
-            let names = is_wanted.then(|| table.borrow_and_update().clone()).unwrap_or_default();
+            let names = match is_wanted {
+                true => table.borrow_and_update().clone(),
+                false => Arc::default(),
+            };
             let this = self.clone();
             let follow = move || this.follow(KernelTable { names, networks });
             if changed.is_err() || super::blocking(follow).await.is_none() {
