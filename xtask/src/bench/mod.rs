@@ -92,6 +92,9 @@ struct Extra {
     /// ipvs: measure only the kernel writes of a restarted netd with many services.
     #[arg(long, conflicts_with_all = ["baseline", "programming"])]
     restart: bool,
+    /// ipvs: measure only new connections, requests and bulk.
+    #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
+    loads: bool,
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     create: bool,
@@ -140,6 +143,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         (true, ..) => ipvs::Part::Others,
         (_, true, _) => ipvs::Part::Programming,
         (_, _, true) => ipvs::Part::Restart,
+        _ if args.extra.loads => ipvs::Part::Loads,
         _ => ipvs::Part::All,
     };
     let programs = match args.name {

@@ -33,6 +33,8 @@ const LIMIT: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     All,
+    /// Only the three loads.
+    Loads,
     /// Only the contenders.
     Others,
     /// The time to program the kernel.
@@ -49,7 +51,7 @@ pub(super) fn build(part: Part) -> anyhow::Result<PathBuf> {
             build::programs_and_examples(release, &all, &[program::LOAD, passes::LOAD])
         }
         Part::Others => build::programs(release, build::LAB),
-        Part::Restart => build::programs(release, build::ALL),
+        Part::Loads | Part::Restart => build::programs(release, build::ALL),
     }
 }
 
@@ -60,6 +62,7 @@ pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Ve
     words.extend(quick.then_some("--quick"));
     words.extend(match part {
         Part::All => None,
+        Part::Loads => Some("--loads"),
         Part::Others => Some("--baseline"),
         Part::Programming => Some("--programming"),
         Part::Restart => Some("--restart"),
@@ -92,7 +95,7 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
             return Ok(figures);
         }
         Part::Restart => return restart::run(programs, effort),
-        Part::All | Part::Others => {}
+        Part::All | Part::Loads | Part::Others => {}
     }
     let baseline = part == Part::Others;
     let sides = ui::during("labs with the same hops", || {
