@@ -6,7 +6,11 @@ use std::{fmt::Write as _, fs, path::Path, process::exit};
 fn main() {
     let here = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
     let root = Path::new(&here).join("..");
-    for (folder, variable) in [("ebpf", "NETD_BPF_OBJECT"), ("ebpf/names", "NETD_NAMES_OBJECT")] {
+    for (folder, variable) in [
+        ("ebpf", "NETD_BPF_OBJECT"),
+        ("ebpf/ipvs", "NETD_IPVS_OBJECT"),
+        ("ebpf/names", "NETD_NAMES_OBJECT"),
+    ] {
         match check(&root, folder) {
             Ok(object) => println!("cargo:rustc-env={variable}={object}"),
             Err(what) => {

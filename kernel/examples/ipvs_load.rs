@@ -73,10 +73,7 @@ fn parse(args: &[String]) -> Result<Load, Failure> {
 impl Load {
     fn key(&self, service: u32) -> Result<ServiceKey, Failure> {
         let mark = mark_of(service + 1).ok_or("too many services")?;
-        Ok(ServiceKey {
-            mark,
-            family: self.family,
-        })
+        Ok(ServiceKey::by_mark(mark, self.family))
     }
 
     fn dest(&self, service: u32, backend: u32) -> DestKey {

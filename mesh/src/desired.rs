@@ -35,7 +35,7 @@ impl DesiredMesh {
 }
 
 /// Whether published ports can answer on a local address (see [`DesiredMesh::local`]).
-pub(crate) fn publishable(ip: &IpAddr) -> bool {
+pub fn publishable(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(a) => !a.is_unspecified() && !a.is_multicast() && !a.is_broadcast(),
         IpAddr::V6(a) => {

@@ -30,7 +30,9 @@ pub use objects::{
 };
 pub use plan::{Conflict, OverlayPlan, plan};
 pub use step::{LinkUpdate, OverlayStep, device_of};
-pub use tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match};
+pub use tc_filter::{
+    Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE,
+};
 
 #[cfg(test)]
 mod tests;

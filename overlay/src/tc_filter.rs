@@ -11,6 +11,9 @@ use crate::names;
 pub const FIRST_PRIORITY: u16 = 0x6e00;
 pub const LAST_PRIORITY: u16 = 0x6eff;
 
+/// The handle of a filter that runs a program. Adding another one at its priority replaces it atomically.
+pub const PROGRAM_HANDLE: u32 = 1;
+
 /// Direction of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterHook {
@@ -40,11 +43,18 @@ pub enum Match {
     },
     /// A fragment of a packet.
     Fragment,
+    /// Runs the flow program (tc's `bpf`) in place of a match. Its action is [`FilterAction::OfProgram`].
+    Program {
+        /// The kernel's id of the program.
+        id: u32,
+        /// One of `ipvs_abi::role`.
+        role: u32,
+    },
     /// The packet's mark (tc's `fw`), not 0. Filters of one priority have one mask.
     Mark(MaskedMark),
 }
 
-/// The action on a matching packet. All except [`FilterAction::Recall`] end the classification.
+/// The action on a matching packet. It ends the classification, unless it says otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FilterAction {
     Pass,
@@ -54,15 +64,14 @@ pub enum FilterAction {
     /// Sets the destination MAC, clears the mark and passes. With a mark, the tunnel would look up its outer route for
     /// each packet.
     SetDestination(Mac),
-    /// Commits the connection with a mark, even a known one (tc's `ct`). Then marks the packet and passes.
-    Keep {
-        /// The connection's mark.
-        connection: u32,
-        /// The packet's mark.
-        packet: u32,
-    },
-    /// Commits the connection and copies its mark, 0 if new, to the packet. Continues with the next filter.
+    /// Gets a mark and continues with the next filter.
+    Tag(u32),
+    /// Takes the mark of the packet's conntrack entry, or 0 without one. Continues with the next filter.
     Recall,
+    /// Collects fragments (tc's `ct`, without commit). The whole packet continues with the next filter.
+    Reassemble,
+    /// The program decides.
+    OfProgram,
     /// Redirects to a network's VXLAN device with this source MAC, bypassing routes, the packet filter and IPVS.
     Redirect {
         tunnel: Vni,
@@ -114,6 +123,7 @@ impl fmt::Display for Classifier {
                 destination.map_or(Ok(()), |d| write!(f, " dst_ip {d}"))?;
             }
             Match::Fragment => f.write_str(" flower ip_flags frag")?,
+            Match::Program { id, role } => write!(f, " bpf id {id} classid {role}")?,
             Match::Mark(MaskedMark { value, mask: u32::MAX }) => write!(f, " fw {value:#x}")?,
             Match::Mark(MaskedMark { value, mask }) => write!(f, " fw {value:#x}/{mask:#x}")?,
         }
@@ -122,8 +132,10 @@ impl fmt::Display for Classifier {
             FilterAction::Drop => f.write_str(" drop"),
             FilterAction::SetMark(mark) => write!(f, " mark {mark:#x}"),
             FilterAction::SetDestination(mac) => write!(f, " dst_mac {mac} mark 0x0"),
-            FilterAction::Keep { connection, packet } => write!(f, " ct commit mark {connection:#x} mark {packet:#x}"),
-            FilterAction::Recall => f.write_str(" ct commit connmark"),
+            FilterAction::Tag(mark) => write!(f, " mark {mark:#x} continue"),
+            FilterAction::Recall => f.write_str(" mark 0x0 connmark continue"),
+            FilterAction::Reassemble => f.write_str(" ct continue"),
+            FilterAction::OfProgram => f.write_str(" direct-action"),
             FilterAction::Redirect { tunnel, source } => {
                 write!(f, " src_mac {source} redirect dev {}", names::tunnel(tunnel))
             }

@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use lab::traffic::Tally;
 use lab::{Lab, eventually};
 use tests::{
-    SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, fetch_whole, in_cluster, rate,
-    running, start_tally, tally, vip_of,
+    SERVICE, address_kept, all_answered, create_app_network, create_web, fetch_whole, in_cluster, rate, running,
+    start_tally, tally, vip_of,
 };
 
 #[test]
@@ -51,10 +51,9 @@ fn every_node_answers_everybody() {
         by_one_port(lab)?;
 
         // Two connections from the same port through two nodes collide at a backend (docs/design/contracts.md, "On the
-        // wire"). IPVS cannot handle them concurrently; `by_one_port` tests them in sequence.
+        // wire").
         let (mut both, often) = (Vec::new(), rate(400));
-        // IPVS keeps only one of them.
-        for node in ["n2", "n3"].into_iter().filter(|_| !by_ipvs()) {
+        for node in ["n2", "n3"] {
             let to = lab.host(node)?.at(80);
             let words = format!("--to {to} --rate {often} --duration 5");
             both.push(start_tally(client, &format!("both-{node}"), &words)?);
@@ -117,8 +116,8 @@ fn every_node_answers_everybody() {
     });
 }
 
-/// A client reuses the same ports through one node after another. Every node picks the same backend, which sees one
-/// flow. The reply must go to the latest ingress node.
+/// A client reuses the same ports through one node after another. Every node picks the same backend. Each reply must
+/// return through the node that the client asked.
 fn by_one_port(lab: &Lab) -> anyhow::Result<()> {
     let client = lab.client()?;
     let nodes: Vec<_> = lab.nodes().iter().collect();

@@ -98,14 +98,6 @@ fn health_restarts_logs_and_long_connections() {
         })?;
 
         // A port without a listener is reported; the others keep working.
-        if tests::by_ipvs() {
-            // User-Mode Linux needs two seconds for the iptables programs of a new port.
-            n1.netctl(&format!("service publish {SERVICE} 8443:443 --detach"))?
-                .ok()?;
-            eventually("every node to have the port", SOON, || {
-                Ok(tests::status(n1)?.converged == Some(true))
-            })?;
-        }
         let told = n1.netctl(&format!("service publish {SERVICE} 8443:443 --timeout 1s"))?;
         ensure!(
             told.code == 5 && told.stderr.contains("nothing listens on 443/tcp"),

@@ -63,9 +63,13 @@ fn who_may_come(lab: &Lab) -> anyhow::Result<()> {
     those_inside(n1)
 }
 
-/// With masquerading, tasks see the ingress node's address in both families. Allow lists still match the client's.
+/// With masquerading, tasks see the address that the client connected to. Allow lists still match the client's.
 fn whom_tasks_see(lab: &Lab) -> anyhow::Result<()> {
     let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
+    let second: [std::net::IpAddr; 2] = ["198.18.0.212".parse()?, "fd18::212".parse()?];
+    n2.sh(&format!("ip addr add {}/24 dev eth0", second[0]))?.ok()?;
+    n2.sh(&format!("ip addr add {}/64 dev eth0 nodad preferred_lft 0", second[1]))?
+        .ok()?;
     update(n1, "--source-ip masquerade")?;
     let masked = |node: &Host, to: String, words: &str, own: std::net::IpAddr| -> anyhow::Result<()> {
         let seen = all_answered(client, None, &format!("--to {to} -n 20 {words}"))?;
@@ -80,6 +84,9 @@ fn whom_tasks_see(lab: &Lab) -> anyhow::Result<()> {
     for node in lab.nodes() {
         masked(node, node.at(80), "", node.v4().into())?;
         masked(node, node.at_v6(80), "", node.v6().into())?;
+    }
+    for address in second {
+        masked(n2, std::net::SocketAddr::new(address, 80).to_string(), "", address)?;
     }
     // Tracked flows keep their old translation, so use a node that has seen no UDP yet.
     masked(n2, n2.at(80), "--udp", n2.v4().into())?;
@@ -268,22 +275,38 @@ fn sticky_clients(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
     }
     let inside = all_answered(n1, Some("t1"), &format!("--to {}:80 -n 10", vip_of(n1, SERVICE)?.v4))?;
     ensure!(inside.answered.len() == 1, "{inside}");
-    // The client leaves a task that takes no new flows, and does not return.
-    let (slot, moved) = match client.shares(&n1.at(80), 10)? {
-        [10, 0] => (1, [0, 10]),
-        [0, 10] => (2, [10, 0]),
-        shares => anyhow::bail!("{shares:?}"),
-    };
-    for weight in [0, 1] {
-        weigh(n1, slot, weight)?;
-        update(n1, &format!("--sticky source-ip=1{weight}m"))?;
-        ensure!(
-            client.shares(&n1.at(80), 10)? == moved,
-            "web.{slot} with weight {weight} got flows"
-        );
+    // The client leaves a task that takes no new flows, and does not return. Port 81 has another target.
+    for to in [n1.at(80), n1.at(81), n1.at_v6(81)] {
+        let (slot, moved) = match client.shares(&to, 10)? {
+            [10, 0] => (1, [0, 10]),
+            [0, 10] => (2, [10, 0]),
+            shares => anyhow::bail!("{to}: {shares:?}"),
+        };
+        for weight in [0, 1] {
+            weigh(n1, slot, weight)?;
+            update(n1, &format!("--sticky source-ip=1{weight}m"))?;
+            ensure!(
+                client.shares(&to, 10)? == moved,
+                "{to}: web.{slot} with weight {weight} got flows"
+            );
+        }
     }
+    // A connection outlives the option.
+    let go_on = client.host.folder().join("go-on");
+    let ask = "echo WHO >&3; head -n1 <&3 | grep web.";
+    let script = format!(
+        "exec 3<>/dev/tcp/{}/81; {ask}; until [ -e {} ]; do sleep 0.2; done; {ask}",
+        n1.v4(),
+        go_on.display()
+    );
+    let mut held = client.host.spawn("held", &["bash", "-ec", &script])?;
+    held.line("web.", Duration::from_secs(20))?;
     update(n1, "--sticky none")?;
-    ensure!(client.shares(&n1.at(80), 10)? == [5, 5], "still sticky");
+    for to in [n1.at(80), n1.at(81)] {
+        ensure!(client.shares(&to, 10)? == [5, 5], "{to} is still sticky");
+    }
+    std::fs::write(go_on, "")?;
+    ensure!(held.wait(Duration::from_secs(20))?.success(), "the connection was cut");
     Ok(())
 }
 

@@ -117,6 +117,51 @@ fn an_upgrade_in_place_keeps_tasks_and_connections() {
     });
 }
 
+/// The backend's node cannot learn the way back from a client that stays silent.
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn after_an_upgrade_a_task_reaches_its_silent_client() {
+    const SERVER: &str = "
+import os, socket, sys, time
+listener = socket.create_server(('', 80))
+print('ready', flush=True)
+client = listener.accept()[0]
+client.send(b'before\\n')
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.2)
+client.send(b'after\\n')
+listener.accept()[0].send(b'new\\n')
+time.sleep(60)";
+    in_lab("silent", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        for node in lab.nodes() {
+            node.use_programs(Some(&old_programs()?))?;
+        }
+        lab.form_cluster()?;
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app")?.ok()?;
+        n2.attach("web", "app", Some("web"))?;
+        let upgraded = lab.folder().join("upgraded").display().to_string();
+        n2.serve_in_netns("web", "serve", &["/usr/bin/python3", "-S", "-c", SERVER, &upgraded])?;
+        eventually("the port to be published", SETTLED, || {
+            Ok(n1.netctl("service publish web 80")?.ok()?.success())
+        })?;
+        let read = format!("cat </dev/tcp/{}/80", n1.v4());
+        let mut silent = lab.client()?.spawn("silent", &["bash", "-c", &read])?;
+        silent.line("before", SETTLED)?;
+        n2.stop_netd()?;
+        n2.use_programs(None)?;
+        start_netd(n2, false)?;
+        n2.sees_ready(2, SETTLED)?;
+        std::fs::write(upgraded, "")?;
+        silent.line("after", SETTLED)?;
+        lab.client()?
+            .spawn("new", &["bash", "-c", &read])?
+            .line("new", SETTLED)
+            .map(drop)
+    });
+}
+
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn old_programs_meet_a_new_cluster() {

@@ -19,8 +19,8 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 
 /// Each holds `abi`, `prog`, their object and its lock.
-const FOLDERS: [&str; 2] = ["ebpf", "ebpf/names"];
-const WITH_GLOBAL_FUNCTIONS: &str = "ebpf";
+const FOLDERS: [&str; 3] = ["ebpf", "ebpf/ipvs", "ebpf/names"];
+const WITH_GLOBAL_FUNCTIONS: [&str; 2] = ["ebpf", "ebpf/ipvs"];
 const TARGET: &str = "bpfel-unknown-none";
 /// Debian packages to install if a tool is missing.
 const PACKAGES: [&str; 4] = ["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf", "llvm-22"];
@@ -42,7 +42,7 @@ pub(crate) fn run(check: bool) -> anyhow::Result<()> {
 
 fn build(root: &Path, folder: &str, check: bool) -> anyhow::Result<()> {
     let bitcode = compile(root, folder)?;
-    let object = lower(&bitcode, folder == WITH_GLOBAL_FUNCTIONS)?;
+    let object = lower(&bitcode, WITH_GLOBAL_FUNCTIONS.contains(&folder))?;
     stack::check(&object).context("older kernels will not take the programs")?;
     let lock = lock(root, folder, &object)?;
     let (object_path, lock_path) = (

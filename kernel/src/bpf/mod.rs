@@ -10,6 +10,7 @@ mod bpffs;
 mod clock;
 mod error;
 mod flow_counters;
+pub mod flows;
 mod hooks;
 pub mod lookup;
 mod maglev_table;

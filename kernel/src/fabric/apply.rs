@@ -1,8 +1,8 @@
 //! Executes an overlay plan. Consecutive steps of one namespace go out as one netlink chain, from one thread.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    os::fd::AsFd,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    os::fd::{AsFd, AsRawFd as _, OwnedFd},
     path::Path,
 };
 
@@ -73,6 +73,7 @@ fn in_namespace(group: &[OverlayStep], broken: &mut Broken) -> StepOutcome {
             let mut hand = NamespaceWorker {
                 rtnl,
                 indices: None,
+                programs: BTreeMap::new(),
                 pending: Vec::new(),
                 requests: Vec::new(),
                 results: Vec::new(),
@@ -173,6 +174,8 @@ struct NamespaceWorker {
     rtnl: Rtnl,
     /// Cache of ifindex by name. Creating a device resets it to `None`.
     indices: Option<BTreeMap<String, u32>>,
+    /// Open programs by id.
+    programs: BTreeMap<u32, OwnedFd>,
     /// Steps whose requests wait to be sent: index, and number of requests.
     pending: Vec<(usize, usize)>,
     requests: Vec<Request>,
@@ -322,6 +325,15 @@ impl NamespaceWorker {
         found.ok_or_else(|| StepError::NoLink(name.to_owned()))
     }
 
+    /// A descriptor of the program that stays open until the requests have been sent.
+    fn program(&mut self, id: u32) -> Result<u32, StepError> {
+        let fd = match self.programs.entry(id) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(free) => free.insert(crate::bpf::flows::program_by_id(id).map_err(StepError::Program)?),
+        };
+        Ok(fd.as_raw_fd().cast_unsigned())
+    }
+
     fn requests(&mut self, step: &OverlayStep) -> Result<Vec<Request>, StepError> {
         Ok(match step {
             OverlayStep::CreateVxlan {
@@ -389,7 +401,10 @@ impl NamespaceWorker {
             OverlayStep::DeleteFdb { link, mac, to, .. } => vec![request::delete_fdb(&self.fdb(link, *mac, *to)?)],
             OverlayStep::AddClsact { link, .. } => vec![tc::add_clsact(self.index(link)?)],
             OverlayStep::AddClassifier { link, classifier, .. } => {
-                let by = classifier.verdict.device().map_or(Ok(0), |d| self.index(&d))?;
+                let by = match classifier.on {
+                    overlay::Match::Program { id, .. } => self.program(id)?,
+                    _ => classifier.verdict.device().map_or(Ok(0), |d| self.index(&d))?,
+                };
                 vec![tc::add(self.index(link)?, classifier, by)]
             }
             OverlayStep::DeleteClassifier { position, .. } => {

@@ -66,6 +66,8 @@ pub enum StepError {
     /// The packet filter.
     #[error("the packet filter cannot be written")]
     Filter(#[from] FirewallError),
+    #[error("cannot open the flow program")]
+    Program(#[source] io::Error),
     /// The step's device does not exist.
     #[error("there is no device {0}; hint: netd recreates it in the next pass if it is needed")]
     NoLink(String),
@@ -157,6 +159,8 @@ pub enum OverlayKind<'a> {
         folder: &'a Path,
         /// Whether to install tc filters. Without them senders go unchecked, so only tests may pass `false`.
         classifiers: bool,
+        /// [`crate::bpf::flows::FlowProgram::id`], if the node has endpoints.
+        program: Option<u32>,
     },
 }
 
@@ -168,12 +172,17 @@ impl OverlayKind<'_> {
                 sandbox_folder: Some(folder.to_owned()),
                 ..overlay::want(desired, abilities())
             },
-            OverlayKind::Routed { folder, classifiers } => {
+            OverlayKind::Routed {
+                folder,
+                classifiers,
+                program,
+            } => {
                 let setting = overlay::ipvs::RoutedOptions {
                     folder,
                     abilities: abilities(),
                     ipvs: sysctl::read("net/ipv4/vs/conntrack").is_ok_and(|v| v.is_some()),
                     classifiers,
+                    program,
                 };
                 overlay::ipvs::want(desired, &setting)
             }

@@ -1,9 +1,12 @@
 //! Probes which tc features the kernel has.
 
+use std::os::fd::AsRawFd as _;
+
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
 
 use crate::{
+    bpf::flows,
     netns::{self, NetnsError},
     rtnl::{
         Rtnl,
@@ -36,14 +39,9 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
     };
     let by_mark = (FilterHook::Egress, Match::Mark(mark), FilterAction::Drop);
     let set_mac = (FilterHook::Egress, frame, FilterAction::SetDestination(Mac([2; 6])));
-    let keep = (
-        FilterHook::Egress,
-        frame,
-        FilterAction::Keep {
-            connection: 0,
-            packet: 0,
-        },
-    );
+    let program = Match::Program { id: 0, role: 1 };
+    let program = (FilterHook::Egress, program, FilterAction::OfProgram);
+    let reassemble = (FilterHook::Ingress, Match::Fragment, FilterAction::Reassemble);
     let recall = (FilterHook::Ingress, frame, FilterAction::Recall);
     let redirect = (FilterHook::Ingress, frame, FilterAction::ToHost(Mac([2; 6])));
     let trials = [
@@ -57,19 +55,16 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
         (by_mark, "the classifier fw", "CONFIG_NET_CLS_FW", "cls_fw"),
         (set_mac, "the action skbmod", "CONFIG_NET_ACT_SKBMOD", "act_skbmod"),
         (
-            keep,
-            "the action ct (Linux 5.3), or marks of connections",
-            "CONFIG_NET_ACT_CT, CONFIG_NF_CONNTRACK_MARK",
-            "act_ct",
+            program,
+            "the classifier bpf, or the right to load its program",
+            "CONFIG_BPF_SYSCALL, CONFIG_NET_CLS_BPF",
+            "cls_bpf",
         ),
-        (
-            recall,
-            "the action connmark, or ct",
-            "CONFIG_NET_ACT_CONNMARK, CONFIG_NET_ACT_CT",
-            "act_connmark, act_ct",
-        ),
+        (recall, "the action connmark", "CONFIG_NET_ACT_CONNMARK", "act_connmark"),
+        (reassemble, "the action ct (Linux 5.3)", "CONFIG_NET_ACT_CT", "act_ct"),
         (redirect, "the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
     ];
+    let empty = flows::empty_program().ok();
     netns::run_in_new(|| {
         let mut rtnl = Rtnl::open()?;
         let mut out = Vec::new();
@@ -88,7 +83,11 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
                 on,
                 verdict,
             };
-            if !matches!(rtnl.execute(&[add(1, &classifier, 1)])?.as_slice(), [Ok(())]) {
+            let by = match on {
+                Match::Program { .. } => empty.as_ref().map_or(u32::MAX, |fd| fd.as_raw_fd().cast_unsigned()),
+                _ => 1,
+            };
+            if !matches!(rtnl.execute(&[add(1, &classifier, by)])?.as_slice(), [Ok(())]) {
                 out.push(Lack { what, option, module });
             }
         }

@@ -119,6 +119,14 @@ impl Firewall {
         }
     }
 
+    /// Like [`Firewall::apply`], but iptables trusts the rules that it last wrote, unless a table's size has changed.
+    pub fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        match &mut self.backend {
+            FirewallBackend::Nft(..) => self.apply(rules),
+            FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.update(rules))?,
+        }
+    }
+
     /// Removes all of netd's rules. Returns whether there were any.
     pub fn remove(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {

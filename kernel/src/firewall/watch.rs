@@ -124,6 +124,26 @@ impl FirewallWatch {
         }
     }
 
+    /// Whether each table of iptables has gained exactly so many entries since the last check. This is a check too.
+    pub(super) fn has_grown_by(&mut self, growth: impl Fn(TableName, Family) -> i64) -> bool {
+        let entries = |kind: &Kind| match kind {
+            Kind::Events(_) => None,
+            Kind::Poll { seen, .. } => {
+                let counted = seen
+                    .iter()
+                    .map(|(table, family, info)| Some((*table, *family, i64::from((*info)?.entries))));
+                counted.collect::<Option<Vec<_>>>()
+            }
+        };
+        let Some(mut expected) = entries(&self.0) else {
+            return false;
+        };
+        for (table, family, count) in &mut expected {
+            *count += growth(*table, *family);
+        }
+        self.changed().is_ok() && entries(&self.0) == Some(expected)
+    }
+
     /// A descriptor that becomes readable on a possible change.
     pub(super) fn readable(&self) -> Option<BorrowedFd<'_>> {
         match &self.0 {

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use mesh::ipvs::{Dest, DestKey, Family, Forward, IpvsStep, IpvsTimeouts, ServiceKey, Settings};
+use mesh::ipvs::{Dest, DestKey, Family, Forward, IpvsStep, IpvsTimeouts, ServiceKey, Settings, rules::Transport};
 
 use super::genl;
 use crate::netlink::{Request, Writer};
@@ -35,6 +35,11 @@ pub(super) mod top {
 /// `IPVS_SVC_ATTR_*`.
 pub(super) mod svc {
     pub(crate) const FAMILY: u16 = 1;
+    pub(crate) const PROTOCOL: u16 = 2;
+    /// 16 bytes (`union nf_inet_addr`); IPv4 uses the first four.
+    pub(crate) const ADDRESS: u16 = 3;
+    /// In network order.
+    pub(crate) const PORT: u16 = 4;
     pub(crate) const FWMARK: u16 = 5;
     /// At most 15 bytes and a NUL.
     pub(crate) const SCHED_NAME: u16 = 6;
@@ -85,6 +90,7 @@ pub(super) mod flag {
     pub(crate) const FALLBACK: u32 = 0x8;
     /// Also `IP_VS_SVC_F_SCHED_MH_PORT`.
     pub(crate) const PORT: u32 = 0x10;
+    /// No scheduler reads it. It marks netd's services by address.
     pub(crate) const SCHED3: u32 = 0x20;
     /// All that user space may set.
     pub(crate) const ALL: u32 = PERSISTENT | ONE_PACKET | FALLBACK | PORT | SCHED3;
@@ -115,7 +121,7 @@ pub(super) fn step(genl: genl::Family, step: &IpvsStep, forced: Forced) -> Reque
             genl.request(pick(*new, command::NEW_SERVICE, command::SET_SERVICE), |w| {
                 w.nest(top::SERVICE, |w| {
                     service_key(w, key);
-                    service_settings(w, key.family, settings);
+                    service_settings(w, key, settings);
                 });
             })
         }
@@ -149,18 +155,29 @@ fn service_key(w: &mut Writer, key: &ServiceKey) {
         Family::V4 => AF_INET,
         Family::V6 => AF_INET6,
     };
-    w.bytes(svc::FAMILY, &family.to_ne_bytes())
-        .bytes(svc::FWMARK, &key.mark.to_ne_bytes());
+    w.bytes(svc::FAMILY, &family.to_ne_bytes());
+    match key.destination {
+        None => w.bytes(svc::FWMARK, &key.mark.to_ne_bytes()),
+        Some(to) => w
+            .bytes(
+                svc::PROTOCOL,
+                &u16::from(Transport::from(to.proto).number()).to_ne_bytes(),
+            )
+            .bytes(svc::ADDRESS, &wide(to.address).1)
+            .bytes(svc::PORT, &to.port.to_be_bytes()),
+    };
 }
 
 /// Always sends every setting, because the kernel zeroes or rejects omitted ones. Omitting the persistence engine
 /// removes any existing one.
-fn service_settings(w: &mut Writer, family: Family, s: &Settings) {
+fn service_settings(w: &mut Writer, key: &ServiceKey, s: &Settings) {
     let on = |is, flag| if is { flag } else { 0 };
-    let flags =
-        on(s.timeout > 0, flag::PERSISTENT) | on(s.flags.port, flag::PORT) | on(s.flags.fallback, flag::FALLBACK);
+    let flags = on(s.timeout > 0, flag::PERSISTENT)
+        | on(s.flags.port, flag::PORT)
+        | on(s.flags.fallback, flag::FALLBACK)
+        | on(key.destination.is_some(), flag::SCHED3);
     // A client is one address.
-    let mask: u32 = match family {
+    let mask: u32 = match key.family {
         Family::V4 => u32::MAX,
         Family::V6 => 128,
     };
@@ -170,15 +187,20 @@ fn service_settings(w: &mut Writer, family: Family, s: &Settings) {
         .bytes(svc::NETMASK, &mask.to_ne_bytes());
 }
 
-fn dest_key(w: &mut Writer, dest: &DestKey) {
-    let (family, octets) = match dest.address {
+/// The family, and the bytes of `union nf_inet_addr`.
+fn wide(address: IpAddr) -> (u16, [u8; 16]) {
+    match address {
         IpAddr::V4(a) => {
             let mut wide = [0; 16];
             wide[..4].copy_from_slice(&a.octets());
             (AF_INET, wide)
         }
         IpAddr::V6(a) => (AF_INET6, a.octets()),
-    };
+    }
+}
+
+fn dest_key(w: &mut Writer, dest: &DestKey) {
+    let (family, octets) = wide(dest.address);
     w.bytes(dst::ADDRESS, &octets)
         .bytes(dst::PORT, &dest.port.to_be_bytes())
         .bytes(dst::FAMILY, &family.to_ne_bytes());

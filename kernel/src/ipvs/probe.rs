@@ -57,10 +57,7 @@ pub fn probe() -> Result<Abilities, IpvsError> {
 fn try_out() -> Result<(BTreeSet<Scheduler>, bool), IpvsError> {
     let mut ipvs = Ipvs::open()?;
     let mut make = |scheduler, family| {
-        let key = ServiceKey {
-            mark: MARK_BASE,
-            family,
-        };
+        let key = ServiceKey::by_mark(MARK_BASE, family);
         let settings = Settings {
             scheduler,
             flags: SchedFlags::default(),

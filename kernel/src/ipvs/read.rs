@@ -7,8 +7,9 @@ use std::{
 
 use mesh::ipvs::{
     Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, SchedFlags, Scheduler,
-    ServiceKey, Settings,
+    ServiceKey, Settings, Target, rules::Transport,
 };
+use model::Proto;
 
 use super::{
     Counted, IpvsError,
@@ -122,17 +123,20 @@ pub(super) fn timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {
 /// Returns `None` for a foreign or malformed service.
 pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
     let a = attrs.get(top::SERVICE).map(Attrs)?;
-    let mark = a.u32(svc::FWMARK)?;
-    if mark.checked_sub(MARK_BASE)? >= MARK_COUNT {
-        return None;
-    }
     let family = match a.u16(svc::FAMILY)? {
         AF_INET => Family::V4,
         AF_INET6 => Family::V6,
         _ => return None,
     };
     let flags = a.u32(svc::FLAGS)?;
-    let odd = flags & (flag::ONE_PACKET | flag::SCHED3) != 0 || a.get(svc::PE_NAME).is_some();
+    let (key, odd_flags) = match a.u32(svc::FWMARK) {
+        Some(mark) if mark.checked_sub(MARK_BASE)? < MARK_COUNT => {
+            (ServiceKey::by_mark(mark, family), flag::ONE_PACKET | flag::SCHED3)
+        }
+        None if flags & flag::SCHED3 != 0 => (ServiceKey::by_address(destination(a, family)?), flag::ONE_PACKET),
+        _ => return None,
+    };
+    let odd = flags & odd_flags != 0 || a.get(svc::PE_NAME).is_some();
     let scheduler = match a.string(svc::SCHED_NAME) {
         Some(name) if !odd => Scheduler::named(&name),
         _ => Scheduler::Other,
@@ -147,7 +151,21 @@ pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
         },
         timeout: a.u32(svc::TIMEOUT).filter(|_| persistent).unwrap_or(0),
     };
-    Some((ServiceKey { mark, family }, settings))
+    Some((key, settings))
+}
+
+fn destination(service: Attrs<'_>, family: Family) -> Option<Target> {
+    let octets = service.get(svc::ADDRESS)?;
+    let number = service.u16(svc::PROTOCOL)?;
+    let mut protocols = [Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter();
+    Some(Target {
+        address: match family {
+            Family::V4 => IpAddr::from(*octets.first_chunk::<4>()?),
+            Family::V6 => IpAddr::from(*octets.first_chunk::<16>()?),
+        },
+        proto: protocols.find(|proto| u16::from(Transport::from(*proto).number()) == number)?,
+        port: u16::from_be_bytes(*service.get(svc::PORT)?.first_chunk()?),
+    })
 }
 
 /// Returns `None` if malformed. `family` is the service's.

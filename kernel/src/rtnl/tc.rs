@@ -1,4 +1,4 @@
-//! tc filters: clsact, flower and fw (linux/pkt_cls.h, linux/pkt_sched.h).
+//! tc filters: clsact, flower, fw and bpf (linux/pkt_cls.h, linux/pkt_sched.h).
 //!
 //! Encodes and decodes only what [`Classifier`] can express. For any other filter at one of netd's priorities, only the
 //! position is known.
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use model::Mac;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use overlay::{Classifier, FIRST_PRIORITY, FilterHook, LAST_PRIORITY, MaskedMark, Match};
+use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE};
 
 use super::{Rtnl, RtnlError};
 use crate::netlink::{Attrs, Request, Writer};
@@ -17,6 +17,9 @@ mod action;
 mod program;
 
 pub(crate) use program::{EgressProgram, set_egress_program};
+
+/// Name of the flow program, in its object and in its filters.
+pub(crate) const FLOW_PROGRAM: &str = "netd_flows";
 
 const RTM_NEWQDISC: u16 = 36;
 const RTM_GETQDISC: u16 = 38;
@@ -91,7 +94,7 @@ fn protocol(on: &Match) -> u16 {
         Match::Frame {
             source, destination, ..
         } => source.or(*destination),
-        Match::Fragment | Match::Mark(_) => None,
+        Match::Fragment | Match::Program { .. } | Match::Mark(_) => None,
     };
     match net {
         Some(IpNet::V4(_)) => ETH_P_IP,
@@ -112,10 +115,11 @@ pub fn add_clsact(index: u32) -> Request {
 }
 
 /// Adds a filter. Fails with EEXIST if its priority has one with the same match. `by` is the ifindex that the action
-/// redirects to, if it needs one.
+/// redirects to, or the descriptor of the program. A program replaces the one at its priority.
 pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
     let handle = match c.on {
         Match::Frame { .. } | Match::Fragment => 0,
+        Match::Program { .. } => PROGRAM_HANDLE,
         Match::Mark(mark) => mark.value,
     };
     let mut w = header(index, handle, parent(c.hook), info(c.priority, protocol(&c.on)));
@@ -148,6 +152,7 @@ pub fn add(index: u32, c: &Classifier, by: u32) -> Request {
                     .nest(FLOWER_ACT, |list| action::write(list, c.verdict, by));
             });
         }
+        Match::Program { role, .. } => return program::set(w, by.cast_signed(), FLOW_PROGRAM, role),
         Match::Mark(mark) => {
             w.string(TCA_KIND, "fw").nest(TCA_OPTIONS, |o| {
                 if mark.mask != u32::MAX {
@@ -251,6 +256,9 @@ fn seen(body: &[u8], index: u32, hook: FilterHook, device: &dyn Fn(u32) -> Optio
     let read = match attributes.string(TCA_KIND).as_deref() {
         Some("flower") => options.and_then(|o| Some((flower(o)?, action::read(o.get(FLOWER_ACT)?, device)?))),
         Some("fw") => options.and_then(|o| Some((marked(o, handle)?, action::read(o.get(FW_ACT)?, device)?))),
+        Some("bpf") => options
+            .and_then(program::read)
+            .map(|(id, role)| (Match::Program { id, role }, FilterAction::OfProgram)),
         _ => None,
     };
     let classifier = read.map(|(on, verdict)| Classifier {
@@ -343,8 +351,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    use overlay::FilterAction;
-
     use super::*;
     use crate::{netns, testing::Folder};
 
@@ -443,16 +449,13 @@ mod tests {
                     source: member,
                 },
             ),
-            at(FilterHook::Egress, 8, Match::Fragment, FilterAction::Pass),
             at(
                 FilterHook::Egress,
                 9,
                 marked(0x6e00_0000, 0xff00_0000),
-                FilterAction::Keep {
-                    connection: 7,
-                    packet: 8,
-                },
+                FilterAction::Tag(8),
             ),
+            at(FilterHook::Egress, 8, Match::Fragment, FilterAction::Reassemble),
         ]
     }
 

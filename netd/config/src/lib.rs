@@ -232,8 +232,17 @@ impl Config {
 
     /// Folder of the DNS program's pins. It lies beside the data path's, which goes when the node changes to IPVS.
     pub fn names_pin_dir(&self) -> PathBuf {
+        self.beside_bpffs_dir("-names")
+    }
+
+    /// Folder of the pins of the IPVS data path's flow program.
+    pub fn ipvs_pin_dir(&self) -> PathBuf {
+        self.beside_bpffs_dir("-ipvs")
+    }
+
+    fn beside_bpffs_dir(&self, suffix: &str) -> PathBuf {
         let mut name = self.node.bpffs_dir.file_name().unwrap_or_default().to_owned();
-        name.push("-names");
+        name.push(suffix);
         self.node.bpffs_dir.with_file_name(name)
     }
 

@@ -9,6 +9,7 @@ use std::{
 
 use cluster::view::EndpointIndex;
 use kernel::{
+    bpf::flows::{self, FlowProgram},
     fabric::{self, Extent, OverlayKind},
     firewall::{Firewall, FirewallKind},
     ipvs::{self, Abilities},
@@ -16,7 +17,7 @@ use kernel::{
 };
 use mesh::{
     MeshProblem,
-    ipvs::{Family, IpvsStep, IpvsTable, Scheduler, lower, rules},
+    ipvs::{Family, IpvsStep, IpvsTable, Sandbox, Scheduler, lower, rules},
 };
 use model::{Proto, Vni, error::chain};
 use netd_agent::datapath::RuleLocations;
@@ -33,6 +34,10 @@ use crate::{
 pub(crate) struct Ipvs {
     /// Folder of the sandboxes.
     folder: PathBuf,
+    /// Folder of the flow program's pins.
+    pins: PathBuf,
+    /// Loaded for the node's first endpoint, since its maps take 32 MiB.
+    flows: Option<FlowProgram>,
     offers: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
     networks: BTreeMap<Vni, SandboxHandles>,
@@ -74,11 +79,13 @@ struct NamespaceFirewall<T> {
 
 impl Ipvs {
     /// Opens the data path in the calling thread's namespace. Nothing is written.
-    pub(crate) fn open(folder: &Path, offers: Abilities) -> Result<Ipvs, KernelError> {
+    pub(crate) fn open(folder: &Path, pins: &Path, offers: Abilities) -> Result<Ipvs, KernelError> {
         let host = NamespaceFirewall::open(&Netns::current()?)?;
         tracing::info!("data path opened: {offers}, rules in {}", host.firewall.kind());
         Ok(Ipvs {
             folder: folder.to_owned(),
+            pins: pins.to_owned(),
+            flows: None,
             offers,
             host,
             networks: BTreeMap::new(),
@@ -91,7 +98,7 @@ impl Ipvs {
     }
 
     /// Removes this data path's leftovers from the kernel. Returns the failures.
-    pub(crate) fn remains(folder: &Path) -> Result<Vec<String>, KernelError> {
+    pub(crate) fn remains(folder: &Path, pins: &Path) -> Result<Vec<String>, KernelError> {
         // Clean either kind of filter, since the kernel may have changed.
         let mut host = Firewall::open(&Netns::current()?)?;
         host.remove()?;
@@ -99,8 +106,10 @@ impl Ipvs {
         let shape = OverlayKind::Routed {
             folder,
             classifiers: true,
+            program: None,
         };
         let round = fabric::reconcile_wanted(shape.want(&DesiredOverlay::default()), None, Extent::All)?;
+        flows::remove(pins)?;
         Ok(failures(&round))
     }
 
@@ -111,6 +120,9 @@ impl Ipvs {
         {
             // A missing module may have been loaded since.
             self.offers = offers;
+        }
+        if let Some(Err(e)) = self.flows.as_mut().map(FlowProgram::refresh) {
+            tracing::warn!("{}", chain(&e));
         }
         self.host.holds = None;
         for network in self.networks.values_mut() {
@@ -180,13 +192,15 @@ impl Ipvs {
         for failure in failures(&round) {
             tracing::warn!("{failure}");
         }
-        Ok(())
+        self.flows = None;
+        Ok(flows::remove(&self.pins)?)
     }
 
     fn shape(&self) -> OverlayKind<'_> {
         OverlayKind::Routed {
             folder: &self.folder,
             classifiers: true,
+            program: self.flows.as_ref().map(FlowProgram::id),
         }
     }
 
@@ -240,6 +254,9 @@ impl Ipvs {
         if extent == Extent::All {
             self.let_go(&desired);
         }
+        if self.flows.is_none() && (!desired.endpoints.is_empty() || self.pins.exists()) {
+            self.flows = Some(FlowProgram::open(&self.pins)?);
+        }
         let round = world.objects(self.shape().want(&desired), done)?;
         let sandboxes = &round.survey.observed.sandboxes;
         let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.folder, vni)) {
@@ -276,6 +293,16 @@ impl Ipvs {
         done.notes.extend(self.unmatched.iter().map(|p| p.to_string()));
         let mut lowered = lower(&wanted);
         done.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
+        if let Some(flows) = &mut self.flows {
+            let written = match extent {
+                Extent::All => flows.set_targets(&lowered.targets),
+                Extent::Additions => flows.add_targets(&lowered.targets),
+            };
+            match written {
+                Ok(writes) => done.writes += writes as u64,
+                Err(e) => done.problems.push(chain(&e)),
+            }
+        }
         self.replaced.clear();
         for sandbox in lowered.networks.values_mut() {
             self.settle(&mut sandbox.table);
@@ -289,8 +316,8 @@ impl Ipvs {
             if !there.contains(&vni) {
                 continue;
             }
-            let table = lowered.networks.get_mut(&vni).map(|s| std::mem::take(&mut s.table));
-            if let Err(e) = self.network(vni, table.unwrap_or_default(), rules, extent, done) {
+            let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
+            if let Err(e) = self.network(vni, sandbox, rules, extent, done) {
                 self.networks.remove(&vni);
                 done.problems.push(format!("network {vni}: {}", chain(&e)));
             }
@@ -327,15 +354,16 @@ impl Ipvs {
             return false;
         }
         for (vni, after) in after.networks {
-            let before = before.networks.remove(&vni).unwrap_or_default().table;
+            let before = before.networks.remove(&vni).unwrap_or_default();
             let Some(network) = self.networks.get_mut(&vni) else {
                 continue;
             };
             let Some(mut held) = network.table.take() else {
                 continue;
             };
-            if network.tell(vni, &before, &after.table, Extent::All, done) {
-                held.services.extend(after.table.services);
+            let (before, after) = (before.table_after(&held), after.table_after(&held));
+            if network.tell(vni, &before, &after, Extent::All, done) {
+                held.services.extend(after.services);
                 network.table = Some(held);
             }
         }
@@ -366,7 +394,7 @@ impl Ipvs {
     fn network(
         &mut self,
         vni: Vni,
-        table: IpvsTable,
+        sandbox: Sandbox,
         rules: rules::SandboxRules,
         extent: Extent,
         done: &mut PassOutcome,
@@ -383,14 +411,13 @@ impl Ipvs {
                 })
             }
         };
-        if network.table.as_ref() != Some(&table) {
-            let seen = match network.table.take() {
-                Some(seen) => seen,
-                None => network.ipvs.observe()?,
-            };
-            if network.tell(vni, &seen, &table, extent, done) {
-                network.table = Some(table);
-            }
+        let seen = match network.table.take() {
+            Some(seen) => seen,
+            None => network.ipvs.observe()?,
+        };
+        let table = sandbox.table_after(&seen);
+        if table == seen || network.tell(vni, &seen, &table, extent, done) {
+            network.table = Some(table);
         }
         done.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
         Ok(())
@@ -441,8 +468,10 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         if extent == Extent::Additions && self.firewall.is_there()? {
             return Ok(0);
         }
-        self.holds = None;
-        let wrote = self.firewall.apply(&rules(&wanted))?;
+        let wrote = match self.holds.take() {
+            Some(_) => self.firewall.update(&rules(&wanted))?,
+            None => self.firewall.apply(&rules(&wanted))?,
+        };
         self.holds = Some(wanted);
         Ok(u64::from(wrote))
     }

@@ -52,6 +52,7 @@ struct Folders {
     netns: PathBuf,
     /// Folder of the pins.
     bpffs: PathBuf,
+    ipvs_pins: PathBuf,
 }
 
 /// The data path in use.
@@ -87,9 +88,12 @@ impl KernelHandles {
         let folders = Folders {
             netns: config.netns_dir(),
             bpffs: config.node.bpffs_dir.clone(),
+            ipvs_pins: config.ipvs_pin_dir(),
         };
         let way = match offers {
-            DatapathSupport::Ipvs(offers) => DatapathHandles::Ipvs(Box::new(Ipvs::open(&folders.netns, offers)?)),
+            DatapathSupport::Ipvs(offers) => {
+                DatapathHandles::Ipvs(Box::new(Ipvs::open(&folders.netns, &folders.ipvs_pins, offers)?))
+            }
             DatapathSupport::Ebpf => DatapathHandles::Ebpf(Box::new(Ebpf::open(&folders.bpffs, &folders.netns)?)),
         };
         Ok(KernelHandles {
@@ -115,7 +119,7 @@ impl KernelHandles {
         };
         let left = match old {
             Datapath::Ebpf => Ebpf::remains(&self.folders.bpffs)?,
-            Datapath::Ipvs => Ipvs::remains(&self.folders.netns)?,
+            Datapath::Ipvs => Ipvs::remains(&self.folders.netns, &self.folders.ipvs_pins)?,
         };
         if left.is_empty() {
             tracing::info!("nothing of data path {} is left", datapath_choice::word(old));

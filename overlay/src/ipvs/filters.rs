@@ -4,22 +4,21 @@
 //!
 //! 1. Pass a member's frame whose source is in that member's blocks.
 //! 2. Drop any other frame with a source in the network.
-//! 3. For a member's other frames, which are external traffic, set the member's mark on the connection with each
-//!    packet.
+//! 3. Give a member's other frames, which are external traffic, that member's mark.
 //! 4. Drop the rest: the sender is not a member.
 //!
 //! At its egress, a member's mark selects that member's MAC, and all marks are cleared. Each step is one lookup however
 //! many members exist, or two with single addresses.
 //!
-//! At a task's veth, packets that leave the network get their connection's mark. With a member's mark they are
-//! redirected to the VXLAN device. Routing them would expose them to IPVS, which cannot tell apart equal 4-tuples that
-//! entered through different nodes.
+//! At a task's veth, the flow program (`ebpf/ipvs`) records the ingress node of each flow from outside, and marks the
+//! replies. With a member's mark they are redirected to the VXLAN device. Routing them would expose them to IPVS, which
+//! cannot tell apart equal 4-tuples that entered through different nodes.
 //!
-//! So the node that sent last gets the reply; a packet from the local IPVS reclaims the connection at egress. A forged
-//! source gets no mark and meets the source check. Hairpin traffic goes to the host, whose conntrack gives it another
-//! source.
+//! A forged source gets no mark and meets the source check. Hairpin traffic goes to the host, whose conntrack gives it
+//! another source.
 
 use ipnet::IpNet;
+use ipvs_abi::role;
 use model::{Mac, Vni};
 
 use super::marks;
@@ -32,13 +31,13 @@ const OWN4: u16 = FIRST_PRIORITY + 1;
 const OWN6: u16 = FIRST_PRIORITY + 2;
 const POOL4: u16 = FIRST_PRIORITY + 3;
 const POOL6: u16 = FIRST_PRIORITY + 4;
-const MEMBER: u16 = FIRST_PRIORITY + 5;
-const REST: u16 = FIRST_PRIORITY + 6;
-/// At an endpoint's device, after the pools.
-const TASK4: u16 = FIRST_PRIORITY + 5;
-const TASK6: u16 = FIRST_PRIORITY + 6;
-const MARKED: u16 = FIRST_PRIORITY + 7;
-const FRAGMENT: u16 = MARKED - 1;
+const TO_MEMBER: u16 = FIRST_PRIORITY + 5;
+const BALANCED: u16 = FIRST_PRIORITY + 6;
+// Release 0.1 has other filters at the lower priorities. They decide until an upgrade has added all of these.
+const MEMBER: u16 = FIRST_PRIORITY + 8;
+const REST: u16 = FIRST_PRIORITY + 9;
+/// The first priority at an endpoint's device.
+const ENDPOINT: u16 = FIRST_PRIORITY + 0x10;
 
 fn ingress(priority: u16, mac: Option<model::Mac>, source: Option<IpNet>, verdict: FilterAction) -> Classifier {
     Classifier {
@@ -61,7 +60,7 @@ pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNet
     // Packets from IPVS still have their service's mark, which is no longer needed.
     let balanced = Classifier {
         hook: FilterHook::Egress,
-        priority: REST,
+        priority: BALANCED,
         on: Match::Mark(marks::any(marks::SERVICE)),
         verdict: FilterAction::SetMark(0),
     };
@@ -86,14 +85,11 @@ pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNet
                 FilterAction::Pass,
             )
         }));
-        let kept = FilterAction::Keep {
-            connection: mark,
-            packet: marks::OUTSIDE,
-        };
-        out.push(ingress(MEMBER, Some(remote.mac), None, kept));
+        let brought = FilterAction::SetMark(marks::outside(*id));
+        out.push(ingress(MEMBER, Some(remote.mac), None, brought));
         out.push(Classifier {
             hook: FilterHook::Egress,
-            priority: MEMBER,
+            priority: TO_MEMBER,
             on: Match::Mark(marks::exactly(mark)),
             verdict: FilterAction::SetDestination(remote.mac),
         });
@@ -101,73 +97,82 @@ pub(super) fn of_tunnel(desired: &DesiredOverlay, vni: Vni, network: &OverlayNet
     out
 }
 
-/// Filters at the device of an endpoint. `host`: MAC of the host's end of its veth to the sandbox.
+/// Filters at the device of an endpoint. `host`: MAC of the host's end of its veth to the sandbox. `program`: id of the
+/// flow program.
 pub(super) fn of_endpoint(
     node: &OverlayNode,
     ep: &OverlayEndpoint,
     network: &OverlayNetwork,
     host: Mac,
+    program: u32,
 ) -> Vec<Classifier> {
-    let at = |hook, priority, on, verdict| Classifier {
-        hook,
-        priority,
-        on,
-        verdict,
+    use FilterHook::{Egress, Ingress};
+    let mut out = Vec::new();
+    let mut add = |hook, position, on, verdict| {
+        out.push(Classifier {
+            hook,
+            priority: ENDPOINT + position,
+            on,
+            verdict,
+        });
     };
     let frame = |source: Option<IpNet>, destination: Option<IpNet>| Match::Frame {
         mac: None,
         source,
         destination,
     };
-    let mut out = Vec::new();
+    let run = |role| Match::Program { id: program, role };
+    let pools = || network.subnets().map(|pool| pool.trunc());
+    let addresses = || ep.addresses().chain(ep.extra.iter().copied()).map(IpNet::from);
+
     // This filter comes first, because the others parse the packet, which costs more.
-    let outside = Match::Mark(marks::any(marks::OUTSIDE));
-    out.push(at(FilterHook::Egress, FIRST_PRIORITY, outside, FilterAction::Pass));
-    // Traffic within the network needs no return path and is not tracked.
-    for pool in network.subnets().map(|p| p.trunc()) {
-        let priority = of_family(pool, POOL4, POOL6);
-        out.push(at(
-            FilterHook::Ingress,
-            priority,
-            frame(None, Some(pool)),
-            FilterAction::Pass,
-        ));
-        out.push(at(
-            FilterHook::Egress,
-            priority,
-            frame(Some(pool), None),
-            FilterAction::Pass,
-        ));
-    }
-    for own in ep.addresses().chain(ep.extra.iter().copied()).map(IpNet::from) {
-        let priority = of_family(own, TASK4, TASK6);
-        out.push(at(
-            FilterHook::Ingress,
-            priority,
-            frame(Some(own), None),
-            FilterAction::Recall,
-        ));
-        let priority = of_family(own, OWN4, OWN6);
-        out.push(at(
-            FilterHook::Egress,
-            priority,
+    add(Egress, 0, run(role::FROM_MEMBER), FilterAction::OfProgram);
+    for own in addresses() {
+        add(
+            Egress,
+            of_family(own, 1, 2),
             frame(Some(own), None),
             FilterAction::ToHost(host),
-        ));
+        );
     }
+    // Traffic within the network needs no return path and is not tracked.
+    for pool in pools() {
+        add(
+            Egress,
+            of_family(pool, 3, 4),
+            frame(Some(pool), None),
+            FilterAction::Pass,
+        );
+        add(
+            Ingress,
+            of_family(pool, 0, 1),
+            frame(None, Some(pool)),
+            FilterAction::Pass,
+        );
+    }
+    add(Egress, 5, run(role::FROM_HERE), FilterAction::OfProgram);
+
+    for own in addresses() {
+        let checked = FilterAction::Tag(marks::OWN_SOURCE);
+        add(Ingress, of_family(own, 2, 3), frame(Some(own), None), checked);
+    }
+    add(Ingress, 4, run(role::FROM_TASK), FilterAction::OfProgram);
+    let by_member = Match::Mark(marks::any(marks::LEAD_BACK));
     let back = FilterAction::Redirect {
         tunnel: ep.vni,
         source: node.mac,
     };
-    let by_member = Match::Mark(marks::any(marks::LEAD_BACK));
-    out.push(at(FilterHook::Ingress, MARKED, by_member, back));
-    // `ct` would reassemble fragments into a packet too long for the device. So fragments do not reclaim a connection.
-    out.push(at(FilterHook::Egress, FRAGMENT, Match::Fragment, FilterAction::Pass));
-    let balanced = Match::Mark(marks::any(marks::SERVICE));
-    let taken_back = FilterAction::Keep {
-        connection: 0,
-        packet: 0,
-    };
-    out.push(at(FilterHook::Egress, MARKED, balanced, taken_back));
+    add(Ingress, 5, by_member, back);
+    // The sandbox marks packets to the node's published ports by their port, which only a first fragment has.
+    add(Ingress, 6, Match::Fragment, FilterAction::Reassemble);
+    // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only from its
+    // client's next packet, and the task may send first.
+    add(
+        Ingress,
+        7,
+        Match::Mark(marks::exactly(marks::OWN_SOURCE)),
+        FilterAction::Recall,
+    );
+    add(Ingress, 8, by_member, back);
     out
 }

@@ -52,6 +52,8 @@ pub struct RoutedOptions<'a> {
     /// The kernel has `flower`, `fw` and their actions. Without them, senders go unchecked and replies miss the ingress
     /// node, so only tests may pass `false`.
     pub classifiers: bool,
+    /// Id of the flow program. Endpoints get no filters without it, so it must be loaded before the first one.
+    pub program: Option<u32>,
 }
 
 /// The kernel objects of the routed overlay. Every known network gets a sandbox, because published ports pass through
@@ -94,8 +96,8 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             near_side(&mut sandbox.space, node, id, ep, mtu);
             // Without tasks, only packets to VIPs are marked, and those are local addresses anyway.
             rules::marked(&mut sandbox.space, network);
-            if setting.classifiers {
-                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0);
+            if let Some(program) = setting.program {
+                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program);
                 let at = filters.into_iter().map(|f| (names::veth(id), f));
                 sandbox.space.classifiers.extend(at);
             }

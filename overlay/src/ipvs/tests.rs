@@ -19,6 +19,7 @@ fn setting() -> RoutedOptions<'static> {
         abilities: FULL,
         ipvs: true,
         classifiers: true,
+        program: Some(7),
     }
 }
 
@@ -45,6 +46,48 @@ fn a_network_from_nothing() {
         .map(|l| l.replace("NV", &nv))
         .collect();
     assert_eq!(texts(&p), expected, "{}", texts(&p).join("\n").replace(&nv, "NV"));
+    k.run(&p).unwrap();
+    assert!(planned(&d, &mut k).is_empty());
+}
+
+/// A reply that met no filter would leave through the host, and the client would reset its connection.
+#[test]
+fn an_upgrade_leaves_no_device_without_filters() {
+    let mut d = cluster();
+    d.networks.remove(&vni(4097));
+    d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
+    let mut k = Kernel::new(&["/t"]);
+    let older = RoutedOptions {
+        program: Some(6),
+        ..setting()
+    };
+    let wanted = want(&d, &older);
+    k.look(&wanted);
+    k.run(&plan(&wanted, &k.seen)).unwrap();
+    // Filters of release 0.1, which this release cannot express.
+    let (veth, tunnel) = (names::veth(&id("web.1")), "nx4096".to_owned());
+    let old = [(&veth, 7), (&veth, 5), (&tunnel, 6), (&tunnel, 5)].map(|(link, n)| crate::FilterPosition {
+        link: link.clone(),
+        hook: crate::FilterHook::Ingress,
+        priority: crate::FIRST_PRIORITY + n,
+        handle: 1,
+    });
+    let sandbox = Ns::Sandbox("/n/net-4096".into());
+    k.space(&sandbox)
+        .unwrap()
+        .classifiers
+        .extend(old.clone().map(|position| (position, None)));
+    let p = planned(&d, &mut k);
+    let (added, deleted) = p.steps.split_at(3);
+    assert!(
+        added.iter().all(|step| step.to_string().contains("bpf id 7")),
+        "{added:#?}"
+    );
+    let ns = || sandbox.clone();
+    assert_eq!(
+        deleted,
+        old.map(|position| crate::OverlayStep::DeleteClassifier { ns: ns(), position })
+    );
     k.run(&p).unwrap();
     assert!(planned(&d, &mut k).is_empty());
 }

@@ -1,12 +1,15 @@
 //! Plans a namespace's sysctls, addresses, neighbours, filters, routes and rules.
 
-use std::collections::BTreeSet;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use super::{Planner, Stage};
 use crate::{
-    objects::{Ns, ObservedNamespace, WantedNamespace},
+    objects::{FilterPosition, Ns, ObservedNamespace, WantedNamespace},
     step::OverlayStep,
-    tc_filter::Classifier,
+    tc_filter::{Classifier, Match, PROGRAM_HANDLE},
 };
 
 impl Planner<'_> {
@@ -130,6 +133,16 @@ impl Planner<'_> {
         // A redirect filter holds its target's ifindex, which changes when that device is recreated.
         let leads = |c: &Classifier, holds: &dyn Fn(&String) -> bool| c.verdict.device().is_none_or(|d| holds(&d));
         let mut held: BTreeSet<(&String, &Classifier)> = BTreeSet::new();
+        let priorities: BTreeMap<_, _> = wanted
+            .classifiers
+            .iter()
+            .map(|(link, c)| ((link, c.hook, c.priority), c))
+            .collect();
+        let mut obsolete: Vec<&FilterPosition> = Vec::new();
+        let delete = |position: &FilterPosition| OverlayStep::DeleteClassifier {
+            ns: at(),
+            position: position.clone(),
+        };
         for (position, classifier) in seen.classifiers.iter().filter(|(p, _)| stays(&p.link)) {
             let good = classifier.as_ref().is_some_and(|c| {
                 usable(&position.link)
@@ -137,14 +150,23 @@ impl Planner<'_> {
                     && wanted.classifiers.contains(&(position.link.clone(), *c))
                     && held.insert((&position.link, c))
             });
-            if !good {
-                let step = OverlayStep::DeleteClassifier {
-                    ns: at(),
-                    position: position.clone(),
-                };
-                steps.push((set, step));
+            if good {
+                continue;
+            }
+            let is_program = |c: &Classifier| matches!(c.on, Match::Program { .. });
+            let is_replaceable = usable(&position.link)
+                && position.handle == PROGRAM_HANDLE
+                && classifier.as_ref().is_some_and(is_program);
+            match priorities.get(&(&position.link, position.hook, position.priority)) {
+                Some(successor) if is_replaceable && is_program(successor) => {}
+                Some(_) => steps.push((set, delete(position))),
+                None => obsolete.push(position),
             }
         }
+        // Filters at other priorities work on until the new ones exist. Tasks' veths go before the tunnel, and a final
+        // drop-all filter before those that let packets past it.
+        obsolete.sort_by_key(|p| (&p.link, Reverse(p.priority)));
+        steps.extend(obsolete.into_iter().map(|position| (Stage::Remove, delete(position))));
         let mut hooked: BTreeSet<&String> = seen.clsact.iter().filter(|l| stays(l)).collect();
         // Install the final drop-all filter first.
         let can = |link: &String, c: &Classifier| usable(link) && leads(c, &usable);

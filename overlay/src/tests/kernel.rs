@@ -370,7 +370,10 @@ impl Kernel {
                     link,
                     hook: classifier.hook,
                     priority: classifier.priority,
-                    handle: 1 + space.classifiers.keys().map(|p| p.handle).max().unwrap_or(0),
+                    handle: match classifier.on {
+                        crate::Match::Program { .. } => crate::PROGRAM_HANDLE,
+                        _ => 1 + space.classifiers.keys().map(|p| p.handle).max().unwrap_or(0),
+                    },
                 };
                 space.classifiers.insert(position, Some(classifier));
                 Ok(())

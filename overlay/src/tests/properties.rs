@@ -121,6 +121,7 @@ fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects
                 abilities,
                 ipvs: true,
                 classifiers: true,
+                program: Some(7),
             },
         ),
     }

@@ -33,7 +33,12 @@ pub(crate) fn repository() -> &'static Path {
 /// The members of the workspace, and the kernel programs, which it excludes.
 pub(crate) fn all() -> Vec<Package> {
     let mut packages = Vec::new();
-    for manifest in ["Cargo.toml", "ebpf/prog/Cargo.toml", "ebpf/names/prog/Cargo.toml"] {
+    for manifest in [
+        "Cargo.toml",
+        "ebpf/prog/Cargo.toml",
+        "ebpf/ipvs/prog/Cargo.toml",
+        "ebpf/names/prog/Cargo.toml",
+    ] {
         let output = Command::new(env!("CARGO"))
             .args([
                 "metadata",

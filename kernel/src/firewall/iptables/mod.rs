@@ -30,13 +30,47 @@ pub(super) struct Iptables {
     /// Wanted rules and how `iptables-save` printed them, for families where the two differ. Prevents rewriting them
     /// forever.
     spelled: BTreeMap<Family, (Tables, Saved)>,
+    /// The chains that the kernel had when `watch` began.
+    held: Option<Tables>,
 }
 
 type Tables = BTreeMap<(TableName, Family), Chains>;
 
 impl Iptables {
     pub(super) fn apply(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        self.read_and_write(wanted::tables(rules))
+    }
+
+    /// Like `apply`, but starts no `iptables-save` if the tables' sizes show no foreign change.
+    pub(super) fn update(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         let all = wanted::tables(rules);
+        let Some(held) = self.held.take().filter(|held| held.keys().eq(all.keys())) else {
+            return self.read_and_write(all);
+        };
+        let (Some(watch), Some(mut runs)) = (&mut self.watch, wanted::change_between(&held, &all)) else {
+            return self.read_and_write(all);
+        };
+        if watch.changed()? {
+            return self.read_and_write(all);
+        }
+        runs.retain(|run| speaks(run.family));
+        let growth = |table, family| {
+            let entries = |tables: &Tables| tables.get(&(table, family)).map_or(0, entries);
+            entries(&all) - entries(&held)
+        };
+        match self.programs.restore(&runs) {
+            Ok(()) if watch.has_grown_by(growth) => {
+                self.held = Some(all);
+                Ok(!runs.is_empty())
+            }
+            // Somebody else has written meanwhile, or leads into a chain that was to go.
+            Ok(()) | Err(FirewallError::Refused { .. }) => Ok(self.read_and_write(all)? || !runs.is_empty()),
+            Err(e) => Err(e),
+        }
+    }
+
+    fn read_and_write(&mut self, all: Tables) -> Result<bool, FirewallError> {
+        self.held = None;
         let used: BTreeSet<_> = all.keys().copied().filter(|(_, f)| speaks(*f)).collect();
         let mut written = false;
         for _ in 0..ATTEMPTS {
@@ -44,6 +78,7 @@ impl Iptables {
             let todo = self.look(&all, written)?;
             if todo.is_empty() {
                 self.watch = Some(watch);
+                self.held = Some(all);
                 return Ok(written);
             }
             written = true;
@@ -81,7 +116,11 @@ impl Iptables {
     }
 
     pub(super) fn changed(&mut self) -> Result<bool, FirewallError> {
-        self.watch.as_mut().map_or(Ok(false), FirewallWatch::changed)
+        let changed = self.watch.as_mut().map_or(Ok(false), FirewallWatch::changed)?;
+        if changed {
+            self.held = None;
+        }
+        Ok(changed)
     }
 
     pub(super) fn is_there(&mut self) -> Result<bool, FirewallError> {
@@ -105,6 +144,7 @@ impl Iptables {
             written |= !runs.is_empty();
         }
         self.watch = None;
+        self.held = None;
         self.spelled.clear();
         Ok(written)
     }
@@ -143,6 +183,12 @@ pub(super) fn matches_sctp() -> Result<bool, FirewallError> {
         }
     }
     Ok(true)
+}
+
+/// The entries that chains take in the kernel's table. Each chain has a head and a final return (libiptc.c).
+fn entries(chains: &Chains) -> i64 {
+    let ours: usize = chains.ours.values().map(|rules| rules.len() + 2).sum();
+    (ours + chains.jumps.len()) as i64
 }
 
 fn foreign(f: OccupiedChain) -> FirewallError {

@@ -63,6 +63,27 @@ fn it_is_written_once_and_read_back() {
 }
 
 #[test]
+fn an_update_reads_the_rules_only_after_a_change_of_size() {
+    let (folder, ns) = world("fw-update");
+    let mut fw = firewall(&ns, FirewallKind::Iptables, &folder);
+    let rules = |ports: u16| host((1..=ports).map(|port| published(Transport::Tcp, port))).rules();
+    fw.apply(&rules(1)).unwrap();
+    // Forty ports need further chains, which go again.
+    for ports in [40, 2] {
+        assert!(fw.update(&rules(ports)).unwrap());
+        assert!(!fw.changed().unwrap() && !fw.update(&rules(ports)).unwrap());
+        assert!(!fw.apply(&rules(ports)).unwrap(), "{ports} ports");
+    }
+    iptables(&ns, &folder, "iptables-legacy -F FORWARD");
+    assert!(fw.update(&rules(3)).unwrap());
+    assert!(!fw.apply(&rules(3)).unwrap(), "the update has repaired the flush");
+    // Only a read would find a rule of the same size.
+    iptables(&ns, &folder, "iptables-legacy -R NETD-FORWARD 4 -o nvh100 -j DROP");
+    assert!(fw.update(&rules(40)).unwrap());
+    assert!(fw.apply(&rules(40)).unwrap());
+}
+
+#[test]
 fn others_rules_survive_everything() {
     if has_nftables() {
         let (folder, ns) = world("fw-others-nft");

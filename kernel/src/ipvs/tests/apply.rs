@@ -160,10 +160,7 @@ fn others_services_are_neither_seen_nor_touched() {
         };
         let marks = [1, 256, MARK_BASE - 1, 0x6f00_0000, u32::MAX];
         let foreign = marks.map(|mark| IpvsStep::SetService {
-            key: ServiceKey {
-                mark,
-                family: Family::V4,
-            },
+            key: ServiceKey::by_mark(mark, Family::V4),
             settings,
             new: true,
         });

@@ -19,10 +19,7 @@ use super::{IpvsError, probe};
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 fn key(n: u32, family: Family) -> ServiceKey {
-    ServiceKey {
-        mark: mark_of(n).unwrap(),
-        family,
-    }
+    ServiceKey::by_mark(mark_of(n).unwrap(), family)
 }
 
 fn dest(family: Family, n: u16) -> DestKey {

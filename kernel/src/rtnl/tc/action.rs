@@ -17,12 +17,8 @@ const SKBMOD_SMAC: u16 = 4;
 /// `SKBMOD_F_DMAC`, `SKBMOD_F_SMAC`.
 const SKBMOD_F_DMAC: u64 = 1;
 const SKBMOD_F_SMAC: u64 = 2;
+/// `TCA_CT_ACTION`: flags for commit, clear and NAT.
 const CT_ACTION: u16 = 3;
-const CT_ZONE: u16 = 4;
-const CT_MARK: u16 = 5;
-const CT_MARK_MASK: u16 = 6;
-/// `TCA_CT_ACT_COMMIT`.
-const CT_COMMIT: u16 = 1;
 /// `TCA_EGRESS_REDIR`.
 const EGRESS_REDIRECT: u32 = 1;
 
@@ -85,22 +81,17 @@ pub(super) fn write(list: &mut Writer, verdict: FilterAction, by: u32) {
                 o.bytes(PARMS, &general(OK)).bytes(SKBEDIT_MARK, &[0; 4]);
             });
         }
-        FilterAction::Keep { connection, packet } => {
-            action("ct", &|o| {
-                o.bytes(CT_PARMS, &general(PIPE))
-                    .bytes(CT_ACTION, &CT_COMMIT.to_ne_bytes())
-                    .bytes(CT_MARK, &connection.to_ne_bytes())
-                    .bytes(CT_MARK_MASK, &u32::MAX.to_ne_bytes());
-            });
-            action("skbedit", &|o| {
-                o.bytes(PARMS, &general(OK)).bytes(SKBEDIT_MARK, &packet.to_ne_bytes());
-            });
-        }
+        FilterAction::Tag(mark) => action("skbedit", &|o| {
+            o.bytes(PARMS, &general(CONTINUE))
+                .bytes(SKBEDIT_MARK, &mark.to_ne_bytes());
+        }),
+        FilterAction::OfProgram => {}
+        FilterAction::Reassemble => action("ct", &|o| {
+            o.bytes(CT_PARMS, &general(CONTINUE));
+        }),
         FilterAction::Recall => {
-            // Commit the entry, or conntrack would create a new one for each packet of a flow that begins here.
-            action("ct", &|o| {
-                o.bytes(CT_PARMS, &general(PIPE))
-                    .bytes(CT_ACTION, &CT_COMMIT.to_ne_bytes());
+            action("skbedit", &|o| {
+                o.bytes(PARMS, &general(PIPE)).bytes(SKBEDIT_MARK, &[0; 4]);
             });
             action("connmark", &|o| {
                 // `struct tc_connmark`: zone 0 and two bytes of padding.
@@ -160,11 +151,6 @@ impl<'a> TcAction<'a> {
         self.options.get(key)?.first_chunk().map(|b| u32::from_ne_bytes(*b))
     }
 
-    fn short(&self, key: u16) -> u16 {
-        let octets = self.options.get(key).and_then(|v| v.first_chunk());
-        octets.map_or(0, |b| u16::from_ne_bytes(*b))
-    }
-
     fn mac(&self, key: u16) -> Option<Mac> {
         Some(Mac(self.options.get(key)?.try_into().ok()?))
     }
@@ -187,19 +173,14 @@ pub(super) fn read(list: &[u8], device: &dyn Fn(u32) -> Option<String>) -> Optio
             let mac = first.mac(SKBMOD_DMAC)?;
             (last.number(SKBEDIT_MARK)? == 0).then_some(FilterAction::SetDestination(mac))
         }
-        [("ct", PIPE), ("skbedit", OK)] => {
-            let ours = first.short(CT_ACTION) == CT_COMMIT
-                && first.short(CT_ZONE) == 0
-                && first.number(CT_MARK_MASK)? == u32::MAX;
-            let (connection, packet) = (first.number(CT_MARK)?, last.number(SKBEDIT_MARK)?);
-            ours.then_some(FilterAction::Keep { connection, packet })
+        [("ct", CONTINUE)] => {
+            let is_plain = first.options.get(CT_ACTION).is_none_or(|flags| flags == [0, 0]);
+            is_plain.then_some(FilterAction::Reassemble)
         }
-        [("ct", PIPE), ("connmark", CONTINUE)] => {
-            let plain = first.short(CT_ACTION) == CT_COMMIT
-                && first.short(CT_ZONE) == 0
-                && first.options.get(CT_MARK_MASK).is_none();
+        [("skbedit", CONTINUE)] => Some(FilterAction::Tag(first.number(SKBEDIT_MARK)?)),
+        [("skbedit", PIPE), ("connmark", CONTINUE)] => {
             let zone = last.parms()?.get(20..22)?;
-            (plain && zone == [0, 0]).then_some(FilterAction::Recall)
+            (first.number(SKBEDIT_MARK)? == 0 && zone == [0, 0]).then_some(FilterAction::Recall)
         }
         [("skbmod", PIPE), ("mirred", STOLEN)] => {
             let parms = last.parms()?;

@@ -1,4 +1,4 @@
-//! Egress filters that run a BPF program (net/sched/cls_bpf.c).
+//! Filters that run a BPF program (net/sched/cls_bpf.c).
 
 use std::os::fd::RawFd;
 
@@ -8,7 +8,7 @@ use super::{
     CLSACT, EGRESS, ETH_P_IP, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError, TCA_KIND, TCA_OPTIONS,
     TCMSG, header, info, word,
 };
-use crate::netlink::{Attrs, Request};
+use crate::netlink::{Attrs, Request, Writer};
 
 const BPF_CLASSID: u16 = 3;
 const BPF_FD: u16 = 6;
@@ -26,7 +26,17 @@ pub(crate) struct EgressProgram {
 
 /// Creates or atomically replaces a filter for IPv4. The program reads `class` as `tc_classid`.
 pub(crate) fn set_egress_program(index: u32, priority: u16, program: RawFd, name: &str, class: u32) -> Request {
-    let mut w = header(index, 1, EGRESS, info(priority, ETH_P_IP));
+    set(header(index, 1, EGRESS, info(priority, ETH_P_IP)), program, name, class)
+}
+
+/// The id and the class of a filter whose program returns the verdict.
+pub(super) fn read(options: Attrs<'_>) -> Option<(u32, u32)> {
+    let is_direct = options.u32(BPF_FLAGS)? == DIRECT_ACTION;
+    Some((options.u32(BPF_ID).filter(|_| is_direct)?, options.u32(BPF_CLASSID)?))
+}
+
+/// `w` holds the filter's header.
+pub(super) fn set(mut w: Writer, program: RawFd, name: &str, class: u32) -> Request {
     w.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |o| {
         o.bytes(BPF_FD, &program.to_ne_bytes())
             .string(BPF_NAME, name)

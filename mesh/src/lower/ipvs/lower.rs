@@ -17,7 +17,8 @@ use model::{
 use super::{
     rules::Allow,
     table::{
-        self, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, SchedFlags, Scheduler, ServiceKey, mark_of,
+        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, SchedFlags, Scheduler,
+        ServiceKey, Target, mark_of,
     },
 };
 use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem};
@@ -32,6 +33,8 @@ pub struct Lowered {
     pub networks: BTreeMap<Vni, Sandbox>,
     /// Published ports, where packets enter the node.
     pub published: BTreeMap<PublishedKey, PublishedTarget>,
+    /// Ports of this node's tasks that other members may bring clients to, with their flows' idle timeout in seconds.
+    pub targets: BTreeMap<Target, u32>,
     pub problems: Vec<MeshProblem>,
 }
 
@@ -50,6 +53,7 @@ impl Lowered {
         self.problems.is_empty()
             && other.problems.is_empty()
             && self.published == other.published
+            && self.targets == other.targets
             && self.networks.len() == other.networks.len()
             && networks().all(|((vni, a), (of, b))| vni == of && same(a, b))
     }
@@ -63,6 +67,57 @@ pub struct Sandbox {
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
+}
+
+impl Sandbox {
+    /// The published ports at each address, with the mark of their service.
+    fn destinations(&self) -> impl Iterator<Item = (Target, Mark)> {
+        let of_vips = self.vips.iter().flat_map(|(vip, marks)| {
+            marks
+                .ports
+                .iter()
+                .map(|((proto, port), mark)| ((*vip, *proto, *port), *mark))
+        });
+        let all = of_vips.chain(self.near.iter().map(|(at, mark)| (*at, *mark)));
+        all.map(|((address, proto, port), mark)| (Target { address, proto, port }, mark))
+    }
+
+    /// The mark that packets to each published port get.
+    pub fn port_marks(&self) -> impl Iterator<Item = (Target, Mark)> {
+        self.destinations().map(|(to, mark)| {
+            let is_by_address = self.table.services.contains_key(&ServiceKey::by_address(to));
+            (to, if is_by_address { BY_ADDRESS } else { mark })
+        })
+    }
+
+    /// Gives each destination that `is_chosen` a copy of its mark's service.
+    fn copy_to_addresses(&mut self, is_chosen: impl Fn(ServiceKey, ServiceKey) -> bool) {
+        let copies = self.destinations().filter_map(|(to, mark)| {
+            let (by_mark, by_address) = (
+                ServiceKey::by_mark(mark, Family::of(to.address)),
+                ServiceKey::by_address(to),
+            );
+            let service = self
+                .table
+                .services
+                .get(&by_mark)
+                .filter(|_| is_chosen(by_mark, by_address))?;
+            Some((by_address, service.clone()))
+        });
+        for (key, service) in copies.collect::<Vec<_>>() {
+            self.table.services.entry(key).or_insert(service);
+        }
+    }
+
+    /// The table that replaces `seen`. A service by address stays as long as its port is published, even if no packet
+    /// is marked for it any more. Removing it would end its connections.
+    pub fn table_after(mut self, seen: &IpvsTable) -> IpvsTable {
+        // Their keys come first.
+        if seen.services.keys().next().is_some_and(|key| key.mark == BY_ADDRESS) {
+            self.copy_to_addresses(|_, by_address| seen.services.contains_key(&by_address));
+        }
+        self.table
+    }
 }
 
 /// The marks of a VIP.
@@ -110,12 +165,46 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
     }
     for (vni, sandbox) in &mut out.networks {
         sandbox.table.timeouts = timeouts(wanted, *vni);
+        if let Some(keys) = out.sticky_by_address.get(vni) {
+            sandbox.copy_to_addresses(|by_mark, _| keys.contains(&by_mark));
+            // The service by mark keeps its older connections, and takes new ones until the rules have changed.
+            for (_, service) in sandbox.table.services.iter_mut().filter(|(key, _)| keys.contains(key)) {
+                service.timeout = 0;
+            }
+        }
     }
     Lowered {
+        targets: targets(wanted, &out.networks),
         networks: out.networks,
         published: out.published,
         problems: out.problems.into_iter().collect(),
     }
+}
+
+fn targets(wanted: &DesiredMesh, networks: &BTreeMap<Vni, Sandbox>) -> BTreeMap<Target, u32> {
+    let mut out = BTreeMap::new();
+    for service in wanted.services.values() {
+        let local = service
+            .backends
+            .iter()
+            .filter(|(_, b)| matches!(b.location, BackendLocation::Local { .. }));
+        for (id, backend) in local {
+            let timeouts = networks.get(&backend.vni).map(|s| s.table.timeouts).unwrap_or_default();
+            for port in service.ports.iter().filter(|port| !port.host) {
+                let idle_s = if port.proto == Proto::Udp {
+                    timeouts.udp
+                } else {
+                    timeouts.tcp
+                };
+                let (proto, port) = (port.proto, service.target(id, port));
+                let addresses = [Family::V4, Family::V6]
+                    .into_iter()
+                    .filter_map(|family| address(backend, family));
+                out.extend(addresses.map(|address| (Target { address, proto, port }, idle_s)));
+            }
+        }
+    }
+    out
 }
 
 /// A namespace has one set of timeouts, which counts for all services there.
@@ -145,6 +234,9 @@ type PortHolder = (u32, Option<BTreeSet<IpAddr>>);
 struct Lowering {
     networks: BTreeMap<Vni, Sandbox>,
     published: BTreeMap<PublishedKey, PublishedTarget>,
+    /// Persistent services that change the port. By mark, such a service would ignore its destinations' ports
+    /// (`ip_vs_sched_persist` in ip_vs_core.c).
+    sticky_by_address: BTreeMap<Vni, BTreeSet<ServiceKey>>,
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
     problems: BTreeSet<MeshProblem>,
 }
@@ -197,7 +289,7 @@ impl Lowering {
                 for (at, port) in &mesh {
                     if let Some(mark) = self.mark(index, port) {
                         marks.ports.insert(*at, mark);
-                        self.put(*vni, mark, family, balanced(service, &here, Some(port)));
+                        self.put_port(*vni, mark, family, port, balanced(service, &here, Some(port)));
                     }
                 }
                 if let Some(mark) = other {
@@ -208,8 +300,19 @@ impl Lowering {
         }
     }
 
+    fn put_port(&mut self, vni: Vni, mark: Mark, family: Family, port: &MeshPort, service: IpvsService) {
+        let mut targets = service.dests.keys().map(|dest| dest.port).chain([port.target]);
+        if service.timeout > 0 && targets.any(|target| target != port.published) {
+            self.sticky_by_address
+                .entry(vni)
+                .or_default()
+                .insert(ServiceKey::by_mark(mark, family));
+        }
+        self.put(vni, mark, family, service);
+    }
+
     fn put(&mut self, vni: Vni, mark: Mark, family: Family, service: IpvsService) {
-        let key = ServiceKey { mark, family };
+        let key = ServiceKey::by_mark(mark, family);
         self.networks
             .entry(vni)
             .or_default()
@@ -272,7 +375,7 @@ impl Lowering {
                 };
                 entry.port = target;
                 let own: Vec<_> = way.own.iter().filter(|(_, _, b)| b.vni == vni).copied().collect();
-                self.put(vni, mark, way.family, balanced(service, &own, Some(port)));
+                self.put_port(vni, mark, way.family, port, balanced(service, &own, Some(port)));
                 (address, vec![(vni, mark)])
             } else {
                 let Some((_, address)) = way.vip else { continue };
@@ -404,18 +507,13 @@ fn balanced(
             .or_insert(dest);
         at.weight = at.weight.max(weight);
     }
-    // A persistent service by mark ignores its destinations' ports (`ip_vs_sched_persist` in ip_vs_core.c).
-    let keeps_port = port.is_none_or(|port| dests.keys().all(|dest| dest.port == port.published));
     let sticky = service.traffic.sticky;
-    let (scheduler, mut flags) = match sticky {
-        Some(_) if !keeps_port => scheduler(Lb::Maglev),
-        _ => scheduler(service.traffic.lb),
-    };
+    let (scheduler, mut flags) = scheduler(service.traffic.lb);
     flags.port &= sticky.is_none();
     IpvsService {
         scheduler,
         flags,
-        timeout: sticky.filter(|_| keeps_port).map_or(0, |sticky| sticky.timeout_s),
+        timeout: sticky.map_or(0, |sticky| sticky.timeout_s),
         dests,
     }
 }

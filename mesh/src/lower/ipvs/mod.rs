@@ -13,6 +13,6 @@ mod tests;
 pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
 pub use plan::{IpvsStep, plan};
 pub use table::{
-    Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark, SchedFlags,
-    Scheduler, ServiceKey, Settings, mark_of,
+    BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,
+    SchedFlags, Scheduler, ServiceKey, Settings, Target, mark_of,
 };

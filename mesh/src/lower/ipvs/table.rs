@@ -6,6 +6,8 @@ use std::{
     net::IpAddr,
 };
 
+use model::Proto;
+
 /// A firewall mark: `MARK_BASE + index`, the index being the log's number for (service, target port, protocol).
 pub type Mark = u32;
 
@@ -35,16 +37,51 @@ impl Family {
     }
 }
 
-/// Identifies a service by packet mark and address family.
+/// The mark of packets for a service that is found by its address. No service has it, since the log's indices start
+/// at 1. IPVS then looks for the destination (`ip_vs_service_find` in ip_vs_ctl.c).
+pub const BY_ADDRESS: Mark = MARK_BASE;
+
+/// An address, protocol and port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Target {
+    pub address: IpAddr,
+    pub proto: Proto,
+    pub port: u16,
+}
+
+/// Identifies a service by address family, and by packet mark or destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceKey {
     /// netd ignores services whose mark is outside `MARK_BASE..MARK_BASE + MARK_COUNT`.
     pub mark: Mark,
     pub family: Family,
+    /// With a destination, the mark is [`BY_ADDRESS`].
+    pub destination: Option<Target>,
+}
+
+impl ServiceKey {
+    pub fn by_mark(mark: Mark, family: Family) -> Self {
+        ServiceKey {
+            mark,
+            family,
+            destination: None,
+        }
+    }
+
+    pub fn by_address(destination: Target) -> Self {
+        ServiceKey {
+            mark: BY_ADDRESS,
+            family: Family::of(destination.address),
+            destination: Some(destination),
+        }
+    }
 }
 
 impl fmt::Display for ServiceKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(Target { address, proto, port }) = self.destination {
+            return write!(f, "{}/{proto}", std::net::SocketAddr::new(address, port));
+        }
         let family = match self.family {
             Family::V4 => "IPv4",
             Family::V6 => "IPv6",

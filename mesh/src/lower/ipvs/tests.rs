@@ -8,10 +8,7 @@ use proptest::{collection::btree_map, prelude::*, sample::Index};
 use super::*;
 
 fn key(n: u32, family: Family) -> ServiceKey {
-    ServiceKey {
-        mark: mark_of(n).unwrap(),
-        family,
-    }
+    ServiceKey::by_mark(mark_of(n).unwrap(), family)
 }
 
 fn at(family: Family, n: u8) -> DestKey {

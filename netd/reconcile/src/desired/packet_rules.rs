@@ -1,7 +1,7 @@
 //! Derives the inputs of the IPVS data path's packet filter.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
@@ -35,9 +35,17 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         networks: networks.collect(),
         v4: Some(underlay::own4(here).unwrap_or(stand_in4(here.me))),
         v6: Some(underlay::own6(here).unwrap_or(stand_in6(here.me))),
+        addresses: masquerading_addresses(lowered, here),
         answers: here.answers.iter().map(|(a, table)| (*a, answer(*table))).collect(),
         published: published.collect(),
     }
+}
+
+/// Empty unless a port masquerades, so that other changes of the host's addresses cost no run of iptables.
+fn masquerading_addresses(lowered: &Lowered, here: &HostFacts) -> BTreeSet<IpAddr> {
+    let is_needed = lowered.published.values().any(|port| port.masquerade);
+    let usable = |address: &&IpAddr| is_needed && mesh::desired::publishable(address) && !address.is_loopback();
+    here.addresses.iter().filter(usable).copied().collect()
 }
 
 /// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Hairpin connections and those to
@@ -80,18 +88,15 @@ fn marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     };
     let mut out = BTreeMap::new();
     for (vip, marks) in &sandbox.vips {
-        out.extend(
-            marks
-                .ports
-                .iter()
-                .map(|((proto, port), m)| (to(*vip, *proto, Some(*port)), *m)),
-        );
         for proto in [Proto::Tcp, Proto::Udp] {
             out.extend(marks.other.map(|m| (to(*vip, proto, None), m)));
         }
     }
-    let near = sandbox.near.iter();
-    out.extend(near.map(|((address, proto, port), m)| (to(*address, *proto, Some(*port)), *m)));
+    out.extend(
+        sandbox
+            .port_marks()
+            .map(|(at, mark)| (to(at.address, at.proto, Some(at.port)), mark)),
+    );
     out
 }
 

@@ -5,8 +5,8 @@
 //! Limits of this kernel (Debian's 6.1):
 //!
 //! - nf_tables lacks IPv4, IPv6 and inet, so netd uses iptables-legacy.
-//! - It has bpf(2), bpffs and clsact, but no BTF, JIT or unaligned access. It rejects netd's programs ("misaligned
-//!   packet access"), so mixed clusters cannot run.
+//! - It has bpf(2), bpffs and clsact, but no BTF, JIT or unaligned access. It rejects the eBPF data path's programs
+//!   ("misaligned packet access"), so mixed clusters cannot run.
 //! - It has cgroups and all namespaces, one CPU, and a 100 Hz clock with high resolution timers.
 //! - A system call takes 15 to 25 microseconds, a page fault 50, and a program start 11 ms. With two hundred threads,
 //!   another costs several ms. So load generators use one thread and few calls.

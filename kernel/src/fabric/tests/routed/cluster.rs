@@ -1,8 +1,12 @@
 //! Test fixture: hosts on one switch, and their desired overlays.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{
+    collections::BTreeMap,
+    sync::{LazyLock, Mutex},
+};
 
 use super::*;
+use crate::bpf::flows::FlowProgram;
 
 /// Whether the kernel has tc filters. If not, the tests skip the sender checks and say so. The test lane's kernel has
 /// them.
@@ -34,7 +38,17 @@ pub(super) struct Cluster {
     pub(super) underlay: Underlay,
     pub(super) folder: Folder,
     pub(super) hosts: BTreeMap<u8, Netns>,
+    /// The flow programs of hosts 1 and 2, if the kernel has tc filters.
+    pub(super) flows: BTreeMap<u8, Mutex<FlowProgram>>,
     _switch: Netns,
+}
+
+/// A new instance, which ends with its last filter and descriptor.
+fn flow_program(folder: &Folder) -> FlowProgram {
+    let bpffs = folder.path().join("bpf");
+    let program = FlowProgram::open(&bpffs.join("pins")).unwrap();
+    nix::mount::umount2(&bpffs, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    program
 }
 
 pub(super) fn vtep(host: u8) -> IpAddr {
@@ -98,7 +112,11 @@ impl Cluster {
             set_up(&host, "up0", &addresses, None);
             (n, host)
         });
+        let flows = (1..=2)
+            .filter(|_| *CLASSIFIERS)
+            .map(|n| (n, Mutex::new(flow_program(&folder))));
         Cluster {
+            flows: flows.collect(),
             underlay,
             hosts: hosts.collect(),
             folder,
@@ -195,6 +213,7 @@ impl Cluster {
         let shape = OverlayKind::Routed {
             folder: &folder,
             classifiers: *CLASSIFIERS,
+            program: self.flows.get(&host).map(|flows| flows.lock().unwrap().id()),
         };
         netns::run_in(&self.hosts[&host], || shape.want(d)).unwrap()
     }

@@ -3,7 +3,7 @@
 use mesh::{
     ipvs::{
         Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, SchedFlags, Scheduler, ServiceKey,
-        mark_of, plan,
+        Target, mark_of, plan,
     },
     lower::ipvs::rules::{Destination, HostNetwork, HostRules, SandboxRules, Transport},
 };
@@ -43,9 +43,14 @@ fn members_alone_may_send() {
     send(MACS[2], [10, 77, 99, 9], 5);
     assert_eq!(hear(&server, &mut text).unwrap().0, 1);
     assert_eq!(text[0], 5, "a single address of its own");
-    // Once it is a member, external traffic that it forwards is accepted.
+    // Once it is a member, external traffic that it forwards is accepted, but only at published targets.
     d.remotes.insert(NodeId(3), third());
     c.settle(1, &d);
+    publish(&c, 701);
+    send(MACS[3], [203, 0, 113, 9], 66);
+    send(MACS[2], theirs, 9);
+    assert_eq!((hear(&server, &mut text).unwrap().0, text[0]), (1, 9));
+    publish(&c, 700);
     send(MACS[3], [203, 0, 113, 9], 6);
     let (_, from) = hear(&server, &mut text).unwrap();
     assert_eq!((text[0], from), (6, "203.0.113.9:12345".parse().unwrap()));
@@ -66,6 +71,18 @@ fn members_alone_may_send() {
     sandbox.execute_all(&removals).unwrap();
     let round = c.settle(1, &d);
     assert_eq!(round.report.done, seen.len());
+}
+
+/// Makes this UDP port of task `a` the only target on host 1.
+fn publish(c: &Cluster, port: u16) {
+    let target = Target {
+        address: ip("10.77.16.5"),
+        proto: model::Proto::Udp,
+        port,
+    };
+    let mut flows = c.flows[&1].lock().unwrap();
+    flows.set_targets(&[(target, 300)].into()).unwrap();
+    assert_eq!(flows.set_targets(&[(target, 300)].into()).unwrap(), 0);
 }
 
 /// A member without a task.
@@ -92,11 +109,11 @@ impl Member {
         Member { mac, at }
     }
 
-    /// Forwards a client's datagram, checks the reply's addresses, and returns its payload.
-    fn brings(&self, server: &UdpSocket, text: u8) -> u8 {
+    /// Forwards a client's datagram, checks the reply, and returns the port that the task saw.
+    fn brings(&self, server: &UdpSocket, text: u8) -> u16 {
         let packet = frame(self.mac, MACS[1], [203, 0, 113, 9], [10, 77, 16, 5], text);
         self.at.send_to(&packet, "198.18.0.1:4789").unwrap();
-        answer(server, text);
+        let port = answer(server, text);
         let mut back = [0; 256];
         let (n, _) = hear(&self.at, &mut back).unwrap();
         let inner = &back[8..n];
@@ -107,22 +124,23 @@ impl Member {
             (&[10, 77, 16, 5][..], &[203, 0, 113, 9][..])
         );
         assert_eq!(inner[34..38], [0x02, 0xbc, 0x30, 0x39]);
-        inner[42]
+        assert_eq!(inner[42], text + 100);
+        port
     }
 }
 
-/// Receives `text` as the task and replies with `text + 100`.
-fn answer(server: &UdpSocket, text: u8) {
+/// Receives `text` as the task and replies with `text + 100`. Returns the client's port.
+fn answer(server: &UdpSocket, text: u8) -> u16 {
     let mut heard = [0; 8];
     let (n, from) = hear(server, &mut heard).unwrap();
-    assert_eq!((&heard[..n], from), (&[text][..], "203.0.113.9:12345".parse().unwrap()));
+    assert_eq!((&heard[..n], from.ip()), (&[text][..], ip("203.0.113.9")));
     server.send_to(&[text + 100], from).unwrap();
+    from.port()
 }
 
-/// A client uses one port through a node that has no task, through another one, and through the task's own node, whose
-/// IPVS takes all of them for one flow.
+/// A client uses one port through two nodes that have no task, and through the task's own node.
 #[test]
-fn a_reply_goes_to_the_node_that_the_client_asked_last() {
+fn each_ingress_node_has_its_own_flow() {
     if !*CLASSIFIERS {
         return;
     }
@@ -131,6 +149,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     let mut d = c.desired(1, &[("a", 4096, 5)]);
     d.remotes.insert(NodeId(3), third());
     c.settle(1, &d);
+    publish(&c, 700);
     let sandbox = Netns::open(&c.sandbox(1, 4096)).unwrap();
     let (vip, mark) = (ip("10.77.0.1"), mark_of(1).unwrap());
     let destination = Destination {
@@ -148,16 +167,12 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     let server = socket(&a, "10.77.16.5:700");
     server.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let (second, third) = (Member::new(&c, 2), Member::new(&c, 3));
-    for (text, by) in (1..).zip([&second, &third, &second]) {
-        assert_eq!(by.brings(&server, text), text + 100);
-    }
+    let ports = [second.brings(&server, 1), third.brings(&server, 2)];
+    assert!(ports[0] == 12345 && ports[1] != 12345, "{ports:?}");
 
     let balanced = netns::run_in(&sandbox, || {
         let mut ipvs = Ipvs::open().ok()?;
-        let key = ServiceKey {
-            mark,
-            family: Family::V4,
-        };
+        let key = ServiceKey::by_mark(mark, Family::V4);
         let dest = DestKey {
             address: ip("10.77.16.5"),
             port: 700,
@@ -191,13 +206,14 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     for text in [10, 20, 30] {
         client.send_to(&[text], "10.77.0.1:80").unwrap();
-        answer(&server, text);
+        assert!(!ports.contains(&answer(&server, text)));
         let mut back = [0; 8];
         let (n, from) = hear(&client, &mut back).unwrap();
         assert_eq!((&back[..n], from), (&[text + 100][..], "10.77.0.1:80".parse().unwrap()));
-        for (more, by) in (1..).zip([&third, &second]) {
-            assert_eq!(by.brings(&server, text + more), text + more + 100);
-        }
+        assert_eq!(
+            [second.brings(&server, text + 1), third.brings(&server, text + 2)],
+            ports
+        );
     }
 
     // Hairpin traffic passes through the host, which gives it another source.
@@ -215,6 +231,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
         v6: None,
         published: Default::default(),
         answers: Default::default(),
+        addresses: Default::default(),
     };
     Firewall::open(&c.hosts[&1]).unwrap().apply(&host.rules()).unwrap();
     let own = socket(&a, "10.77.16.5:888");
@@ -227,7 +244,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     let (n, from) = hear(&own, &mut heard).unwrap();
     assert_eq!((&heard[..n], from), (&[140][..], "10.77.0.1:80".parse().unwrap()));
 
-    // Fragmented in both directions. Fragments do not change a connection's return path.
+    // Fragmented in both directions.
     let fresh = socket(&c.hosts[&1], "203.0.113.9:12346");
     for (text, by) in [(1, None), (2, Some(&third)), (3, None)] {
         let large = [text; 3000];
@@ -259,7 +276,7 @@ fn a_reply_goes_to_the_node_that_the_client_asked_last() {
     set_up(&a, "eth0", &["10.77.16.6/32"], None);
     let liar = socket(&a, "10.77.16.6:700");
     liar.send_to(b"a lie", "203.0.113.9:12345").unwrap();
-    assert_eq!(second.brings(&server, 77), 177, "the lie was not heard");
+    assert_eq!(second.brings(&server, 77), 12345, "the lie was not heard");
 }
 
 fn ip(a: &str) -> IpAddr {

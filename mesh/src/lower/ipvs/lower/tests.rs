@@ -248,10 +248,7 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
     assert_eq!(to(&l), app, "of two equals the first");
     for (net, first) in [(APP, "10.77.1.1:80"), (DB, "10.78.1.1:80")] {
         let sandbox = &l.networks[&vni(net)];
-        let key = ServiceKey {
-            mark: MARK_BASE + 1,
-            family: Family::V4,
-        };
+        let key = ServiceKey::by_mark(MARK_BASE + 1, Family::V4);
         let dests: Vec<String> = sandbox.table.services[&key]
             .dests
             .keys()
@@ -473,10 +470,7 @@ fn backends_that_a_change_has_not_reached_are_sent_to_their_own_ports() {
     s.others = [(backend(1, APP, 1).0, [(at.clone(), 8080)].into())].into();
     s.silent = [(backend(3, APP, 3).0, [at].into())].into();
     let l = lower(&wanted([s]));
-    let key = ServiceKey {
-        mark: MARK_BASE + 1,
-        family: Family::V4,
-    };
+    let key = ServiceKey::by_mark(MARK_BASE + 1, Family::V4);
     let table = &l.networks[&vni(APP)].table;
     let dests = |key: &ServiceKey| {
         let all = table.services[key].dests.iter();
@@ -536,4 +530,67 @@ fn a_service_alone_changes_as_it_does_among_all() {
     let nowhere =
         |s: &mut WantedService| s.backends.get_mut(&of(1)).unwrap().location = BackendLocation::Local { ifindex: 0 };
     assert!(!change(&nowhere).0);
+}
+
+fn target(address: &str, port: u16) -> Target {
+    Target {
+        address: address.parse().unwrap(),
+        proto: Proto::Tcp,
+        port,
+    }
+}
+
+#[test]
+fn members_may_bring_clients_to_the_published_targets_of_local_tasks() {
+    let mut web = service(&[("80:8080", 1)], [backend(1, APP, 1), backend(2, APP, 2)]);
+    let before = lower(&wanted([web.clone()]));
+    let idle_s = before.networks[&vni(APP)].table.timeouts.tcp;
+    let at = |port| BTreeMap::from(["10.77.1.1", "fd00::1:1"].map(|address| (target(address, port), idle_s)));
+    assert_eq!(before.targets, at(8080));
+    // A task that an update has not reached keeps its port.
+    web.others
+        .insert(backend(1, APP, 1).0, [(port("80:8080", 1), 81)].into());
+    let after = lower(&wanted([web.clone()]));
+    assert_eq!(after.targets, at(81));
+    assert!(!before.differs_in_backends_alone(&after));
+    web.ports = [MeshPort {
+        host: true,
+        ..port("80", 1)
+    }]
+    .into();
+    assert_eq!(lower(&wanted([web])).targets, BTreeMap::new());
+}
+
+#[test]
+fn a_sticky_port_with_another_target_is_persistent_by_address() {
+    let sandbox = |web: &WantedService| lower(&wanted([web.clone()])).networks.remove(&vni(APP)).unwrap();
+    let mark_at = |s: &Sandbox, to| s.port_marks().find(|(at, _)| *at == to).unwrap().1;
+    let mut web = service(&[("80:8080", 1), ("443", 2)], [backend(1, APP, 1), backend(2, APP, 2)]);
+    web.traffic.lb = Lb::Rr;
+    web.traffic.sticky = Some(model::spec::Sticky { timeout_s: 60 });
+    let sticky = sandbox(&web);
+    for address in ["10.77.0.2", "fd00::2", "198.18.0.1"] {
+        let service = &sticky.table.services[&ServiceKey::by_address(target(address, 80))];
+        assert_eq!((service.scheduler, service.timeout), (Scheduler::Rr, 60));
+        assert!(service.dests.keys().map(|dest| dest.port).eq([8080, 8080]));
+        assert_eq!(mark_at(&sticky, target(address, 80)), BY_ADDRESS);
+        assert_eq!(mark_at(&sticky, target(address, 443)), MARK_BASE + 2);
+    }
+
+    // Without the option, the services by address keep their connections and follow the backends.
+    let vip = target("10.77.0.2", 80);
+    web.traffic.sticky = None;
+    web.backends.pop_last();
+    assert_eq!(mark_at(&sandbox(&web), vip), MARK_BASE + 1);
+    let kept = sandbox(&web).table_after(&sticky.table);
+    assert_eq!(kept.services[&ServiceKey::by_address(vip)].dests.len(), 1);
+    assert_eq!(sandbox(&web).table_after(&kept), kept);
+    web.ports.clear();
+    assert!(
+        sandbox(&web)
+            .table_after(&kept)
+            .services
+            .keys()
+            .all(|key| key.destination.is_none())
+    );
 }

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use super::{
     super::{Family, Mark},
@@ -30,6 +30,8 @@ pub struct HostRules {
     pub v4: Option<Ipv4Addr>,
     /// The same for IPv6. There is no `[::1]`: it is refused.
     pub v6: Option<Ipv6Addr>,
+    /// Addresses of this node. A masquerading port shows the one that the client connected to, else `v4` or `v6`.
+    pub addresses: BTreeSet<IpAddr>,
     /// Addresses of this node whose packets leave by another table than `main`, and the mark that leads a reply there.
     pub answers: BTreeMap<IpAddr, Mark>,
     /// Published ports. No two are of one protocol, port and address.
@@ -91,6 +93,9 @@ const POOLS: &str = "pools";
 const MEMBERS: &str = "members";
 const OUTSIDE: &str = "outside";
 
+/// RFC 3927. Clouds serve a host's credentials there. A task's gateway answers in its sandbox.
+const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
+
 const SOURCE: ListKey = ListKey {
     from: true,
     to: false,
@@ -121,7 +126,8 @@ impl HostRules {
         Device::prefix(&self.prefix)
     }
 
-    /// Exempts the tunnel from conntrack, and drops outside packets with a source in the cluster's subnets.
+    /// Exempts the tunnel from conntrack, and drops outside packets with a source in the cluster's subnets. Keeps
+    /// tasks from link-local addresses, also from those of the host.
     fn raw(&self, r: &mut Rules) {
         use {Hook::*, Match::*, TableName::Raw};
         if let Some((address, port)) = self.tunnel {
@@ -141,6 +147,12 @@ impl HostRules {
             r.add(Raw, Prerouting, here.clone(), Action::AcceptBy(MEMBERS));
             r.add(Raw, Prerouting, here, Action::Drop);
         }
+        r.add(
+            Raw,
+            Prerouting,
+            [In(self.inside()), To(LINK_LOCAL.into())],
+            Action::Drop,
+        );
         for device in [self.inside(), Device::named("lo")] {
             r.add(Raw, Prerouting, [In(device)], Action::Return);
         }
@@ -278,6 +290,14 @@ impl HostRules {
             masked.entries.extend(entries);
         }
         if !masked.entries.is_empty() {
+            for a in self.addresses.iter().filter(|a| own().all(|own| own != **a)) {
+                r.add(
+                    Nat,
+                    Postrouting,
+                    [Out(self.inside()), Listed(MASKED), FirstTo(*a)],
+                    Action::Source(*a),
+                );
+            }
             for a in own() {
                 r.add(
                     Nat,

@@ -146,6 +146,8 @@ pub enum Match {
     Translated,
     /// It is a reply in a flow that began with a packet to this address.
     Answers(IpAddr),
+    /// Its flow began with a packet to this address.
+    FirstTo(IpAddr),
     /// The reverse-path check fails.
     NoWayBack,
     /// It is in a list.
@@ -199,7 +201,7 @@ pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
         match m {
             Match::Of(f) => out.retain(|o| o == f),
             Match::From(n) | Match::To(n) | Match::NotTo(n) => out.retain(|o| *o == of(n)),
-            Match::Answers(a) => out.retain(|o| *o == Family::of(*a)),
+            Match::Answers(a) | Match::FirstTo(a) => out.retain(|o| *o == Family::of(*a)),
             _ => {}
         }
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt::Write, net::IpAddr};
 
 use ipnet::IpNet;
 
-pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, removal};
+pub use self::saved::{OccupiedChain, RestoreRun, Saved, change, change_between, removal};
 use super::{
     super::Family,
     fingerprint,
@@ -207,6 +207,7 @@ impl Spec {
             Match::Known => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),
             Match::Translated => self.rest.push("-m conntrack --ctstate DNAT"),
             Match::Answers(a) => self.marks.push(format!("-m conntrack --ctorigdst {a} --ctdir REPLY")),
+            Match::FirstTo(a) => self.marks.push(format!("-m conntrack --ctorigdst {a}")),
             Match::NoWayBack => self.rest.push("-m rpfilter --invert"),
         }
     }

@@ -180,6 +180,26 @@ pub fn change(
     Ok(out)
 }
 
+/// The runs that turn `held` into `wanted` in both families, if no other program has changed netd's chains.
+pub fn change_between(
+    held: &BTreeMap<(TableName, Family), Chains>,
+    wanted: &BTreeMap<(TableName, Family), Chains>,
+) -> Option<Vec<RestoreRun>> {
+    let mut out = Vec::new();
+    for family in [Family::V4, Family::V6] {
+        let mut saved = Saved::default();
+        for ((table, _), chains) in held.iter().filter(|((_, f), _)| *f == family) {
+            let jumps = chains
+                .jumps
+                .iter()
+                .map(|(from, to)| ((*from).to_owned(), vec![jump(to)]));
+            saved.tables.entry(*table).or_default().chains = chains.ours.clone().into_iter().chain(jumps).collect();
+        }
+        out.extend(change(family, &saved, wanted).ok()?);
+    }
+    Some(out)
+}
+
 /// The runs that leave nothing of ours in one family's tables. Chains that others made under our names stay.
 pub fn removal(family: Family, saved: &Saved) -> Vec<RestoreRun> {
     let mut saved = saved.clone();

@@ -343,10 +343,15 @@ impl Draft {
             }
             Match::Answers(a) => {
                 self.of_family(false);
-                let text = format!("ct direction reply ct original {} daddr {a}", self.ip());
-                self.say(text);
+                self.say("ct direction reply");
                 self.expressions.push(Flow(FlowKey::Direction, 0));
                 self.expressions.push(Compare(0, Comparison::Is, vec![REPLY]));
+                self.matched(&Match::FirstTo(*a), rules);
+            }
+            Match::FirstTo(a) => {
+                self.of_family(false);
+                let text = format!("ct original {} daddr {a}", self.ip());
+                self.say(text);
                 self.expressions
                     .push(Flow(FlowKey::FirstDestination(Family::of(*a)), 0));
                 self.expressions.push(Compare(0, Comparison::Is, octets(*a)));

@@ -1,0 +1,241 @@
+//! Access to the packet. It goes through the kernel's copy functions, so the packet need not be linear or aligned.
+
+use aya_ebpf::{
+    bindings::__sk_buff,
+    helpers::generated::{bpf_skb_load_bytes, bpf_skb_store_bytes},
+};
+
+use crate::maps::FlowKey;
+
+pub(crate) const TCP: u8 = 6;
+pub(crate) const UDP: u8 = 17;
+pub(crate) const SCTP: u8 = 132;
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
+/// Extension headers of IPv6.
+const HOP_BY_HOP: u8 = 0;
+const ROUTING: u8 = 43;
+const FRAGMENT: u8 = 44;
+const DESTINATION: u8 = 60;
+const MAX_EXTENSIONS: u32 = 4;
+
+pub(crate) const FIN: u8 = 1;
+pub(crate) const SYN: u8 = 2;
+pub(crate) const RST: u8 = 4;
+
+const ETHERNET: u32 = 14;
+const ETH_P_IP: u32 = 0x0800u16.to_be() as u32;
+const ETH_P_IPV6: u32 = 0x86ddu16.to_be() as u32;
+const MAPPED: u32 = 0xffffu32.to_be();
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// TCP, UDP or SCTP, with its header.
+    Ports,
+    /// An ICMP error that quotes such a packet.
+    Error,
+    LaterFragment,
+    Other,
+}
+
+/// For an ICMP error, the fields describe the quoted packet.
+#[derive(Default)]
+pub(crate) struct Headers {
+    pub(crate) source: [u32; 4],
+    pub(crate) destination: [u32; 4],
+    pub(crate) ports: [u16; 2],
+    /// Offsets in the frame: the transport header, the end of the packet, and an error's ICMP header or 0.
+    pub(crate) transport: u32,
+    pub(crate) end: u32,
+    pub(crate) icmp: u32,
+    pub(crate) fragment_id: u32,
+    pub(crate) protocol: u8,
+    pub(crate) tcp_flags: u8,
+    pub(crate) is_fragment: bool,
+    is_later_fragment: bool,
+    pub(crate) quotes_own_sender: bool,
+}
+
+impl Headers {
+    #[inline(always)]
+    pub(crate) fn key_to_task(&self, key: &mut FlowKey) {
+        (key.client, key.task) = (self.source, self.destination);
+        [key.client_port, key.task_port] = self.ports;
+        key.protocol = self.protocol.into();
+    }
+
+    #[inline(always)]
+    pub(crate) fn key_from_task(&self, key: &mut FlowKey) {
+        (key.task, key.client) = (self.source, self.destination);
+        [key.task_port, key.client_port] = self.ports;
+        key.protocol = self.protocol.into();
+    }
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct Ipv4 {
+    version: u8,
+    tos: u8,
+    length: u16,
+    id: u16,
+    fragment: u16,
+    ttl: u8,
+    protocol: u8,
+    checksum: u16,
+    source: u32,
+    destination: u32,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct Ipv6 {
+    version: u32,
+    length: u16,
+    next: u8,
+    hop_limit: u8,
+    source: [u32; 4],
+    destination: [u32; 4],
+}
+
+/// The last two fields are those of a fragment header.
+#[repr(C)]
+#[derive(Default)]
+struct Extension {
+    next: u8,
+    length: u8,
+    fragment: u16,
+    id: u32,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Packet(pub(crate) *mut __sk_buff);
+
+impl Packet {
+    #[inline(always)]
+    pub(crate) fn mark(self) -> u32 {
+        // SAFETY: the context is valid for the whole run.
+        unsafe { (*self.0).mark }
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_mark(self, mark: u32) {
+        // SAFETY: as above.
+        unsafe { (*self.0).mark = mark }
+    }
+
+    /// The class id of the filter that runs this program (`cls_bpf_classify`, net/sched/cls_bpf.c).
+    #[inline(always)]
+    pub(crate) fn class_id(self) -> u32 {
+        // SAFETY: as above.
+        unsafe { (*self.0).tc_classid }
+    }
+
+    #[inline(always)]
+    pub(crate) fn parse(self, headers: &mut Headers) -> Content {
+        self.try_parse(headers).unwrap_or(Content::Other)
+    }
+
+    #[inline(always)]
+    fn try_parse(self, headers: &mut Headers) -> Option<Content> {
+        // SAFETY: as above.
+        let is_v6 = match unsafe { (*self.0).protocol } {
+            ETH_P_IP => false,
+            ETH_P_IPV6 => true,
+            _ => return None,
+        };
+        self.read_ip(ETHERNET, is_v6, headers)?;
+        if headers.is_later_fragment {
+            return Some(Content::LaterFragment);
+        }
+        let mut content = Content::Ports;
+        if headers.protocol == if is_v6 { ICMPV6 } else { ICMP } {
+            // Unreachable, too big, time exceeded, parameter problem (RFC 792, RFC 4443).
+            let kind: u8 = self.read(headers.transport)?;
+            if !(if is_v6 {
+                matches!(kind, 1..=4)
+            } else {
+                matches!(kind, 3 | 11 | 12)
+            }) {
+                return None;
+            }
+            let sender = headers.source;
+            headers.icmp = headers.transport;
+            self.read_ip(headers.icmp + 8, is_v6, headers)?;
+            let [a, b, c, d] = headers.destination;
+            headers.quotes_own_sender = (a ^ sender[0]) | (b ^ sender[1]) | (c ^ sender[2]) | (d ^ sender[3]) == 0;
+            content = Content::Error;
+        }
+        if headers.is_later_fragment || !matches!(headers.protocol, TCP | UDP | SCTP) {
+            // With ports of 0, the error matches no flow.
+            return (content == Content::Error).then_some(content);
+        }
+        self.read_into(headers.transport, &mut headers.ports)?;
+        if headers.protocol == TCP && content == Content::Ports {
+            self.read_into(headers.transport + 13, &mut headers.tcp_flags)?;
+        }
+        Some(content)
+    }
+
+    #[inline(always)]
+    fn read_ip(self, offset: u32, is_v6: bool, headers: &mut Headers) -> Option<()> {
+        if is_v6 {
+            return self.read_ipv6(offset, headers);
+        }
+        let ip: Ipv4 = self.read(offset)?;
+        headers.source = [0, 0, MAPPED, ip.source];
+        headers.destination = [0, 0, MAPPED, ip.destination];
+        headers.protocol = ip.protocol;
+        headers.transport = offset + u32::from(ip.version & 0xf) * 4;
+        headers.end = offset + u32::from(u16::from_be(ip.length));
+        headers.fragment_id = u32::from(ip.id) | u32::from(ip.protocol) << 16;
+        headers.is_fragment = ip.fragment & 0x3fffu16.to_be() != 0;
+        headers.is_later_fragment = ip.fragment & 0x1fffu16.to_be() != 0;
+        Some(())
+    }
+
+    #[inline(always)]
+    fn read_ipv6(self, offset: u32, headers: &mut Headers) -> Option<()> {
+        let ip: Ipv6 = self.read(offset)?;
+        (headers.source, headers.destination) = (ip.source, ip.destination);
+        headers.protocol = ip.next;
+        headers.transport = offset + size_of::<Ipv6>() as u32;
+        headers.end = headers.transport + u32::from(u16::from_be(ip.length));
+        for _ in 0..MAX_EXTENSIONS {
+            if headers.is_later_fragment || !matches!(headers.protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION) {
+                break;
+            }
+            let extension: Extension = self.read(headers.transport)?;
+            headers.transport += 8;
+            if headers.protocol == FRAGMENT {
+                (headers.is_fragment, headers.fragment_id) = (true, extension.id);
+                headers.is_later_fragment = extension.fragment & 0xfff8u16.to_be() != 0;
+            } else {
+                headers.transport += u32::from(extension.length) * 8;
+            }
+            headers.protocol = extension.next;
+        }
+        Some(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn read<T: Default>(self, offset: u32) -> Option<T> {
+        let mut value = T::default();
+        self.read_into(offset, &mut value)?;
+        Some(value)
+    }
+
+    #[inline(always)]
+    fn read_into<T>(self, offset: u32, to: &mut T) -> Option<()> {
+        // SAFETY: callers pass integers, or structures of them without padding.
+        let result = unsafe { bpf_skb_load_bytes(self.0.cast(), offset, (to as *mut T).cast(), size_of::<T>() as u32) };
+        (result == 0).then_some(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn write<T>(self, offset: u32, from: &T, flags: u32) -> Option<()> {
+        let (from, len) = ((from as *const T).cast(), size_of::<T>() as u32);
+        // SAFETY: as above.
+        (unsafe { bpf_skb_store_bytes(self.0, offset, from, len, flags.into()) } == 0).then_some(())
+    }
+}

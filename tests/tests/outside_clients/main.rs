@@ -1,0 +1,100 @@
+//! The border between tasks and the outside: flows from one client port through several nodes, and what stays closed.
+//!
+//! The only backend runs on n2.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Attached, Host, Lab, OUTSIDE_V4, eventually};
+use tests::{all_answered, create_app_network, in_cluster, tally};
+
+const ONE_PORT: [&str; 4] = ["/usr/bin/python3", "-S", "-c", include_str!("one_port.py")];
+/// An address that the lab's switch holds, and one that a node holds.
+const LINK_LOCAL: [&str; 2] = ["169.254.7.7", "169.254.7.8"];
+
+#[test]
+fn one_client_port_comes_through_several_nodes() {
+    in_cluster("oneport", 3, |lab| {
+        let (n1, n2, n3, client) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?, lab.client()?);
+        attach_backend(lab)?;
+        let protocols = if has_sctp(client)? { "tcp,udp,sctp" } else { "tcp,udp" };
+        n2.serve_in_netns("web", "serve", &[&ONE_PORT[..], &["serve", protocols]].concat())?;
+        for protocol in protocols.split(',') {
+            publish(n1, &format!("7/{protocol}"))?;
+        }
+        // The backend's own node comes last, then first.
+        let orders = [[n1, n3, n2], [n2, n1, n3]];
+        let v4 = orders.map(|nodes| nodes.map(|node| node.v4().to_string()).join(","));
+        let v6 = orders.map(|nodes| nodes.map(|node| node.v6().to_string()).join(","));
+        let mut argv = [&ONE_PORT[..], &["ask", protocols, "20000"]].concat();
+        argv.extend(v4.iter().chain(&v6).map(String::as_str));
+        print!("{}", client.run(&argv)?.ok()?.stdout);
+        Ok(())
+    });
+}
+
+#[test]
+fn members_reach_only_published_targets() {
+    in_cluster("targets", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let backend = attach_backend(lab)?;
+        n1.attach("task", "app", None)?;
+        for port in ["80", "9000"] {
+            n2.serve_in_netns("web", port, &["lab-tool", "serve", "--port", port])?;
+        }
+        publish(n1, "80")?;
+        all_answered(n1, None, &format!("--to {} -n 3", n1.at(80)))?;
+        let v6 = backend.v6.context("the backend has no IPv6 address")?;
+        for to in [format!("{}:9000", backend.v4), format!("[{v6}]:9000")] {
+            for flag in ["", "--udp"] {
+                all_answered(n1, Some("task"), &format!("--to {to} -n 3 {flag}"))?;
+                // The host's own address is outside the network.
+                is_closed(n1, None, &format!("{to} {flag}"))?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn tasks_reach_no_link_local_address() {
+    in_cluster("linklocal", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        n1.attach("task", "app", None)?;
+        for (holder, address) in [lab.switch(), n1].into_iter().zip(LINK_LOCAL) {
+            holder.sh(&format!("ip addr add {address}/32 dev lo"))?.ok()?;
+            holder.serve("serve", &["lab-tool", "serve", "--port", "8000"])?;
+            all_answered(n1, None, &format!("--to {address}:8000 -n 3"))?;
+            for flag in ["", "--udp"] {
+                is_closed(n1, Some("task"), &format!("{address}:8000 {flag}"))?;
+            }
+        }
+        all_answered(n1, Some("task"), &format!("--to {OUTSIDE_V4}:8000 -n 3"))?;
+        Ok(())
+    });
+}
+
+fn attach_backend(lab: &Lab) -> anyhow::Result<Attached> {
+    let n1 = lab.host("n1")?;
+    create_app_network(n1)?;
+    n1.netctl("service create web --network app")?.ok()?;
+    lab.host("n2")?.attach("web", "app", Some("web"))
+}
+
+fn publish(host: &Host, port: &str) -> anyhow::Result<()> {
+    let published = || Ok(host.netctl(&format!("service publish web {port}"))?.ok()?.success());
+    eventually("the port to be published", Duration::from_secs(30), published).map(drop)
+}
+
+fn has_sctp(host: &Host) -> anyhow::Result<bool> {
+    // The attempt loads the module.
+    tally(host, None, &format!("--to {} -n 1 --sctp", host.at(7)))?;
+    Ok(std::fs::read_to_string("/proc/net/protocols")?.contains("SCTP"))
+}
+
+fn is_closed(host: &Host, netns: Option<&str>, to: &str) -> anyhow::Result<()> {
+    let seen = tally(host, netns, &format!("-n 2 --timeout-ms 500 --to {to}"))?;
+    ensure!(seen.ok() == 0, "{to} answers: {seen}");
+    Ok(())
+}
