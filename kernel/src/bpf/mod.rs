@@ -11,6 +11,7 @@ mod bpffs;
 mod clock;
 mod error;
 mod flow_counters;
+pub mod flows;
 mod hooks;
 mod install;
 pub mod lookup;
