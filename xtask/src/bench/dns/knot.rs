@@ -1,14 +1,11 @@
 //! Debian's Knot DNS with one UDP worker. It is unpacked, since its installation would start a service.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use lab::{Host, Process};
 use nix::sched::{sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-
-use crate::{engines::output, packages::Apt};
 
 pub(super) const NETNS: &str = "knot";
 
@@ -24,17 +21,7 @@ const PACKAGES: [&str; 7] = [
 ];
 
 pub(super) fn unpack(host: &Host) -> anyhow::Result<()> {
-    let archives = host.folder().join("archives");
-    fs::create_dir(&archives)?;
-    Apt::default().download(&PACKAGES, &archives)?;
-    for archive in fs::read_dir(&archives)? {
-        output(
-            Command::new("dpkg-deb")
-                .arg("-x")
-                .arg(archive?.path())
-                .arg(host.folder().join("knot")),
-        )?;
-    }
+    crate::bench::unpack::unpack(&PACKAGES, &host.folder().join("knot"))?;
     host.make_netns(NETNS)?;
     host.sh_in(Some(NETNS), "ip link set lo up")?.ok().map(drop)
 }
