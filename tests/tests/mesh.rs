@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use lab::traffic::Tally;
 use lab::{Lab, eventually};
 use tests::{
-    SERVICE, address_kept, all_answered, create_app_network, create_web, fetch_whole, in_cluster, rate, running,
-    start_tally, tally, vip_of,
+    SERVICE, address_kept, all_answered, by_ipvs, create_app_network, create_web, fetch_whole, in_cluster, rate,
+    running, start_tally, tally, vip_of,
 };
 
 #[test]
@@ -52,7 +52,8 @@ fn every_node_answers_everybody() {
 
         // Two connections from the same port through two nodes collide at a backend (docs/design/contracts.md, "On the
         // wire").
-        let (mut both, often) = (Vec::new(), rate(400));
+        // User-Mode Linux cannot carry 800 connections a second, not even through one node.
+        let (mut both, often) = (Vec::new(), rate(if by_ipvs() { 100 } else { 400 }));
         for node in ["n2", "n3"] {
             let to = lab.host(node)?.at(80);
             let words = format!("--to {to} --rate {often} --duration 5");
