@@ -16,14 +16,16 @@ use model::{Intent, api::KernelWrites};
 use netd_agent::datapath::{DatapathInputs, Reconciled};
 use tokio::sync::watch;
 
-use crate::{pass::KernelHandles, problem_names, wake::Wake};
+use crate::{
+    pass::KernelHandles,
+    problem_names,
+    wake::{IDLE, Wake},
+};
 
 /// Delay before a pass, so that a burst of changes costs one plan.
 const GATHER: Duration = Duration::from_millis(3);
 /// A changed row or endpoint gets its pass at once, if the last pass ended this long ago.
 const QUIET: Duration = Duration::from_millis(10);
-/// Interval of the full resync, which finds changes that raised no event.
-pub(crate) const IDLE: Duration = Duration::from_secs(10);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
 /// idle daemon's work.
 const MAPS: Duration = Duration::from_secs(60);

@@ -1,14 +1,18 @@
 //! The reasons for a pass, and the threads that wait for the kernel's events.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-    mpsc::{SyncSender, TrySendError},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{SyncSender, TrySendError},
+    },
+    time::Duration,
 };
 
 use kernel::rtnl::Events;
 
-use crate::pass_loop::IDLE;
+/// Interval of the full resync, which finds changes that raised no event.
+pub(crate) const IDLE: Duration = Duration::from_secs(10);
 
 pub(crate) enum Wake {
     Look,
