@@ -105,6 +105,15 @@ mod tests {
         tests::{endpoint, intent},
     };
 
+    /// Stored lines must stay readable.
+    #[test]
+    fn a_line_of_release_0_2_counts_for_its_epoch() {
+        let stored = b"31e80e2c1a108d93 {\"a\":{\"healthy\":false}}\n";
+        let healthy = |change: ExtrasChange| Vec::from_iter(change.values().map(|extras| extras.healthy));
+        assert_eq!(parse(7, stored).map(healthy), Some(vec![Some(false)]));
+        assert_eq!(parse(8, stored), None);
+    }
+
     #[test]
     fn extras_survive_restarts_a_torn_line_and_a_full_log() {
         let dir = std::env::temp_dir().join(format!("netd-extras-{}", std::process::id()));
