@@ -199,14 +199,18 @@ fn serve(manager: &Host, node: &Host, service: &str) -> anyhow::Result<()> {
     node.serve_in_netns(&backend.netns, service, &["lab-tool", "serve", "--port", "80"])
 }
 
-/// Adds [`TASK`] and a service on n1. Returns the addresses of the backend on n2, of its VIP, and of the new VIP.
+/// Adds [`TASK`] and two more backends. Returns the address of one on n2, and VIPs that lead to n2 and to n1.
 fn add_tasks(lab: &Lab) -> anyhow::Result<[String; 3]> {
     let n1 = lab.host("n1")?;
     n1.attach(TASK, "bench", None)?;
     serve(n1, n1, "near")?;
-    let backend = tests::resolve(n1, TASK, "tasks.web")?
-        .pop_first()
-        .context("web has no task")?;
+    // Behind its VIP, a backend would meet the closed connections that the task has made to its own address.
+    serve(n1, lab.host("n2")?, "peer")?;
+    let address = || tests::resolve(n1, TASK, "tasks.peer");
+    eventually("the name of peer", Duration::from_secs(10), || {
+        Ok(!address()?.is_empty())
+    })?;
+    let backend = address()?.pop_first().context("peer has no task")?;
     let [remote, local] = [vip_of(n1, "web")?.v4, vip_of(n1, "near")?.v4];
     Ok([format!("{backend}:80"), format!("{remote}:80"), format!("{local}:80")])
 }
