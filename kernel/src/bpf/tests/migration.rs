@@ -6,7 +6,7 @@ use std::{
     os::fd::AsFd as _,
     path::Path,
     process::Command,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -22,12 +22,12 @@ use super::{
     lifecycle::overwrite_config,
     packets::{ACK, SYN},
     traffic::serve,
-    world::{World, ifindex, ip, isolated, run},
+    world::{ifindex, ip, isolated, run},
 };
 use crate::{
     bpf::{
         DataPath, Hook, bpffs,
-        install::{Installation, Installed, former_pin},
+        install::{Installation, former_pin},
         object::{Build, THIS_BUILD, map_pin},
         sys,
     },
@@ -59,19 +59,21 @@ fn wider_object() -> Vec<u8> {
     elf
 }
 
-fn install(dir: &Path, build: Build<'_>, choose: impl FnOnce(Sizes) -> Sizes) -> Installed {
-    Installation::prepare(dir, build, choose).unwrap().finish().unwrap()
-}
-
 fn shape(dir: &Path, map: &str) -> (u32, u32) {
     let shape = sys::shape(sys::get(&map_pin(dir, map)).unwrap().as_fd()).unwrap();
     (shape.value, shape.entries)
 }
 
-/// Sends datagrams without a repetition until `stop`, each second one as a new flow. Returns their number, and those
-/// that got no answer or whose flow got another port at the backend.
-fn converse(w: &World, netns: &str, to: SocketAddr, stop: &AtomicBool) -> (u32, u32) {
-    w.within(netns, || {
+/// The clients of one change, and how far each has come.
+struct Clients {
+    rounds: [AtomicU32; 4],
+    stop: AtomicBool,
+}
+
+impl Clients {
+    /// Sends datagrams without a repetition until `stop`, each second one as a new flow. Returns how many got no
+    /// answer, or another port at the backend.
+    fn converse(&self, number: usize, to: SocketAddr) -> u32 {
         let connect = || {
             let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap();
             socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -85,13 +87,48 @@ fn converse(w: &World, netns: &str, to: SocketAddr, stop: &AtomicBool) -> (u32, 
         };
         let lasting = connect();
         let first = ask(&lasting);
-        let (mut sent, mut failed) = (0, u32::from(first.is_none()));
-        while !stop.load(Relaxed) {
+        let mut failed = u32::from(first.is_none());
+        while failed == 0 && !self.stop.load(Relaxed) {
             failed += u32::from(ask(&connect()).is_none()) + u32::from(ask(&lasting) != first);
-            sent += 2;
+            self.rounds[number].fetch_add(1, Relaxed);
         }
-        (sent, failed)
-    })
+        self.stop.store(true, Relaxed);
+        failed
+    }
+
+    fn await_rounds(&self) {
+        for rounds in &self.rounds {
+            let enough = rounds.load(Relaxed) + 50;
+            while rounds.load(Relaxed) < enough && !self.stop.load(Relaxed) {
+                std::thread::yield_now();
+            }
+        }
+    }
+}
+
+/// Changes both nodes while four clients send. Each of their flows is written at one hook and read at another.
+fn change_under_load(lab: &Lab<'_>, build: Build<'_>, flows: u32) {
+    let (w, lut) = (lab.world, flows * 8);
+    let prepare = |node| Installation::prepare(&w.folder(node), build, |found| Sizes { flows, lut, ..found });
+    let prepared = ["a", "b"].map(|node| (node, prepare(node).unwrap()));
+    let [a4, a6] = [IpAddr::V4(lab.nodes[0].v4), IpAddr::V6(lab.nodes[0].v6)];
+    let ways = [("c", a4, 81), ("c", a6, 82), ("a2", vip4(11), 80), ("b1", vip6(11), 80)];
+    let clients = &Clients {
+        rounds: Default::default(),
+        stop: AtomicBool::new(false),
+    };
+    std::thread::scope(|scope| {
+        let threads = [0, 1, 2, 3].map(|number| {
+            let (netns, ip, port) = ways[number];
+            scope.spawn(move || w.within(netns, || clients.converse(number, (ip, port).into())))
+        });
+        clients.await_rounds();
+        let installed = prepared.map(|(node, work)| w.within(node, || work.finish()));
+        clients.await_rounds();
+        clients.stop.store(true, Relaxed);
+        assert!(installed.into_iter().all(|done| done.unwrap().replaced_programs));
+        assert_eq!(threads.map(|thread| thread.join().unwrap()), [0; 4], "{}", lab.said());
+    });
 }
 
 #[test]
@@ -105,36 +142,13 @@ fn another_build_takes_over_under_load_and_hands_back() {
             elf: &wider,
             hash: [1, 2],
         };
-        let [a4, a6] = [IpAddr::V4(lab.nodes[0].v4), IpAddr::V6(lab.nodes[0].v6)];
-        // Each writes its entries at one hook and reads them at another.
-        let ways = [("c", a4, 81), ("c", a6, 82), ("a2", vip4(11), 80), ("b1", vip6(11), 80)];
-        let stop = AtomicBool::new(false);
-        let change = |build, flows, reverse_value| {
-            for node in ["a", "b"] {
-                let (dir, lut) = (w.folder(node), flows * 8);
-                let installed = w.within(node, || install(&dir, build, |found| Sizes { flows, lut, ..found }));
-                assert!(installed.replaced_programs);
+        for (build, flows, reverse_value) in [(other, 65_536, 64), (THIS_BUILD, 32_768, 56)] {
+            change_under_load(&lab, build, flows);
+            for dir in ["a", "b"].map(|node| w.folder(node)) {
                 assert_eq!(shape(&dir, "reverse"), (reverse_value, flows));
-                assert_eq!(shape(&dir, "lut").1, lut);
+                assert_eq!(shape(&dir, "lut").1, flows * 8);
             }
-        };
-        std::thread::scope(|scope| {
-            let clients = ways.map(|(netns, ip, port)| {
-                let stop = &stop;
-                scope.spawn(move || converse(w, netns, (ip, port).into(), stop))
-            });
-            let changes = scope.spawn(|| {
-                change(other, 65_536, 64);
-                change(THIS_BUILD, 32_768, 56);
-            });
-            let changed = changes.join();
-            stop.store(true, Relaxed);
-            changed.unwrap();
-            for (client, way) in clients.into_iter().zip(ways) {
-                let (sent, failed) = client.join().unwrap();
-                assert!(failed == 0 && sent >= 100, "{way:?}: {failed} of {sent}{}", lab.said());
-            }
-        });
+        }
     });
 }
 
@@ -157,7 +171,8 @@ fn silent_flows_and_counters_outlast_a_change_of_size_and_of_build() {
             elf: &wider,
             hash: [1, 2],
         };
-        install(&dir, other, |found| found);
+        let prepared = Installation::prepare(&dir, other, |found| found);
+        prepared.unwrap().finish().unwrap();
         b.path = DataPath::open(&dir).unwrap().0;
         assert_eq!((b.path.sizes(), b.path.counters().unwrap()), (larger, counters));
         assert_eq!(bpffs::names(&dir).unwrap(), pins, "no former map stays");
