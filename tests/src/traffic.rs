@@ -42,8 +42,8 @@ fn port_range(first: u16, count: u16) -> String {
     )
 }
 
-/// Gives a host or namespace the next `count` unused ephemeral ports, out of 40,000 per story. If two connections share
-/// a client port and backend, IPVS keeps only the later one.
+/// Gives a host or namespace the next `count` unused ephemeral ports, out of 40,000 per story. So no flow meets
+/// the entries of an earlier one.
 pub fn ports_apart(host: &Host, netns: Option<&str>, count: u16) -> anyhow::Result<()> {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let first = NEXT.fetch_add(count, Ordering::Relaxed);

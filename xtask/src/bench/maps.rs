@@ -43,6 +43,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
 fn losses(lab: &Lab, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
     let restarts = if effort.quick { 2 } else { 20 };
+    let idle_flows = map_size(n1, "affinity")?;
     let queries = QueryLoad::start(n1, "task", &["web", "tasks.web"], "--rate 50000 --window 25")?;
     let datagrams = Datagrams::start(client, "datagrams", &n1.at(80), 1000, 30)?;
     let connections = Load::start_long(client, "maps", &n1.at_v6(80), 30)?;
@@ -50,6 +51,8 @@ fn losses(lab: &Lab, effort: Effort) -> anyhow::Result<Vec<Figure>> {
     for node in nodes() {
         restart_with_data_path_settings(node, "")?;
     }
+    let has_grown = || Ok(map_size(n1, "affinity")? > idle_flows);
+    lab::eventually("the maps of flows to grow", Duration::from_secs(30), has_grown)?;
     let busy = memory(n1, "with_traffic_mib")?;
     for node in nodes() {
         let flows = if map_size(node, "affinity")? == 1 << 18 {
@@ -84,8 +87,7 @@ fn many_services(programs: &Path, services: &str, lb: &str) -> anyhow::Result<Fi
     let load = programs.join("examples").join(LOAD).display().to_string();
     let (folder, vtep) = (host.folder().display().to_string(), host.v4().to_string());
     let argv = [&*load, &folder, &vtep, services, "10", lb, "ebpf"];
-    let said = host.spawn(LOAD, &argv)?.wait(Duration::from_secs(600))?.ok()?;
-    eprintln!("    {}", said.stdout.replace('\n', " "));
+    host.spawn(LOAD, &argv)?.wait(Duration::from_secs(600))?.ok()?;
     memory(host, &format!("{services}_services_{lb}_mib"))
 }
 
