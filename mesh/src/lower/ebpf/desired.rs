@@ -11,7 +11,7 @@ use ebpf_abi::{
 };
 use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 
-use super::options;
+use super::{options, scheduler};
 use crate::{
     desired::{
         Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, publishable,
@@ -349,11 +349,11 @@ impl DesiredMaps {
         let (service, lb) = (sets.service, sets.lb);
         let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = backends
             .iter()
-            .filter(|(_, b)| options::weight(lb, b) > 0)
+            .filter(|(_, b)| scheduler::weight(lb, b) > 0)
             .map(|(id, b)| {
                 (
                     (b.vni.get(), ebpf_abi::mac(b.mac.0)),
-                    Seed::new(id).weighted(options::weight(lb, b)),
+                    Seed::new(id).weighted(scheduler::weight(lb, b)),
                 )
             })
             .unzip();

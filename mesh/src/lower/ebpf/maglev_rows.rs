@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ebpf_abi::SvcVal;
-use model::spec::Lb;
 
 use super::{
     backend_cells::Cells,
     desired::{BackendSet, DesiredMaps},
     free_ranges::Space,
     maps::ObservedMaps,
-    round_robin,
+    scheduler,
 };
 use crate::{
     desired::MeshProblem,
@@ -108,14 +107,8 @@ impl<'d> PlacedSet<'d> {
             .enumerate()
             .filter_map(|(i, key)| cells.at.get(key).map(|cell| (i, *cell)))
             .collect();
-        let list = match set.lb {
-            Lb::Maglev | Lb::Sh => None,
-            Lb::Lc | Lb::Wlc => Some((0..members.len() as u32).collect()),
-            Lb::Rr | Lb::Wrr => {
-                let seeds = members.iter().filter_map(|(i, _)| set.seeds.get(*i));
-                Some(round_robin::round(&Vec::from_iter(seeds.map(|seed| seed.weight()))))
-            }
-        };
+        let seeds = members.iter().filter_map(|(i, _)| set.seeds.get(*i));
+        let list = scheduler::row(set.lb, seeds.map(|seed| seed.weight()));
         // A set that no key names (all of its ports are taken, or it has none) has no row.
         let want = if set.keys.is_empty() {
             0

@@ -12,6 +12,7 @@ mod maps;
 mod options;
 mod plan;
 mod round_robin;
+mod scheduler;
 mod sizes;
 #[cfg(test)]
 mod tests;

@@ -1,32 +1,15 @@
 //! Lowers a service's traffic options to flags and to entries of `options`.
 
 use ebpf_abi::Addr;
-use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_BY_ADDRESS, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY};
+use ebpf_abi::options::{MASQUERADE, OptionKey, SVC_ALLOW, SVC_LEAST_LOADED, SVC_STICKY};
 use ipnet::IpNet;
-use model::spec::{Lb, SourceIp, Traffic};
+use model::spec::{SourceIp, Traffic};
 
-use crate::desired::{Backend, BackendId, BackendState, MeshPort, MeshService};
-
-/// A backend's share of new flows; 0 if it takes none.
-pub(super) fn weight(lb: Lb, b: &Backend) -> u32 {
-    let weight = u32::from(b.weight) * u32::from(b.endpoint_weight);
-    match (b.state, lb) {
-        (BackendState::Draining, _) => 0,
-        (BackendState::Active, Lb::Rr | Lb::Lc) => weight.min(1),
-        (BackendState::Active, _) => weight,
-    }
-}
+use super::scheduler::{self, weight};
+use crate::desired::{Backend, BackendId, MeshPort, MeshService};
 
 pub(super) fn vip_flags(traffic: &Traffic) -> u16 {
-    let scheduler = match traffic.lb {
-        // All nodes then choose the same backend for a sticky client.
-        Lb::Maglev if traffic.sticky.is_some() => SVC_BY_ADDRESS,
-        Lb::Maglev => 0,
-        Lb::Sh => SVC_BY_ADDRESS,
-        Lb::Rr | Lb::Wrr => SVC_IN_TURN,
-        Lb::Lc | Lb::Wlc => SVC_LEAST_LOADED,
-    };
-    scheduler | traffic.sticky.map_or(0, |_| SVC_STICKY)
+    scheduler::flags(traffic) | traffic.sticky.map_or(0, |_| SVC_STICKY)
 }
 
 pub(super) fn published_flags(traffic: &Traffic, port: &MeshPort) -> u16 {

@@ -11,14 +11,14 @@ use std::{
 use model::{
     Proto, Vni,
     intent::Vip,
-    spec::{FlowTimeouts, Lb, SourceIp, Timeouts},
+    spec::{FlowTimeouts, SourceIp, Timeouts},
 };
 
 use super::{
     rules::Allow,
+    scheduler::scheduler,
     table::{
-        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, SchedFlags, Scheduler,
-        ServiceKey, Target, mark_of,
+        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target, mark_of,
     },
 };
 use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem};
@@ -515,24 +515,6 @@ fn balanced(
         flags,
         timeout: sticky.map_or(0, |sticky| sticky.timeout_s),
         dests,
-    }
-}
-
-/// The hashing schedulers need the fallback flag. They keep a backend of weight 0 in their tables (ip_vs_mh.c and
-/// ip_vs_sh.c use the last non-zero weight), and would refuse its share.
-fn scheduler(lb: Lb) -> (Scheduler, SchedFlags) {
-    let plain = SchedFlags::default();
-    let address = SchedFlags {
-        port: false,
-        ..SchedFlags::MAGLEV
-    };
-    match lb {
-        Lb::Maglev => (Scheduler::Mh, SchedFlags::MAGLEV),
-        Lb::Sh => (Scheduler::Sh, address),
-        Lb::Rr => (Scheduler::Rr, plain),
-        Lb::Wrr => (Scheduler::Wrr, plain),
-        Lb::Lc => (Scheduler::Lc, plain),
-        Lb::Wlc => (Scheduler::Wlc, plain),
     }
 }
 

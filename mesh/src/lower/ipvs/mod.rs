@@ -6,13 +6,15 @@
 mod lower;
 mod plan;
 pub mod rules;
+mod scheduler;
 mod table;
 #[cfg(test)]
 mod tests;
 
 pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower};
 pub use plan::{IpvsStep, plan};
+pub use scheduler::{SchedFlags, Scheduler};
 pub use table::{
     BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,
-    SchedFlags, Scheduler, ServiceKey, Settings, Target, mark_of,
+    ServiceKey, Settings, Target, mark_of,
 };

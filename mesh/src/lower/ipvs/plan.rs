@@ -1,6 +1,9 @@
 //! Diffs two IPVS tables, in an order that keeps every intermediate state valid.
 
-use super::table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, Scheduler, ServiceKey, Settings};
+use super::{
+    scheduler::Scheduler,
+    table::{Dest, DestKey, IpvsService, IpvsTable, IpvsTimeouts, ServiceKey, Settings},
+};
 
 /// One write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,10 @@
 use std::{fmt::Write, net::Ipv4Addr};
 
+use model::spec::Lb;
 use model::{Mac, NodeId, PortSpec, PublishAddress, PublishMode, row::Datapath};
 
 use super::*;
+use crate::ipvs::{SchedFlags, Scheduler};
 use crate::{
     desired::{MeshNode, MeshService as WantedService},
     ipvs::{MARK_BASE, plan},
