@@ -33,6 +33,25 @@ impl Lb {
     pub const WEIGHT: &str = "netd.weight";
     pub const MAX_WEIGHT: u16 = u16::MAX;
 
+    /// Whether release 0.1 can read this value. Nodes must be newer before a service takes another one.
+    pub const fn is_in_0_1(self) -> bool {
+        match self {
+            Lb::Maglev | Lb::Rr | Lb::Wrr | Lb::Lc | Lb::Wlc | Lb::Sh => true,
+        }
+    }
+
+    /// For help texts.
+    pub const fn summary(self) -> &'static str {
+        match self {
+            Lb::Maglev => "hash of client address and port",
+            Lb::Rr => "round robin",
+            Lb::Wrr => "weighted round robin",
+            Lb::Lc => "least connections",
+            Lb::Wlc => "weighted least connections",
+            Lb::Sh => "hash of client address",
+        }
+    }
+
     pub const fn word(self) -> &'static str {
         match self {
             Lb::Maglev => "maglev",

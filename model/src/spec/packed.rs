@@ -181,7 +181,9 @@ impl Last {
 impl ServiceSpec {
     /// Whether a field is set that release 0.1 cannot read.
     pub fn has_further_fields(&self) -> bool {
-        self.names().any(Name::is_newer) || matches!(Packed::from(self.clone()).last, Last::With(..))
+        !self.traffic.lb.is_in_0_1()
+            || self.names().any(Name::is_newer)
+            || matches!(Packed::from(self.clone()).last, Last::With(..))
     }
 }
 

@@ -185,6 +185,14 @@ pub(crate) fn can_serve(c: &ClusterMember, spec: &ServiceSpec, had: Option<&Serv
         let what = "a service with ports_optional or monitor_overlaps";
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), what)?;
     }
+    if !spec.traffic.lb.is_in_0_1() && spec.traffic.lb != had.traffic.lb {
+        view::known_to_all(
+            &c.intent(),
+            &c.facts(),
+            Release(0, 2),
+            &format!("--lb {}", spec.traffic.lb),
+        )?;
+    }
     if spec.traffic.sticky.is_some() && had.traffic.sticky.is_none() {
         view::known_to_all(&c.intent(), &c.facts(), Release(0, 2), "--sticky")?;
     }

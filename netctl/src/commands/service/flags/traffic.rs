@@ -14,10 +14,7 @@ use crate::context::duration;
 
 #[derive(Debug, Args)]
 pub(super) struct TrafficFlags {
-    /// How new connections are spread over the tasks: maglev (hash of client address and port), rr (round robin), lc
-    /// (least connections), wrr and wlc (the same, weighted by node), or sh (hash of client address); default: maglev.
-    /// The label netd.weight sets a node's weight (default 1).
-    #[arg(long, value_name = "maglev|rr|wrr|lc|wlc|sh")]
+    #[arg(long, value_name = "SCHEDULER", help = lb_help())]
     lb: Option<Lb>,
     /// Keep each client address with one task, until the client has been idle for TIME (3h); default: none.
     #[arg(long, value_name = "source-ip[=TIME]|none")]
@@ -37,6 +34,15 @@ pub(super) struct TrafficFlags {
     /// longest timeouts among its services; see netctl network inspect.
     #[arg(long, value_name = "tcp=2h,udp=5m", value_delimiter = ',')]
     idle_timeout: Vec<Timeout>,
+}
+
+fn lb_help() -> String {
+    let values = Lb::ALL.map(|lb| format!("{lb} ({})", lb.summary())).join(", ");
+    format!(
+        "How new connections are spread over the tasks: {values}; default: {}. The label {} sets a node's weight (default 1)",
+        Lb::default(),
+        Lb::WEIGHT
+    )
 }
 
 /// `192.0.2.0/24`, `192.0.2.7`, `all`.
