@@ -7,7 +7,7 @@ use model::{
     api::{FileKind, FileName, FileSpec},
 };
 
-use super::{Applied, Cause, CommandRefusal, State, nodes::listed};
+use super::{Applied, Cause, Command, CommandRefusal, Resource, State, nodes::listed};
 use crate::files::{self, Files, StoredFile, TaskContext, template};
 
 /// Most bytes of all secrets and configs with their labels. A backup with them must fit into one answer.
@@ -20,6 +20,22 @@ const MAX_LABELS: usize = 16 << 10;
 const MAX_REFERENCES: usize = 256;
 /// In bytes.
 const MAX_PATH: usize = 1024;
+
+impl Resource for Files {
+    fn tag(&self) -> &'static str {
+        "files"
+    }
+
+    fn satisfies(&self, command: &Command) -> bool {
+        match command {
+            Command::CreateFile { kind, name, spec } => {
+                self.of(*kind).get(name).is_some_and(|file| *file.spec == *spec)
+            }
+            Command::RemoveFile { kind, name } => !self.of(*kind).contains_key(name),
+            _ => false,
+        }
+    }
+}
 
 impl State {
     /// The secrets and configs of users.

@@ -20,6 +20,7 @@ mod preview;
 mod refusal;
 mod replace_lost_node;
 mod requests;
+mod resource;
 mod roles;
 mod rollouts;
 mod run_check;
@@ -62,6 +63,7 @@ pub use note::Note;
 pub use preview::{Preview, Proposal};
 pub use refusal::{Cause, CommandRefusal};
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
+use resource::Resource;
 pub use roles::{EPOCH, MAX_MANAGERS};
 pub use rollouts::changed_meanwhile;
 pub use run_check::check_run;
@@ -299,6 +301,14 @@ impl State {
                 ends,
             } => self.end_job_tasks(index, service, *generation, ends),
         }
+    }
+
+    fn resources(&self) -> [&dyn Resource; 1] {
+        [&self.files]
+    }
+
+    fn resources_mut(&mut self) -> [&mut dyn Resource; 1] {
+        [&mut self.files]
     }
 
     /// The non-secret part of the state. Cheap.

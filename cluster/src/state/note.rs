@@ -47,16 +47,21 @@ impl State {
             } => (labels, annotations, &**command),
             _ => (&none.0, &none.1, command),
         };
-        let record = self.intent.record(&command.object()?);
+        let record = command.object().map(|object| self.intent.record(&object));
         let satisfied = match command {
-            _ if record.annotations != patched(BTreeMap::new(), annotations) => false,
+            _ if record
+                .as_ref()
+                .is_some_and(|r| r.annotations != patched(BTreeMap::new(), annotations)) =>
+            {
+                false
+            }
             Command::CreateService { name, spec } => as_stored(&services.get(name)?.spec) == as_stored(spec),
-            Command::CreateNetwork { name, spec, .. } => fulfils(networks.get(name)?, spec) && record.labels == *labels,
+            Command::CreateNetwork { name, spec, .. } => {
+                fulfils(networks.get(name)?, spec) && record?.labels == *labels
+            }
             Command::RemoveService { name } => !services.contains_key(name),
             Command::RemoveNetwork { name } => !networks.contains_key(name),
-            Command::CreateFile { kind, name, spec } => *self.files.of(*kind).get(name)?.spec == *spec,
-            Command::RemoveFile { kind, name } => !self.files.of(*kind).contains_key(name),
-            _ => false,
+            _ => self.resources().iter().any(|resource| resource.satisfies(command)),
         };
         satisfied.then_some(Note::Satisfied(self.intent.revision))
     }

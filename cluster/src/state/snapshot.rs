@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::State;
+use super::{State, resource::encode};
 
 /// First byte of a snapshot that release 0.1 reads. It ignores the extensions. No release wrote format 1.
 const PLAIN: u8 = 2;
@@ -18,21 +18,6 @@ struct Extension {
     /// Whether a release that does not know the tag must refuse the snapshot.
     required: bool,
     body: Vec<u8>,
-}
-
-/// `None` for a value at its default.
-fn extension<T>(tag: &str, required: bool, value: &T) -> postcard::Result<Option<Extension>>
-where
-    T: Serialize + Default + PartialEq,
-{
-    if *value == T::default() {
-        return Ok(None);
-    }
-    Ok(Some(Extension {
-        tag: tag.to_owned(),
-        required,
-        body: postcard::to_extend(value, Vec::new())?,
-    }))
 }
 
 /// Why a snapshot cannot be encoded or decoded.
@@ -59,24 +44,32 @@ impl State {
             .records
             .values()
             .any(|r| !r.labels.is_empty() || !r.annotations.is_empty());
-        let all = [
-            extension("newer-commands", false, &self.newer_commands)?,
-            extension("refusal-causes", false, &self.requests.causes())?,
-            extension("request-notes", false, &self.requests.notes)?,
-            extension("files", true, &self.files)?,
-            extension("jobs", true, &self.intent.jobs)?,
-            extension("records", annotated, &self.intent.records)?,
-            extension("clock", false, &self.clock_offset)?,
+        let mut all = vec![
+            ("newer-commands", false, encode(&self.newer_commands)?),
+            ("refusal-causes", false, encode(&self.requests.causes())?),
+            ("request-notes", false, encode(&self.requests.notes)?),
+            ("jobs", true, encode(&self.intent.jobs)?),
+            ("records", annotated, encode(&self.intent.records)?),
+            ("clock", false, encode(&self.clock_offset)?),
         ];
-        Ok(all.into_iter().flatten().collect())
+        for resource in self.resources() {
+            all.push((resource.tag(), true, resource.encode()?));
+        }
+        let present = all.into_iter().filter_map(|(tag, required, body)| {
+            let (tag, body) = (tag.to_owned(), body?);
+            Some(Extension { tag, required, body })
+        });
+        Ok(present.collect())
     }
 
     fn extend(&mut self, Extension { tag, required, body }: Extension) -> Result<(), SnapshotError> {
+        if let Some(resource) = self.resources_mut().into_iter().find(|r| r.tag() == tag) {
+            return Ok(resource.decode(&body)?);
+        }
         match tag.as_str() {
             "newer-commands" => self.newer_commands = postcard::from_bytes(&body)?,
             "refusal-causes" => self.requests.restore_causes(postcard::from_bytes(&body)?),
             "request-notes" => self.requests.notes = postcard::from_bytes(&body)?,
-            "files" => self.files = postcard::from_bytes(&body)?,
             "jobs" => Arc::make_mut(&mut self.intent).jobs = postcard::from_bytes(&body)?,
             "records" => Arc::make_mut(&mut self.intent).records = postcard::from_bytes(&body)?,
             "clock" => self.clock_offset = postcard::from_bytes(&body)?,
