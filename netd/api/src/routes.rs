@@ -1,14 +1,17 @@
-//! The table of routes, each with the node that answers it and the role that it needs.
+//! The table of routes, each with the node that answers it and the role that it needs, and the features that they offer.
 
 use std::sync::Arc;
 
 use axum::{
     Router,
-    extract::DefaultBodyLimit,
+    extract::{DefaultBodyLimit, State},
     middleware::from_fn_with_state,
     routing::{MethodRouter, get, post},
 };
-use model::api::CallerRole::{Administer, Operate, Read};
+use model::api::{
+    CallerRole::{Administer, Operate, Read},
+    Version,
+};
 use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 
 use crate::{
@@ -31,10 +34,21 @@ use crate::{
     streams, task_files, tasks, trace, version, watch,
 };
 
+/// What `/v1/version` announces. docs/api.md lists each. Never remove one.
+#[rustfmt::skip]
+const FEATURES: &[&str] = &[
+    "openapi", "roles", "audit-log", "worker-forwarding", "if-match", "request-ids", "patch", "reasons", "paging",
+    "watches", "events", "runners", "runner-status", "containers", "task-history", "exec", "trace", "streams",
+    "node-header", "doctor", "proxies", "endpoint-health", "endpoint-weights", "sticky", "endpoint-aliases",
+    "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
+    "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
+    "watch-revisions",
+];
+
 #[rustfmt::skip]
 fn on_socket() -> Vec<Route> {
     vec![
-        route("GET /v1/version", Here, Read, version::version, "Versions and features"),
+        route("GET /v1/version", Here, Read, versions, "Versions and features"),
         route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
         route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
         route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
@@ -136,6 +150,10 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
         route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
     ]
+}
+
+async fn versions(State(daemon): State<ApiState>) -> Answer<Version> {
+    version::version(&daemon, FEATURES)
 }
 
 async fn description() -> Answer<serde_json::Value> {

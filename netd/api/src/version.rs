@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use axum::{
-    extract::State,
     http::HeaderValue,
     response::{IntoResponse, Response},
 };
@@ -13,52 +12,7 @@ use crate::{ApiState, answer::Answer};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// docs/api.md lists each. Never remove one.
-const FEATURES: &[&str] = &[
-    "openapi",
-    "roles",
-    "audit-log",
-    "worker-forwarding",
-    "if-match",
-    "request-ids",
-    "patch",
-    "reasons",
-    "paging",
-    "watches",
-    "events",
-    "runners",
-    "runner-status",
-    "containers",
-    "task-history",
-    "exec",
-    "trace",
-    "streams",
-    "node-header",
-    "doctor",
-    "proxies",
-    "endpoint-health",
-    "endpoint-weights",
-    "sticky",
-    "endpoint-aliases",
-    "reservations",
-    "docker-endpoints",
-    "ephemeral-endpoints",
-    "undrain",
-    "take-ports",
-    "secrets",
-    "configs",
-    "jobs",
-    "flows",
-    "metrics",
-    "meta",
-    "annotations",
-    "network-labels",
-    "service-aliases",
-    "file-watches",
-    "watch-revisions",
-];
-
-pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
+pub(crate) fn version(d: &ApiState, features: &[&str]) -> Answer<Version> {
     let mut cluster_versions = BTreeSet::new();
     if let Some(c) = d.cluster_now() {
         let (intent, facts) = (c.intent(), c.facts());
@@ -68,7 +22,7 @@ pub(crate) async fn version(State(d): State<ApiState>) -> Answer<Version> {
     Answer(Version {
         version: RELEASE.to_owned(),
         api: API_VERSION.to_owned(),
-        features: FEATURES.iter().map(|&name| name.to_owned()).collect(),
+        features: features.iter().map(|&name| name.to_owned()).collect(),
         cluster_versions: cluster_versions.into_iter().collect(),
     })
 }
