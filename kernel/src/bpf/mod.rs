@@ -11,15 +11,16 @@ mod bpffs;
 mod clock;
 mod error;
 mod flow_counters;
-pub mod flows;
 mod hooks;
 mod install;
+pub mod ipvs_flows;
 pub mod lookup;
 mod maglev_table;
 mod map_copy;
 mod mirrored_map;
 pub mod names;
 mod object;
+mod pinned_program;
 mod sys;
 mod tc_filter;
 #[cfg(test)]

@@ -329,7 +329,7 @@ impl NamespaceWorker {
     fn program(&mut self, id: u32) -> Result<u32, StepError> {
         let fd = match self.programs.entry(id) {
             Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(free) => free.insert(crate::bpf::flows::program_by_id(id).map_err(StepError::Program)?),
+            Entry::Vacant(free) => free.insert(crate::bpf::ipvs_flows::program_by_id(id).map_err(StepError::Program)?),
         };
         Ok(fd.as_raw_fd().cast_unsigned())
     }

@@ -159,7 +159,7 @@ pub enum OverlayKind<'a> {
         folder: &'a Path,
         /// Whether to install tc filters. Without them senders go unchecked, so only tests may pass `false`.
         classifiers: bool,
-        /// [`crate::bpf::flows::FlowProgram::id`], if the node has endpoints.
+        /// [`crate::bpf::ipvs_flows::FlowProgram::id`], if the node has endpoints.
         program: Option<u32>,
     },
 }

@@ -6,7 +6,7 @@ use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
 
 use crate::{
-    bpf::flows,
+    bpf::ipvs_flows,
     netns::{self, NetnsError},
     rtnl::{
         Rtnl,
@@ -64,7 +64,7 @@ pub(crate) fn lacks() -> Result<Vec<Lack>, NetnsError> {
         (reassemble, "the action ct (Linux 5.3)", "CONFIG_NET_ACT_CT", "act_ct"),
         (redirect, "the action mirred", "CONFIG_NET_ACT_MIRRED", "act_mirred"),
     ];
-    let empty = flows::empty_program().ok();
+    let empty = ipvs_flows::empty_program().ok();
     netns::run_in_new(|| {
         let mut rtnl = Rtnl::open()?;
         let mut out = Vec::new();

@@ -9,7 +9,7 @@ use std::{
 
 use cluster::view::EndpointIndex;
 use kernel::{
-    bpf::flows::{self, FlowProgram},
+    bpf::ipvs_flows::{self, FlowProgram},
     fabric::{self, Extent, OverlayKind},
     firewall::{Firewall, FirewallKind},
     ipvs::{self, Abilities},
@@ -109,7 +109,7 @@ impl Ipvs {
             program: None,
         };
         let round = fabric::reconcile_wanted(shape.want(&DesiredOverlay::default()), None, Extent::All)?;
-        flows::remove(pins)?;
+        ipvs_flows::remove(pins)?;
         Ok(failures(&round))
     }
 
@@ -121,8 +121,8 @@ impl Ipvs {
             // A missing module may have been loaded since.
             self.offers = offers;
         }
-        if let Some(Err(e)) = self.flows.as_mut().map(FlowProgram::refresh) {
-            tracing::warn!("{}", chain(&e));
+        if let Some(flows) = &mut self.flows {
+            flows.forget_targets();
         }
         self.host.holds = None;
         for network in self.networks.values_mut() {
@@ -193,7 +193,7 @@ impl Ipvs {
             tracing::warn!("{failure}");
         }
         self.flows = None;
-        Ok(flows::remove(&self.pins)?)
+        Ok(ipvs_flows::remove(&self.pins)?)
     }
 
     fn shape(&self) -> OverlayKind<'_> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::*;
-use crate::bpf::flows::FlowProgram;
+use crate::bpf::ipvs_flows::FlowProgram;
 
 /// Whether the kernel has tc filters. If not, the tests skip the sender checks and say so. The test lane's kernel has
 /// them.

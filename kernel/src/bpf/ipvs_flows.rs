@@ -1,39 +1,42 @@
 //! User space side of the flow program, which the IPVS data path runs at tasks' veths (`ebpf/ipvs`).
-//!
-//! The names of the pins carry the version, so a new program adopts the flows and no netd opens foreign layouts.
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     net::IpAddr,
     os::fd::{AsFd as _, FromRawFd as _, OwnedFd},
     path::Path,
 };
 
-use aya::{EbpfLoader, programs::SchedClassifier};
-use ipvs_abi::{ABI, CRC_FACTORS, TargetKey};
+use ipvs_abi::{CRC_FACTORS, TargetKey};
 use mesh::ipvs::{Target, rules::Transport};
 
+pub use super::pinned_program::remove;
 use super::{
-    BpfError, MirroredMap, batch, bpffs, object,
+    BpfError, MirroredMap, batch, bpffs,
+    pinned_program::PinnedProgram,
     sys::{self, Plain},
 };
 use crate::rtnl::tc::FLOW_PROGRAM;
 
-static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../ebpf/ipvs/netd.bpf.o");
-
-const PROGRAM_PIN: &str = concat!("prog_", env!("NETD_IPVS_OBJECT"));
 const TARGETS: &str = "targets";
 const FACTORS: &str = "crc_factors";
-const MAPS: [&str; 7] = [
-    TARGETS,
-    FACTORS,
-    "transient",
-    "streams",
-    "datagrams",
-    "rewritten",
-    "fragments",
-];
+
+static PINNED: PinnedProgram = PinnedProgram {
+    object: aya::include_bytes_aligned!("../../../ebpf/ipvs/netd.bpf.o"),
+    hash: env!("NETD_IPVS_OBJECT"),
+    program: FLOW_PROGRAM,
+    maps: &[
+        TARGETS,
+        FACTORS,
+        "transient",
+        "streams",
+        "datagrams",
+        "rewritten",
+        "fragments",
+    ],
+    abi: ipvs_abi::ABI,
+};
 
 /// Commands of bpf(2), and `BPF_PROG_TYPE_SCHED_CLS`.
 const PROG_LOAD: libc::c_int = 5;
@@ -50,23 +53,18 @@ pub struct FlowProgram {
     _program: OwnedFd,
     id: u32,
     targets: MirroredMap<TargetKey, u32>,
+    is_stale: bool,
 }
 
 impl FlowProgram {
     /// Adopts or creates the pins in `dir`.
     pub fn open(dir: &Path) -> Result<FlowProgram, BpfError> {
-        bpffs::ensure(dir)?;
-        let maps = MAPS.map(map_pin);
-        if !dir.join(PROGRAM_PIN).exists() || !maps.iter().all(|pin| dir.join(pin).exists()) {
-            // A running program keeps its maps without their pins, until its filters are replaced.
-            unpin_except(dir, &maps)?;
-            load(dir)?;
-        }
-        let program = open_pin(dir, PROGRAM_PIN)?;
+        let program = PINNED.open(dir, || write_factors(dir))?;
         Ok(FlowProgram {
-            id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path("examine", &dir.join(PROGRAM_PIN), e))?,
+            id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path("examine the program in", dir, e))?,
             _program: program,
-            targets: MirroredMap::open(TARGETS, open_pin(dir, &map_pin(TARGETS))?, false)?,
+            targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?, false)?,
+            is_stale: false,
         })
     }
 
@@ -75,13 +73,22 @@ impl FlowProgram {
         self.id
     }
 
-    /// Rereads the targets, which another program may have changed.
-    pub fn refresh(&mut self) -> Result<(), BpfError> {
-        self.targets.refresh().map(drop)
+    /// Makes the next write reread the targets, which another program may have changed.
+    pub fn forget_targets(&mut self) {
+        self.is_stale = true;
+    }
+
+    fn refresh(&mut self) -> Result<(), BpfError> {
+        if self.is_stale {
+            self.targets.refresh()?;
+            self.is_stale = false;
+        }
+        Ok(())
     }
 
     /// Admits exactly these targets, each with its flows' idle timeout in seconds. Returns the number of writes.
     pub fn set_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
+        self.refresh()?;
         let mut wanted = keys(targets);
         // The marker goes in last.
         let is_first = !self.targets.get_all().contains_key(&TargetKey::COMPLETE);
@@ -93,6 +100,7 @@ impl FlowProgram {
 
     /// Admits these targets too. Returns the number of writes.
     pub fn add_targets(&mut self, targets: &BTreeMap<Target, u32>) -> Result<usize, BpfError> {
+        self.refresh()?;
         Ok(self.targets.add(&keys(targets))?.added)
     }
 }
@@ -112,54 +120,14 @@ fn keys(targets: &BTreeMap<Target, u32>) -> BTreeMap<TargetKey, u32> {
     targets.iter().map(|(target, idle_s)| (key(target), *idle_s)).collect()
 }
 
-fn map_pin(map: &str) -> String {
-    format!("map_{map}_{ABI}")
-}
-
-fn open_pin(dir: &Path, pin: &str) -> Result<OwnedFd, BpfError> {
-    let path = dir.join(pin);
-    sys::get(&path).map_err(|e| object::syscall("open", e, &path))
-}
-
-/// Pins the program last, so that the next start completes an interrupted load.
-fn load(dir: &Path) -> Result<(), BpfError> {
-    let mut loader = EbpfLoader::new();
-    for map in MAPS {
-        loader.map_pin_path(map, dir.join(map_pin(map)));
-    }
-    let mut loaded = loader.load(OBJECT).map_err(|e| object::loading(&e, dir))?;
+fn write_factors(dir: &Path) -> Result<(), BpfError> {
     let (cells, factors): (Vec<u32>, Vec<u32>) = (0..).zip(ebpf_abi::crc32c::factors()).take(CRC_FACTORS).unzip();
-    let (_, written) = batch::update_all(open_pin(dir, &map_pin(FACTORS))?.as_fd(), &cells, &factors);
+    let (_, written) = batch::update_all(PINNED.map(dir, FACTORS)?.as_fd(), &cells, &factors);
     written.map_err(|source| BpfError::Map {
         map: FACTORS,
         what: "write",
         source,
-    })?;
-    let program = loaded.program_mut(FLOW_PROGRAM);
-    let program = program.ok_or_else(|| BpfError::Object(format!("it has no program {FLOW_PROGRAM}")))?;
-    let program: &mut SchedClassifier = program.try_into().map_err(object::text)?;
-    object::undisturbed(|| program.load()).map_err(|e| BpfError::Program {
-        program: FLOW_PROGRAM,
-        reason: object::tail(&model::error::chain(&e)),
-    })?;
-    let pin = dir.join(PROGRAM_PIN);
-    sys::pin(program.fd().map_err(object::text)?.as_fd(), &pin).map_err(|e| bpffs::path("pin a program at", &pin, e))
-}
-
-fn unpin_except(dir: &Path, kept: &[String]) -> Result<(), BpfError> {
-    let is_ours = |pin: &&String| pin.starts_with("map_") || pin.starts_with("prog_");
-    let pins = bpffs::names(dir)?;
-    let mut stale = pins.iter().filter(is_ours).filter(|pin| !kept.contains(pin));
-    stale.try_for_each(|pin| bpffs::unpin(&dir.join(pin)))
-}
-
-/// Removes the pins and `dir`, if it exists. The program ends with its last filter.
-pub fn remove(dir: &Path) -> Result<(), BpfError> {
-    if !dir.exists() {
-        return Ok(());
-    }
-    unpin_except(dir, &[])?;
-    fs::remove_dir(dir).map_err(|e| bpffs::path("remove", dir, e))
+    })
 }
 
 pub(crate) fn program_by_id(id: u32) -> io::Result<OwnedFd> {
