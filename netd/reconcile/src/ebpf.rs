@@ -109,10 +109,10 @@ impl Ebpf {
     }
 
     pub(crate) fn locations(&self, intent: &Intent) -> RuleLocations {
-        let Some(_) = &self.path else {
+        let Some(path) = &self.path else {
             return RuleLocations::default();
         };
-        let location = rule_locations::ebpf(&self.bpffs);
+        let location = rule_locations::ebpf(&self.bpffs, path.sizes());
         let of = |network| DatapathLocation {
             kept: Some(self.timeouts.of(network)),
             ..location.clone()

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use kernel::firewall::FirewallKind;
+use mesh::ebpf::Sizes;
 use mesh::ipvs::IpvsTable;
 use model::{Vni, api::DatapathLocation, spec::FlowTimeouts};
 use overlay::names;
@@ -53,7 +54,7 @@ pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: O
 }
 
 /// The eBPF data path has one device and one set of maps for all networks.
-pub(crate) fn ebpf(bpffs: &Path) -> DatapathLocation {
+pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes) -> DatapathLocation {
     let folder = bpffs.display();
     DatapathLocation {
         devices: [(
@@ -61,7 +62,10 @@ pub(crate) fn ebpf(bpffs: &Path) -> DatapathLocation {
             "to the other nodes: VXLAN of all networks".to_owned(),
         )]
         .into(),
-        rules: format!("programs and maps below {folder}, on the devices of the host and the tasks"),
+        rules: format!(
+            "programs and maps below {folder}, on the devices of the host and the tasks; room for {} flows and {} lookup cells",
+            sizes.flows, sizes.lut
+        ),
         look: vec![
             format!("bpftool map dump pinned {folder}/map_services"),
             "ip -details link show nx0".to_owned(),
@@ -121,6 +125,12 @@ mod tests {
             (host.namespace, host.look),
             (None, vec!["nft list table inet netd".to_owned()])
         );
-        assert!(ebpf(Path::new("/sys/fs/bpf/netd")).look[0].ends_with(" /sys/fs/bpf/netd/map_services"));
+        let sizes = Sizes {
+            flows: 4096,
+            ..Sizes::default()
+        };
+        let maps = ebpf(Path::new("/sys/fs/bpf/netd"), sizes);
+        assert!(maps.look[0].ends_with(" /sys/fs/bpf/netd/map_services"));
+        assert!(maps.rules.contains("room for 4096 flows"), "{}", maps.rules);
     }
 }
