@@ -39,11 +39,8 @@ fn walks_over_ipv6() {
 }
 
 #[test]
-#[ignore = "lane packets"]
+#[ignore = "lane kernel61"]
 fn walks_between_both_data_paths_over_ipv6() {
-    if !std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel")) {
-        return println!("only the stock kernels' lanes have both data paths");
-    }
     in_lab_with("walks", without_addresses(2), |lab| {
         lab.host("n2")?.use_data_path(if by_ipvs() { "ebpf" } else { "ipvs" })?;
         table(lab, true)

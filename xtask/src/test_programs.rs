@@ -12,6 +12,9 @@ use lab::Engine;
 
 use crate::{build, tools};
 
+/// In the names of tests that only the stock kernels' lanes can run.
+pub(crate) const BOTH_DATA_PATHS: &str = "between_both_data_paths";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TestProgram {
     /// The folder of its package, which it is run in.
@@ -85,7 +88,7 @@ impl TestProgram {
             .stderr(write);
         if self.whole {
             command
-                .args(["--include-ignored", "--show-output"])
+                .args(["--include-ignored", "--show-output", "--skip", BOTH_DATA_PATHS])
                 .args(tools::skip_missing());
         }
         command.envs(self.engine.map(|engine| (Engine::VARIABLE, engine.name())));
