@@ -99,6 +99,9 @@ struct Extra {
     /// ipvs: measure only new connections, requests and bulk.
     #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
     loads: bool,
+    /// ipvs: use Debian's stock kernel under emulation, which compiles BPF. User-Mode Linux interprets it.
+    #[arg(long)]
+    kernel61: bool,
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     create: bool,
@@ -182,8 +185,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             );
             mesh::run(&programs, effort, args.baseline)?
         }
-        Name::Ipvs if args.extra.inside.is_some() => ipvs::inside(&programs, effort, part)?,
-        Name::Ipvs => ipvs::run(&programs, args.quick, part)?,
+        Name::Ipvs if args.extra.inside.is_some() => pin().and_then(|_| ipvs::inside(&programs, effort, part))?,
+        Name::Ipvs => ipvs::run(&programs, args.quick, part, args.extra.kernel61)?,
         Name::Flows => {
             pin()?;
             flows::run(&programs, effort)?

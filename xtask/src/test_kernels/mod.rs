@@ -7,6 +7,8 @@ mod parallel_guests;
 mod stock;
 mod test_output;
 
+pub(crate) use stock::own_on_kernel61;
+
 /// Which lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Lane {

@@ -21,7 +21,7 @@ use super::figure::Figure;
 use super::mesh::{METRICS, Side, in_turns};
 use super::{Effort, direct, mesh};
 use crate::build::{self, Profile};
-use crate::test_kernels::ipvs;
+use crate::test_kernels::{ipvs, own_on_kernel61};
 use crate::ui;
 
 /// The package with the example that programs IPVS.
@@ -56,7 +56,7 @@ pub(super) fn build(part: Part) -> anyhow::Result<PathBuf> {
 }
 
 /// Runs the bench in a guest and reads its figures.
-pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(programs: &Path, quick: bool, part: Part, kernel61: bool) -> anyhow::Result<Vec<Figure>> {
     let folder = programs.to_str().context("a folder whose name is no text")?;
     let mut words = vec!["bench", "ipvs", "--json", "--inside", folder];
     words.extend(quick.then_some("--quick"));
@@ -68,7 +68,8 @@ pub(super) fn run(programs: &Path, quick: bool, part: Part) -> anyhow::Result<Ve
         Part::Restart => Some("--restart"),
     });
     let (mut figures, mut unread) = (Vec::new(), None);
-    let status = ipvs::own(&words, programs, LIMIT, &mut |line| {
+    let in_guest = if kernel61 { own_on_kernel61 } else { ipvs::own };
+    let status = in_guest(&words, programs, LIMIT, &mut |line| {
         // JSON objects are figures; other lines are for the user.
         if !line.starts_with('{') {
             eprintln!("{line}");

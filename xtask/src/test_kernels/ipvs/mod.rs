@@ -27,7 +27,7 @@ use crate::build::{self, Profile};
 use crate::packages;
 use crate::test_programs::{self, TestProgram};
 pub(crate) use own::own;
-pub(super) use own::{host, visible};
+pub(super) use own::{host, script, visible};
 
 /// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules and its overlay. Each part gets its own guest.
 const KERNEL: [(&str, &str); 4] = [
@@ -146,7 +146,9 @@ fn by_hand() -> anyhow::Result<Work> {
 fn chosen(programs: Vec<TestProgram>, within: &str, filter: Option<&str>, options: &str) -> anyhow::Result<Vec<Work>> {
     let keep = |name: &str| {
         let test = name.split_once("::").map_or(name, |(_, test)| test);
-        let elsewhere = test.starts_with(NFTABLES) || WITH_EBPF.iter().any(|b| name.starts_with(b));
+        let elsewhere = test.starts_with(NFTABLES)
+            || test.contains(test_programs::BOTH_DATA_PATHS)
+            || WITH_EBPF.iter().any(|b| name.starts_with(b));
         test.starts_with(within) && !elsewhere && name.contains(filter.unwrap_or_default())
     };
     let work = programs.into_iter().map(|program| Work::of(program, options, keep));

@@ -46,7 +46,7 @@ pub(crate) fn own(words: &[&str], programs: &Path, limit: Duration, each: &mut d
 }
 
 /// The guest script for [`own`].
-pub(super) fn script(words: &[&str], programs: &Path) -> anyhow::Result<String> {
+pub(in crate::test_kernels) fn script(words: &[&str], programs: &Path) -> anyhow::Result<String> {
     let exe = build::this()?;
     let mut script = environment(programs);
     script.push_str(&quoted(&exe.display().to_string()));

@@ -66,7 +66,7 @@ const KERNEL: [(&str, &str, &str); 4] = [
     ("overlay", "fabric::tests::routed::", " --include-ignored"),
 ];
 /// The default stories, run on each data path.
-const SMOKE: [&str; 2] = ["mesh", "dns"];
+const SMOKE: [&str; 3] = ["mesh", "dns", "walks"];
 /// Stories that need both data paths.
 const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
 /// How long one guest may take.
@@ -107,6 +107,27 @@ pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyho
     parallel_guests::run(work, 1, &|script, each| {
         guest::run(stock.lane, &linux, script, &visible, LIMIT, each)
     })
+}
+
+/// Like [`ipvs::own`], on Linux 6.1 with a JIT for BPF.
+pub(crate) fn own_on_kernel61(
+    words: &[&str],
+    programs: &Path,
+    limit: Duration,
+    each: &mut dyn FnMut(&str),
+) -> anyhow::Result<i32> {
+    packages::ensure(packages::KERNEL61)?;
+    let linux = linux::get(&build::target_dir()?.join("lanes").join(KERNEL61.lane), &KERNEL61)?;
+    let visible = visible()?;
+    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
+    guest::run(
+        KERNEL61.lane,
+        &linux,
+        &ipvs::script(words, programs)?,
+        &visible,
+        limit,
+        each,
+    )
 }
 
 /// Runs each story on each data path, and those that need both once.
