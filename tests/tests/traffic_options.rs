@@ -323,6 +323,26 @@ fn idle_flows_expire(n1: &Host, client: &Client<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// With `maglev`, a connection finds its task again after its entry has expired.
+fn idle_connections_go_on(lab: &Lab) -> anyhow::Result<()> {
+    let (n1, client) = (lab.host("n1")?, lab.client()?);
+    update(n1, "--idle-timeout tcp=1s")?;
+    let ports = Vec::from_iter(
+        lab.nodes()
+            .iter()
+            .flat_map(|n| [format!("{}/80", n.v4()), format!("{}/80", n.v6())]),
+    );
+    // Any packet would restart the timeout, so there is no event to await.
+    let script = format!(
+        "for to in {}; do exec {{fd}}<>/dev/tcp/$to; all+=($fd); done
+        ask() {{ for fd in ${{all[@]}}; do echo WHO >&$fd; timeout 10 head -n1 <&$fd | grep web.; done; }}
+        ask; sleep 3; ask",
+        ports.join(" ")
+    );
+    client.run(&["bash", "-ec", &script])?.ok()?;
+    update(n1, "--idle-timeout tcp=usual")
+}
+
 /// A client that only listens keeps its task, on that task's node and on the others.
 fn replies_keep_a_flow(lab: &Lab) -> anyhow::Result<()> {
     let (n1, client) = (lab.host("n1")?, lab.client()?);
@@ -384,6 +404,7 @@ fn every_option_has_its_effect() {
         idle_flows_expire(n1, &client)?;
         replies_keep_a_flow(lab).context("a client that only listens")?;
         update(n1, "--lb maglev --idle-timeout udp=usual")?;
+        idle_connections_go_on(lab).context("connections after their timeout")?;
         who_may_come(lab)?;
         whom_tasks_see(lab)?;
         how_long(lab)?;

@@ -261,11 +261,12 @@ fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
     // No local socket receives this traffic. The setting covers both families.
     write("ipv4/ip_early_demux", "0");
     if setting.ipvs {
-        // No conntrack entries for IPVS flows. Removing a backend ends its flows. An unknown mid-stream segment starts
-        // no flow. Replies are already routed and need no rerouting.
+        // No conntrack entries for IPVS flows. Removing a backend ends its flows. Replies are already routed and need
+        // no rerouting.
         write("ipv4/vs/conntrack", "0");
         write("ipv4/vs/expire_nodest_conn", "1");
-        write("ipv4/vs/sloppy_tcp", "0");
+        // A connection that outlives its entry is balanced anew, as with eBPF.
+        write("ipv4/vs/sloppy_tcp", "1");
         write("ipv4/vs/snat_reroute", "0");
         // A sticky client leaves a backend that drains.
         write("ipv4/vs/expire_quiescent_template", "1");
