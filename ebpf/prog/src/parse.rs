@@ -1,8 +1,11 @@
 //! Parses IPv4 and IPv6 headers into one structure: addresses, ports, fragments, options.
 
+use core::mem::MaybeUninit;
+
 use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, FragVal, SvcKey};
 
 use crate::{
+    arguments,
     counters::count,
     maps::{FRAGMENTS, SERVICES},
     skb::{ETH, GSO_BY_FRAGS, Skb},
@@ -49,6 +52,8 @@ pub(crate) struct Packet {
     pub(crate) df: bool,
     /// Not the first fragment: has no transport header.
     pub(crate) later: bool,
+    /// Older verifiers refuse to read padding.
+    _padding: u8,
 }
 
 impl Packet {
@@ -99,7 +104,26 @@ pub(crate) fn of_family(v6: bool, addr4: u32, addr6: &Addr) -> Addr {
 /// Reads the headers; `vni` goes into the flow.
 #[inline(always)]
 pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
-    parse_at(skb, ETH, vni, p)
+    let parsed = parse_at(skb, ETH, vni, p);
+    make_opaque(p).map_or(Parsed::Bad, |()| parsed)
+}
+
+/// Passes `p` through a map, so that the verifier forgets its values. Linux 6.1 would otherwise check the rest of the
+/// program anew for each way through the parser.
+#[inline(always)]
+fn make_opaque(p: &mut Packet) -> Option<()> {
+    const { assert!(size_of::<Packet>() % 4 == 0 && align_of::<Packet>() == 4) };
+    let arguments = arguments::get()?;
+    let own = (&raw mut *p).cast::<MaybeUninit<u32>>();
+    let room = (&raw mut arguments.packet).cast::<MaybeUninit<u32>>();
+    for word in 0..size_of::<Packet>() / 4 {
+        // SAFETY: both are packets, and each word gets its own value back.
+        unsafe {
+            room.add(word).write_volatile(own.add(word).read());
+            own.add(word).write(room.add(word).read_volatile());
+        }
+    }
+    Some(())
 }
 
 /// Like [`parse`], with the IP header at offset `l3`: [`ETH`], or 0 on a device without Ethernet headers.
