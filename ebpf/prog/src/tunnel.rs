@@ -37,11 +37,14 @@ const ECN: u32 = 3;
 const CE: u32 = 3;
 /// `BPF_F_ADJ_ROOM_DECAP_L3_IPV6` (Linux 6.3): the inner packet is IPv6.
 const DECAP_IPV6: u64 = 1 << 8;
+/// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`: segmentation no longer expects a tunnel. Linux 6 refuses the flag, and with it every
+/// packet of several segments.
+const DECAP_UDP: u64 = 1 << 10;
 const TTL: u32 = 64;
 /// `AF_INET`.
 const INET: u8 = 2;
-/// How long a flow stays on the VXLAN device after a multi-segment packet, in units of [`now`]. Such packets wait in
-/// the device's receive queue, where a direct packet would overtake them. The queue drains much sooner.
+/// How long a flow stays on the VXLAN device after a multi-segment packet took that way, in units of [`now`]. Such
+/// packets wait in the device's receive queue, where a direct packet would overtake them. The queue drains much sooner.
 const STICKY: u32 = 2;
 
 /// The origin of a packet, read from its outer headers.
@@ -83,19 +86,23 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     if p.v6 || p.l4 != (ETH + 20) as u32 || p.flow.daddr.w[3] != cfg.vtep || !skb.is_for_host() {
         return None;
     }
-    let sport = u16::from_be(p.flow.sport);
+    // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
+    let last_burst = unsafe { &mut *BURSTS.get_ptr_mut(u32::from(u16::from_be(p.flow.sport)))? };
+    if now().wrapping_sub(*last_burst) >= STICKY
+        && let Some(from) = strip(skb, p)
+    {
+        return Some(from);
+    }
     if skb.gso_size() != 0 {
-        if let Some(at) = BURSTS.get_ptr_mut(u32::from(sport)) {
-            // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
-            unsafe { *at = now() };
-        }
-        return None;
+        *last_burst = now();
     }
-    // SAFETY: as above.
-    let at = unsafe { *BURSTS.get_ptr(u32::from(sport))? };
-    if now().wrapping_sub(at) < STICKY || MEMBERS.get_ptr(p.flow.saddr.w[3]).is_none() {
-        return None;
-    }
+    None
+}
+
+/// Removes the outer headers of a plain packet from a member.
+#[inline(always)]
+fn strip(skb: Skb, p: &Packet) -> Option<From> {
+    MEMBERS.get_ptr(p.flow.saddr.w[3])?;
     // The inner IP header must be at hand too.
     if skb.linear() < ETH + OVERHEAD && !skb.pull((ETH + OVERHEAD) as u32) {
         return None;
@@ -117,11 +124,18 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
         vni: u32::from_be(outer.vxlan[1]) >> 8,
         vtep: p.flow.saddr.w[3],
     };
-    let flags = match ethertype {
+    let mut flags = match ethertype {
         IPV4 => 0,
         IPV6 => DECAP_IPV6,
         _ => return None,
     };
+    if skb.gso_size() != 0 {
+        // GRO may also have merged whole tunnel packets. The first inner packet then ends before the outer one.
+        if inner_len(skb, ethertype)? + OVERHEAD as u32 != total {
+            return None;
+        }
+        flags |= DECAP_UDP | u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
+    }
     // SAFETY: helper call; packet pointers are reloaded below. The NIC validated only the outer checksums, so that
     // state is reset (no BPF_F_ADJ_ROOM_NO_CSUM_RESET).
     if !plain || unsafe { bpf_skb_adjust_room(skb.raw(), -(OVERHEAD as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {
@@ -134,6 +148,15 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
         unsafe { *at = ethertype };
     }
     Some(from)
+}
+
+/// The length of the inner IP packet, by its header.
+#[inline(always)]
+fn inner_len(skb: Skb, ethertype: u16) -> Option<u32> {
+    let (field, uncounted) = if ethertype == IPV6 { (4, 40) } else { (2, 0) };
+    let mut len = 0u16;
+    skb.load((ETH + OVERHEAD) as u32 + field, &mut len)
+        .then(|| u32::from(u16::from_be(len)) + uncounted)
 }
 
 /// Encapsulates a packet that fits and routes it by the host's tables. Returns [`UNSENT`] if the packet is left

@@ -301,6 +301,20 @@ fn whatever_is_not_plain_is_left_to_the_device() {
     });
 }
 
+/// With `rx-udp-gro-forwarding`, GRO merges whole tunnel packets. Only the device takes them apart.
+#[test]
+fn merged_tunnel_packets_are_left_to_the_device() {
+    isolated(|w| {
+        let (b, inner) = (wired(w), plain(1000, false));
+        let vxlan = tunnelled(&inner).split_off(HEADERS - 8);
+        let merged = tunnelled(&[inner, vxlan.clone()].concat());
+        assert_eq!(
+            b.run_segments(Hook::Netdev, &merged, vxlan.len() as u32).unwrap(),
+            (NEXT, merged.clone())
+        );
+    });
+}
+
 #[test]
 fn no_packet_overtakes_a_burst_of_its_flow() {
     isolated(|w| {
@@ -309,7 +323,8 @@ fn no_packet_overtakes_a_burst_of_its_flow() {
         let mut other = one.clone();
         other[34] ^= 1;
         assert_eq!(b.run(Hook::Netdev, &one).0, REDIRECT);
-        let burst = tunnelled(&plain(2800, false));
+        // Its congestion mark leaves it to the device, on every kernel.
+        let burst = with_class(tunnelled(&plain(2800, false)), 3);
         assert_eq!(
             b.run_segments(Hook::Netdev, &burst, 1400).unwrap(),
             (NEXT, burst.clone())
