@@ -217,8 +217,10 @@ fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
 /// Bitcode to the object: BPF code, debug sections stripped, BTF names that the kernel takes.
 fn lower(bitcode: &Path, global_functions: bool) -> anyhow::Result<Vec<u8>> {
     let object = bitcode.with_extension("o");
-    tool("/usr/bin/llc-22", |c| {
-        c.args(["-march=bpf", "-mcpu=v3", "-O2", "-filetype=obj", "-o"])
+    // llc orders some types of the BTF by their addresses, so these must not be random.
+    tool("/usr/bin/setarch", |c| {
+        c.args(["--addr-no-randomize", "/usr/bin/llc-22"])
+            .args(["-march=bpf", "-mcpu=v3", "-O2", "-filetype=obj", "-o"])
             .arg(&object)
             .arg(bitcode)
     })?;
