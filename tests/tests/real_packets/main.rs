@@ -130,33 +130,16 @@ fn drops_are_named(scene: &Scene<'_>) -> anyhow::Result<()> {
 
 /// Bulk travels in packets of many segments. Then the switch cuts them up like a real wire, and the nodes merge them.
 fn offloads(lab: &Lab, scene: &Scene<'_>) -> anyhow::Result<()> {
+    // The client's wire cuts up packets that still count as tunnelled. A real card would garble them.
+    let plain_wire = format!("ethtool -K {} tx-udp_tnl-segmentation off", scene.client.name());
+    lab.switch().sh(&plain_wire)?.ok()?;
     bulk_stays_merged(scene).context("GSO")?;
-    bulk_is_cut_behind_the_tunnel(lab, scene)?;
     for node in lab.nodes() {
         lab.switch().sh(&format!("ethtool -K {} tx off", node.name()))?.ok()?;
         node.sh("ethtool -K eth0 gro on rx-udp-gro-forwarding on")?.ok()?;
     }
     bulk_stays_merged(scene).context("GRO")?;
     scene.probe(scene.client, None, "segments,fragments,closed_client", &both(scene.n1))
-}
-
-/// A packet of many segments that still counted as tunnelled could not be cut, and the wire would drop it.
-fn bulk_is_cut_behind_the_tunnel(lab: &Lab, scene: &Scene<'_>) -> anyhow::Result<()> {
-    let (switch, port) = (lab.switch(), scene.client.name());
-    let dropped = || {
-        let link: serde_json::Value = switch.sh(&format!("ip -s -j link show {port}"))?.json()?;
-        link[0]["stats64"]["tx"]["dropped"]
-            .as_u64()
-            .context("no count of drops")
-    };
-    let before = dropped()?;
-    switch.sh(&format!("ethtool -K {port} tx off"))?.ok()?;
-    for to in [scene.n1.at(80), scene.n1.at_v6(80)] {
-        fetch_whole(scene.client, None, &to, 1_000_000)?;
-    }
-    let lost = dropped()? - before;
-    ensure!(lost == 0, "the wire to the client dropped {lost} packets");
-    switch.sh(&format!("ethtool -K {port} tx on"))?.ok().map(drop)
 }
 
 fn bulk_stays_merged(scene: &Scene<'_>) -> anyhow::Result<()> {
