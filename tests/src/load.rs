@@ -8,8 +8,12 @@ use anyhow::{Context, ensure};
 use lab::traffic::{HeldConnections, Tally};
 use lab::{Host, Process};
 
-/// Requests a second of short connections.
-const RATE: &str = "500";
+/// Short connections a second. User-Mode Linux manages about 750 if it does nothing else, and never recovers from a
+/// backlog.
+fn short_rate() -> String {
+    let is_uml = std::env::var("NETD_LANE").is_ok_and(|lane| lane == "ipvs");
+    crate::rate(if is_uml { 150 } else { 500 })
+}
 
 /// The tasks' command: the lab's server, named after the release.
 pub fn command(host: &Host, release: &str) -> String {
@@ -42,7 +46,7 @@ impl Load {
                 "--to",
                 to,
                 "--rate",
-                RATE,
+                &short_rate(),
                 "--duration",
                 &length,
                 "--until",

@@ -74,6 +74,10 @@ must mount -t cgroup2 cgroup2 /sys/fs/cgroup
 echo +cpu +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
 must mkdir -p /dev/pts
 must mount -t devpts devpts /dev/pts
+must ln -s /proc/self/fd /dev/fd
+must ln -s fd/0 /dev/stdin
+must ln -s fd/1 /dev/stdout
+must ln -s fd/2 /dev/stderr
 "#;
 
 /// Installs the modprobe wrapper that the kernel and iptables call. It is in /dev, because a lab's hosts have their own
