@@ -26,17 +26,17 @@ access() { for path; do test -w $path && echo rw || echo ro; done; }
 limit() { find /sys/fs/cgroup -path "*-$NETD_TASK/*" \( -name $1 -o -name $2 \) -exec cut -d' ' -f1 {} +; }
 "#;
 
-/// Flags, a script, and the words that it prints.
+/// Flags, a script, and the words that it prints. `/var/tmp` stands for the host's files, since a guest's root is read-only.
 #[rustfmt::skip]
 const FIELDS: &[(&str, &str, &str)] = &[
-    ("", "id -u; pwd; access /etc; tty; [ $(status CapEff) = $(status CapBnd) ] && echo all", "0 / rw not a tty all"),
+    ("", "id -u; pwd; access /var/tmp; tty; [ $(status CapEff) = $(status CapBnd) ] && echo all", "0 / rw not a tty all"),
     ("-u daemon --group 77 --group tty", "id -un; id -G; echo $HOME >>/proc/self/fd/1; status CapEff", "daemon 1 5 77 /usr/sbin 0"),
     ("-u 4321:tty -w /run/site", "id -u; id -G; pwd; cat /proc/sys/net/ipv4/ip_unprivileged_port_start", "4321 5 /run/site 0"),
     ("--env-file /run/env -e B=2", "echo $A. $B", "from file. 2"),
     ("--limit-cpu 0.5 --limit-memory 64M", "limit cpu.max cpu.cfs_quota_us; limit memory.max memory.limit_in_bytes", "50000 67108864"),
     ("--limit-pids 3", "(sleep 9 & echo one; sleep 9 & echo two) 2>&-", "one"),
     ("--mount type=bind,src=/run/site,dst=/run/new/site,ro", "cat /run/new/site/index; access /run/new/site /run/site /run", "hello ro rw rw"),
-    ("--mount type=bind,src=/run/site/index,dst=/netd-test --mount type=tmpfs,dst=/etc/netd-test", "cat /netd-test; access / /etc /etc/netd-test /var; grep -c 127.0.0.11 /etc/resolv.conf", "hello ro ro rw rw 1"),
+    ("--mount type=bind,src=/run/site/index,dst=/netd-test --mount type=tmpfs,dst=/etc/netd-test", "cat /netd-test; access / /etc /etc/netd-test /var/tmp; grep -c 127.0.0.11 /etc/resolv.conf", "hello ro ro rw rw 1"),
     ("--mount type=tmpfs,dst=/run/site,tmpfs-size=1M,tmpfs-mode=750", "ls /run/site; stat -c %a /run/site; df -k --output=size /run/site", "750 1K-blocks 1024"),
     ("--mount type=tmpfs,dst=/run/a/b --mount type=bind,src=/run/site,dst=/run/a", "ls /run/a", "b index"),
     ("-u 4321 --mount dst=/run/data -w /run/data", "touch file; stat -c %u:%g . file", "4321:4321 4321:4321"),

@@ -121,8 +121,18 @@ impl TestProgram {
 
     /// The full names of its tests that satisfy `keep`.
     pub(crate) fn list(&self, keep: impl Fn(&str) -> bool) -> anyhow::Result<Vec<String>> {
+        self.list_with(&[], keep)
+    }
+
+    /// The full names of the tests that run only on request.
+    pub(crate) fn ignored(&self) -> anyhow::Result<Vec<String>> {
+        self.list_with(&["--ignored"], |_| true)
+    }
+
+    fn list_with(&self, options: &[&str], keep: impl Fn(&str) -> bool) -> anyhow::Result<Vec<String>> {
         let out = Command::new(&self.path)
             .args(["--list", "--format", "terse"])
+            .args(options)
             .output()
             .with_context(|| format!("running {}", self.path.display()))?;
         ensure!(out.status.success(), "{} --list failed", self.path.display());

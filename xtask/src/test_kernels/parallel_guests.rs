@@ -20,7 +20,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Selects the tests whose name, `program::test`, satisfies `keep`; `None` if there are none. Each of the program's
+    /// Selects the tests whose name, `program::test`, satisfies `keep`; `None` if none would run. Each of the program's
     /// `options` needs a leading space.
     pub(super) fn of(program: TestProgram, options: &str, keep: impl Fn(&str) -> bool) -> anyhow::Result<Option<Work>> {
         let tests = program.list(|test| keep(&format!("{}::{test}", program.name)))?;
@@ -30,7 +30,11 @@ impl Work {
             "{options}{}",
             if whole { " --include-ignored --show-output" } else { "" }
         );
-        Ok((!tests.is_empty()).then(|| Work {
+        let ignored = match options.contains("--include-ignored") {
+            true => Vec::new(),
+            false => program.ignored()?,
+        };
+        Ok(tests.iter().any(|test| !ignored.contains(test)).then(|| Work {
             script: test_output::script(&program.path, options, &tests),
             tests: Some(tests.len()),
             name: program.name,
