@@ -125,6 +125,8 @@ fn pages_are(host: &Host, list: &str, field: &str, want: &str) -> anyhow::Result
 fn lists_and_watches() {
     in_cluster("watches", 2, |lab| {
         let (manager, worker) = (lab.host("n1")?, lab.host("n2")?);
+        // The history of a node begins once it has applied its first plan, and this waits for that.
+        worker.netctl("events --no-follow")?.ok()?;
         create_app_network(manager)?;
         lists_have_pages(manager, worker).context("pages")?;
         a_watch_continues_a_list(manager, worker).context("list, then watch")?;
