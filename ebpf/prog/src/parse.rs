@@ -5,9 +5,8 @@ use core::mem::MaybeUninit;
 use ebpf_abi::{Addr, C_FRAGMENTS, D_FRAGMENT_ORDER, D_NO_TARGET, Flow, FragKey, FragVal, SvcKey};
 
 use crate::{
-    arguments,
     counters::count,
-    maps::{FRAGMENTS, SERVICES},
+    maps::{FRAGMENTS, SERVICES, scratch},
     skb::{ETH, GSO_BY_FRAGS, Skb},
 };
 
@@ -113,11 +112,12 @@ pub(crate) fn parse(skb: Skb, vni: u32, p: &mut Packet) -> Parsed {
 #[inline(always)]
 fn make_opaque(p: &mut Packet) -> Option<()> {
     const { assert!(size_of::<Packet>() % 4 == 0 && align_of::<Packet>() == 4) };
-    let arguments = arguments::get()?;
+    let room: *mut [u64; 10] = &raw mut scratch()?.arguments;
+    const { assert!(size_of::<Packet>() <= size_of::<[u64; 10]>()) };
     let own = (&raw mut *p).cast::<MaybeUninit<u32>>();
-    let room = (&raw mut arguments.packet).cast::<MaybeUninit<u32>>();
+    let room = room.cast::<MaybeUninit<u32>>();
     for word in 0..size_of::<Packet>() / 4 {
-        // SAFETY: both are packets, and each word gets its own value back.
+        // SAFETY: the room is large enough, and each word gets its own value back.
         unsafe {
             room.add(word).write_volatile(own.add(word).read());
             own.add(word).write(room.add(word).read_volatile());
