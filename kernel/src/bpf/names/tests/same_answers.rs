@@ -107,7 +107,7 @@ fn sorted(mut reply: Vec<u8>) -> Vec<u8> {
 fn the_kernel_and_user_space_give_the_same_answers() {
     const QUERIES: u64 = 400;
     let emulated = std::env::var("NETD_LANE").is_ok_and(|lane| lane.starts_with("kernel") || lane == "ipvs");
-    let tables = if emulated { 10 } else { 250 };
+    let tables = if emulated { 40 } else { 250 };
     isolated(|mut program, netns| {
         let (client, listener) = (client(), bind_as_keeper(SERVER).unwrap());
         let (mut random, mut services, mut before) = (Random(1), BTreeMap::new(), KernelTable::default());
