@@ -132,7 +132,8 @@ pub(crate) fn own_on_kernel61(
 
 /// Runs each story on each data path, and those that need both once.
 fn stories(filter: Option<&str>) -> anyhow::Result<Vec<Work>> {
-    let built = build::programs(Profile::Debug, build::ALL)?;
+    // Debug programs are too slow for emulated CPUs.
+    let built = build::programs(Profile::Release, build::ALL)?;
     let programs = match filter {
         None => {
             let names = SMOKE.iter().chain(&BOTH).flat_map(|name| ["--test", name]);
