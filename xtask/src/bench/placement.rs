@@ -4,7 +4,7 @@
 //! in-memory benchmark: 4,300 tasks per second on 1,000 nodes. A separate measurement with real daemons times the
 //! delivery of slots to nodes.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -12,7 +12,10 @@ use serde::Deserialize;
 
 use super::figure::Figure;
 use super::{Effort, delivery};
-use crate::{build, ui};
+use crate::build;
+
+/// The example of netd that runs a round.
+pub(super) const LOAD: &str = "placement";
 
 /// Tasks per second in SwarmKit's own benchmark.
 const SWARMKIT: f64 = 4300.0;
@@ -78,7 +81,7 @@ struct Round {
 }
 
 pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
-    let program = ui::during("building", program)?;
+    let program = programs.join("examples").join(LOAD);
     let disk = build::target_dir()?.join(format!("bench-placement-{}", std::process::id()));
     let mut figures = Vec::new();
     for size in SIZES {
@@ -121,23 +124,6 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     }
     figures.push(delivery::run(programs, effort)?);
     Ok(figures)
-}
-
-fn program() -> anyhow::Result<PathBuf> {
-    let mut cargo = build::cargo();
-    cargo.args([
-        "build",
-        "--locked",
-        "--release",
-        "--quiet",
-        "-p",
-        "netd",
-        "--example",
-        "placement",
-    ]);
-    let status = cargo.status().context("running cargo build")?;
-    ensure!(status.success(), "cargo build failed ({status}); see the output above");
-    Ok(build::target_dir()?.join("release/examples/placement"))
 }
 
 fn round(program: &Path, disk: &Path, size: &Size) -> anyhow::Result<Round> {
