@@ -165,13 +165,17 @@ impl Managers {
     }
 }
 
+/// The bytes written below `dir`. A segment of the log has its full length from the start, and ends in zeros.
 fn octets(dir: &Path) -> std::io::Result<u64> {
     let mut sum = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         sum += match entry.file_type()?.is_dir() {
             true => octets(&entry.path())?,
-            false => entry.metadata()?.len(),
+            false => std::fs::read(entry.path())?
+                .iter()
+                .rposition(|b| *b != 0)
+                .map_or(0, |last| last as u64 + 1),
         };
     }
     Ok(sum)
