@@ -24,6 +24,8 @@ use crate::build::{self, Profile};
 use crate::test_kernels::{ipvs, own_on_kernel61};
 use crate::ui;
 
+/// Turns of each way in a round. Fewer than in `mesh`, because a guest takes long to start a program.
+const TURNS: u8 = 4;
 /// The package with the example that programs IPVS.
 const KERNEL: build::Programs = ("kernel", &[]);
 
@@ -116,7 +118,7 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
         .collect::<Result<_, _>>()?;
     let mut figures = Vec::new();
     for (metric, load, unit) in METRICS {
-        let values = ui::during(metric, || in_turns(&ways, load, unit, effort))?;
+        let values = ui::during(metric, || in_turns(&ways, load, unit, effort, TURNS))?;
         let of = |name: &str| {
             let at = sides.iter().position(|(n, _)| *n == name);
             at.and_then(|at| values.get(at)).cloned().unwrap_or_default()

@@ -23,6 +23,9 @@ pub(super) const METRICS: [(&str, &str, &str); 3] = [
     ("bulk", "bulk", "Gbit/s"),
 ];
 
+/// Turns of each way in a round. A shared machine changes its speed within seconds, by more than the ways differ.
+const TURNS: u8 = 10;
+
 /// The namespace of n1 that is the client inside.
 const TASK: &str = "task";
 
@@ -116,7 +119,7 @@ fn compare(prefix: &str, ways: &[Way<'_>], effort: Effort) -> anyhow::Result<Vec
     let mut figures = Vec::new();
     for (metric, load, unit) in METRICS {
         let metric = format!("{prefix}{metric}");
-        let values = ui::during(&metric, || in_turns(ways, load, unit, effort))?;
+        let values = ui::during(&metric, || in_turns(ways, load, unit, effort, TURNS))?;
         for (way, other) in ways.iter().zip(&values).skip(1) {
             let rounds = Vec::from_iter(values[0].iter().copied().zip(other.iter().copied()));
             figures.extend(Figure::from_rounds("mesh", metric.clone(), way.name, unit, &rounds));
@@ -125,17 +128,26 @@ fn compare(prefix: &str, ways: &[Way<'_>], effort: Effort) -> anyhow::Result<Vec
     Ok(figures)
 }
 
-/// The values of each way, one a round.
-pub(super) fn in_turns(ways: &[Way<'_>], load: &str, unit: &str, effort: Effort) -> anyhow::Result<Vec<Vec<f64>>> {
+/// The values of each way, one a round: the mean of its `turns`.
+pub(super) fn in_turns(
+    ways: &[Way<'_>],
+    load: &str,
+    unit: &str,
+    effort: Effort,
+    turns: u8,
+) -> anyhow::Result<Vec<Vec<f64>>> {
     // Warm up caches, neighbours and the CPU's clock.
     for way in ways {
         way.measure(load, 0.3)?;
     }
-    let mut values = vec![Vec::new(); ways.len()];
+    let share = 1.0 / f64::from(turns);
+    let mut values = vec![vec![0.0; effort.rounds as usize]; ways.len()];
     for round in 0..effort.rounds as usize {
-        // Rotate the order, so that drift favours no way.
-        for at in (0..ways.len()).map(|turn| (turn + round) % ways.len()) {
-            values[at].push(ways[at].measure(load, effort.seconds)?);
+        for first in round..round + usize::from(turns) {
+            // Rotate the order, so that drift favours no way.
+            for at in (first..first + ways.len()).map(|at| at % ways.len()) {
+                values[at][round] += share * ways[at].measure(load, share * effort.seconds)?;
+            }
         }
         let each = ways
             .iter()
