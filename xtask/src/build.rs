@@ -27,6 +27,16 @@ pub(crate) enum Profile {
     Release,
 }
 
+impl Profile {
+    /// Its folder in the target directory.
+    pub(crate) fn folder(self) -> &'static str {
+        match self {
+            Profile::Debug => "debug",
+            Profile::Release => "release",
+        }
+    }
+}
+
 /// The folder of the workspace.
 pub(crate) fn root() -> &'static Path {
     // xtask is run from its own checkout: cargo has just built it there.
@@ -92,10 +102,7 @@ fn built(profile: Profile, wanted: &[Programs], more: &[&str]) -> anyhow::Result
     if !status.success() {
         bail!("cargo build failed ({status}); see the output above");
     }
-    let dir = target_dir()?.join(match profile {
-        Profile::Debug => "debug",
-        Profile::Release => "release",
-    });
+    let dir = target_dir()?.join(profile.folder());
     for program in wanted.iter().flat_map(|(_, programs)| *programs) {
         if !dir.join(program).is_file() {
             bail!("cargo build left no {program} in {}", dir.display());

@@ -5,15 +5,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::build;
-use crate::test_programs;
+use crate::build::{self, Profile};
+use crate::test_kernels::ipvs;
+use crate::test_programs::{self, TestProgram};
 
 pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
-    let old = build_revision(revision)?;
-    let story = test_programs::of("two_releases", test_programs::everything()?)?;
-    let filter = filter.unwrap_or_default();
-    let tests = story.list(|test| format!("{}::{test}", story.name).contains(filter))?;
-    ensure!(!tests.is_empty(), "no test of two_releases has {filter:?} in its name");
+    let (story, tests) = story(filter)?;
+    let old = build_revision(revision, Profile::Debug)?;
     run(Command::new(&story.path)
         .args(["--ignored", "--test-threads=1", "--exact"])
         .args(tests)
@@ -21,8 +19,23 @@ pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
         .env("NETD_OLD_BIN_DIR", old))
 }
 
+/// The same on the IPVS data path, in User-Mode Linux.
+pub(crate) fn test_with_ipvs(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
+    let (story, _) = story(filter)?;
+    ipvs::run_with_old_programs(story, filter, &build_revision(revision, Profile::Release)?)
+}
+
+/// The story, and those of its tests that match the filter.
+fn story(filter: Option<&str>) -> anyhow::Result<(TestProgram, Vec<String>)> {
+    let story = test_programs::of("two_releases", test_programs::everything()?)?;
+    let filter = filter.unwrap_or_default();
+    let tests = story.list(|test| format!("{}::{test}", story.name).contains(filter))?;
+    ensure!(!tests.is_empty(), "no test of two_releases has {filter:?} in its name");
+    Ok((story, tests))
+}
+
 /// Returns the folder of the programs. The sources and the build stay in `<target>/releases/<commit>` for the next run.
-fn build_revision(revision: &str) -> anyhow::Result<PathBuf> {
+fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBuf> {
     let commit = commit_of(revision)?;
     let folder = build::target_dir()?.join("releases").join(&commit);
     std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
@@ -32,9 +45,10 @@ fn build_revision(revision: &str) -> anyhow::Result<PathBuf> {
     run(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
     run(build::cargo()
         .args(["build", "--locked", "--target-dir", "target"])
+        .args((profile == Profile::Release).then_some("--release"))
         .args(["--bin", "netd", "--bin", "netctl", "--bin", "netd-run"])
         .current_dir(&folder))?;
-    Ok(folder.join("target/debug"))
+    Ok(folder.join("target").join(profile.folder()))
 }
 
 fn commit_of(revision: &str) -> anyhow::Result<String> {

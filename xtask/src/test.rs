@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use lab::Engine;
@@ -70,14 +70,22 @@ pub(crate) struct Args {
     /// Lane ipvs: guests at once; default: as many as there are CPUs.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
     guests: Option<u8>,
-    /// Build this git revision and run only the story `two_releases`, with its programs beside today's.
-    #[arg(long, value_name = "REV", conflicts_with_all = ["unit", "lane"])]
+    /// Build this git revision and run only the story `two_releases`, with its programs beside today's. Also in the lane ipvs.
+    #[arg(long, value_name = "REV", conflicts_with = "unit")]
     old_release: Option<String>,
     /// Run only tests with this in their name, or in that of their program or story.
     filter: Option<String>,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    if let (Some(revision), Some(lane)) = (&args.old_release, args.lane) {
+        ensure!(
+            lane == Lane::Kernel(Ipvs),
+            "--old-release works with --lane ipvs, or without a lane"
+        );
+        packages::ensure(packages::ALL)?;
+        return old_release::test_with_ipvs(revision, args.filter.as_deref());
+    }
     if let Some(Lane::Kernel(lane)) = args.lane {
         let what = Selection {
             unit: !args.e2e,

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::init::quoted;
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
@@ -78,8 +79,6 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
     if what.unit && filter.is_none() {
         itself(what)?;
     }
-    let visible = visible()?;
-    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     let mut work = Vec::new();
     if what.unit {
         let kernel = what.tests_of("kernel", &["-p", "kernel", "--lib"])?;
@@ -112,6 +111,25 @@ pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyho
             filter.unwrap_or_default()
         );
     }
+    run_in_guests(work, guests)
+}
+
+/// Runs a story that needs the programs of an older release, which are in the folder `old`.
+pub(crate) fn run_with_old_programs(story: TestProgram, filter: Option<&str>, old: &Path) -> anyhow::Result<()> {
+    packages::ensure(packages::IPVS)?;
+    let built = build::programs(Profile::Release, build::ALL)?;
+    let old = quoted(&old.display().to_string());
+    let environment = format!("{}export NETD_OLD_BIN_DIR={old}\n", own::environment(&built));
+    let mut work = chosen(vec![story], "", filter, " --test-threads=1 --include-ignored")?;
+    for one in &mut work {
+        one.script.insert_str(0, &environment);
+    }
+    run_in_guests(work, 1)
+}
+
+fn run_in_guests(work: Vec<Work>, guests: usize) -> anyhow::Result<()> {
+    let visible = visible()?;
+    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     parallel_guests::run(work, guests, &|script, each| uml::run(script, &visible, LIMIT, each))
 }
 
