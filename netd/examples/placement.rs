@@ -7,6 +7,8 @@
 
 use std::{
     error::Error,
+    fs::File,
+    io::{BufReader, Read},
     path::{Path, PathBuf},
     sync::{
         Arc, OnceLock,
@@ -165,20 +167,29 @@ impl Managers {
     }
 }
 
-/// The bytes written below `dir`. A segment of the log has its full length from the start, and ends in zeros.
+/// The bytes written below `dir`.
 fn octets(dir: &Path) -> std::io::Result<u64> {
     let mut sum = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         sum += match entry.file_type()?.is_dir() {
             true => octets(&entry.path())?,
-            false => std::fs::read(entry.path())?
-                .iter()
-                .rposition(|b| *b != 0)
-                .map_or(0, |last| last as u64 + 1),
+            false => used_length(&entry.path())?,
         };
     }
     Ok(sum)
+}
+
+/// A segment of the log has its full length from the start, and ends in zeros. Reading it whole would distort the
+/// memory figure.
+fn used_length(file: &Path) -> std::io::Result<u64> {
+    let mut used = 0;
+    for (length, byte) in (1..).zip(BufReader::new(File::open(file)?).bytes()) {
+        if byte? != 0 {
+            used = length;
+        }
+    }
+    Ok(used)
 }
 
 /// Resident memory of this process, in bytes.
