@@ -55,7 +55,8 @@ pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
             }
         }
         while made < most && due(made, plan.rate, start) <= now {
-            // Record the actual start time, which differs from the scheduled one if the client stalled.
+            // The actual start. After a stall of the client, many attempts are due, and each takes time to begin.
+            let now = Instant::now();
             let started = millis(since_1970 + (now - start));
             match begin(plan, made) {
                 Ok((stream, waits)) => open.push(Open {
@@ -78,13 +79,15 @@ pub(crate) fn run(plan: &Plan, start: Instant) -> anyhow::Result<Vec<Try>> {
         let Some(first) = open.iter().map(|o| o.deadline).chain(next).min() else {
             return Ok(tries);
         };
-        let ready = crowd::wait(open.iter().map(|o| (&o.stream, o.waits)), now, Some(first));
+        // Only a look after its deadline fails an attempt. The client may stall between a look and the clock.
+        let looked = Instant::now();
+        let ready = crowd::wait(open.iter().map(|o| (&o.stream, o.waits)), looked, Some(first));
         let mut ready = ready.context("waiting for answers")?.into_iter();
         let now = Instant::now();
         open.retain_mut(|one| {
             let result = match ready.next() {
-                Some(true) => one.go_on(plan, now),
-                _ if one.deadline <= now => Some(Err("timed out".to_owned())),
+                Some(true) => one.go_on(plan),
+                _ if one.deadline <= looked => Some(Err("timed out".to_owned())),
                 _ => None,
             };
             let goes_on = result.is_none();
@@ -117,8 +120,8 @@ fn begin(plan: &Plan, number: u64) -> std::io::Result<(TcpStream, Interest)> {
 
 impl Open {
     /// Advances the attempt and returns its outcome once known.
-    fn go_on(&mut self, plan: &Plan, now: Instant) -> Option<Result<Answer, String>> {
-        match self.step(plan, now) {
+    fn go_on(&mut self, plan: &Plan) -> Option<Result<Answer, String>> {
+        match self.step(plan) {
             Ok(true) => {
                 let text = self.line.text();
                 if text.lines().count() > 1 {
@@ -136,11 +139,11 @@ impl Open {
     }
 
     /// Whether its answer is whole.
-    fn step(&mut self, plan: &Plan, now: Instant) -> std::io::Result<bool> {
+    fn step(&mut self, plan: &Plan) -> std::io::Result<bool> {
         if self.waits == Interest::Writable {
             let request = if plan.way == Way::Bye { b"BYE\n" } else { b"WHO\n" };
             crowd::ask(&self.stream, request)?;
-            (self.waits, self.deadline) = (Interest::Readable, now + plan.timeout);
+            (self.waits, self.deadline) = (Interest::Readable, Instant::now() + plan.timeout);
             return Ok(false);
         }
         Ok(match self.line.read(&self.stream)? {
