@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use model::{
-    NodeId,
+    Annotations, ClusterSettings, NodeId,
     api::FileKind,
     intent::{ObjectKey, Rollout},
 };
@@ -23,8 +23,15 @@ pub fn wall_clock(unix_ms: u64) -> (String, Secret) {
 /// The properties of an object whose change is stamped.
 #[derive(PartialEq)]
 struct Observed {
-    tag: String,
+    content: Content,
     rollout: Option<RolloutPhase>,
+}
+
+#[derive(PartialEq)]
+enum Content {
+    Tag(String),
+    /// Their tag is a hash, which costs more than the rest of the command.
+    Settings(ClusterSettings, Annotations),
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -80,10 +87,14 @@ impl State {
             }
             _ => None,
         };
-        Some(Observed {
-            tag: self.tag(key)?,
-            rollout,
-        })
+        let content = match key {
+            ObjectKey::Cluster if self.is_initialised() => Content::Settings(
+                self.intent.settings.clone(),
+                self.intent.record(key).annotations.clone(),
+            ),
+            _ => Content::Tag(self.tag(key)?),
+        };
+        Some(Observed { content, rollout })
     }
 
     fn stamp(&mut self, index: u64, key: &ObjectKey, before: Option<Observed>) {
@@ -104,7 +115,7 @@ impl State {
         if before.is_none() {
             record.created_ms = now;
         }
-        if before.as_ref().is_none_or(|before| before.tag != after.tag) {
+        if before.as_ref().is_none_or(|before| before.content != after.content) {
             (record.version, record.updated_ms) = (index, now);
         }
         let earlier = before.and_then(|before| before.rollout);
