@@ -11,11 +11,11 @@ use std::{
     time::Duration,
 };
 
-use axum::{Extension, Router, http::HeaderName};
+use axum::{Router, http::HeaderName};
 use bytes::Bytes;
 use cluster::state::Command;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Request, Response, client::conn::http1::SendRequest};
+use hyper::{Request, Response, body::Incoming, client::conn::http1::SendRequest};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
@@ -24,6 +24,7 @@ use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_rpc::{HANDSHAKE, MAX_DOWN, frame, message::ToManager};
 use tokio::{net::TcpStream, sync::watch, time::timeout};
+use tower::ServiceExt;
 
 use crate::dispatcher::PeerStream;
 
@@ -43,11 +44,14 @@ pub struct Forwarded(pub PeerId);
 
 /// Answers requests on a stream until it ends.
 pub async fn serve_http(stream: PeerStream, peer: PeerId, router: Router) -> Result<()> {
-    let service = TowerToHyperService::new(router.layer(Extension(Forwarded(peer))));
+    let service = router.map_request(move |mut req: Request<Incoming>| {
+        req.extensions_mut().insert(Forwarded(peer.clone()));
+        req
+    });
     hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD)
-        .serve_connection(TokioIo::new(stream), service)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
         .await
         .map_err(Error::other)
 }
