@@ -9,6 +9,7 @@ mod change;
 mod cluster_tasks;
 mod dispatcher;
 mod dispatcher_backend;
+mod intent_notices;
 mod jobs;
 mod key_rotation;
 pub mod leader_client;
@@ -74,9 +75,6 @@ const ASK: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Retry delay, unless an event prompts a retry.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Minimum interval between notifications of a new intent; the first of a burst goes out at once. Each wakes a dozen
-/// tasks on every manager, which would compete with the next write for CPU.
-const NOTIFY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {
@@ -178,18 +176,7 @@ impl Manager {
         running.spawn(rollouts::run(weak.clone()));
         running.spawn(raft_members::keep(weak.clone(), known.clone()));
         running.spawn(key_rotation::keep(weak));
-        running.spawn({
-            let mut intent = m.store.intent();
-            async move {
-                loop {
-                    known.offer(&intent.borrow_and_update().clone());
-                    tokio::time::sleep(NOTIFY_INTERVAL).await;
-                    if intent.changed().await.is_err() {
-                        return;
-                    }
-                }
-            }
-        });
+        running.spawn(intent_notices::run(m.store.intent(), known));
         drop(running);
         m
     }
@@ -283,7 +270,7 @@ impl Manager {
         self.catch_up();
     }
 
-    /// Makes the log's newest intent visible on this node. Subscribers are notified within [`NOTIFY_INTERVAL`].
+    /// Makes the log's newest intent visible on this node. [`intent_notices`] tells the subscribers later.
     fn catch_up(&self) {
         let newest = self.store.intent().borrow().clone();
         self.known.show(&newest);

@@ -32,9 +32,10 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let (mut monitor, started) = (NodeMonitor::default(), Instant::now());
     let mut tick = tokio::time::interval(OVERSEE);
     loop {
+        let leads = *leader.borrow() == Leader::Me;
         tokio::select! {
-            r = intents.changed() => if r.is_err() { return },
-            r = reports.changed() => if r.is_err() { return },
+            r = intents.changed(), if leads => if r.is_err() { return },
+            r = reports.changed(), if leads => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
             _ = tick.tick() => {}
         }

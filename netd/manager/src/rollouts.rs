@@ -40,10 +40,11 @@ pub(crate) async fn run(m: Weak<Manager>) {
     let (mut open, mut served) = (OpenRollouts::default(), BTreeMap::new());
     loop {
         let timer = began + due.unwrap_or_default();
+        let leads = *leader.borrow() == Leader::Me;
         tokio::select! {
-            r = intents.changed() => if r.is_err() { return },
-            r = reports.changed() => if r.is_err() { return },
-            r = facts.changed() => if r.is_err() { return },
+            r = intents.changed(), if leads => if r.is_err() { return },
+            r = reports.changed(), if leads => if r.is_err() { return },
+            r = facts.changed(), if leads => if r.is_err() { return },
             r = leader.changed() => if r.is_err() { return },
             () = sleep_until(timer.into()), if due.is_some() => {}
         }
