@@ -1,4 +1,4 @@
-//! `cargo xtask test --old-release REV`: builds a git revision and runs the story `two_releases` with its programs.
+//! `--old-release REV`: builds a git revision, and runs the story `two_releases` with its programs.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -35,7 +35,7 @@ fn story(filter: Option<&str>) -> anyhow::Result<(TestProgram, Vec<String>)> {
 }
 
 /// Returns the folder of the programs. The sources and the build stay in `<target>/releases/<commit>` for the next run.
-fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBuf> {
+pub(crate) fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBuf> {
     let commit = commit_of(revision)?;
     let folder = build::target_dir()?.join("releases").join(&commit);
     std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;

@@ -71,7 +71,7 @@ pub(crate) struct Args {
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
     guests: Option<u8>,
     /// Build this git revision and run only the story `two_releases`, with its programs beside today's. Also in the lane ipvs.
-    #[arg(long, value_name = "REV", conflicts_with = "unit")]
+    #[arg(long, value_name = "REV", conflicts_with_all = ["unit", "guests"])]
     old_release: Option<String>,
     /// Run only tests with this in their name, or in that of their program or story.
     filter: Option<String>,

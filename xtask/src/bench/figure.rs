@@ -30,7 +30,7 @@ impl Figure {
     pub(super) fn from_rounds(
         bench: &'static str,
         metric: impl Into<Text>,
-        contender: &'static str,
+        contender: impl Into<Text>,
         unit: &'static str,
         rounds: &[(f64, f64)],
     ) -> Option<Figure> {
@@ -58,7 +58,7 @@ impl Figure {
     pub(super) fn of_costs(
         bench: &'static str,
         metric: impl Into<Text>,
-        contender: &'static str,
+        contender: impl Into<Text>,
         unit: &'static str,
         rounds: &[(f64, f64)],
     ) -> Option<Figure> {

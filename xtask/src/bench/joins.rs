@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 
-use super::Effort;
 use super::figure::Figure;
-use super::mib;
 use super::process::cpu_seconds;
 use super::raft::Disk;
 use super::raft::netd::Managers;
+use super::{Effort, OldRelease, mib};
 use crate::ui;
 
 /// The program that simulates the nodes.
@@ -83,20 +82,36 @@ impl<'a> Joiners<'a> {
     }
 }
 
-pub(super) fn run(programs: &Path, effort: Effort, nodes: u32) -> anyhow::Result<Vec<Figure>> {
-    let mut rounds = Vec::new();
-    for _ in 0..effort.rounds {
-        let round = ui::during(&format!("{nodes} nodes join"), || one(programs, nodes, effort))?;
+pub(super) fn run(
+    programs: &Path,
+    effort: Effort,
+    nodes: u32,
+    old: Option<&OldRelease>,
+) -> anyhow::Result<Vec<Figure>> {
+    let measure = |old: Option<&OldRelease>| {
+        let managers = old.map_or("today's", |old| &old.revision);
+        let round = ui::during(&format!("{nodes} nodes join {managers} managers"), || {
+            one(programs, old, nodes, effort)
+        })?;
         let t = &round.told;
         eprintln!(
             "    {:.2} s until all knew of all; leader {:.2} CPU s, {:.2} in its busiest second; nodes {:.1} CPU s; \
              {} tries, {} streams broken, {} increments",
             t.complete_s, round.leader_s, round.busiest, t.cpu_s, t.tries, t.broken, t.increments
         );
-        rounds.push(round);
+        anyhow::Ok(round)
+    };
+    let (mut rounds, mut old_rounds) = (Vec::new(), Vec::new());
+    for _ in 0..effort.rounds {
+        rounds.push(measure(None)?);
+        if old.is_some() {
+            old_rounds.push(measure(old)?);
+        }
     }
     let figure = |metric, unit, of: fn(&Round) -> f64| {
-        Figure::own("joins", metric, unit, &rounds.iter().map(of).collect::<Vec<_>>())
+        let pairs: Vec<_> = rounds.iter().map(of).zip(old_rounds.iter().map(of)).collect();
+        old.and_then(|old| Figure::of_costs("joins", metric, old.revision.clone(), unit, &pairs))
+            .unwrap_or_else(|| Figure::own("joins", metric, unit, &rounds.iter().map(of).collect::<Vec<_>>()))
     };
     Ok(vec![
         figure("all_know_all_s", "s", |r| r.told.complete_s),
@@ -113,9 +128,9 @@ pub(super) fn run(programs: &Path, effort: Effort, nodes: u32) -> anyhow::Result
     ])
 }
 
-fn one(programs: &Path, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
+fn one(programs: &Path, old: Option<&OldRelease>, nodes: u32, effort: Effort) -> anyhow::Result<Round> {
     let disk = Disk::new(programs)?;
-    let managers = Managers::new("joins-netd", programs, disk.path(), 1)?;
+    let managers = Managers::of_release("joins-netd", programs, old, disk.path(), 1)?;
     let leader = managers.node(managers.leader()?)?;
     let pid = leader.netd_pid()?;
     let others: Vec<u32> = managers

@@ -23,13 +23,13 @@ mod watches;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 use crate::build::{self, Profile};
-use crate::packages;
+use crate::{old_release, packages};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Name {
@@ -105,6 +105,9 @@ struct Extra {
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     create: bool,
+    /// raft, joins: build this git revision, and measure it in turns with today's programs.
+    #[arg(long, value_name = "REV")]
+    old_release: Option<String>,
     /// ipvs: this is the guest, and the programs are in this folder.
     #[arg(long, hide = true)]
     inside: Option<PathBuf>,
@@ -114,6 +117,21 @@ impl Extra {
     fn minutes_or(&self, quick: bool) -> std::time::Duration {
         let minutes = self.minutes.unwrap_or(if quick { 0.5 } else { 10.0 });
         std::time::Duration::from_secs_f64(minutes.clamp(0.1, 600.0) * 60.0)
+    }
+}
+
+/// An earlier netd as a contender.
+struct OldRelease {
+    revision: String,
+    programs: PathBuf,
+}
+
+impl OldRelease {
+    fn build(revision: &str) -> anyhow::Result<OldRelease> {
+        Ok(OldRelease {
+            revision: revision.to_owned(),
+            programs: old_release::build_revision(revision, Profile::Release)?,
+        })
     }
 }
 
@@ -146,6 +164,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if args.name == Name::Ipvs {
         packages::ensure(packages::IPVS)?;
     }
+    let old = args.extra.old_release.as_deref();
+    ensure!(
+        old.is_none() || matches!(args.name, Name::Raft | Name::Joins),
+        "only the benches raft and joins take --old-release"
+    );
+    let old = old.map(OldRelease::build).transpose()?;
     let part = match (args.baseline, args.extra.programming, args.extra.restart) {
         (true, ..) => ipvs::Part::Others,
         (_, true, _) => ipvs::Part::Programming,
@@ -194,7 +218,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Dns => pin().and_then(|_| dns::run(&programs, effort))?,
         Name::Maps => maps::run(&programs, effort)?,
-        Name::Raft => raft::run(&programs, effort)?,
+        Name::Raft => raft::run(&programs, effort, old.as_ref())?,
         Name::Placement => placement::run(&programs, effort)?,
         Name::Services if args.extra.create => growth::run(&programs, effort)?,
         Name::Services => {
@@ -206,7 +230,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         Name::Swarm => swarm::run(&programs, effort)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
-        Name::Joins => joins::run(&programs, effort, args.extra.joiners)?,
+        Name::Joins => joins::run(&programs, effort, args.extra.joiners, old.as_ref())?,
     };
     if figures.is_empty() {
         bail!("nothing was measured");

@@ -6,6 +6,7 @@
 mod etcd;
 pub(super) mod netd;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,8 +15,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Runtime;
 
-use super::Effort;
 use super::figure::Figure;
+use super::{Effort, OldRelease};
 use crate::ui;
 
 /// A cluster under test.
@@ -62,7 +63,7 @@ impl Drop for Disk {
     }
 }
 
-pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(programs: &Path, effort: Effort, old: Option<&OldRelease>) -> anyhow::Result<Vec<Figure>> {
     let disk = Disk::new(programs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -72,6 +73,13 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     let ours = ui::during("three managers", || {
         netd::Managers::new("raft-netd", programs, disk.path(), 0)
     })?;
+    let earlier = match old {
+        Some(old) => {
+            let start = || netd::Managers::of_release("raft-old", programs, Some(old), disk.path(), 0);
+            Some((old.revision.as_str(), ui::during("three old managers", start)?))
+        }
+        None => None,
+    };
     let other = match ui::during("three etcd members", || etcd::Members::new(programs, disk.path())) {
         Ok(other) => Some(other),
         Err(e) => {
@@ -79,33 +87,38 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
             None
         }
     };
-    let mut figures = Vec::new();
+    let (mut figures, seconds) = (Vec::new(), Duration::from_secs_f64(effort.seconds.max(1.0)));
     for (metric, clients) in [("writes1", 1), ("writes64", 64)] {
-        let (mut pairs, mut own) = (Vec::new(), Vec::new());
-        let seconds = Duration::from_secs_f64(effort.seconds.max(1.0));
+        let (mut own, mut pairs) = (Vec::new(), BTreeMap::<&str, Vec<_>>::new());
         for round in 0..=effort.rounds {
             let a = load(&runtime, &ours, clients, seconds)?;
-            let b = match &other {
-                Some(other) => Some(load(&runtime, other, clients, seconds)?),
-                None => None,
-            };
+            let mut contenders = Vec::new();
+            if let Some((revision, managers)) = &earlier {
+                contenders.push((*revision, load(&runtime, managers, clients, seconds)?));
+            }
+            if let Some(other) = &other {
+                contenders.push(("etcd", load(&runtime, other, clients, seconds)?));
+            }
             if round == 0 {
-                // Warms both; not counted.
+                // Warms all; not counted.
                 continue;
             }
-            eprintln!(
-                "    {metric}: {a:.0} writes/s{}",
-                b.map(|b| format!(" against {b:.0}: {:.3}", a / b)).unwrap_or_default()
-            );
             own.push(a);
-            pairs.extend(b.map(|b| (a, b)));
+            eprint!("    {metric}: {a:.0} writes/s");
+            for (name, b) in contenders {
+                eprint!("; against {name}'s {b:.0}: {:.3}", a / b);
+                pairs.entry(name).or_default().push((a, b));
+            }
+            eprintln!();
         }
-        match Figure::from_rounds("raft", metric, "etcd", "writes/s", &pairs) {
-            Some(f) => figures.push(f),
-            None => figures.push(Figure::own("raft", metric, "writes/s", &own)),
+        if pairs.is_empty() {
+            figures.push(Figure::own("raft", metric, "writes/s", &own));
+        }
+        for (name, pairs) in pairs {
+            figures.extend(Figure::from_rounds("raft", metric, name.to_owned(), "writes/s", &pairs));
         }
     }
-    drop(other);
+    drop((other, earlier));
     figures.push(Figure::own("raft", "rss_mib", "MiB", &[ours.resident()?]));
     let kills = if effort.quick { 3 } else { 20 };
     figures.push(ui::during("leaders that die", || failovers(&runtime, &ours, kills))?);

@@ -9,8 +9,8 @@ use lab::{DaemonOptions, Host, Lab, Options, eventually};
 use model::api::{MemberView, Vote};
 
 use super::{Cluster, Writer};
-use crate::bench::mib;
 use crate::bench::socket::Socket;
+use crate::bench::{OldRelease, mib};
 
 pub(in crate::bench) struct Managers {
     lab: Lab,
@@ -19,9 +19,20 @@ pub(in crate::bench) struct Managers {
 impl Managers {
     /// Starts three managers and `clients` further hosts. The logs go into `disk`.
     pub(in crate::bench) fn new(name: &str, programs: &Path, disk: &Path, clients: u8) -> anyhow::Result<Managers> {
+        Managers::of_release(name, programs, None, disk, clients)
+    }
+
+    /// The same, with the netd of `old` if there is one.
+    pub(in crate::bench) fn of_release(
+        name: &str,
+        programs: &Path,
+        old: Option<&OldRelease>,
+        disk: &Path,
+        clients: u8,
+    ) -> anyhow::Result<Managers> {
         let daemon = DaemonOptions {
             // Each host has its own.
-            cluster: format!("log_dir = \"{}/{{name}}\"\n", disk.display()),
+            cluster: format!("log_dir = \"{}/{name}-{{name}}\"\n", disk.display()),
             ..DaemonOptions::default()
         };
         let lab = Lab::new(
@@ -37,6 +48,7 @@ impl Managers {
             },
         )?;
         for node in lab.nodes() {
+            node.use_programs(old.map(|old| old.programs.as_path()))?;
             node.start_netd()?;
         }
         let n1 = lab.host("n1")?;
