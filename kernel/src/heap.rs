@@ -14,7 +14,7 @@ pub fn share_arenas() {
     }
 }
 
-/// Returns free memory to the kernel. Startup needs many times the memory of normal operation.
+/// Returns free memory to the kernel. Startup and the loading of programs need many times the memory of normal operation.
 pub fn trim() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim(3) takes a number and touches only free memory.

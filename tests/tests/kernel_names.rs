@@ -18,7 +18,7 @@ fn names_outlive_netd_and_go_with_the_cluster() {
     in_cluster("kernel-names", 1, |lab| {
         let n1 = lab.host("n1")?;
         create_app_network(n1)?;
-        n1.attach("t1", "app", None)?;
+        the_first_task_costs_little_memory(n1).context("loading the program")?;
         create_web(lab, "app", 2)?;
         the_kernel_follows_changes(n1).context("changes")?;
         no_query_is_lost(n1).context("kill -9 and a new program")?;
@@ -88,6 +88,20 @@ fn restart_with(host: &Host, dns: &str) -> Result<()> {
     host.configure(&format!("[dns]\n{dns}"))?;
     host.start_netd()?;
     eventually("netd to listen", LIMIT, || Ok(names(host)?.namespaces > 0)).map(drop)
+}
+
+/// Its namespace makes netd load the program.
+fn the_first_task_costs_little_memory(n1: &Host) -> Result<()> {
+    let heap_kib = || -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", n1.netd_pid()?))?;
+        let size = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+        Ok(size.context("no RssAnon")?.trim_end_matches("kB").trim().parse()?)
+    };
+    let before = heap_kib()?;
+    n1.attach("t1", "app", None)?;
+    let after = heap_kib()?;
+    ensure!(after < before + (8 << 10), "netd grew from {before} to {after} KiB");
+    Ok(())
 }
 
 fn the_kernel_follows_changes(n1: &Host) -> Result<()> {

@@ -87,7 +87,7 @@ impl Build<'_> {
         let words = [&[settings.flows][..], &settings.former_value].concat();
         loader.override_global("LOAD_SETTINGS", words.as_slice(), true);
         let object = clock::adapt(self.elf).map_err(text)?;
-        let mut bpf = loader.load(&object).map_err(|e| loading(&e, dir))?;
+        let mut bpf = create_maps(loader, &object, dir)?;
         for hook in Hook::ALL {
             let program = program(&mut bpf, hook)?;
             undisturbed(|| program.load()).map_err(|e| BpfError::Program {
@@ -154,7 +154,16 @@ pub(super) fn all_pinned(dir: &Path) -> bool {
         .all(|hook| sys::get(&program_pin(dir, hook)).is_ok())
 }
 
-pub(super) fn loading(e: &aya::EbpfError, dir: &Path) -> BpfError {
+/// Creates or opens the maps of an object, and links its programs to them.
+pub(super) fn create_maps(mut loader: EbpfLoader<'_>, object: &[u8], dir: &Path) -> Result<aya::Ebpf, BpfError> {
+    let loaded = loader.load(object);
+    // The loader holds the kernel's BTF, some 20 MiB in small pieces, which glibc would keep.
+    drop(loader);
+    crate::heap::trim();
+    loaded.map_err(|e| loading(&e, dir))
+}
+
+fn loading(e: &aya::EbpfError, dir: &Path) -> BpfError {
     let mut source: Option<&(dyn std::error::Error + 'static)> = Some(e);
     while let Some(s) = source {
         match s.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error) {

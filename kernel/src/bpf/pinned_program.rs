@@ -52,7 +52,7 @@ impl PinnedProgram {
         for map in self.maps {
             loader.map_pin_path(map, self.map_pin(dir, map));
         }
-        loader.load(self.object).map_err(|e| object::loading(&e, dir))
+        object::create_maps(loader, self.object, dir)
     }
 
     fn load_program(&self, loaded: &mut aya::Ebpf, pin: &Path) -> Result<(), BpfError> {
