@@ -14,6 +14,17 @@ pub fn share_arenas() {
     }
 }
 
+/// Makes `free` return large blocks to the kernel. By default glibc raises both limits after a large block, up to 64 MiB,
+/// and [`trim`] does not reach the free end of a second arena.
+pub fn return_large_blocks() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: as in `share_arenas`.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
+    }
+}
+
 /// Returns free memory to the kernel. Startup and the loading of programs need many times the memory of normal operation.
 pub fn trim() {
     #[cfg(target_env = "gnu")]

@@ -78,6 +78,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     keep_secrets_in()?;
     open_many();
     kernel::heap::share_arenas();
+    kernel::heap::return_large_blocks();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
