@@ -14,8 +14,8 @@ pub fn share_arenas() {
     }
 }
 
-/// Makes `free` return large blocks to the kernel. By default glibc raises both limits after a large block, up to 64 MiB,
-/// and [`trim`] does not reach the free end of a second arena.
+/// Makes `free` return blocks from 1 MiB, and an arena's free end from 2 MiB. By default glibc raises these limits up to
+/// 32 and 64 MiB, and [`trim`] does not reach the free end of a second arena. Large answers pay with page faults.
 pub fn return_large_blocks() {
     #[cfg(target_env = "gnu")]
     // SAFETY: as in `share_arenas`.

@@ -157,7 +157,7 @@ pub(super) fn all_pinned(dir: &Path) -> bool {
 /// Creates or opens the maps of an object, and links its programs to them.
 pub(super) fn create_maps(mut loader: EbpfLoader<'_>, object: &[u8], dir: &Path) -> Result<aya::Ebpf, BpfError> {
     let loaded = loader.load(object);
-    // The loader holds the kernel's BTF, some 20 MiB in small pieces, which glibc would keep.
+    // The loader holds the kernel's BTF, some 20 MiB, which glibc would keep.
     drop(loader);
     crate::heap::trim();
     loaded.map_err(|e| loading(&e, dir))
