@@ -179,7 +179,8 @@ fn untracked(node: &Host) -> anyhow::Result<()> {
         println!("{}: this kernel does not list its connections", node.name());
         return Ok(());
     }
-    let tunnel: Vec<&str> = table.stdout.lines().filter(|l| l.contains("dport=4789")).collect();
+    let to_tunnel = |line: &&str| line.split_whitespace().any(|field| field == "dport=4789");
+    let tunnel: Vec<&str> = table.stdout.lines().filter(to_tunnel).collect();
     ensure!(tunnel.is_empty(), "{}: {tunnel:?}", node.name());
     Ok(())
 }
