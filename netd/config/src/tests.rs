@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use super::*;
 
 fn load(text: &str, env: &[(&str, &str)]) -> Result<Config, ConfigError> {
@@ -165,4 +167,26 @@ fn links_lead_to_what_is_hidden() {
     std::fs::remove_dir_all(&dir).unwrap();
     let e = e.expect_err("the same folder by another name");
     assert!(e.contains("node.state_dir"), "{e}");
+}
+
+#[test]
+fn the_packaged_file_has_each_key_of_the_manual() {
+    let packaged = include_str!("../../../dist/config.toml");
+    let enabled: String = (packaged.lines().filter(|line| !line.starts_with("# ")))
+        .flat_map(|line| [line.trim_start_matches('#'), "\n"])
+        .collect();
+    load(&enabled, &[]).unwrap();
+    let sections: toml::Table = enabled.parse().unwrap();
+    let in_file: BTreeSet<String> = sections
+        .iter()
+        .flat_map(|(name, keys)| keys.as_table().unwrap().keys().map(move |key| format!("{name}.{key}")))
+        .collect();
+
+    let manual = include_str!("../../../docs/configuration.md");
+    let table = manual.lines().skip_while(|line| !line.starts_with("| key |"));
+    let in_manual: BTreeSet<String> = table
+        .map_while(|row| row.split('|').nth(1))
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2).map(str::to_owned))
+        .collect();
+    assert_eq!(in_file, in_manual);
 }
