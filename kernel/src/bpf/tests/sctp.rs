@@ -57,6 +57,15 @@ fn exchange(client: &TcpStream, to: SocketAddr, listener: &TcpListener, bytes: u
 
 #[test]
 fn associations_reach_another_target_port() {
+    every_way_carries(10);
+}
+
+#[test]
+fn messages_above_the_mtu_reach_another_target_port() {
+    every_way_carries(30_000);
+}
+
+fn every_way_carries(bytes: usize) {
     if open(false).is_err() {
         assert_ne!(
             std::env::var("NETD_LANE").as_deref(),
@@ -65,7 +74,7 @@ fn associations_reach_another_target_port() {
         );
         return;
     }
-    both_tunnels(|w| {
+    both_tunnels(move |w| {
         let mut lab = Lab::new(w);
         publish(&mut lab);
         let node = &lab.nodes[0];
@@ -79,11 +88,9 @@ fn associations_reach_another_target_port() {
                 ("a2", (vip4(last), 80).into()),
                 ("a2", (vip6(last.into()), 80).into()),
             ] {
-                for bytes in [10, 30_000] {
-                    let client = w.within(from, || open(to.is_ipv6()).unwrap()).into();
-                    if let Err(e) = exchange(&client, to, &listener, bytes) {
-                        failed.push(format!("{bytes} bytes from {from} to {to}: {e}"));
-                    }
+                let client = w.within(from, || open(to.is_ipv6()).unwrap()).into();
+                if let Err(e) = exchange(&client, to, &listener, bytes) {
+                    failed.push(format!("{bytes} bytes from {from} to {to}: {e}"));
                 }
             }
         }
