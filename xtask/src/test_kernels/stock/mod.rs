@@ -50,17 +50,12 @@ pub(super) const KERNEL510: Stock = Stock {
             "a_chain_that_takes_no_rule_is_named_with_its_cure",
             "tables have owners from Linux 5.12 on",
         ),
-        ("every_way_carries_fragments", ABOVE_MTU),
-        ("messages_above_the_mtu_reach_another_target_port", ABOVE_MTU),
-        ("tunnel::congestion_marks_go_along", DEVICE_WRAPS),
-        ("tunnel::there_and_out_again", DEVICE_WRAPS),
-        ("tunnel::what_the_wire_cannot_take_goes_by_the_device", DEVICE_WRAPS),
-        ("tunnel::wraps_a_packet_for_the_wire", DEVICE_WRAPS),
+        (
+            "every_way_carries_fragments",
+            "before Linux 5.12, bpf_redirect_peer drops a fragment that exceeds the task's MTU",
+        ),
     ],
 };
-const ABOVE_MTU: &str = "before Linux 5.12, bpf_redirect_peer drops a packet that exceeds the task's MTU";
-const DEVICE_WRAPS: &str =
-    "before Linux 5.13 there is no BPF_F_ADJ_ROOM_ENCAP_L2_ETH, so the device wraps every packet";
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 4] = [
     ("bpf", "bpf::", ""),
