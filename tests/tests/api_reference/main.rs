@@ -81,7 +81,7 @@ fn python_runner(lab: &Lab) -> anyhow::Result<()> {
     let start = |host: &Host| {
         host.spawn(
             "python",
-            &["python3", &in_repository("examples/orchestrator.py"), "python"],
+            &["python3", &in_repository("clients/examples/orchestrator.py"), "python"],
         )
     };
     let (_first, mut second) = (start(n1)?, start(n2)?);
@@ -116,7 +116,7 @@ fn python_runner(lab: &Lab) -> anyhow::Result<()> {
 fn shell_backend(lab: &Lab) -> anyhow::Result<()> {
     let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
     n1.netctl("service create shop -p 81:80")?.ok()?;
-    let (script, server) = (in_repository("examples/backend.sh"), command(n2, "shell"));
+    let (script, server) = (in_repository("clients/examples/backend.sh"), command(n2, "shell"));
     let argv: Vec<&str> = [&script, "shop"].into_iter().chain(server.split(' ')).collect();
     let mut backend = n2.spawn("backend", &argv)?;
     known(lab, "shop", 1)?;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::adapt::{self, Stack};
 use crate::recorder::Recorder;
 
-const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/compose/testdata");
+const TESTDATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/docker/compose/testdata");
 
 pub(crate) fn story(lab: &Lab) -> Result<()> {
     let folder = lab.folder();
