@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use names_abi::{SOA, TTL};
+use ebpf_abi::names::{SOA, TTL};
 
 use crate::{
     lookup::{LookupResult, find},

@@ -7,8 +7,8 @@ use std::{
     sync::Arc,
 };
 
+use ebpf_abi::names::{MAX_ADDRESSES, NameEntry, NameKey, rank};
 use model::Vni;
-use names_abi::{MAX_ADDRESSES, NameEntry, NameKey, rank};
 
 use crate::{
     lookup::{LookupResult, alias_on_network, find},

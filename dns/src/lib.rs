@@ -25,7 +25,7 @@ pub mod upstream;
 mod wire;
 
 pub use answer::{QueryAction, answer, answer_host};
-pub use names_abi::TTL;
+pub use ebpf_abi::names::TTL;
 pub use prepared::PreparedNames;
 pub use table::{Addresses, NameTable, View};
 pub use wire::{Transport, rcode};

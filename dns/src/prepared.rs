@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hasher as _};
 
-use names_abi::{NameEntry, NameKey, rank};
+use ebpf_abi::names::{NameEntry, NameKey, rank};
 
 use crate::{
     answer::shuffled,

@@ -1,6 +1,6 @@
 //! DNS wire format (RFC 1035 4, RFC 6891): parses queries and writes replies.
 
-pub(crate) use names_abi::UDP_MAX;
+pub(crate) use ebpf_abi::names::UDP_MAX;
 
 /// Determines the maximum size of a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

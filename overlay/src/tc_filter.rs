@@ -47,7 +47,7 @@ pub enum Match {
     Program {
         /// The kernel's id of the program.
         id: u32,
-        /// One of `ipvs_abi::role`.
+        /// One of `ebpf_abi::ipvs::role`.
         role: u32,
     },
     /// The packet's mark (tc's `fw`), not 0. Filters of one priority have one mask.

@@ -1,4 +1,4 @@
-//! Steps with the real programs on the hosts of a lab. The stories in `tests/`, the demo and the benches share them.
+//! Steps with the real programs on the hosts of a lab. The stories, the demo and the benches share them.
 //!
 //! They need root. A step that fails ends its story with the last lines of every daemon's log.
 
@@ -13,7 +13,6 @@ mod nodes;
 mod services;
 mod story;
 pub mod swarm;
-pub mod tools;
 mod trace;
 mod traffic;
 

@@ -111,10 +111,7 @@ fn build() -> anyhow::Result<PathBuf> {
         }
     }
     let status = command
-        .args([
-            "build", "--quiet", "-p", "netd", "-p", "netctl", "-p", "netd-run", "-p", "lab",
-        ])
-        .args(["-p", "netd-docker-driver", "-p", "netd-docker-api"])
+        .args(["build", "--quiet", "--workspace", "--bins"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .status()
         .context("running cargo build")?;

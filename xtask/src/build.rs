@@ -1,39 +1,59 @@
 //! Builds the binaries for the demo, tests and benchmarks.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 
-/// A package and the programs that it brings.
-pub(crate) type Programs = (&'static str, &'static [&'static str]);
+use crate::packages;
 
 /// The lab's own programs.
-pub(crate) const LAB: &[Programs] = &[("lab", &["lab-anchor", "lab-tool"])];
+pub const LAB: &[&str] = &["lab-anchor", "lab-tool"];
+/// The programs of a lab whose tasks are processes.
+pub const WITHOUT_DOCKER: &[&str] = &["lab-anchor", "lab-tool", "netd", "netctl", "netd-run"];
 /// The lab's programs and netd's.
-pub(crate) const ALL: &[Programs] = &[
-    ("lab", &["lab-anchor", "lab-tool"]),
-    ("netd", &["netd"]),
-    ("netd-docker-api", &["netd-docker-api"]),
-    ("netd-docker-driver", &["netd-docker-driver"]),
-    ("netctl", &["netctl"]),
-    ("netd-run", &["netd-run", "netd-runc"]),
+pub const ALL: &[&str] = &[
+    "lab-anchor",
+    "lab-tool",
+    "netd",
+    "netd-docker-api",
+    "netd-docker-driver",
+    "netctl",
+    "netd-run",
+    "netd-runc",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Profile {
+pub enum Profile {
     /// Unoptimised, with debug assertions.
     Debug,
     Release,
+    /// The fastest code, for packages and benchmarks.
+    Dist,
 }
 
 impl Profile {
-    /// Its folder in the target directory.
+    /// As in `Cargo.toml`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Profile::Debug => "dev",
+            Profile::Release => "release",
+            Profile::Dist => "dist",
+        }
+    }
+
+    /// Its folder in a target directory.
     pub(crate) fn folder(self) -> &'static str {
         match self {
             Profile::Debug => "debug",
-            Profile::Release => "release",
+            other => other.name(),
         }
+    }
+
+    /// The directory of its programs.
+    pub(crate) fn output(self) -> anyhow::Result<PathBuf> {
+        Ok(target_dir()?.join(self.folder()))
     }
 }
 
@@ -44,7 +64,7 @@ pub(crate) fn root() -> &'static Path {
 }
 
 /// The path of this program, to run it again. cargo may have rebuilt it meanwhile from the same sources.
-pub(crate) fn this() -> anyhow::Result<PathBuf> {
+pub fn this() -> anyhow::Result<PathBuf> {
     let file = std::env::current_exe().context("asking for this program's path")?;
     let text = file.to_string_lossy();
     Ok(text.strip_suffix(" (deleted)").map_or(file.clone(), PathBuf::from))
@@ -66,53 +86,51 @@ pub(crate) fn cargo() -> Command {
 }
 
 /// Builds programs and returns their directory.
-pub(crate) fn programs(profile: Profile, wanted: &[Programs]) -> anyhow::Result<PathBuf> {
-    programs_with(profile, wanted, &[])
-}
-
-/// Like [`programs`], with features.
-pub(crate) fn programs_with(profile: Profile, wanted: &[Programs], features: &[&str]) -> anyhow::Result<PathBuf> {
-    match features {
-        [] => built(profile, wanted, &[]),
-        _ => built(profile, wanted, &["--features", &features.join(",")]),
-    }
+pub(crate) fn programs(profile: Profile, programs: &[&str]) -> anyhow::Result<PathBuf> {
+    programs_and_examples(profile, programs, &[])
 }
 
 /// Like [`programs`], and also builds examples into the subdirectory `examples`.
-pub(crate) fn programs_and_examples(
-    profile: Profile,
-    wanted: &[Programs],
-    examples: &[&str],
-) -> anyhow::Result<PathBuf> {
-    let examples = examples.iter().flat_map(|example| ["--example", example]);
-    let more: Vec<&str> = std::iter::once("--bins").chain(examples).collect();
-    built(profile, wanted, &more)
+pub(crate) fn programs_and_examples(profile: Profile, programs: &[&str], examples: &[&str]) -> anyhow::Result<PathBuf> {
+    // With `--workspace` a dependency has the same features whichever programs are built, so it compiles once.
+    succeed(
+        cargo()
+            .args(["build", "--locked", "--workspace", "--profile", profile.name()])
+            .args(programs.iter().flat_map(|program| ["--bin", program]))
+            .args(examples.iter().flat_map(|example| ["--example", example])),
+    )?;
+    profile.output()
 }
 
-fn built(profile: Profile, wanted: &[Programs], more: &[&str]) -> anyhow::Result<PathBuf> {
-    let mut command = cargo();
-    command.arg("build").arg("--locked").args(more);
-    for (package, _) in wanted {
-        command.args(["-p", package]);
+/// Finds a program in PATH, or installs the crate of that name below the target directory.
+pub(crate) fn tool(name: &str, version: &str) -> anyhow::Result<PathBuf> {
+    let root = target_dir()?.join("tools");
+    let program = packages::program(name).unwrap_or_else(|_| root.join("bin").join(name));
+    if !program.exists() {
+        // Unoptimised, it builds in a fraction of the time.
+        let install = ["install", "--locked", "--debug", &format!("{name}@{version}"), "--root"];
+        succeed(cargo().args(install).arg(root))?;
     }
-    if profile == Profile::Release {
-        command.arg("--release");
-    }
-    let status = command.status().context("running cargo build")?;
-    if !status.success() {
-        bail!("cargo build failed ({status}); see the output above");
-    }
-    let dir = target_dir()?.join(profile.folder());
-    for program in wanted.iter().flat_map(|(_, programs)| *programs) {
-        if !dir.join(program).is_file() {
-            bail!("cargo build left no {program} in {}", dir.display());
-        }
-    }
-    Ok(dir)
+    Ok(program)
+}
+
+/// Runs a command that prints its own errors.
+pub(crate) fn succeed(command: &mut Command) -> anyhow::Result<()> {
+    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
+    let program = program.display().to_string();
+    let status = command.status().with_context(|| format!("running {program}"))?;
+    ensure!(status.success(), "{program} failed ({status}); see its output above");
+    Ok(())
+}
+
+/// Replaces this process, so that killing `cargo xtask` ends the command's labs. Returns only on failure.
+pub(crate) fn exec(command: &mut Command) -> anyhow::Error {
+    let error = command.exec();
+    anyhow::Error::new(error).context(format!("running {}", command.get_program().display()))
 }
 
 /// Cargo's target directory, which settings or the environment may have moved.
-pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
+pub fn target_dir() -> anyhow::Result<PathBuf> {
     let out = cargo()
         .args(["metadata", "--format-version=1", "--no-deps", "--offline"])
         .output()

@@ -1,7 +1,7 @@
-//! `cargo xtask ebpf`: builds the kernel programs, or checks that the committed object is what their sources say.
+//! `cargo xtask ebpf`: builds the kernel programs, or checks that the committed objects are what their sources say.
 //!
 //! The toolchain is Debian's (`rustc-web` has `core` for BPF, `llvm-22` the code generator): no nightly, no bpf-linker.
-//! The object and `ebpf/netd.bpf.lock`, the hashes of everything that it was made of, are committed, so that nobody
+//! The objects and `ebpf/objects.lock`, the hashes of everything that they were made of, are committed, so that nobody
 //! else needs that toolchain; the build script of `kernel` compares the hashes.
 
 mod btf;
@@ -18,9 +18,31 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 
-/// Each holds `abi`, `prog`, their object and its lock.
-const FOLDERS: [&str; 3] = ["ebpf", "ebpf/ipvs", "ebpf/names"];
-const WITH_GLOBAL_FUNCTIONS: [&str; 2] = ["ebpf", "ebpf/ipvs"];
+/// A member of the workspace `ebpf/prog`. Its object is `ebpf/FOLDER.bpf.o`.
+struct Program {
+    folder: &'static str,
+    package: &'static str,
+    has_global_functions: bool,
+}
+
+const PROGRAMS: [Program; 3] = [
+    Program {
+        folder: "datapath",
+        package: "netd-bpf",
+        has_global_functions: true,
+    },
+    Program {
+        folder: "ipvs",
+        package: "netd-bpf-ipvs",
+        has_global_functions: true,
+    },
+    Program {
+        folder: "names",
+        package: "netd-bpf-names",
+        has_global_functions: false,
+    },
+];
+const LOCK: &str = "ebpf/objects.lock";
 const TARGET: &str = "bpfel-unknown-none";
 /// Debian packages to install if a tool is missing.
 const PACKAGES: [&str; 4] = ["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf", "llvm-22"];
@@ -33,56 +55,58 @@ const NEEDED: [&str; 5] = [
     "/usr/lib/rustlib/bpfel-unknown-none",
 ];
 
-/// Builds the objects and their locks. With `check`, only fails if the committed ones are stale.
-pub(crate) fn run(check: bool) -> anyhow::Result<()> {
-    let root = root()?;
+/// The bytes of each object, by its path in the repository.
+type Objects = BTreeMap<String, Vec<u8>>;
+
+/// Builds the objects and their lock. With `check`, only fails if the committed ones are stale.
+pub fn run(check: bool) -> anyhow::Result<()> {
+    let root = crate::build::root();
     toolchain()?;
-    FOLDERS.iter().try_for_each(|folder| build(&root, folder, check))
+    let mut objects = Objects::new();
+    for program in &PROGRAMS {
+        let bitcode = compile(root, program.package)?;
+        let object = lower(&bitcode, program.has_global_functions)?;
+        stack::check(&object).context("older kernels will not take the programs")?;
+        objects.insert(format!("ebpf/{}.bpf.o", program.folder), object);
+    }
+    let lock = lock(root, &objects)?;
+    if check {
+        return compare(root, &objects, &lock);
+    }
+    for (path, object) in &objects {
+        write_changed(&root.join(path), object)?;
+        println!("{path}: {} bytes, {}", object.len(), sha256(object));
+    }
+    write_changed(&root.join(LOCK), lock.as_bytes())
 }
 
-fn build(root: &Path, folder: &str, check: bool) -> anyhow::Result<()> {
-    let bitcode = compile(root, folder)?;
-    let object = lower(&bitcode, WITH_GLOBAL_FUNCTIONS.contains(&folder))?;
-    stack::check(&object).context("older kernels will not take the programs")?;
-    let lock = lock(root, folder, &object)?;
-    let (object_path, lock_path) = (
-        root.join(folder).join("netd.bpf.o"),
-        root.join(folder).join("netd.bpf.lock"),
-    );
-    if !check {
-        write_changed(&object_path, &object)?;
-        write_changed(&lock_path, lock.as_bytes())?;
-        println!("{folder}/netd.bpf.o: {} bytes, {}", object.len(), sha256(&object));
-        return Ok(());
-    }
-    let committed = fs::read_to_string(&lock_path).with_context(|| format!("reading {}", lock_path.display()))?;
+/// Fails unless the committed objects and lock equal these.
+fn compare(root: &Path, objects: &Objects, lock: &str) -> anyhow::Result<()> {
+    let committed = fs::read_to_string(root.join(LOCK)).with_context(|| format!("reading {LOCK}"))?;
     ensure!(
-        inputs(&committed) == inputs(&lock),
-        "the eBPF sources are not those of {folder}/netd.bpf.lock\n  try: cargo xtask ebpf"
+        inputs(&committed) == inputs(lock),
+        "the eBPF sources are not those of {LOCK}\n  try: cargo xtask ebpf"
     );
-    if tools(&committed) != tools(&lock) {
+    if tools(&committed) != tools(lock) {
         println!(
-            "{folder}/netd.bpf.lock is of another toolchain:\n  committed: {}\n  here:      {}\nThe bytes cannot be compared; the programs \
+            "{LOCK} is of another toolchain:\n  committed: {}\n  here:      {}\nThe bytes cannot be compared; the programs \
              built here are tried by the tests of `kernel`. The lock wants refreshing: cargo xtask ebpf",
             tools(&committed).join(", "),
-            tools(&lock).join(", ")
+            tools(lock).join(", ")
         );
         return Ok(());
     }
-    let there = fs::read(&object_path).with_context(|| format!("reading {}", object_path.display()))?;
-    ensure!(
-        there == object,
-        "{folder}/netd.bpf.o ({}) is not what its sources build ({})\n  try: cargo xtask ebpf",
-        sha256(&there),
-        sha256(&object)
-    );
-    println!("{folder}/netd.bpf.o is what its sources build: {}", sha256(&object));
+    for (path, object) in objects {
+        let there = fs::read(root.join(path)).with_context(|| format!("reading {path}"))?;
+        ensure!(
+            there == *object,
+            "{path} ({}) is not what its sources build ({})\n  try: cargo xtask ebpf",
+            sha256(&there),
+            sha256(object)
+        );
+        println!("{path} is what its sources build: {}", sha256(object));
+    }
     Ok(())
-}
-
-fn root() -> anyhow::Result<PathBuf> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    Ok(here.parent().context("xtask lies in the workspace")?.to_path_buf())
 }
 
 fn missing() -> Vec<&'static str> {
@@ -143,9 +167,9 @@ fn remapped(root: &Path, cargo_home: &Path) -> String {
 }
 
 /// Sources to bitcode. Nothing of the caller's environment gets in: the same sources give the same bytes.
-fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
-    let prog = root.join(folder).join("prog");
-    let target = root.join("ebpf/prog/target");
+fn compile(root: &Path, package: &str) -> anyhow::Result<PathBuf> {
+    let prog = root.join("ebpf/prog");
+    let target = prog.join("target");
     let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
     let cargo_home = std::env::var_os("CARGO_HOME").map_or_else(|| home.join(".cargo"), PathBuf::from);
     let deps = target.join(TARGET).join("release/deps");
@@ -174,6 +198,8 @@ fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
             "--quiet",
             "--release",
             "--locked",
+            "--package",
+            package,
             "--target",
             TARGET,
             "--",
@@ -201,16 +227,12 @@ fn compile(root: &Path, folder: &str) -> anyhow::Result<PathBuf> {
         .filter(|p| {
             p.extension().is_some_and(|e| e == "bc")
                 && p.file_name()
-                    .is_some_and(|n| n.to_string_lossy().starts_with("netd_bpf-"))
+                    .is_some_and(|n| n.to_string_lossy().starts_with("netd_bpf"))
         })
         .collect();
     match found.as_slice() {
         [one] => Ok(one.clone()),
-        _ => bail!(
-            "expected one netd_bpf-*.bc in {}, found {}",
-            deps.display(),
-            found.len()
-        ),
+        _ => bail!("expected one netd_bpf*.bc in {}, found {}", deps.display(), found.len()),
     }
 }
 
@@ -244,22 +266,26 @@ fn tool(path: &str, args: impl FnOnce(&mut Command) -> &mut Command) -> anyhow::
     Ok(())
 }
 
-/// The text of the lock: toolchain, object, inputs.
-fn lock(root: &Path, folder: &str, object: &[u8]) -> anyhow::Result<String> {
+/// The text of the lock: toolchain, objects, inputs.
+fn lock(root: &Path, objects: &Objects) -> anyhow::Result<String> {
     let mut files = BTreeMap::new();
-    for dir in ["prog/src", "abi/src"] {
-        collect(root, &Path::new(folder).join(dir), &mut files)?;
+    let programs = PROGRAMS.map(|program| format!("ebpf/prog/{}", program.folder));
+    let mut manifests = vec!["ebpf/prog/Cargo.toml".to_owned(), "ebpf/prog/Cargo.lock".to_owned()];
+    for package in programs.iter().map(String::as_str).chain(["ebpf/abi"]) {
+        collect(root, &Path::new(package).join("src"), &mut files)?;
+        manifests.push(format!("{package}/Cargo.toml"));
     }
-    for file in ["prog/Cargo.toml", "prog/Cargo.lock", "abi/Cargo.toml"] {
-        let file = format!("{folder}/{file}");
+    for file in manifests {
         let bytes = fs::read(root.join(&file)).with_context(|| format!("reading {file}"))?;
         files.insert(PathBuf::from(file), sha256(&bytes));
     }
     let mut text =
-        format!("# Written by `cargo xtask ebpf`: what {folder}/netd.bpf.o was made of (SHA-256). Do not edit.\n");
+        "# Written by `cargo xtask ebpf`: the objects and their sources (SHA-256). Do not edit.\n".to_owned();
     writeln!(text, "tool {}", first_line("/usr/bin/rustc")?)?;
     writeln!(text, "tool {}", version_line("/usr/bin/llc-22")?)?;
-    writeln!(text, "object {}", sha256(object))?;
+    for (path, object) in objects {
+        writeln!(text, "object {} {path}", sha256(object))?;
+    }
     for (path, hash) in files {
         writeln!(text, "input {hash} {}", path.display())?;
     }
@@ -314,8 +340,8 @@ fn write_changed(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().iter().fold(String::new(), |mut s, b| {
+    let digest = hmac_sha256::Hash::hash(bytes);
+    digest.iter().fold(String::new(), |mut s, b| {
         let _ = write!(s, "{b:02x}");
         s
     })

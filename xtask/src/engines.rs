@@ -47,7 +47,7 @@ fn source(engine: Engine) -> Source {
 }
 
 /// Fetches the engines that the cache lacks.
-pub(crate) fn ensure(engines: &[Engine]) -> anyhow::Result<()> {
+pub fn ensure(engines: &[Engine]) -> anyhow::Result<()> {
     for &engine in engines {
         let folder = engine.folder();
         fs::create_dir_all(&folder).with_context(|| format!("making {}; try: as root", folder.display()))?;
@@ -111,7 +111,7 @@ fn use_unpacked_libraries(program: &Path, root: &Path) -> anyhow::Result<()> {
     output(Command::new(program).arg("--version")).map(drop)
 }
 
-pub(crate) fn output(command: &mut Command) -> anyhow::Result<String> {
+pub fn output(command: &mut Command) -> anyhow::Result<String> {
     let done = command.output().with_context(|| format!("running {command:?}"))?;
     let reason = String::from_utf8_lossy(&done.stderr);
     ensure!(done.status.success(), "{command:?} failed ({}): {reason}", done.status);

@@ -13,7 +13,7 @@ const COVERAGE: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-saniti
 -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 -Cdebug-assertions -Coverflow-checks";
 
 #[derive(clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     /// Total run time in seconds.
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
@@ -34,11 +34,11 @@ pub(crate) struct Args {
     guided: bool,
 }
 
-pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.guided {
         return guided(args);
     }
-    let dir = build::programs(Profile::Debug, &[("fuzz", &["fuzz"])])?;
+    let dir = build::programs(Profile::Debug, &["fuzz"])?;
     let mut command = Command::new(dir.join("fuzz"));
     command.args(["--seconds", &args.seconds.to_string()]);
     if let Some(target) = &args.target {
@@ -53,14 +53,14 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if args.list {
         command.arg("--list");
     }
-    well(&mut command)
+    build::succeed(&mut command)
 }
 
 /// libFuzzer's corpus and findings go to `fuzz/<name>` in cargo's target directory.
 fn guided(args: &Args) -> anyhow::Result<()> {
     let folder = build::target_dir()?.join("fuzz");
     // An uninstrumented build lists the targets and writes the examples. Instrumented code links only with libFuzzer.
-    let plain = build::programs(Profile::Debug, &[("fuzz", &["fuzz"])])?.join("fuzz");
+    let plain = build::programs(Profile::Debug, &["fuzz"])?.join("fuzz");
     let build = [
         "build",
         "--locked",
@@ -80,7 +80,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
         .args(["--target", host])
         .arg("--target-dir")
         .arg(&folder);
-    well(cargo.env("RUSTFLAGS", COVERAGE))?;
+    build::succeed(cargo.env("RUSTFLAGS", COVERAGE))?;
     let programs = folder.join(host).join("release");
     let targets: Vec<String> = match &args.target {
         Some(target) => vec![target.clone()],
@@ -114,7 +114,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
             "-print_final_stats=1",
         ]);
         println!("== {target}, {each} s");
-        if !seeded.success() || well(&mut fuzzer).is_err() {
+        if !seeded.success() || build::succeed(&mut fuzzer).is_err() {
             broken.push(target);
         }
     }
@@ -124,14 +124,6 @@ fn guided(args: &Args) -> anyhow::Result<()> {
             broken.join(", "),
             folder.display()
         );
-    }
-    Ok(())
-}
-
-fn well(command: &mut Command) -> anyhow::Result<()> {
-    let status = command.status().with_context(|| format!("running {command:?}"))?;
-    if !status.success() {
-        bail!("the fuzzer ended with {status}; see the output above");
     }
     Ok(())
 }

@@ -1,28 +1,9 @@
 //! `cargo xtask`: the one entry for whoever works on netd. CI runs the same verbs.
-#![allow(clippy::disallowed_methods, reason = "tooling around the daemon: it measures time")]
-
-mod bench;
-mod build;
-mod demo;
-mod ebpf;
-mod engines;
-mod fuzz;
-mod old_release;
-mod package;
-mod packages;
-mod sim;
-mod stories;
-mod test;
-mod test_docker;
-mod test_kernels;
-mod test_long;
-mod test_programs;
-mod tools;
-mod ui;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use xtask::{bench, demo, deny, ebpf, engines, fuzz, package, packages, sim, test, ui};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Builds, shows, tests and measures netd")]
@@ -35,7 +16,7 @@ struct Cli {
 enum Verb {
     /// Three hosts and a client on this machine: the whole job, shown and measured.
     Demo(demo::Args),
-    /// Unit, property and end-to-end tests.
+    /// Unit and property tests, the simulator, and the main stories. With --long, the other tests.
     Test(test::Args),
     /// Benchmark netd against alternatives.
     Bench(bench::Args),
@@ -43,12 +24,14 @@ enum Verb {
     Sim(sim::Args),
     /// Fuzz every reader of bytes from a wire or a disk.
     Fuzz(fuzz::Args),
-    /// Build the eBPF object, or check that it is what the sources say.
+    /// Build the eBPF objects, or check that they are what the sources say.
     Ebpf {
-        /// Change nothing; fail when the committed object is stale.
+        /// Change nothing; fail when a committed object is stale.
         #[arg(long)]
         check: bool,
     },
+    /// Check the licences and bans of the dependencies.
+    Deny,
     /// Build the .deb, the .rpm and the tarball.
     Package(package::Args),
     /// Install the Debian packages that the demo and the tests need.
@@ -67,17 +50,17 @@ fn main() -> ExitCode {
         Verb::Sim(args) => sim::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
+        Verb::Deny => deny::run(),
         Verb::Package(args) => package::run(&args),
-        Verb::Packages { docker: false } => packages::ensure(packages::ALL),
-        Verb::Packages { docker: true } => {
-            packages::ensure(packages::ALL).and_then(|()| engines::ensure(&lab::Engine::ALL))
-        }
+        Verb::Packages { docker } => install(docker),
     };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
+    ui::exit_code(done)
+}
+
+fn install(docker: bool) -> anyhow::Result<()> {
+    packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
+    if docker {
+        engines::ensure(&lab::Engine::ALL)?;
     }
+    Ok(())
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 
 /// A package, and the program by which its presence is known.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Package {
+pub struct Package {
     /// Debian's name.
     name: &'static str,
     /// A program in the package, or the absolute path of another of its files.
@@ -43,7 +43,7 @@ const PING: Package = Package {
     program: "ping",
     purpose: "pings between tasks",
 };
-const STRACE: Package = Package {
+pub const STRACE: Package = Package {
     name: "strace",
     program: "strace",
     purpose: "showing that netd runs no helper",
@@ -119,13 +119,13 @@ const ETCD_CLIENT: Package = Package {
 };
 
 /// The contender of `bench raft`.
-pub(crate) const ETCD: &[Package] = &[ETCD_SERVER, ETCD_CLIENT];
+pub const ETCD: &[Package] = &[ETCD_SERVER, ETCD_CLIENT];
 /// For `bench maps`.
-pub(crate) const MAPS: &[Package] = &[BPFTOOL];
+pub const MAPS: &[Package] = &[BPFTOOL];
 /// For `bench mesh`.
-pub(crate) const MESH: &[Package] = &[NFTABLES, DIG];
+pub const MESH: &[Package] = &[NFTABLES, DIG];
 /// The contender of `bench gossip`.
-pub(crate) const SERF: &[Package] = &[SERF_PACKAGE];
+pub const SERF: &[Package] = &[SERF_PACKAGE];
 const QEMU: Package = Package {
     name: "qemu-system-x86",
     program: "qemu-system-x86_64",
@@ -164,14 +164,14 @@ const TCPDUMP: Package = Package {
     purpose: "seeing a reply's way",
 };
 
-pub(crate) const PATCHELF: &[Package] = &[Package {
+pub const PATCHELF: &[Package] = &[Package {
     name: "patchelf",
     program: "patchelf",
     purpose: "running Docker from another release of Debian",
 }];
 
 /// Packages for `cargo xtask package`.
-pub(crate) const PACKAGING: &[Package] = &[
+pub const PACKAGING: &[Package] = &[
     Package {
         name: "dpkg-dev",
         program: "dpkg-shlibdeps",
@@ -185,7 +185,7 @@ pub(crate) const PACKAGING: &[Package] = &[
 ];
 
 /// Extra packages for the lane `operations`.
-pub(crate) const OPERATIONS: &[Package] = &[
+pub const OPERATIONS: &[Package] = &[
     Package {
         name: "chromium",
         program: "chromium",
@@ -214,45 +214,33 @@ pub(crate) const OPERATIONS: &[Package] = &[
 ];
 
 /// Packages for a lab.
-pub(crate) const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
+pub const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.
-pub(crate) const DOCKER: &[Package] = &[IPTABLES];
-/// Packages for the demo and the end-to-end tests.
-pub(crate) const ALL: &[Package] = &[
-    IPROUTE2,
-    UTIL_LINUX,
-    CURL,
-    DIG,
-    PING,
-    STRACE,
-    ETCD_SERVER,
-    ETCD_CLIENT,
-    ZOOKEEPER,
-    JAVA,
-    NFTABLES,
-    OPENSSL,
-    PYTHON,
-    JSONSCHEMA,
-    JQ,
-    ETHTOOL,
-    TCPDUMP,
-    WIREGUARD,
-    IPTABLES,
-    BPFTOOL,
+pub const DOCKER: &[Package] = &[IPTABLES];
+/// Packages for the demo.
+pub const DEMO: &[Package] = &[IPROUTE2, UTIL_LINUX, CURL, DIG, PING];
+/// Extra packages for the story `discovery`.
+pub const REGISTRIES: &[Package] = &[ETCD_SERVER, ETCD_CLIENT, ZOOKEEPER, JAVA];
+/// Packages for the tests.
+pub const STORIES: &[Package] = &[
+    IPROUTE2, UTIL_LINUX, CURL, DIG, PING, STRACE, NFTABLES, OPENSSL, PYTHON, JSONSCHEMA, JQ, ETHTOOL, TCPDUMP,
+    WIREGUARD, IPTABLES, BPFTOOL,
 ];
 /// Extra packages for the stock kernel lanes.
-pub(crate) const KERNEL61: &[Package] = &[
+pub const KERNEL61: &[Package] = &[
     QEMU, BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX,
 ];
 /// Extra packages for the IPVS lane.
-pub(crate) const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
+pub const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
 
 /// Folders that hold programs even where a person's PATH leaves them out.
 const MORE: [&str; 2] = ["/usr/sbin", "/sbin"];
 
 /// Installs missing packages with apt-get, which needs root. On failure, the error names them.
-pub(crate) fn ensure(wanted: &[Package]) -> anyhow::Result<()> {
-    let missing: Vec<&Package> = wanted.iter().filter(|p| find(p.program).is_none()).collect();
+pub fn ensure(wanted: &[Package]) -> anyhow::Result<()> {
+    let mut missing: Vec<&Package> = wanted.iter().filter(|p| find(p.program).is_none()).collect();
+    missing.sort_by_key(|p| p.name);
+    missing.dedup_by_key(|p| p.name);
     if missing.is_empty() {
         return Ok(());
     }
@@ -283,12 +271,12 @@ pub(crate) fn ensure(wanted: &[Package]) -> anyhow::Result<()> {
 
 /// apt's lists of packages: this machine's, or those of another suite of the same distribution.
 #[derive(Debug, Default)]
-pub(crate) struct Apt(Vec<String>);
+pub struct Apt(Vec<String>);
 
 impl Apt {
     /// Fetches the package lists of another suite, such as `bullseye-security`, into `dir`. Uses this machine's mirror
     /// for the same kind of suite (`-security`). The machine's own sources stay unchanged.
-    pub(crate) fn of(suite: &str, dir: &Path) -> anyhow::Result<Apt> {
+    pub fn of(suite: &str, dir: &Path) -> anyhow::Result<Apt> {
         let mut text = mirrors()?;
         // A fresh machine has no lists, and apt names only the mirrors that it has lists of.
         if mirror(&text, suite).is_none() {
@@ -315,18 +303,18 @@ impl Apt {
     }
 
     /// Options that make apt use these lists.
-    pub(crate) fn options(&self) -> &[String] {
+    pub fn options(&self) -> &[String] {
         &self.0
     }
 
     /// Downloads packages into `dir` without installing them.
-    pub(crate) fn download(&self, names: &[&str], dir: &Path) -> anyhow::Result<()> {
+    pub fn download(&self, names: &[&str], dir: &Path) -> anyhow::Result<()> {
         self.run_with_lists("download", names, Some(dir))
             .with_context(|| format!("fetching {}", names.join(" ")))
     }
 
     /// Fetches the package lists.
-    pub(crate) fn update(&self) -> anyhow::Result<()> {
+    pub fn update(&self) -> anyhow::Result<()> {
         self.run("update", &[], None)
     }
 
@@ -383,7 +371,7 @@ fn mirror<'a>(lines: &'a str, suite: &str) -> Option<&'a str> {
 }
 
 /// Finds a program in PATH or the sbin directories.
-pub(crate) fn program(name: &str) -> anyhow::Result<PathBuf> {
+pub fn program(name: &str) -> anyhow::Result<PathBuf> {
     find(name).with_context(|| format!("there is no {name} in PATH"))
 }
 
@@ -421,13 +409,13 @@ mod tests {
 
     #[test]
     fn every_package_is_listed_once() {
-        for list in [ALL, KERNEL61, IPVS] {
+        for list in [DEMO, STORIES, REGISTRIES, KERNEL61, IPVS] {
             let mut names: Vec<&str> = list.iter().map(|p| p.name).collect();
             names.sort_unstable();
             let all = names.len();
             names.dedup();
             assert_eq!(names.len(), all);
         }
-        assert!(LAB.iter().all(|p| ALL.iter().any(|q| q.name == p.name)));
+        assert!(LAB.iter().chain(DEMO).all(|p| STORIES.iter().any(|q| q.name == p.name)));
     }
 }

@@ -1,13 +1,14 @@
 //! `cargo xtask sim`: the cores of a cluster under a seeded network, disks and clock.
 
-use std::{path::PathBuf, process::Command, time::SystemTime};
+use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Context, bail};
+use clap::ValueEnum;
 
 use crate::build::{self, Profile};
 
 #[derive(clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     /// Seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
@@ -27,13 +28,30 @@ pub(crate) struct Args {
     #[arg(long)]
     mutants: bool,
     /// Run the same checks as `cargo xtask test`.
-    #[arg(long, exclusive = true)]
-    check: bool,
+    #[arg(long, value_name = "RUN", value_enum, exclusive = true, num_args = 0..=1, default_missing_value = "all")]
+    check: Option<Check>,
 }
 
-pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    if args.check {
-        return check();
+/// All seeds of a check are fixed, so that it fails only for a change in the code.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Check {
+    /// The first seeds, as in the short run.
+    Short,
+    /// Every planted fault, and more seeds, as in the long run.
+    Long,
+    /// Both.
+    All,
+}
+
+const SHORT_SEEDS: &str = "300";
+/// They follow the short run's.
+const LONG_SEEDS: &str = "2000";
+/// Each planted fault must be found within so many seeds.
+const MUTANTS_SEEDS: &str = "2000";
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    if let Some(which) = args.check {
+        return check(which);
     }
     let mut command = simulator(args.mutants)?;
     if args.mutants {
@@ -48,63 +66,41 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
             command.args(["--minutes", &minutes.to_string()]);
         }
     }
-    well(&mut command, "the simulation")
+    build::succeed(&mut command)
 }
 
 /// Runs [`check`] in a separate low-priority process.
-pub(crate) fn check_beside() -> anyhow::Result<()> {
-    let this = build::this()?;
+pub(crate) fn check_beside(which: Check) -> anyhow::Result<()> {
     let mut nice = Command::new("nice");
-    nice.args(["-n", "10"]).arg(this).args(["sim", "--check"]);
-    well(&mut nice, "the simulation")
+    nice.args(["-n", "19"]).arg(build::this()?).args(["sim", "--check"]);
+    nice.args(which.to_possible_value().as_ref().map(|value| value.get_name()));
+    build::succeed(&mut nice)
 }
 
-/// The required checks: the fixed seeds, other seeds for three minutes (at least 300), and every planted fault.
-fn check() -> anyhow::Result<()> {
-    const MUTANTS_SEEDS: u64 = 2000;
-    let mut mutants = simulator(true)?;
-    well(
-        mutants.args(["--mutants", "--seeds", &MUTANTS_SEEDS.to_string()]),
-        "the search for planted faults",
-    )?;
-    let mut shrinks = build::cargo();
-    shrinks.args([
-        "test",
-        "--locked",
-        "--release",
-        "-p",
-        "sim",
-        "--features",
-        "mutants",
-        "--test",
-        "mutants",
-    ]);
-    well(&mut shrinks, "the test that a failing script is cut short")?;
-    well(simulator(false)?.args(["--seeds", "300"]), "the simulation")?;
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    let from = now.as_secs().saturating_mul(100_000);
-    let others = ["--at-least", "300", "--minutes", "3", "--seeds", "1000000"];
-    well(
-        simulator(false)?.args(["--from", &from.to_string()]).args(others),
-        "the simulation",
-    )
+pub(crate) fn check(which: Check) -> anyhow::Result<()> {
+    // One build serves all checks: a fault that is compiled in does nothing until it is planted.
+    if which != Check::Long {
+        build::succeed(simulator(true)?.args(["--seeds", SHORT_SEEDS]))?;
+    }
+    if which != Check::Short {
+        build::succeed(simulator(true)?.args(["--mutants", "--seeds", MUTANTS_SEEDS]))?;
+        build::succeed(cargo("test", true).args(["--test", "mutants"]))?;
+        build::succeed(simulator(true)?.args(["--from", SHORT_SEEDS, "--seeds", LONG_SEEDS]))?;
+    }
+    Ok(())
 }
 
-/// The simulator, built; with planted faults or without.
+/// The simulator, built; with faults that can be planted or without.
 fn simulator(mutants: bool) -> anyhow::Result<Command> {
-    let features: &[&str] = if mutants { &["mutants"] } else { &[] };
-    let dir = build::programs_with(Profile::Release, &[("sim", &["sim"])], features)?;
-    let mut command = Command::new(dir.join("sim"));
+    build::succeed(&mut cargo("build", mutants))?;
+    let mut command = Command::new(Profile::Release.output()?.join("sim"));
     command.current_dir(build::root());
     Ok(command)
 }
 
-fn well(command: &mut Command, what: &str) -> anyhow::Result<()> {
-    let status = command.status().with_context(|| format!("running {what}"))?;
-    if !status.success() {
-        bail!("{what} failed; see the output above");
-    }
-    Ok(())
+fn cargo(verb: &str, mutants: bool) -> Command {
+    let mut cargo = build::cargo();
+    cargo.args([verb, "--locked", "--release", "--package", "sim"]);
+    cargo.args(mutants.then_some("--features=mutants"));
+    cargo
 }

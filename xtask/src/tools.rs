@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
-use tests::tools::Tool;
+use lab::Tool;
 
 use crate::engines::output;
 use crate::packages::Apt;
@@ -22,10 +22,10 @@ pub(crate) fn fetch_missing() -> Vec<String> {
     Tool::ALL.into_iter().filter_map(failure).collect()
 }
 
-/// Arguments of a test program that leave out the tests of missing tools.
-pub(crate) fn skip_missing() -> impl Iterator<Item = String> {
-    let missing = Tool::ALL.into_iter().filter(|tool| !tool.path().exists());
-    missing.map(|tool| format!("--skip={}", tool.tests()))
+/// Whether the test of this name needs a tool that the cache lacks.
+pub(crate) fn is_missing_for(test: &str) -> bool {
+    let missing = |tool: Tool| test.contains(&tool.tests()) && !tool.path().exists();
+    Tool::ALL.into_iter().any(missing)
 }
 
 fn ensure(tool: Tool) -> anyhow::Result<()> {

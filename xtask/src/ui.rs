@@ -1,12 +1,13 @@
 //! Terminal output: progress, colours and tables.
 
 use std::io::{IsTerminal, stderr};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Runs `work` with a spinner on a terminal, or between two plain lines elsewhere.
-pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+pub fn during<T>(what: &str, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let start = Instant::now();
     let bar = stderr().is_terminal().then(|| {
         let bar = ProgressBar::new_spinner();
@@ -29,13 +30,24 @@ pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> anyhow::Result<T>) ->
     result
 }
 
+/// Prints the error of a program's work, if any.
+pub fn exit_code(result: anyhow::Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
 /// Whether the output may be coloured (no-color.org).
-pub(crate) fn color() -> bool {
+pub fn color() -> bool {
     std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty())
 }
 
 /// Bold on a terminal.
-pub(crate) fn bold(text: &str) -> String {
+pub fn bold(text: &str) -> String {
     if color() {
         format!("\x1b[1m{text}\x1b[0m")
     } else {
@@ -44,7 +56,7 @@ pub(crate) fn bold(text: &str) -> String {
 }
 
 /// Green or red on a terminal.
-pub(crate) fn verdict(ok: bool) -> String {
+pub fn verdict(ok: bool) -> String {
     let word = if ok { "ok" } else { "FELL SHORT" };
     match (color(), ok) {
         (false, _) => word.to_owned(),
@@ -54,7 +66,7 @@ pub(crate) fn verdict(ok: bool) -> String {
 }
 
 /// Columns as wide as their widest cell; the last one is left ragged.
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
+pub fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter()

@@ -1,5 +1,7 @@
 //! Types shared between the kernel programs (`ebpf/prog`) and user space.
 //!
+//! [`ipvs`] and [`names`] belong to the programs of those names. The rest belongs to the eBPF data path.
+//!
 //! All are `repr(C)`, without implicit padding, `bool` or `Option`. Addresses, ports and MACs are in network byte order
 //! ("as on the wire"), in whichever integer type is fastest. Everything else is in host byte order.
 //!
@@ -10,7 +12,9 @@
 pub mod crc32c;
 pub mod flow_counters;
 pub mod flow_state;
+pub mod ipvs;
 pub mod migration;
+pub mod names;
 pub mod options;
 pub mod underlay;
 

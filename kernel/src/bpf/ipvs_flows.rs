@@ -1,4 +1,4 @@
-//! User space side of the flow program, which the IPVS data path runs at tasks' veths (`ebpf/ipvs`).
+//! User space side of the flow program, which the IPVS data path runs at tasks' veths (`ebpf/prog/ipvs`).
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use ipvs_abi::{CRC_FACTORS, TargetKey};
+use ebpf_abi::ipvs::{CRC_FACTORS, TargetKey};
 use mesh::ipvs::{Target, rules::Transport};
 
 pub use super::pinned_program::remove;
@@ -23,7 +23,7 @@ const TARGETS: &str = "targets";
 const FACTORS: &str = "crc_factors";
 
 static PINNED: PinnedProgram = PinnedProgram {
-    object: aya::include_bytes_aligned!("../../../ebpf/ipvs/netd.bpf.o"),
+    object: aya::include_bytes_aligned!("../../../ebpf/ipvs.bpf.o"),
     hash: env!("NETD_IPVS_OBJECT"),
     program: FLOW_PROGRAM,
     maps: &[
@@ -35,7 +35,7 @@ static PINNED: PinnedProgram = PinnedProgram {
         "rewritten",
         "fragments",
     ],
-    abi: ipvs_abi::ABI,
+    abi: ebpf_abi::ipvs::ABI,
 };
 
 /// Commands of bpf(2), and `BPF_PROG_TYPE_SCHED_CLS`.
@@ -43,7 +43,7 @@ const PROG_LOAD: libc::c_int = 5;
 const PROG_GET_FD_BY_ID: libc::c_int = 13;
 const CLASSIFIER: u32 = 3;
 
-// SAFETY: it has only integers, and `ipvs_abi` checks its size at compile time.
+// SAFETY: it has only integers, and `ebpf_abi::ipvs` checks its size at compile time.
 unsafe impl Plain for TargetKey {}
 
 /// The loaded program and its targets. They keep working after this is dropped.

@@ -19,12 +19,12 @@ use super::{BpfError, bpffs, clock, hooks::Hook, sys};
 
 /// The programs as committed (`cargo xtask ebpf`).
 pub(super) static THIS_BUILD: Build<'static> = Build {
-    elf: aya::include_bytes_aligned!("../../../ebpf/netd.bpf.o"),
+    elf: aya::include_bytes_aligned!("../../../ebpf/datapath.bpf.o"),
     hash: HASH,
 };
 
 /// First eight bytes of the object's SHA-256, as stored in `NodeCfg`.
-pub(super) const HASH: [u32; 2] = hash(env!("NETD_BPF_OBJECT").as_bytes());
+pub(super) const HASH: [u32; 2] = hash(env!("NETD_DATAPATH_OBJECT").as_bytes());
 
 const fn hash(hex: &[u8]) -> [u32; 2] {
     let mut words = [0u32; 2];

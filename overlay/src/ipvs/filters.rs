@@ -10,15 +10,15 @@
 //! At its egress, a member's mark selects that member's MAC, and all marks are cleared. Each step is one lookup however
 //! many members exist, or two with single addresses.
 //!
-//! At a task's veth, the flow program (`ebpf/ipvs`) records the ingress node of each flow from outside, and marks the
+//! At a task's veth, the flow program (`ebpf/prog/ipvs`) records the ingress node of each flow from outside, and marks the
 //! replies. With a member's mark they are redirected to the VXLAN device. Routing them would expose them to IPVS, which
 //! cannot tell apart equal 4-tuples that entered through different nodes.
 //!
 //! A forged source gets no mark and meets the source check. Hairpin traffic goes to the host, whose conntrack gives it
 //! another source.
 
+use ebpf_abi::ipvs::role;
 use ipnet::IpNet;
-use ipvs_abi::role;
 use model::{Mac, Vni};
 
 use super::marks;

@@ -1,7 +1,7 @@
 //! Packet marks within a sandbox. The top byte gives the kind of mark.
 
-use ipvs_abi::mark::KIND;
-pub use ipvs_abi::mark::{LEAD_BACK, OUTSIDE, OWN_SOURCE};
+use ebpf_abi::ipvs::mark::KIND;
+pub use ebpf_abi::ipvs::mark::{LEAD_BACK, OUTSIDE, OWN_SOURCE};
 use model::NodeId;
 
 use crate::tc_filter::MaskedMark;

@@ -37,6 +37,7 @@ mod lab;
 pub mod neighbours;
 mod proc;
 mod reach;
+mod tool;
 pub mod traffic;
 mod wait;
 
@@ -49,4 +50,5 @@ pub use host::{DaemonOptions, Host, REGISTRY_PASSWORD, REGISTRY_USER};
 pub use host_kind::HostKind;
 pub use lab::{Lab, Options};
 pub use proc::resident;
+pub use tool::Tool;
 pub use wait::{eventually, until};

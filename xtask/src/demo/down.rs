@@ -8,7 +8,7 @@ use anyhow::bail;
 const ALL: &str = "all";
 
 /// The name of a lab: that of its folder.
-pub(super) fn name(folder: &Path) -> String {
+pub fn name(folder: &Path) -> String {
     folder
         .file_name()
         .map(|n| n.to_string_lossy().into_owned())

@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_object_fits_and_its_calls_are_found() {
-        let object = std::fs::read(crate::build::root().join("ebpf/netd.bpf.o")).unwrap();
+        let object = std::fs::read(crate::build::root().join("ebpf/datapath.bpf.o")).unwrap();
         check(&object).unwrap();
         let functions = functions(&object).unwrap();
         let program = functions.values().find(|f| f.name == "from_ep").unwrap();

@@ -31,6 +31,7 @@ const COPIES: &[(&str, &str)] = &[
     ("docs", "share/doc/netd/docs"),
     ("README.md", "share/doc/netd/README.md"),
     ("ARCHITECTURE.md", "share/doc/netd/ARCHITECTURE.md"),
+    ("CONTRIBUTING.md", "share/doc/netd/CONTRIBUTING.md"),
     ("LICENSE-APACHE", "share/doc/netd/LICENSE-APACHE"),
     ("LICENSE-MIT", "share/doc/netd/LICENSE-MIT"),
 ];

@@ -1,17 +1,21 @@
 //! Lanes: tests on another kernel than the one of this machine.
 
+mod features;
 mod init;
-pub(crate) mod ipvs;
+pub mod ipvs;
 mod machine;
 mod parallel_guests;
 mod stock;
 mod test_output;
 
-pub(crate) use stock::own_on_kernel61;
+pub(crate) use stock::load_programs;
+pub use stock::run_program_on_kernel61;
+
+use crate::suite::Suite;
 
 /// Which lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Lane {
+pub enum Lane {
     /// Both data paths on Debian's stock Linux 6.1, emulated: its verifier, clsact instead of tcx, IPVS beside nf_tables.
     Kernel61,
     /// The same on Linux 5.10 of the Debian release before: no kernel that netd supports is older.
@@ -20,19 +24,28 @@ pub(crate) enum Lane {
     Ipvs,
 }
 
+/// The tests that a lane runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// Those of the crate `kernel`.
+    Unit,
+    Stories,
+}
+
 /// Runs a lane's tests, or those whose name contains `filter`. Fails if none ran.
-pub(crate) fn run(
-    lane: Lane,
-    what: ipvs::Selection,
-    filter: Option<&str>,
-    guests: Option<usize>,
-) -> anyhow::Result<()> {
+pub(crate) fn run(lane: Lane, part: Part, filter: Option<&str>, guests: Option<usize>) -> anyhow::Result<()> {
     match lane {
-        Lane::Kernel61 => stock::run(&stock::KERNEL61, what, filter),
-        Lane::Kernel510 => stock::run(&stock::KERNEL510, what, filter),
-        Lane::Ipvs => {
-            let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-            ipvs::run(what, filter, guests.unwrap_or(cpus))
-        }
+        Lane::Kernel61 => stock::run(&stock::KERNEL61, part, filter),
+        Lane::Kernel510 => stock::run(&stock::KERNEL510, part, filter),
+        Lane::Ipvs => ipvs::run(part, filter, guests.unwrap_or_else(cpus)),
     }
+}
+
+/// The short form of the lane `ipvs`, with test programs that are built already.
+pub(crate) fn check_ipvs(built: &[Suite], guests: Option<usize>) -> anyhow::Result<()> {
+    ipvs::check(built, guests.unwrap_or_else(cpus))
+}
+
+fn cpus() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }

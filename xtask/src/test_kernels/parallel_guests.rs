@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 
-use super::test_output::{self, Sums, TestOutput};
-use crate::test_programs::TestProgram;
+use super::test_output::{self, TestOutput};
+use crate::suite::{Suite, Sums};
 use crate::ui::table;
 
 /// The work of one guest.
 pub(super) struct Work {
-    /// The test program's name.
+    /// The suite's name.
     pub(super) name: String,
     pub(super) script: String,
     /// The expected number of tests. With `None`, the script's status alone decides.
@@ -20,25 +20,35 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Selects the tests whose name, `program::test`, satisfies `keep`; `None` if none would run. Each of the program's
+    /// Selects the tests whose name, `suite::test`, satisfies `keep`; `None` if none would run. Each of the program's
     /// `options` needs a leading space.
-    pub(super) fn of(program: TestProgram, options: &str, keep: impl Fn(&str) -> bool) -> anyhow::Result<Option<Work>> {
-        let tests = program.list(|test| keep(&format!("{}::{test}", program.name)))?;
+    pub(super) fn of(suite: &Suite, options: &str, keep: impl FnMut(&str) -> bool) -> Option<Work> {
+        let suite = suite.select(keep)?;
+        let mut options = options.to_owned();
         // Their long tests need what only a guest may have: IPVS, SCTP, WireGuard.
-        let whole = ["real_packets", "trace", "walks"].contains(&program.name.as_str());
-        let options = &format!(
-            "{options}{}",
-            if whole { " --include-ignored --show-output" } else { "" }
-        );
-        let ignored = match options.contains("--include-ignored") {
-            true => Vec::new(),
-            false => program.ignored()?,
-        };
-        Ok(tests.iter().any(|test| !ignored.contains(test)).then(|| Work {
-            script: test_output::script(&program.path, options, &tests),
+        if ["real_packets", "trace", "walks"].contains(&suite.name.as_str()) {
+            options.push_str(" --include-ignored --show-output");
+        }
+        if !options.contains("--include-ignored") && suite.tests.iter().all(|test| test.ignored) {
+            return None;
+        }
+        let tests: Vec<String> = suite.tests.into_iter().map(|test| test.name).collect();
+        Some(Work {
+            script: test_output::script(&suite.program, &options, &tests),
             tests: Some(tests.len()),
-            name: program.name,
-        }))
+            name: suite.name,
+        })
+    }
+
+    pub(super) fn named(mut self, name: &str) -> Work {
+        name.clone_into(&mut self.name);
+        self
+    }
+
+    /// Runs these lines of shell first.
+    pub(super) fn after(mut self, lines: &str) -> Work {
+        self.script.insert_str(0, lines);
+        self
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 
-use crate::test_programs::sums_of;
+use crate::suite::{Sums, sums_of};
 
 /// The guest's script prints this prefix and the test program's exit status.
 const ENDED: &str = "lane: the tests ended with ";
@@ -21,25 +21,6 @@ pub(super) fn script(program: &Path, options: &str, tests: &[String]) -> String 
     script
 }
 
-/// A test program's totals.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Sums {
-    pub(super) passed: u64,
-    pub(super) failed: u64,
-    pub(super) ignored: u64,
-}
-
-impl std::fmt::Display for Sums {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Sums {
-            passed,
-            failed,
-            ignored,
-        } = self;
-        write!(f, "{passed} passed, {failed} failed, {ignored} ignored")
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct TestOutput {
     sums: Option<Sums>,
@@ -51,12 +32,8 @@ impl TestOutput {
     pub(super) fn line(&mut self, line: &str) {
         if let Some(status) = line.strip_prefix(ENDED) {
             self.status = Some(status.to_owned());
-        } else if let Some((passed, failed, ignored)) = sums_of(line) {
-            self.sums = Some(Sums {
-                passed,
-                failed,
-                ignored,
-            });
+        } else if let Some(sums) = sums_of(line) {
+            self.sums = Some(sums);
         }
     }
 

@@ -138,7 +138,7 @@ fn circles(modules: &[Module]) -> String {
 fn no_package_has_a_circle_of_modules() {
     let targets = packages::all().into_iter().flat_map(|package| package.targets);
     let crates: Vec<_> = targets.map(|t| read_crate(&t.src_path, TestCode::Skip)).collect();
-    for file in ["ebpf/prog/src/maps.rs", "xtask/src/bench/raft/etcd.rs"] {
+    for file in ["ebpf/prog/datapath/src/maps.rs", "tests/bench/src/raft/etcd.rs"] {
         assert!(
             crates.iter().flatten().any(|m| m.file.ends_with(file)),
             "{file} was not read"

@@ -10,6 +10,8 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) targets: Vec<Target>,
     pub(crate) dependencies: Vec<Dependency>,
+    /// The table `[package.metadata]`.
+    pub(crate) metadata: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -33,12 +35,7 @@ pub(crate) fn repository() -> &'static Path {
 /// The members of the workspace, and the kernel programs, which it excludes.
 pub(crate) fn all() -> Vec<Package> {
     let mut packages = Vec::new();
-    for manifest in [
-        "Cargo.toml",
-        "ebpf/prog/Cargo.toml",
-        "ebpf/ipvs/prog/Cargo.toml",
-        "ebpf/names/prog/Cargo.toml",
-    ] {
+    for manifest in ["Cargo.toml", "ebpf/prog/Cargo.toml"] {
         let output = Command::new(env!("CARGO"))
             .args([
                 "metadata",

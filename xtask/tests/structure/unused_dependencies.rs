@@ -30,6 +30,11 @@ fn path_roots(package: &Package, section: Option<&str>) -> BTreeSet<String> {
     roots
 }
 
+fn is_only_for_features(package: &Package, dependency: &str) -> bool {
+    let listed = package.metadata["only-for-features"].as_array();
+    listed.is_some_and(|names| names.iter().any(|name| name == dependency))
+}
+
 fn unused(package: &Package) -> Vec<String> {
     let mut unused = Vec::new();
     for section in [None, Some("dev"), Some("build")] {
@@ -38,7 +43,7 @@ fn unused(package: &Package) -> Vec<String> {
         for dependency in package.dependencies.iter().filter(|d| d.kind.as_deref() == section) {
             let name = dependency.rename.as_ref().unwrap_or(&dependency.name);
             // A package depends on itself only to turn on a feature for its tests.
-            if *name != package.name && !roots.contains(&name.replace('-', "_")) {
+            if *name != package.name && !is_only_for_features(package, name) && !roots.contains(&name.replace('-', "_")) {
                 unused.push(format!("{}: {name} in [{prefix}dependencies]", package.name));
             }
         }
@@ -81,6 +86,6 @@ fn a_planted_dependency_is_found() {
         kind: None,
     };
     // `collections` occurs only inside paths, as in `std::collections::BTreeSet`.
-    xtask.dependencies = vec![dependency("hyper-util"), dependency("collections")];
+    xtask.dependencies = vec![dependency("serde-json"), dependency("collections")];
     assert_eq!(unused(&xtask), ["xtask: collections in [dependencies]"]);
 }

@@ -7,7 +7,7 @@ use std::{
     os::fd::{AsRawFd as _, BorrowedFd},
 };
 
-use names_abi::MAX_NETWORKS;
+use ebpf_abi::names::MAX_NETWORKS;
 
 use super::pins::PROGRAM;
 use crate::{

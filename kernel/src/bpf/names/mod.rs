@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 
+use ebpf_abi::names::{KEEPER_MARK, MAX_NETWORKS, NameEntry, NameKey, ViewEntry};
 use model::Vni;
-use names_abi::{KEEPER_MARK, MAX_NETWORKS, NameEntry, NameKey, ViewEntry};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt};
 
 pub use self::{
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::netns::Netns;
 
-// SAFETY: `names_abi` has only integers in these, and checks their sizes at compile time.
+// SAFETY: `ebpf_abi::names` has only integers in these, and checks their sizes at compile time.
 unsafe impl Plain for NameKey {}
 // SAFETY: as above.
 unsafe impl Plain for NameEntry {}

@@ -2,7 +2,7 @@
 
 use std::{os::fd::OwnedFd, path::Path};
 
-use names_abi::ViewEntry;
+use ebpf_abi::names::ViewEntry;
 
 use crate::bpf::{
     error::BpfError,
@@ -15,11 +15,11 @@ const VIEWS: &str = "views";
 const MAPS: [&str; 4] = ["names", VIEWS, "last_view", "answers"];
 
 static PINNED: PinnedProgram = PinnedProgram {
-    object: aya::include_bytes_aligned!("../../../../ebpf/names/netd.bpf.o"),
+    object: aya::include_bytes_aligned!("../../../../ebpf/names.bpf.o"),
     hash: env!("NETD_NAMES_OBJECT"),
     program: PROGRAM,
     maps: &MAPS,
-    abi: names_abi::ABI,
+    abi: ebpf_abi::names::ABI,
 };
 
 /// Returns the program and [`MAPS`].

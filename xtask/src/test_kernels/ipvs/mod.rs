@@ -14,21 +14,24 @@
 //!   linux.uml>/autogroup`.
 //! - It has no SMP or preemption, so it cannot reveal races between CPUs.
 
-mod own;
+mod program;
 mod uml;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 
+use super::Part;
+use super::features::{self, Feature, Sieve};
 use super::init::quoted;
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
-use crate::test_programs::{self, TestProgram};
-pub(crate) use own::own;
-pub(super) use own::{host, script, visible};
+use crate::suite::{self, Suite};
+pub use program::run_program;
+pub(super) use program::{host, script, visible};
 
 /// Name prefixes of this lane's tests in `kernel`: cgroup v2, IPVS, its rules and its overlay. Each part gets its own guest.
 const KERNEL: [(&str, &str); 4] = [
@@ -37,10 +40,7 @@ const KERNEL: [(&str, &str); 4] = [
     ("firewall", "firewall::"),
     ("overlay", "fabric::tests::routed::"),
 ];
-/// The prefix of the tests that need nf_tables.
-const NFTABLES: &str = "firewall::tests::nft::";
-/// The end-to-end tests that need the eBPF data path (lane `kernel61`).
-const WITH_EBPF: [&str; 3] = ["two_datapaths::", "datapath_switch::", "map_sizes::"];
+const LACKING: &[Feature] = &[features::NF_TABLES, features::UNALIGNED_PACKET_ACCESS];
 /// The prefix of xtask's own tests of failing guests.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";
 /// The name of the check of rules made by hand.
@@ -48,83 +48,71 @@ const BY_HAND: &str = "rules-by-hand";
 /// How long one test program may take.
 const LIMIT: Duration = Duration::from_secs(15 * 60);
 
-/// The parts of the lane to run.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Selection {
-    /// The tests of crate `kernel`.
-    pub(crate) unit: bool,
-    /// Run as part of `cargo xtask test`: reuse its test programs, and skip the check of the benchmark's contenders.
-    pub(crate) short: bool,
-    /// The end-to-end tests.
-    pub(crate) e2e: bool,
-}
-
-impl Selection {
-    /// One crate's unit tests. `words` are the cargo arguments that build only those.
-    fn tests_of(self, krate: &str, words: &[&str]) -> anyhow::Result<TestProgram> {
-        let all = match self.short {
-            true => test_programs::everything()?,
-            false => test_programs::build(words)?,
-        };
-        test_programs::of(krate, all)
-    }
-}
-
 /// Runs the lane in `guests` concurrent guests. Fails unless every test ran and passed.
-pub(crate) fn run(what: Selection, filter: Option<&str>, guests: usize) -> anyhow::Result<()> {
+pub(super) fn run(part: Part, filter: Option<&str>, guests: usize) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
-    if what.e2e {
-        packages::ensure(packages::ALL)?;
-    }
-    if what.unit && filter.is_none() {
-        itself(what)?;
-    }
-    let mut work = Vec::new();
-    if what.unit {
-        let kernel = what.tests_of("kernel", &["-p", "kernel", "--lib"])?;
-        for (name, part) in KERNEL {
-            // Some are ignored by default, because most machines have no IPVS.
-            let mut some = chosen(vec![kernel.clone()], part, filter, " --include-ignored")?;
-            for one in &mut some {
-                name.clone_into(&mut one.name);
-            }
-            work.extend(some);
+    let wanted = filter.unwrap_or_default();
+    let mut work;
+    if part == Part::Stories {
+        packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
+        work = stories(wanted)?;
+    } else {
+        if filter.is_none() {
+            self_test(&suite::library("xtask")?)?;
+        }
+        work = kernel_tests(&suite::library("kernel")?, wanted);
+        if BY_HAND.contains(wanted) {
+            work.push(by_hand()?);
         }
     }
-    if what.unit && !what.short && BY_HAND.contains(filter.unwrap_or_default()) {
-        work.push(by_hand()?);
-    }
-    if what.e2e {
-        // Use a release build: a debug build is too slow for the guest's single CPU.
-        let built = build::programs(Profile::Release, build::ALL)?;
-        let programs = test_programs::stories_for_guests()?;
-        // One lab at a time in a guest, as elsewhere.
-        let mut all = chosen(programs, "", filter, " --test-threads=1")?;
-        for one in &mut all {
-            one.script.insert_str(0, &own::environment(&built));
-        }
-        work.extend(all);
-    }
-    if work.is_empty() {
-        bail!(
-            "no test of this lane has {:?} in its name\n  try: cargo xtask test --lane ipvs, without a filter",
-            filter.unwrap_or_default()
-        );
-    }
+    ensure!(
+        !work.is_empty(),
+        "no test of this lane has {wanted:?} in its name\n  try: cargo xtask test --lane ipvs, without a filter"
+    );
     run_in_guests(work, guests)
 }
 
+/// Runs the unit tests of the lane, without the check of the benchmark's contenders.
+pub(super) fn check(built: &[Suite], guests: usize) -> anyhow::Result<()> {
+    self_test(&suite::named("xtask", built)?)?;
+    run_in_guests(kernel_tests(&suite::named("kernel", built)?, ""), guests)
+}
+
 /// Runs a story that needs the programs of an older release, which are in the folder `old`.
-pub(crate) fn run_with_old_programs(story: TestProgram, filter: Option<&str>, old: &Path) -> anyhow::Result<()> {
+pub(crate) fn run_with_old_programs(story: &Suite, old: &Path) -> anyhow::Result<()> {
     packages::ensure(packages::IPVS)?;
     let built = build::programs(Profile::Release, build::ALL)?;
     let old = quoted(&old.display().to_string());
-    let environment = format!("{}export NETD_OLD_BIN_DIR={old}\n", own::environment(&built));
-    let mut work = chosen(vec![story], "", filter, " --test-threads=1 --include-ignored")?;
-    for one in &mut work {
-        one.script.insert_str(0, &environment);
+    let environment = format!("{}export NETD_OLD_BIN_DIR={old}\n", program::environment(&built));
+    let work = Work::of(story, " --test-threads=1 --include-ignored", |_| true).context("the story has no test")?;
+    run_in_guests(vec![work.after(&environment)], 1)
+}
+
+fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
+    let mut sieve = Sieve::new(LACKING);
+    let mut work = Vec::new();
+    for (name, module) in KERNEL {
+        let prefix = format!("kernel::{module}");
+        let keep = |test: &str| test.starts_with(&prefix) && test.contains(wanted) && sieve.admits(test);
+        // Some are ignored by default, because most machines have no IPVS.
+        work.extend(Work::of(kernel, " --include-ignored", keep).map(|work| work.named(name)));
     }
-    run_in_guests(work, 1)
+    print!("{}", sieve.reasons());
+    work
+}
+
+fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
+    // A debug build is too slow for the guest's single CPU.
+    let environment = program::environment(&build::programs(Profile::Release, build::ALL)?);
+    let mut sieve = Sieve::new(LACKING);
+    let mut work = Vec::new();
+    for story in suite::stories_alone()?.iter().filter(|story| !story.needs_docker()) {
+        let keep = |test: &str| test.contains(wanted) && sieve.admits(test);
+        // One lab at a time in a guest.
+        work.extend(Work::of(story, " --test-threads=1", keep).map(|work| work.after(&environment)));
+    }
+    print!("{}", sieve.reasons());
+    Ok(work)
 }
 
 fn run_in_guests(work: Vec<Work>, guests: usize) -> anyhow::Result<()> {
@@ -133,42 +121,21 @@ fn run_in_guests(work: Vec<Work>, guests: usize) -> anyhow::Result<()> {
     parallel_guests::run(work, guests, &|script, each| uml::run(script, &visible, LIMIT, each))
 }
 
-/// Runs the lane's self-tests, which show that it detects failing guests.
-fn itself(what: Selection) -> anyhow::Result<()> {
-    let program = what.tests_of("xtask", &["-p", "xtask", "--bins"])?;
-    let status = std::process::Command::new(&program.path)
-        // Most of them wait most of the time.
-        .args(["--ignored", "--test-threads=4", LANE])
-        .status()
-        .with_context(|| format!("running {}", program.path.display()))?;
-    anyhow::ensure!(
-        status.success(),
-        "the lane itself failed ({status}); see the output above"
-    );
-    Ok(())
+/// Runs those of xtask's own tests which show that the lane detects failing guests.
+fn self_test(xtask: &Suite) -> anyhow::Result<()> {
+    let found = xtask.tests.iter().any(|test| test.name.starts_with(LANE));
+    ensure!(found, "{} has no test {LANE}*", xtask.program.display());
+    // Most of them wait most of the time.
+    build::succeed(Command::new(&xtask.program).args(["--ignored", "--test-threads=4", LANE]))
+        .context("the lane itself failed")
 }
 
 /// Checks that the benchmark contenders' rules still carry traffic with this build.
 fn by_hand() -> anyhow::Result<Work> {
-    let programs = build::programs(Profile::Debug, build::LAB)?;
-    let folder = programs.to_str().context("a folder whose name is no text")?;
-    let words = ["bench", "ipvs", "--baseline", "--quick", "--inside", folder];
+    let bench = build::programs(Profile::Debug, &[build::LAB, &["bench"]].concat())?.join("bench");
     Ok(Work {
         name: BY_HAND.to_owned(),
-        script: own::script(&words, &programs)?,
+        script: script(&bench, &["ipvs", "--baseline", "--quick", "--inside"])?,
         tests: None,
     })
-}
-
-/// The tests that begin with `within` and whose full name, `program::test`, contains the filter.
-fn chosen(programs: Vec<TestProgram>, within: &str, filter: Option<&str>, options: &str) -> anyhow::Result<Vec<Work>> {
-    let keep = |name: &str| {
-        let test = name.split_once("::").map_or(name, |(_, test)| test);
-        let elsewhere = test.starts_with(NFTABLES)
-            || test.contains(test_programs::BOTH_DATA_PATHS)
-            || WITH_EBPF.iter().any(|b| name.starts_with(b));
-        test.starts_with(within) && !elsewhere && name.contains(filter.unwrap_or_default())
-    };
-    let work = programs.into_iter().map(|program| Work::of(program, options, keep));
-    work.filter_map(Result::transpose).collect()
 }

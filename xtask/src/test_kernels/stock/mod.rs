@@ -13,14 +13,16 @@ mod modules;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, ensure};
 
+use super::Part;
+use super::features::{self, Feature, Sieve};
 use super::init::quoted;
-use super::ipvs::{self, Selection, visible};
+use super::ipvs::{self, visible};
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
-use crate::test_programs;
+use crate::suite::{self, Suite};
 
 pub(super) struct Stock {
     /// Name of its lane.
@@ -29,8 +31,7 @@ pub(super) struct Stock {
     pub(super) series: &'static str,
     /// Debian suite that it is from, where that is not this machine's.
     pub(super) suite: Option<&'static str>,
-    /// Tests of situations that cannot arise on this kernel, with the reasons.
-    inapplicable: &'static [(&'static str, &'static str)],
+    lacking: &'static [Feature],
 }
 
 /// Debian bookworm's.
@@ -38,22 +39,17 @@ pub(super) const KERNEL61: Stock = Stock {
     lane: "kernel61",
     series: "6.1.",
     suite: None,
-    inapplicable: &[],
+    lacking: &[],
 };
 /// Debian bullseye's: the oldest with the type information that the programs need.
 pub(super) const KERNEL510: Stock = Stock {
     lane: "kernel510",
     series: "5.10.",
     suite: Some("bullseye-security"),
-    inapplicable: &[
-        (
-            "a_chain_that_takes_no_rule_is_named_with_its_cure",
-            "tables have owners from Linux 5.12 on",
-        ),
-        (
-            "every_way_carries_fragments",
-            "before Linux 5.12, bpf_redirect_peer drops a fragment that exceeds the task's MTU",
-        ),
+    lacking: &[
+        features::TABLE_OWNERS,
+        features::REDIRECT_ABOVE_MTU,
+        features::ENCAP_L2_ETH,
     ],
 };
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
@@ -69,37 +65,63 @@ const KERNEL: [(&str, &str, &str); 4] = [
 const SMOKE: [&str; 3] = ["mesh", "dns", "walks"];
 /// Stories that need both data paths.
 const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
+/// For each eBPF object, a test of `kernel` that loads all of its programs.
+const LOADS: [&str; 3] = [
+    "kernel::bpf::tests::programs::the_verifier_has_room_to_spare",
+    "kernel::bpf::names::tests::lifecycle::without_a_listener_the_table_answers_and_other_names_fail_at_once",
+    "kernel::fabric::tests::routed::tunnel_filters::each_ingress_node_has_its_own_flow",
+];
 /// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(40 * 60);
 
 /// Runs the lane. Fails unless every test ran and passed.
-pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyhow::Result<()> {
+pub(super) fn run(stock: &Stock, part: Part, filter: Option<&str>) -> anyhow::Result<()> {
     packages::ensure(packages::KERNEL61)?;
     let wanted = filter.unwrap_or_default();
-    let mut work = Vec::new();
-    if what.unit {
-        let kernel = test_programs::of("kernel", test_programs::build(&["-p", "kernel", "--lib"])?)?;
-        for (test, why) in stock.inapplicable {
-            println!("... without {test}: {why}");
-        }
-        let applies = |test: &str| !stock.inapplicable.iter().any(|(name, _)| test.ends_with(name));
-        for (name, part, options) in KERNEL {
-            let keep =
-                |test: &str| test.starts_with(&format!("kernel::{part}")) && test.contains(wanted) && applies(test);
-            work.extend(Work::of(kernel.clone(), options, keep)?.map(|work| named(work, name)));
-        }
-    }
-    if what.e2e {
-        packages::ensure(packages::ALL)?;
-        work.extend(stories(filter)?);
-    }
-    if work.is_empty() {
-        bail!(
-            "no test of this lane has {wanted:?} in its name\n  try: cargo xtask test --lane {}, without a filter",
-            stock.lane
-        );
-    }
-    let linux = linux::get(&build::target_dir()?.join("lanes").join(stock.lane), stock)?;
+    let mut sieve = Sieve::new(stock.lacking);
+    let work = match part {
+        Part::Unit => kernel_tests(wanted, &mut sieve)?,
+        Part::Stories => stories(filter, &mut sieve)?,
+    };
+    print!("{}", sieve.reasons());
+    ensure!(
+        !work.is_empty(),
+        "no test of this lane has {wanted:?} in its name\n  try: cargo xtask test --lane {}, without a filter",
+        stock.lane
+    );
+    run_in_guests(stock, work)
+}
+
+/// Loads the eBPF programs on Linux 6.1, whose verifier refuses some that newer ones accept.
+pub(crate) fn load_programs(built: &[Suite]) -> anyhow::Result<()> {
+    let kernel = suite::named("kernel", built)?;
+    let work = Work::of(&kernel, " --include-ignored", |test| LOADS.contains(&test));
+    let work = work.filter(|work| work.tests == Some(LOADS.len()));
+    let work = work.with_context(|| format!("one of these tests is missing: {LOADS:?}"))?;
+    run_in_guests(&KERNEL61, vec![work])
+}
+
+/// Like [`ipvs::run_program`], on Linux 6.1 with a JIT for BPF.
+pub fn run_program_on_kernel61(
+    program: &Path,
+    words: &[&str],
+    limit: Duration,
+    each: &mut dyn FnMut(&str),
+) -> anyhow::Result<i32> {
+    packages::ensure(packages::KERNEL61)?;
+    let linux = unpacked(&KERNEL61)?;
+    let visible = visible()?;
+    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
+    let script = ipvs::script(program, words)?;
+    guest::run(KERNEL61.lane, &linux, &script, &visible, limit, each)
+}
+
+fn unpacked(stock: &Stock) -> anyhow::Result<linux::Linux> {
+    linux::get(&build::target_dir()?.join("lanes").join(stock.lane), stock)
+}
+
+fn run_in_guests(stock: &Stock, work: Vec<Work>) -> anyhow::Result<()> {
+    let linux = unpacked(stock)?;
     println!("... Linux {} under emulation", linux.release);
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
@@ -109,65 +131,47 @@ pub(super) fn run(stock: &Stock, what: Selection, filter: Option<&str>) -> anyho
     })
 }
 
-/// Like [`ipvs::own`], on Linux 6.1 with a JIT for BPF.
-pub(crate) fn own_on_kernel61(
-    words: &[&str],
-    programs: &Path,
-    limit: Duration,
-    each: &mut dyn FnMut(&str),
-) -> anyhow::Result<i32> {
-    packages::ensure(packages::KERNEL61)?;
-    let linux = linux::get(&build::target_dir()?.join("lanes").join(KERNEL61.lane), &KERNEL61)?;
-    let visible = visible()?;
-    let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
-    guest::run(
-        KERNEL61.lane,
-        &linux,
-        &ipvs::script(words, programs)?,
-        &visible,
-        limit,
-        each,
-    )
+fn kernel_tests(wanted: &str, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>> {
+    let kernel = suite::library("kernel")?;
+    let mut work = Vec::new();
+    for (name, module, options) in KERNEL {
+        let prefix = format!("kernel::{module}");
+        let keep = |test: &str| test.starts_with(&prefix) && test.contains(wanted) && sieve.admits(test);
+        work.extend(Work::of(&kernel, options, keep).map(|work| work.named(name)));
+    }
+    Ok(work)
 }
 
 /// Runs each story on each data path, and those that need both once.
-fn stories(filter: Option<&str>) -> anyhow::Result<Vec<Work>> {
+fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>> {
+    packages::ensure(packages::STORIES)?;
+    let mut stories = suite::matching(&suite::stories_alone()?, filter);
+    stories.retain(|story| !story.needs_docker());
+    if filter.is_none() {
+        stories.retain(|story| SMOKE.iter().chain(&BOTH).any(|name| story.name == *name));
+    }
+    if stories.iter().any(Suite::needs_registries) {
+        packages::ensure(packages::REGISTRIES)?;
+    }
     // Debug programs are too slow for emulated CPUs.
     let built = build::programs(Profile::Release, build::ALL)?;
-    let programs = match filter {
-        None => {
-            let names = SMOKE.iter().chain(&BOTH).flat_map(|name| ["--test", name]);
-            test_programs::build(&["-p", "tests"].into_iter().chain(names).collect::<Vec<_>>())?
-        }
-        Some(_) => test_programs::stories_for_guests()?,
-    };
+    let folder = quoted(&built.display().to_string());
+    let environment = format!("export NETD_BIN_DIR={folder}\n{}", ipvs::host());
     let mut all = Vec::new();
-    for program in programs {
-        let (modes, options): (&[&str], _) = match BOTH.contains(&program.name.as_str()) {
+    for story in &stories {
+        if BOTH.contains(&story.name.as_str()) {
             // Ignored by default, because most kernels support only one data path.
-            true => (&[""], " --test-threads=1 --include-ignored"),
-            // One lab at a time in a guest, as elsewhere.
-            false => (&["ebpf", "ipvs"], " --test-threads=1"),
-        };
-        for mode in modes {
-            let keep = |test: &str| test.contains(filter.unwrap_or_default());
-            let Some(mut work) = Work::of(program.clone(), options, keep)? else {
-                continue;
-            };
-            let folder = quoted(&built.display().to_string());
-            let mut environment = format!("export NETD_BIN_DIR={folder}\n{}", ipvs::host());
-            if !mode.is_empty() {
-                environment.push_str(&format!("export NETD_LAB_DATAPATH={mode}\n"));
-                work = named(work, &format!("{}, {mode}", program.name));
-            }
-            work.script.insert_str(0, &environment);
-            all.push(work);
+            let work = Work::of(story, " --test-threads=1 --include-ignored", |test| sieve.admits(test));
+            all.extend(work.map(|work| work.after(&environment)));
+            continue;
+        }
+        for datapath in ["ebpf", "ipvs"] {
+            let name = format!("{}, {datapath}", story.name);
+            let environment = format!("{environment}export NETD_LAB_DATAPATH={datapath}\n");
+            // One lab at a time in a guest.
+            let work = Work::of(story, " --test-threads=1", |test| sieve.admits(test));
+            all.extend(work.map(|work| work.named(&name).after(&environment)));
         }
     }
     Ok(all)
-}
-
-fn named(mut work: Work, name: &str) -> Work {
-    name.clone_into(&mut work.name);
-    work
 }

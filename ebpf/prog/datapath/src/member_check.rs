@@ -1,0 +1,38 @@
+//! Checks that a packet from the VXLAN device comes from a member. [`crate::direct_tunnel`] leaves the packets of
+//! unknown senders to that device, so they end here too.
+
+use aya_ebpf::{
+    bindings::BPF_F_TUNINFO_IPV6, btf_maps::HashMap, helpers::generated::bpf_skb_get_tunnel_key, macros::btf_map,
+};
+use ebpf_abi::{Addr, D_NOT_MEMBER, D_TUNNEL, NodeCfg, size, underlay::CFG_IPV6_TUNNEL};
+
+use crate::{
+    direct_tunnel::From,
+    maps::{MEMBERS, ON_DEMAND},
+    skb::Skb,
+    tunnel_key::ShortKey,
+};
+
+#[btf_map(name = "vtep_handles")]
+static VTEP_HANDLES: HashMap<Addr, u32, { size::MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+
+/// The member that sent the packet. `Err` holds the drop counter.
+#[inline(always)]
+pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<From, u32> {
+    let ipv6 = cfg.flags & CFG_IPV6_TUNNEL != 0;
+    let flags = if ipv6 { u64::from(BPF_F_TUNINFO_IPV6) } else { 0 };
+    let mut key = ShortKey::default();
+    // SAFETY: the key is writable for its size. The call fails for the other family, so no IPv4 source can pose as a
+    // handle.
+    if unsafe { bpf_skb_get_tunnel_key(skb.raw(), (&raw mut key).cast(), size_of::<ShortKey>() as u32, flags) } != 0 {
+        return Err(D_TUNNEL);
+    }
+    let mut vtep = key.remote.w[0].to_be();
+    if ipv6 {
+        // SAFETY: an entry of a hash is freed after a grace period.
+        vtep = unsafe { *VTEP_HANDLES.get_ptr(&key.remote).ok_or(D_NOT_MEMBER)? };
+    } else if MEMBERS.get_ptr(vtep).is_none() {
+        return Err(D_NOT_MEMBER);
+    }
+    Ok(From { vni: key.vni, vtep })
+}

@@ -1,0 +1,289 @@
+//! The table of flows: lookup, the choice of a client's port, and the moves between its maps.
+
+use aya_ebpf::{bindings::BPF_NOEXIST, helpers::generated::bpf_ktime_get_ns};
+use ebpf_abi::ipvs::TargetKey;
+
+use crate::{
+    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGETS, TRANSIENT, copied},
+    packet::{FIN, RST, SYN, TCP},
+};
+
+/// Stands for this node as the ingress node. Node ids start at 1.
+pub(crate) const HERE: u32 = 0;
+
+/// Rewritten ports lie below Linux's ephemeral range, so that they take no port from the client's later flows.
+const FIRST_PORT: u32 = 1024;
+const PORTS: u32 = 32_768 - FIRST_PORT;
+const ATTEMPTS: u32 = 16;
+/// Seconds for which a TCP connection that is not established keeps its port. The task's TIME-WAIT lasts 60.
+const TRANSIENT_TCP_S: u32 = 64;
+
+pub(crate) enum Admission {
+    /// The key now has the port that the task sees.
+    Tracked,
+    /// No published port leads to the destination.
+    NoTarget,
+    /// Other flows hold every port that was tried.
+    NoPort,
+}
+
+/// In units of 1.07 s, so a timeout never ends early.
+#[inline(always)]
+fn now() -> u32 {
+    // SAFETY: the call takes no argument.
+    (unsafe { bpf_ktime_get_ns() } >> 30) as u32
+}
+
+#[inline(always)]
+fn is_tcp(key: &FlowKey) -> bool {
+    key.protocol == u32::from(TCP)
+}
+
+#[inline(always)]
+fn find_established(key: &FlowKey) -> Option<*mut Flow> {
+    if is_tcp(key) {
+        STREAMS.get_ptr_mut(key)
+    } else {
+        DATAGRAMS.get_ptr_mut(key)
+    }
+}
+
+#[inline(always)]
+fn remove_established(key: &FlowKey) {
+    let _ = if is_tcp(key) {
+        STREAMS.remove(key)
+    } else {
+        DATAGRAMS.remove(key)
+    };
+}
+
+/// The result of a lookup. An `Option` of a pair would leave a register undefined, and the verifier refuses its spill.
+pub(crate) struct Found {
+    pub(crate) flow: Option<&'static mut Flow>,
+    established: bool,
+}
+
+/// Where a reply goes. It is no `Option` for the same reason.
+#[derive(Default)]
+pub(crate) struct WayBack {
+    pub(crate) is_known: bool,
+    pub(crate) ingress: u32,
+    /// The port that the client uses.
+    pub(crate) client_port: u16,
+}
+
+impl Found {
+    #[inline(always)]
+    fn is(&self, ingress: u32, client_port: u16) -> bool {
+        matches!(&self.flow, Some(flow) if flow.ingress == ingress && flow.client_port == client_port)
+    }
+
+    #[inline(always)]
+    pub(crate) fn way_back(&self) -> WayBack {
+        let Some(flow) = &self.flow else {
+            return WayBack::default();
+        };
+        WayBack {
+            is_known: true,
+            ingress: flow.ingress,
+            client_port: flow.client_port,
+        }
+    }
+}
+
+#[inline(always)]
+pub(crate) fn find(key: &FlowKey) -> Found {
+    let (flow, established) = if let Some(flow) = find_established(key) {
+        (flow, true)
+    } else if let Some(flow) = TRANSIENT.get_ptr_mut(key) {
+        (flow, false)
+    } else {
+        // Another CPU may have moved the flow between the two lookups.
+        (find_established(key).unwrap_or_default(), true)
+    };
+    // SAFETY: the memory of an LRU map's value stays valid for this run.
+    let flow = unsafe { flow.as_mut() };
+    Found { flow, established }
+}
+
+#[inline(always)]
+fn rewritten_key(key: &FlowKey, ingress: u32, client_port: u16) -> FlowKey {
+    FlowKey {
+        client_port,
+        protocol: key.protocol | ingress << 8,
+        ..*key
+    }
+}
+
+/// Finds the flow that entered through `ingress` with the key's port. Leaves in the key the port that the task sees.
+#[inline(always)]
+pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Found {
+    let sent = key.client_port;
+    let found = find(key);
+    if found.is(ingress, sent) {
+        return found;
+    }
+    if let Some(port) = copied(REWRITTEN.get_ptr(&rewritten_key(key, ingress, sent))) {
+        key.client_port = port as u16;
+        let found = find(key);
+        if found.is(ingress, sent) {
+            return found;
+        }
+        key.client_port = sent;
+    }
+    Found {
+        flow: None,
+        established: false,
+    }
+}
+
+/// Tracks a client's packet.
+#[inline(always)]
+pub(crate) fn admit(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission {
+    let Found { flow, established } = find_by_ingress(key, ingress);
+    let Some(flow) = flow else {
+        return match idle_timeout(key) {
+            Some(idle_s) => claim(key, ingress, idle_s),
+            None => Admission::NoTarget,
+        };
+    };
+    if tcp_flags & SYN != 0 {
+        if idle_timeout(key).is_none() {
+            return Admission::NoTarget;
+        }
+        (flow.answered, flow.client_closed, flow.task_closed) = (0, 0, 0);
+    }
+    flow.last_seen = now();
+    if tcp_flags & (FIN | RST) != 0 {
+        flow.client_closed = 1;
+        close(key, flow, established, tcp_flags);
+    } else if !established && flow.answered != 0 && flow.client_closed & flow.task_closed == 0 {
+        let flow = *flow;
+        let moved = if is_tcp(key) {
+            STREAMS.insert(&*key, &flow, 0)
+        } else {
+            DATAGRAMS.insert(&*key, &flow, 0)
+        };
+        if moved.is_ok() {
+            let _ = TRANSIENT.remove(&*key);
+        }
+    }
+    Admission::Tracked
+}
+
+/// Tracks a task's packet.
+#[inline(always)]
+pub(crate) fn reply(key: &FlowKey, tcp_flags: u8) -> WayBack {
+    let found = find(key);
+    let way_back = found.way_back();
+    let Some(flow) = found.flow else { return way_back };
+    (flow.last_seen, flow.answered) = (now(), 1);
+    if tcp_flags & (FIN | RST) != 0 {
+        flow.task_closed = 1;
+        close(key, flow, found.established, tcp_flags);
+    }
+    way_back
+}
+
+/// Moves a connection that both sides have closed, or one has reset, to the transient flows.
+#[inline(always)]
+fn close(key: &FlowKey, flow: &mut Flow, established: bool, tcp_flags: u8) {
+    if tcp_flags & RST != 0 {
+        (flow.client_closed, flow.task_closed) = (1, 1);
+    }
+    let copy = *flow;
+    if established && copy.client_closed & copy.task_closed != 0 && TRANSIENT.insert(key, &copy, 0).is_ok() {
+        let _ = STREAMS.remove(key);
+    }
+}
+
+/// Returns `None` unless a published port leads to the key's task and port.
+#[inline(always)]
+fn idle_timeout(key: &FlowKey) -> Option<u32> {
+    let mut target = TargetKey {
+        address: key.task,
+        port: key.task_port,
+        protocol: key.protocol as u16,
+    };
+    if let Some(seconds) = copied(TARGETS.get_ptr(&target)) {
+        return Some(seconds);
+    }
+    target = TargetKey::COMPLETE;
+    TARGETS.get_ptr(&target).is_none().then_some(u32::MAX)
+}
+
+/// Enters a new flow under the client's own port, or under another one if that is taken.
+#[inline(always)]
+fn claim(key: &mut FlowKey, ingress: u32, idle_s: u32) -> Admission {
+    let sent = key.client_port;
+    let Some(shared) = NEW_KEY.get_ptr_mut(0) else {
+        return Admission::NoPort;
+    };
+    // SAFETY: the cell is this CPU's own.
+    unsafe { *shared = *key };
+    // The sequence depends only on the flow. So it finds its port again if `rewritten` has evicted it.
+    let mut state = ingress << 16 ^ u32::from(sent);
+    // Opaque, or the compiler unrolls the loop.
+    for _ in 0..=core::hint::black_box(ATTEMPTS) {
+        if take_port(key.client_port.into(), ingress, sent.into(), idle_s) != 0 {
+            if key.client_port != sent {
+                let _ = REWRITTEN.insert(&rewritten_key(key, ingress, sent), u32::from(key.client_port), 0);
+            }
+            return Admission::Tracked;
+        }
+        // The generator of Numerical Recipes; its high bits are the good ones.
+        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        key.client_port = ((FIRST_PORT + (state >> 12) % PORTS) as u16).to_be();
+    }
+    Admission::NoPort
+}
+
+/// Returns 1 if the flow in [`NEW_KEY`] now holds `port`. A global function, so that the verifier follows it only once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn take_port(port: u32, ingress: u32, client_port: u32, idle_s: u32) -> u32 {
+    let Some(key) = NEW_KEY.get_ptr_mut(0) else { return 0 };
+    // SAFETY: the cell is this CPU's own.
+    let key = unsafe { &mut *key };
+    key.client_port = port as u16;
+    let new = Flow {
+        ingress,
+        last_seen: now(),
+        client_port: client_port as u16,
+        answered: 0,
+        client_closed: 0,
+        task_closed: 0,
+        padding: [0; 3],
+    };
+    take(key, &new, idle_s).into()
+}
+
+/// Whether `new` now holds the key's port.
+#[inline(always)]
+fn take(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
+    let found = find(key);
+    if found.is(new.ingress, new.client_port) {
+        return true;
+    }
+    if let Found {
+        flow: Some(holder),
+        established,
+    } = found
+    {
+        let limit = if is_tcp(key) && !established {
+            TRANSIENT_TCP_S
+        } else {
+            idle_s
+        };
+        if new.last_seen.saturating_sub(holder.last_seen) <= limit {
+            return false;
+        }
+        if established {
+            remove_established(key);
+        } else {
+            let _ = TRANSIENT.remove(key);
+        }
+    }
+    // Another CPU may have entered the same flow meanwhile.
+    TRANSIENT.insert(key, new, BPF_NOEXIST.into()).is_ok() || find(key).is(new.ingress, new.client_port)
+}

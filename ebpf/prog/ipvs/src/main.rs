@@ -1,0 +1,143 @@
+//! Remembers through which node each flow from outside has reached a task, and marks its replies for that node.
+//!
+//! Flows of one client address and port through two nodes would be one flow to the task. The later one gets another
+//! source port. See docs/design/datapaths.md, "Flows from outside".
+#![no_std]
+#![no_main]
+#![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
+
+mod flows;
+mod maps;
+mod packet;
+mod rewrite;
+
+use aya_ebpf::{macros::classifier, programs::TcContext};
+use ebpf_abi::ipvs::{mark, role};
+
+use crate::{
+    flows::{Admission, HERE, WayBack},
+    maps::{FlowKey, FragmentKey},
+    packet::{Content, Headers, Packet},
+};
+
+/// `TC_ACT_UNSPEC`: on to the next filter.
+const NEXT: i32 = -1;
+/// `TC_ACT_OK`.
+const PASS: i32 = 0;
+/// `TC_ACT_SHOT`.
+const DROP: i32 = 2;
+
+#[classifier]
+pub fn netd_flows(ctx: TcContext) -> i32 {
+    let packet = Packet(ctx.skb.skb);
+    let marked = packet.mark();
+    let role = packet.class_id();
+    let ingress = match role {
+        role::FROM_TASK if marked == mark::OWN_SOURCE => HERE,
+        // The filters of release 0.1 name no node. They run until an upgrade has replaced them.
+        role::FROM_MEMBER if marked == mark::OUTSIDE => return PASS,
+        role::FROM_MEMBER if marked & mark::KIND == mark::OUTSIDE => marked & !mark::KIND,
+        role::FROM_HERE => HERE,
+        _ => return NEXT,
+    };
+    let mut headers = Headers::default();
+    let content = packet.parse(&mut headers);
+    match role {
+        role::FROM_TASK => from_task(packet, &headers, content),
+        _ => to_task(packet, &headers, content, ingress),
+    }
+}
+
+#[inline(always)]
+fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) -> i32 {
+    let mut key = FlowKey::default();
+    let port = match content {
+        Content::Ports => {
+            headers.key_to_task(&mut key);
+            let sent = key.client_port;
+            match flows::admit(&mut key, ingress, headers.tcp_flags) {
+                Admission::Tracked if key.client_port != sent => key.client_port,
+                Admission::Tracked => return PASS,
+                Admission::NoTarget if ingress == HERE => return PASS,
+                Admission::NoTarget | Admission::NoPort => return DROP,
+            }
+        }
+        Content::Error => {
+            headers.key_from_task(&mut key);
+            let sent = key.client_port;
+            if flows::find_by_ingress(&mut key, ingress).flow.is_none() || key.client_port == sent {
+                return PASS;
+            }
+            key.client_port
+        }
+        // The task discards it unless the first fragment has passed.
+        Content::LaterFragment => return PASS,
+        Content::Other if ingress == HERE => return PASS,
+        Content::Other => return DROP,
+    };
+    rewrite::client_port(packet, headers, content == Content::Ports, port).map_or(DROP, |()| PASS)
+}
+
+#[inline(always)]
+fn from_task(packet: Packet, headers: &Headers, content: Content) -> i32 {
+    let mut key = FlowKey::default();
+    let WayBack {
+        is_known,
+        ingress,
+        client_port: port,
+    } = match content {
+        Content::Ports => {
+            headers.key_from_task(&mut key);
+            flows::reply(&key, headers.tcp_flags)
+        }
+        // An error must quote a packet to its own sender, or a task could speak for another one's flows.
+        Content::Error if headers.quotes_own_sender => {
+            headers.key_to_task(&mut key);
+            flows::find(&key).way_back()
+        }
+        Content::LaterFragment => {
+            return maps::fragment(&fragment_key(headers)).map_or(NEXT, |ingress| lead_back(packet, ingress));
+        }
+        Content::Error | Content::Other => WayBack::default(),
+    };
+    if content == Content::Ports && headers.is_fragment {
+        maps::set_fragment(&fragment_key(headers), is_known.then_some(ingress));
+    }
+    if !is_known {
+        return NEXT;
+    }
+    if port != key.client_port && rewrite::client_port(packet, headers, content == Content::Error, port).is_none() {
+        return DROP;
+    }
+    lead_back(packet, ingress)
+}
+
+#[inline(always)]
+fn fragment_key(headers: &Headers) -> FragmentKey {
+    FragmentKey {
+        source: headers.source,
+        destination: headers.destination,
+        id: headers.fragment_id,
+    }
+}
+
+/// The next filter redirects a marked reply to the tunnel.
+#[inline(always)]
+fn lead_back(packet: Packet, ingress: u32) -> i32 {
+    if ingress == HERE {
+        packet.set_mark(0);
+        return PASS;
+    }
+    packet.set_mark(mark::LEAD_BACK | ingress);
+    NEXT
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    // Never reached: the verifier would refuse the loop.
+    loop {}
+}
+
+#[unsafe(no_mangle)]
+#[unsafe(link_section = "license")]
+static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";

@@ -1,0 +1,87 @@
+//! The maps. All networks of a node share them, since their addresses never overlap.
+
+use aya_ebpf::{
+    btf_maps::{Array, HashMap, LruHashMap, PerCpuArray},
+    macros::btf_map,
+};
+use ebpf_abi::ipvs::{CRC_FACTORS, MAX_TARGETS, TargetKey};
+
+/// A flow as its task sees it.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FlowKey {
+    pub(crate) task: [u32; 4],
+    pub(crate) client: [u32; 4],
+    pub(crate) task_port: u16,
+    pub(crate) client_port: u16,
+    /// IP protocol number. In [`REWRITTEN`], the upper 24 bits hold the ingress node.
+    pub(crate) protocol: u32,
+}
+
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Flow {
+    /// Low 24 bits of the ingress node's id, or `HERE`.
+    pub(crate) ingress: u32,
+    /// Time of the last packet, in seconds.
+    pub(crate) last_seen: u32,
+    /// The port that the client uses.
+    pub(crate) client_port: u16,
+    // A byte each, since the two directions may run on two CPUs.
+    pub(crate) answered: u8,
+    pub(crate) client_closed: u8,
+    pub(crate) task_closed: u8,
+    pub(crate) padding: [u8; 3],
+}
+
+#[repr(C)]
+pub(crate) struct FragmentKey {
+    pub(crate) source: [u32; 4],
+    pub(crate) destination: [u32; 4],
+    pub(crate) id: u32,
+}
+
+/// Idle timeout of each target's flows, in seconds.
+#[btf_map(name = "targets")]
+pub(crate) static TARGETS: HashMap<TargetKey, u32, MAX_TARGETS> = HashMap::new();
+/// Flows that are not established, or closed. So floods and short connections evict no established flow.
+#[btf_map(name = "transient")]
+pub(crate) static TRANSIENT: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
+/// Established TCP connections.
+#[btf_map(name = "streams")]
+pub(crate) static STREAMS: LruHashMap<FlowKey, Flow, 131_072> = LruHashMap::new();
+/// Established flows of UDP and SCTP. Nothing closes them, so they would evict idle TCP connections.
+#[btf_map(name = "datagrams")]
+pub(crate) static DATAGRAMS: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
+/// The port that the task sees, by the client's own port and the ingress node.
+#[btf_map(name = "rewritten")]
+pub(crate) static REWRITTEN: LruHashMap<FlowKey, u32, 16_384> = LruHashMap::new();
+/// The ingress node of a fragmented reply.
+#[btf_map(name = "fragments")]
+static FRAGMENTS: LruHashMap<FragmentKey, u32, 4096> = LruHashMap::new();
+/// The key of a new flow. Before Linux 5.12, a global function takes no pointer.
+#[btf_map(name = "new_key")]
+pub(crate) static NEW_KEY: PerCpuArray<FlowKey, 1> = PerCpuArray::new();
+/// Cell n holds x^(32n), modulo the polynomial of CRC32c.
+#[btf_map(name = "crc_factors")]
+pub(crate) static FACTORS: Array<u32, CRC_FACTORS> = Array::new();
+
+#[inline(always)]
+pub(crate) fn copied(value: Option<*const u32>) -> Option<u32> {
+    // SAFETY: the memory of a map's value stays valid for this run.
+    value.map(|value| unsafe { *value })
+}
+
+#[inline(always)]
+pub(crate) fn fragment(key: &FragmentKey) -> Option<u32> {
+    copied(FRAGMENTS.get_ptr(key))
+}
+
+/// With `None`, forgets an earlier packet that had the same id.
+#[inline(always)]
+pub(crate) fn set_fragment(key: &FragmentKey, ingress: Option<u32>) {
+    let _ = match ingress {
+        Some(ingress) => FRAGMENTS.insert(key, ingress, 0),
+        None => FRAGMENTS.remove(key),
+    };
+}

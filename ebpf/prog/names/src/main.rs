@@ -1,0 +1,64 @@
+//! Answers the cluster's names at the egress of `lo` in a task's namespace. Every other packet passes unchanged.
+//!
+//! `dns::answer` is the reference: a test in `kernel` compares the replies of both.
+#![no_std]
+#![no_main]
+#![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
+
+mod maps;
+mod packet;
+mod query;
+mod reply;
+
+use aya_ebpf::{macros::classifier, programs::TcContext};
+use ebpf_abi::names::{KEEPER_MARK, NameEntry, NameKey};
+
+use crate::{
+    packet::{Headers, NEXT, PORT, Packet},
+    query::Query,
+};
+
+#[classifier]
+pub fn netd_names(ctx: TcContext) -> i32 {
+    answer(Packet(ctx.skb.skb)).unwrap_or(NEXT)
+}
+
+#[inline(always)]
+fn answer(packet: Packet) -> Option<i32> {
+    // Large values are filled in place: returning them would double their share of the 512 bytes of stack.
+    let mut headers = Headers::default();
+    packet.read_udp(&mut headers)?;
+    let view = maps::view(packet.class_id())?;
+    let is_dns_port = headers.destination_port == PORT;
+    if headers.destination != view.address || (!is_dns_port && view.any_port == 0) || view.retired != 0 {
+        return None;
+    }
+    let listener = packet.listener_mark(&headers);
+    if listener.is_some_and(|mark| mark != KEEPER_MARK) {
+        // The table ages from now on, so it must not return when this listener ends.
+        view.retired = 1;
+        return None;
+    }
+    let query = Query::parse(packet, &headers)?;
+    let mut entry = NameEntry::default();
+    let mut key = NameKey::default();
+    if query.read_name(packet, &mut key).is_some() && maps::find(view, &mut key, &mut entry).is_some() {
+        maps::count_answer();
+        return reply::from_entry(packet, &mut headers, &query, &entry);
+    }
+    if listener.is_some() || !is_dns_port {
+        return None;
+    }
+    // An unconnected socket never sees the ICMP refusal, and would wait for its timeout.
+    reply::server_failure(packet, &mut headers, &query)
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    // Never reached: the verifier would refuse the loop.
+    loop {}
+}
+
+#[unsafe(no_mangle)]
+#[unsafe(link_section = "license")]
+static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";

@@ -1,0 +1,60 @@
+//! The maps, and the search for a name in a view.
+
+use core::ptr;
+
+use aya_ebpf::{
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{Array, HashMap, PerCpuArray},
+    macros::btf_map,
+};
+use ebpf_abi::names::{MAX_NAMES, MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
+
+const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+
+#[btf_map(name = "names")]
+static NAMES: HashMap<NameKey, NameEntry, MAX_NAMES, ON_DEMAND> = HashMap::new();
+#[btf_map(name = "views")]
+static VIEWS: HashMap<u32, ViewEntry, MAX_VIEWS, ON_DEMAND> = HashMap::new();
+#[btf_map(name = "answers")]
+static ANSWERS: PerCpuArray<u64, 1> = PerCpuArray::new();
+/// The key of the newest view. Only netd reads it.
+#[btf_map(name = "last_view")]
+static LAST_VIEW: Array<u32, 1> = Array::new();
+
+#[inline(always)]
+pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {
+    // SAFETY: the memory stays valid for this run. Programs write only `retired`, and all the same value.
+    VIEWS.get_ptr_mut(id).map(|view| unsafe { &mut *view })
+}
+
+/// Copies the winning entry among the view's networks. Returns `None` if netd must answer.
+#[inline(always)]
+pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -> Option<()> {
+    let (mut best, mut best_rank, mut best_network) = (ptr::null::<NameEntry>(), u8::MAX, 0);
+    for &network in &view.networks {
+        if network == 0 || best_rank == rank::SERVICE {
+            break;
+        }
+        key.network = network.into();
+        let Some(found) = NAMES.get_ptr(&*key) else { continue };
+        // SAFETY: the memory stays valid for this run.
+        let rank = unsafe { (*found).rank };
+        if rank < best_rank {
+            (best, best_rank, best_network) = (found, rank, network);
+        }
+    }
+    // SAFETY: as above.
+    *entry = *unsafe { best.as_ref() }?;
+    // From Linux 6.1, the kernel reuses a replaced element at once. The copy may then hold another name's addresses.
+    key.network = best_network.into();
+    let again = core::hint::black_box(NAMES.get_ptr(&*key)?);
+    (again == best && entry.deferred == 0).then_some(())
+}
+
+#[inline(always)]
+pub(crate) fn count_answer() {
+    if let Some(count) = ANSWERS.get_ptr_mut(0) {
+        // SAFETY: the cell is this CPU's own.
+        unsafe { *count += 1 }
+    }
+}

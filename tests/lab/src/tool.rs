@@ -1,0 +1,48 @@
+//! Other people's programs that the lane `docker` runs against netd, and where `cargo xtask` unpacks them.
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+
+use crate::Engine;
+
+#[derive(Debug, Clone, Copy)]
+pub enum Tool {
+    DockerPy,
+    Prometheus,
+    Promtool,
+    Traefik,
+}
+
+impl Tool {
+    pub const ALL: [Tool; 4] = [Tool::DockerPy, Tool::Prometheus, Tool::Promtool, Tool::Traefik];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Tool::DockerPy => "docker_py",
+            Tool::Prometheus => "prometheus",
+            Tool::Promtool => "promtool",
+            Tool::Traefik => "traefik",
+        }
+    }
+
+    /// The start of the name of each test that needs it.
+    pub fn tests(self) -> String {
+        format!("the_real_{}", self.name())
+    }
+
+    /// The program, or the folder of a Python library. It exists only when it is complete.
+    pub fn path(self) -> PathBuf {
+        Engine::V20.folder().with_file_name("tools").join(self.name())
+    }
+
+    /// Like [`Tool::path`], but fails if the tool is missing.
+    pub fn find(self) -> anyhow::Result<String> {
+        let path = self.path().display().to_string();
+        ensure!(
+            self.path().exists(),
+            "{path} is missing; try: cargo xtask test --lane docker"
+        );
+        Ok(path)
+    }
+}

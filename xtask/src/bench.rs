@@ -1,0 +1,127 @@
+//! `cargo xtask bench`: builds what a benchmark needs, then starts the program of `tests/bench` with the same flags.
+
+use std::process::Command;
+
+use anyhow::ensure;
+use clap::ValueEnum;
+
+use crate::build::{self, Profile};
+use crate::packages;
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Name {
+    /// Connections, requests and one stream through a published port, between tasks, and to a VIP.
+    Mesh,
+    /// The published port over IPVS, beside Docker Swarm's rules and a bare virtual server: in User-Mode Linux.
+    Ipvs,
+    /// The cost of the traffic counters at 1:100, on the path of `mesh`.
+    Flows,
+    /// The memory of the eBPF maps; packets lost while netd is killed and the maps are replaced.
+    Maps,
+    /// The CPU time of a name in the kernel and in netd, beside Knot; queries lost in restarts.
+    Dns,
+    /// How soon all nodes know of a row and of a death; what an idle daemon costs.
+    Gossip,
+    /// A million tasks on 4,700 nodes, placed and committed; a node's death.
+    Placement,
+    /// Writes of three managers, beside etcd's; a leader's death; a long log.
+    Raft,
+    /// A thousand nodes that join three managers at once and keep their streams.
+    Joins,
+    /// How long a service's user waits, beside Docker Swarm's recorded figures.
+    Services,
+    /// Short requests under 500 watches of 5,000 services; 20 restarts of netd under both.
+    Socket,
+    /// The start of one container task beside `docker run`, and of 30 beside Docker Swarm; memory per task.
+    Containers,
+    /// The same `docker` commands against netd and against a real Swarm.
+    Swarm,
+}
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// What to measure.
+    pub name: Name,
+    /// Two short rounds instead of five.
+    #[arg(long)]
+    pub quick: bool,
+    /// One JSON object a line on standard output.
+    #[arg(long)]
+    pub json: bool,
+    /// mesh: compare two copies of the direct path, to show this machine's noise. ipvs: run only the contenders.
+    #[arg(long)]
+    pub baseline: bool,
+    #[command(flatten)]
+    pub extra: Extra,
+}
+
+/// Settings of single benches.
+#[derive(clap::Args)]
+pub struct Extra {
+    /// gossip: number of daemons.
+    #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u8).range(3..=60))]
+    pub nodes: u8,
+    /// gossip: how long slow nodes are watched, minutes; default 10, with --quick half a minute.
+    #[arg(long)]
+    pub minutes: Option<f64>,
+    /// joins: nodes that join.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..=8000))]
+    pub joiners: u32,
+    /// ipvs: measure only the time to program services into the kernel.
+    #[arg(long, conflicts_with = "baseline")]
+    pub programming: bool,
+    /// ipvs: measure only the kernel writes of a restarted netd with many services.
+    #[arg(long, conflicts_with_all = ["baseline", "programming"])]
+    pub restart: bool,
+    /// ipvs: measure only new connections, requests and bulk.
+    #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
+    pub loads: bool,
+    /// ipvs: use Debian's stock kernel under emulation, which compiles BPF. User-Mode Linux interprets it.
+    #[arg(long)]
+    pub kernel61: bool,
+    /// services: measure only the cost of one more service among 100 and among 4,000.
+    #[arg(long)]
+    pub create: bool,
+    /// raft, joins: build this git revision, and measure it in turns with today's programs.
+    #[arg(long, value_name = "REV")]
+    pub old_release: Option<String>,
+    /// ipvs: this is the guest.
+    #[arg(long, hide = true)]
+    pub inside: bool,
+}
+
+impl Extra {
+    pub fn minutes_or(&self, quick: bool) -> std::time::Duration {
+        let minutes = self.minutes.unwrap_or(if quick { 0.5 } else { 10.0 });
+        std::time::Duration::from_secs_f64(minutes.clamp(0.1, 600.0) * 60.0)
+    }
+}
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    ensure!(
+        args.extra.old_release.is_none() || matches!(args.name, Name::Raft | Name::Joins),
+        "only the benches raft and joins take --old-release"
+    );
+    packages::ensure(packages::LAB)?;
+    if args.name == Name::Ipvs {
+        packages::ensure(packages::IPVS)?;
+    }
+    let (programs, examples) = needs(args);
+    let folder = build::programs_and_examples(Profile::Dist, &[programs, &["bench"]].concat(), examples)?;
+    // The first two words are this program and the verb.
+    let flags = std::env::args_os().skip(2);
+    Err(build::exec(Command::new(folder.join("bench")).args(flags)))
+}
+
+/// The programs and the examples that a benchmark runs.
+fn needs(args: &Args) -> (&'static [&'static str], &'static [&'static str]) {
+    match args.name {
+        Name::Joins => (build::WITHOUT_DOCKER, &["joiners"]),
+        Name::Placement => (build::WITHOUT_DOCKER, &["joiners", "placement"]),
+        Name::Maps => (build::WITHOUT_DOCKER, &["passes"]),
+        Name::Mesh | Name::Ipvs if args.baseline => (build::LAB, &[]),
+        Name::Ipvs if !args.extra.loads && !args.extra.restart => (build::WITHOUT_DOCKER, &["ipvs_load", "passes"]),
+        Name::Containers | Name::Swarm => (build::ALL, &[]),
+        _ => (build::WITHOUT_DOCKER, &[]),
+    }
+}

@@ -1,0 +1,21 @@
+//! The verbs of `cargo xtask`. They install, build and start; the demo and the benchmarks are programs in `tests/`.
+//!
+//! Every command waits for this package to compile, so it depends on neither tokio nor `model`.
+#![allow(clippy::disallowed_methods, reason = "tooling around the daemon: it measures time")]
+
+pub mod bench;
+pub mod build;
+pub mod demo;
+pub mod deny;
+pub mod ebpf;
+pub mod engines;
+pub mod fuzz;
+pub mod old_release;
+pub mod package;
+pub mod packages;
+pub mod sim;
+mod suite;
+pub mod test;
+pub mod test_kernels;
+mod tools;
+pub mod ui;

@@ -1,0 +1,98 @@
+//! The lanes `docker`, `operations` and `packets`: all tests of some stories, also those that other runs ignore.
+
+use lab::Engine;
+
+use super::report::Report;
+use super::stories;
+use crate::build::{self, Profile};
+use crate::packages::{self, Package};
+use crate::suite::{self, BOTH_DATA_PATHS, Suite};
+use crate::{engines, tools};
+
+pub(super) struct LongLane {
+    stories: &'static [&'static str],
+    /// Those of them whose labs are too large for debug programs.
+    with_release: &'static [&'static str],
+    /// A module among the unit tests of `kernel`.
+    kernel_tests: Option<&'static str>,
+    packages: &'static [Package],
+}
+
+pub(super) const OPERATIONS: LongLane = LongLane {
+    stories: &["broken_labs", "monitoring", "netctl_lab", "package", "page", "trace"],
+    with_release: &["page"],
+    kernel_tests: None,
+    packages: packages::OPERATIONS,
+};
+
+pub(super) const PACKETS: LongLane = LongLane {
+    stories: &["kernel_names", "map_sizes", "real_packets", "walks"],
+    with_release: &[],
+    kernel_tests: Some("floods"),
+    packages: &[],
+};
+
+impl LongLane {
+    pub(super) fn run(&self, filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
+        let not_run = report.prepare("install", || install(self.packages))?;
+        let all = report.prepare("build", suite::everything)?;
+        let mut chosen = whole(&all, filter);
+        let kernel = self.kernel_tests.and_then(|module| {
+            let kernel = suite::named("kernel", &chosen).ok()?;
+            kernel.select(|test| test.contains(module))
+        });
+        chosen.retain(|suite| suite.is_story && self.stories.contains(&suite.name.as_str()));
+        let (large, small): (Vec<_>, Vec<_>) = chosen
+            .into_iter()
+            .partition(|story| self.with_release.contains(&story.name.as_str()));
+        let debug = Profile::Debug.output()?;
+        report.check("stories", || stories::run(&small, &debug, report).map(drop));
+        if !large.is_empty() {
+            let release = report.prepare("release build", || build::programs(Profile::Release, build::ALL))?;
+            report.check("large labs", || stories::run(&large, &release, report).map(drop));
+        }
+        if let Some(kernel) = kernel {
+            report.check("kernel", || super::run_suites(&[kernel], &["--test-threads=1"], report));
+        }
+        not_run.iter().for_each(|line| eprintln!("{line}"));
+        Ok(())
+    }
+}
+
+/// Runs the stories `docker_*` on each engine. `NETD_LAB_DOCKER` limits the run to one.
+pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
+    let engines = match std::env::var_os(Engine::VARIABLE) {
+        Some(_) => vec![Engine::of_environment()?],
+        None => Engine::ALL.to_vec(),
+    };
+    let not_run = report.prepare("install", || install(&[]))?;
+    let all = report.prepare("build", suite::stories)?;
+    let mut runs = Vec::new();
+    for story in whole(&all, filter).into_iter().filter(Suite::needs_docker) {
+        runs.extend(engines.iter().map(|engine| Suite {
+            engine: Some(*engine),
+            ..story.clone()
+        }));
+    }
+    let debug = Profile::Debug.output()?;
+    report.check("stories", || stories::run(&runs, &debug, report).map(drop));
+    not_run.iter().for_each(|line| eprintln!("{line}"));
+    Ok(())
+}
+
+/// Returns a line for each tool that cannot be had.
+fn install(more: &[Package]) -> anyhow::Result<Vec<String>> {
+    packages::ensure(&[packages::STORIES, more].concat())?;
+    // The upgrade needs both engines in any case.
+    engines::ensure(&Engine::ALL)?;
+    Ok(tools::fetch_missing())
+}
+
+/// The matching tests that this machine can run, with the ignored ones.
+fn whole(all: &[Suite], filter: Option<&str>) -> Vec<Suite> {
+    let can_run = |test: &str| !test.contains(BOTH_DATA_PATHS) && !tools::is_missing_for(test);
+    let matching = suite::matching(all, filter);
+    let mut chosen: Vec<Suite> = matching.iter().filter_map(|suite| suite.select(can_run)).collect();
+    chosen.iter_mut().for_each(|suite| suite.include_ignored = true);
+    chosen
+}

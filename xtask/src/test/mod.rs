@@ -1,0 +1,245 @@
+//! `cargo xtask test`: the short run, the long run, and the lanes.
+
+mod lanes;
+mod report;
+mod schedule;
+mod stories;
+
+use anyhow::{anyhow, ensure};
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+use lab::Engine;
+
+use crate::build::Profile;
+use crate::suite::{self, Suite};
+use crate::test_kernels::Lane::{Ipvs, Kernel61, Kernel510};
+use crate::test_kernels::{self, Part};
+use crate::{engines, old_release, packages, sim};
+use report::Report;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Kernel(test_kernels::Lane),
+    Docker,
+    Operations,
+    Packets,
+}
+
+impl ValueEnum for Lane {
+    fn value_variants<'a>() -> &'a [Lane] {
+        &[
+            Lane::Kernel(Kernel61),
+            Lane::Kernel(Kernel510),
+            Lane::Kernel(Ipvs),
+            Lane::Docker,
+            Lane::Operations,
+            Lane::Packets,
+        ]
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        match self {
+            Lane::Kernel(kernel) => kernel.to_possible_value(),
+            Lane::Docker => Some(PossibleValue::new("docker").help("All stories with containers, on Docker 20 and 28")),
+            Lane::Operations => {
+                Some(PossibleValue::new("operations").help("Packages, doctor, trace, metrics and the page"))
+            }
+            Lane::Packets => {
+                Some(PossibleValue::new("packets").help("Every walk of a packet, uncommon packets, floods"))
+            }
+        }
+    }
+}
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The tests that the short run leaves out: other stories, planted faults, IPVS, eBPF programs on Linux 6.1.
+    #[arg(long, conflicts_with_all = ["e2e", "unit", "lane", "old_release", "filter"])]
+    long: bool,
+    /// Only the stories, of both runs.
+    #[arg(long, conflicts_with = "unit")]
+    e2e: bool,
+    /// Only unit and property tests (some of them need root too) and the simulation, of both runs.
+    #[arg(long)]
+    unit: bool,
+    /// Run a lane's tests instead: on another kernel, with Docker, or long ones.
+    #[arg(long, value_enum)]
+    lane: Option<Lane>,
+    /// Lane ipvs: guests at once; default: as many as there are CPUs.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
+    guests: Option<u8>,
+    /// Build this git revision and run only the story `two_releases`, with its programs beside today's. Also in the lane ipvs.
+    #[arg(long, value_name = "REV", conflicts_with_all = ["unit", "guests"])]
+    old_release: Option<String>,
+    /// Write the stories' seconds to tests/stories/seconds.txt, which decides their order.
+    #[arg(long, conflicts_with_all = ["unit", "lane", "old_release"])]
+    record: bool,
+    /// Run only tests with this in their name, or in that of their program or story. Stories come first.
+    filter: Option<String>,
+}
+
+impl Args {
+    fn guests(&self) -> Option<usize> {
+        self.guests.map(usize::from)
+    }
+}
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    let filter = args.filter.as_deref();
+    if let (Some(revision), Some(lane)) = (&args.old_release, args.lane) {
+        ensure!(
+            lane == Lane::Kernel(Ipvs),
+            "--old-release works with --lane ipvs, or without a lane"
+        );
+        packages::ensure(packages::STORIES)?;
+        return old_release::test_with_ipvs(revision, filter);
+    }
+    if let Some(Lane::Kernel(lane)) = args.lane {
+        let part = if args.e2e { Part::Stories } else { Part::Unit };
+        return test_kernels::run(lane, part, filter, args.guests());
+    }
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "the tests make network namespaces and need root; without it most of them would prove nothing\n\
+         try: sudo -E env PATH=\"$PATH\" cargo xtask test"
+    );
+    if let Some(revision) = &args.old_release {
+        packages::ensure(packages::STORIES)?;
+        return old_release::test(revision, filter);
+    }
+    let report = Report::new();
+    lab::sweep();
+    match args.lane {
+        Some(Lane::Docker) => lanes::docker(filter, &report)?,
+        Some(Lane::Operations) => lanes::OPERATIONS.run(filter, &report)?,
+        Some(Lane::Packets) => lanes::PACKETS.run(filter, &report)?,
+        _ if args.long => long_run(args, &report)?,
+        _ if args.e2e || args.unit || filter.is_some() => selected_run(args, &report)?,
+        _ => short_run(args, &report)?,
+    }
+    lab::sweep();
+    report.finish()
+}
+
+fn short_run(args: &Args, report: &Report) -> anyhow::Result<()> {
+    let install = || {
+        packages::ensure(packages::STORIES)?;
+        // The registry comes with 20, and the default client with 28.
+        engines::ensure(&Engine::ALL)
+    };
+    let all = build_while_installing(install, report)?;
+    let (stories, units): (Vec<_>, Vec<_>) = all.into_iter().partition(|suite| suite.is_story);
+    report.check("unit and property tests", || run_suites(&units, &[], report));
+    report.check("examples in docs", suite::doc_tests);
+    let main: Vec<Suite> = stories
+        .iter()
+        .filter(|story| schedule::is_main(story))
+        .cloned()
+        .collect();
+    std::thread::scope(|scope| {
+        // Stories mostly wait, so the simulator uses the idle CPU time.
+        scope.spawn(|| report.check("simulator, fixed seeds", || sim::check_beside(sim::Check::Short)));
+        report.check("main stories", || run_stories(&main, &stories, args, report));
+    });
+    Ok(())
+}
+
+fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
+    // Debian has User-Mode Linux and the stock kernel's package for this architecture alone.
+    let has_guests = cfg!(target_arch = "x86_64");
+    let install = || {
+        packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
+        if has_guests {
+            packages::ensure(&[packages::IPVS, packages::KERNEL61].concat())?;
+        }
+        engines::ensure(&Engine::ALL)
+    };
+    let all = build_while_installing(install, report)?;
+    let stories: Vec<Suite> = all.iter().filter(|suite| suite.is_story).cloned().collect();
+    let others: Vec<Suite> = stories
+        .iter()
+        .filter(|story| !schedule::is_main(story))
+        .cloned()
+        .collect();
+    std::thread::scope(|scope| {
+        scope.spawn(|| report.check("simulator, planted faults", || sim::check_beside(sim::Check::Long)));
+        report.check("other stories", || run_stories(&others, &stories, args, report));
+    });
+    if has_guests {
+        report.check("IPVS in User-Mode Linux", || {
+            test_kernels::check_ipvs(&all, args.guests())
+        });
+        report.check("eBPF programs on Linux 6.1", || test_kernels::load_programs(&all));
+    } else {
+        println!("IPVS and Linux 6.1 are left out: their guests are for x86-64 alone");
+    }
+    Ok(())
+}
+
+/// For `--e2e`, `--unit` and a filter. Stories come first, because they do not wait for the unit tests to compile.
+fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
+    let filter = args.filter.as_deref();
+    packages::ensure(packages::STORIES)?;
+    if !args.unit {
+        let stories = report.prepare("build of the stories", suite::stories)?;
+        let chosen = suite::matching(&stories, filter);
+        if chosen.iter().any(Suite::needs_docker) {
+            engines::ensure(&Engine::ALL)?;
+        }
+        if chosen.iter().any(Suite::needs_registries) {
+            packages::ensure(packages::REGISTRIES)?;
+        }
+        report.check("stories", || run_stories(&chosen, &stories, args, report));
+    }
+    if !args.e2e {
+        let mut units = suite::matching(&report.prepare("build of the unit tests", suite::everything)?, filter);
+        units.retain(|suite| !suite.is_story);
+        report.check("unit and property tests", || run_suites(&units, &[], report));
+    }
+    if args.unit && filter.is_none() {
+        report.check("examples in docs", suite::doc_tests);
+        report.check("simulator", || sim::check(sim::Check::All));
+    }
+    Ok(())
+}
+
+fn build_while_installing(
+    install: impl FnOnce() -> anyhow::Result<()> + Send,
+    report: &Report,
+) -> anyhow::Result<Vec<Suite>> {
+    std::thread::scope(|scope| {
+        let installed = scope.spawn(|| report.prepare("install", install));
+        let built = report.prepare("build", suite::everything);
+        installed.join().map_err(|_| anyhow!("the installation panicked"))??;
+        built
+    })
+}
+
+fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) -> anyhow::Result<()> {
+    let unknown = schedule::unknown_stories(all);
+    ensure!(
+        unknown.is_empty(),
+        "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
+    );
+    let seconds = stories::run(chosen, &Profile::Debug.output()?, report)?;
+    if args.record {
+        stories::record(seconds, all)?;
+    }
+    Ok(())
+}
+
+/// Runs test programs one after the other.
+fn run_suites(suites: &[Suite], options: &[&str], report: &Report) -> anyhow::Result<()> {
+    let programs = Profile::Debug.output()?;
+    let mut failed = Vec::new();
+    for suite in suites {
+        println!("... {}", suite.title());
+        let sums = suite.run(options, &programs, &mut |line| println!("{line}"))?;
+        report.count(suite.title(), sums);
+        if sums.failed > 0 {
+            failed.push(suite.title());
+        }
+    }
+    ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
+    Ok(())
+}
