@@ -5,6 +5,7 @@
 
 mod aliases;
 pub mod api;
+mod copy_on_write;
 pub mod datapath_features;
 mod defaults;
 pub mod error;
@@ -15,12 +16,12 @@ mod json_only;
 pub mod map;
 pub mod row;
 pub mod settings;
-pub mod shared;
 pub mod spec;
 pub mod stamps;
 pub mod text;
 pub mod units;
 
+pub use copy_on_write::Shared;
 pub use datapath_features::Feature;
 pub use error::{ApiError, Code};
 pub use ids::{BadValue, Device, EndpointId, Mac, Name, NodeId, Proto, Vni};
@@ -28,5 +29,9 @@ pub use intent::{Annotations, Intent, Meta};
 pub use map::Map;
 pub use row::{EndpointRow, EndpointState, NodeRow, Row, RowBody, RowKey};
 pub use settings::ClusterSettings;
-pub use shared::Shared;
 pub use spec::{NetworkSpec, PortSpec, PublishAddress, PublishMode, ServiceSpec};
+
+/// Copy-on-write values.
+pub mod shared {
+    pub use crate::copy_on_write::Shared;
+}

@@ -17,7 +17,7 @@ use serde::{
     de::{MapAccess, Visitor},
 };
 
-use crate::shared::Shared;
+use crate::copy_on_write::Shared;
 
 /// An ordered map like [`BTreeMap`] whose versions share equal parts. A clone is free, a change costs O(log n), and
 /// comparing two versions costs only their difference. Serializes as a map.

@@ -1,5 +1,5 @@
 //! Simulates many nodes that join at once and keep their streams open. Used by `cargo xtask bench joins` and, with
-//! `--tell-slots`, by `bench placement`.
+//! `--events-slots`, by `bench placement`.
 //!
 //! Each node has its own key, certificate and connections, and runs the daemon's code to join, follow the intent and
 //! report. None uses the kernel, gossip or a disk. Prints one JSON object once every node knows all others. The streams
@@ -97,21 +97,21 @@ async fn all(args: Args) -> anyhow::Result<()> {
         broken: AtomicU64::new(0),
         increments: AtomicU64::new(0),
     });
-    let (tell, mut told) = mpsc::unbounded_channel();
+    let (events, mut received) = mpsc::unbounded_channel();
     for n in 0..nodes {
-        let (shared, tell) = (shared.clone(), tell.clone());
+        let (shared, events) = (shared.clone(), events.clone());
         tokio::spawn(async move {
-            if let Err(e) = node(n, &shared, &tell).await {
+            if let Err(e) = node(n, &shared, &events).await {
                 // The receiver has ended only if this process has.
-                let _ = tell.send(Err(e));
+                let _ = events.send(Err(e));
             }
         });
     }
-    drop(tell);
+    drop(events);
     let mut seen = Vec::new();
     let until = tokio::time::Instant::now() + limit;
     while seen.len() < usize::try_from(nodes)? {
-        match tokio::time::timeout_at(until, told.recv()).await {
+        match tokio::time::timeout_at(until, received.recv()).await {
             Ok(Some(t)) => seen.push(t?),
             Ok(None) => bail!("a node has ended"),
             Err(_) => bail!(
@@ -149,7 +149,11 @@ fn quantile(sorted: &[Duration], percent: usize) -> Duration {
 }
 
 /// Runs one node. Returns only on failure.
-async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Result<JoinEvent>>) -> anyhow::Result<()> {
+async fn node(
+    n: u32,
+    shared: &Shared,
+    events: &mpsc::UnboundedSender<anyhow::Result<JoinEvent>>,
+) -> anyhow::Result<()> {
     let key = NodeKey::generate()?;
     let at = &shared.args.at;
     let at = *at.get(usize::try_from(n)? % at.len()).context("no address")?;
@@ -175,7 +179,7 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
     connected.wait_for(|c| *c).await.context("the stream has ended")?;
     let joined = shared.start.elapsed();
     let all = usize::try_from(shared.args.nodes + shared.args.others)?;
-    let mut told = false;
+    let mut reported = false;
     let mut slots = 0;
     loop {
         let now = intent.borrow_and_update().clone();
@@ -193,10 +197,10 @@ async fn node(n: u32, shared: &Shared, tell: &mpsc::UnboundedSender<anyhow::Resu
             applied: now.revision,
             ..NodeReport::default()
         });
-        if !told && now.nodes.len() >= all {
-            told = true;
+        if !reported && now.nodes.len() >= all {
+            reported = true;
             let complete = shared.start.elapsed();
-            tell.send(Ok(JoinEvent { joined, complete }))?;
+            events.send(Ok(JoinEvent { joined, complete }))?;
         }
         tokio::select! {
             r = intent.changed() => {

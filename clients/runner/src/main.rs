@@ -86,7 +86,7 @@ struct Cli {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Let this host's Docker engine run netd's tasks. Restarts nothing.
-    SetupDocker(container::Setup),
+    SetupDocker(container::EngineSetup),
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

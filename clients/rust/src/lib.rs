@@ -143,10 +143,10 @@ impl Client {
         let exchange = async {
             let (response, _connection) = self.send(method, path, body).await?;
             let (head, body) = response.into_parts();
-            if let Some(tell) = self.notice
+            if let Some(notify) = self.notice
                 && let Some(why) = head.headers.get(STALE_HEADER).and_then(|v| v.to_str().ok())
             {
-                tell(why);
+                notify(why);
             }
             let bytes = Limited::new(body, MAX_ANSWER)
                 .collect()

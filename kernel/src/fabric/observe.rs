@@ -24,7 +24,7 @@ use crate::{
 /// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`. `only`
 /// restricts the tasks.
 pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Result<Survey, ObserveError> {
-    let sandboxes = sandbox::look(wanted, only)?;
+    let sandboxes = sandbox::observe(wanted, only)?;
     // The plan leaves the devices of other tasks alone, so their settings (most of the work) are not read.
     let passed_over = |device: &str| match wanted.host.links.get(device).map(|l| &l.kind) {
         Some(LinkKind::Veth {

@@ -38,7 +38,7 @@ pub(super) struct ObservedSandboxes {
 }
 
 /// Reads the wanted sandboxes and netd's leftover ones. With `only`, reads just the sandboxes of those tasks.
-pub(super) fn look(
+pub(super) fn observe(
     wanted: &WantedObjects,
     only: Option<&BTreeSet<PathBuf>>,
 ) -> Result<ObservedSandboxes, ObserveError> {

@@ -129,16 +129,16 @@ pub(super) fn service(attrs: Attrs<'_>) -> Option<(ServiceKey, Settings)> {
         _ => return None,
     };
     let flags = a.u32(svc::FLAGS)?;
-    let (key, odd_flags) = match a.u32(svc::FWMARK) {
+    let (key, foreign_flags) = match a.u32(svc::FWMARK) {
         Some(mark) if mark.checked_sub(MARK_BASE)? < MARK_COUNT => {
             (ServiceKey::by_mark(mark, family), flag::ONE_PACKET | flag::SCHED3)
         }
         None if flags & flag::SCHED3 != 0 => (ServiceKey::by_address(destination(a, family)?), flag::ONE_PACKET),
         _ => return None,
     };
-    let odd = flags & odd_flags != 0 || a.get(svc::PE_NAME).is_some();
+    let is_foreign = flags & foreign_flags != 0 || a.get(svc::PE_NAME).is_some();
     let scheduler = match a.string(svc::SCHED_NAME) {
-        Some(name) if !odd => Scheduler::named(&name),
+        Some(name) if !is_foreign => Scheduler::named(&name),
         _ => Scheduler::Other,
     };
     // The kernel keeps a timeout even if the service is not persistent.

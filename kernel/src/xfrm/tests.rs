@@ -32,11 +32,11 @@ fn a_policy_is_seen_when_it_comes_and_when_it_goes() {
             assert!(!has_policies().unwrap());
             return;
         };
-        let (tell, told) = mpsc::channel();
+        let (notify, notified) = mpsc::channel();
         let watcher = std::thread::spawn(move || {
             for _ in 0..2 {
                 events.wait().unwrap();
-                tell.send(()).unwrap();
+                notify.send(()).unwrap();
             }
         });
         assert!(!has_policies().unwrap());
@@ -44,10 +44,10 @@ fn a_policy_is_seen_when_it_comes_and_when_it_goes() {
         ip(&format!(
             "xfrm policy add {policy} tmpl src 198.18.0.1 dst 198.18.0.2 proto esp mode transport"
         ));
-        told.recv_timeout(Duration::from_secs(5)).unwrap();
+        notified.recv_timeout(Duration::from_secs(5)).unwrap();
         assert!(has_policies().unwrap());
         ip(&format!("xfrm policy delete {policy}"));
-        told.recv_timeout(Duration::from_secs(5)).unwrap();
+        notified.recv_timeout(Duration::from_secs(5)).unwrap();
         assert!(!has_policies().unwrap());
         watcher.join().unwrap();
     });

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Intent, JobProgress, Network, Node, ObjectRecord, Placed, Service, Trust};
 use crate::{
+    copy_on_write::Shared,
     ids::{Name, NodeId, Vni},
     map::Map,
     settings::ClusterSettings,
-    shared::Shared,
 };
 
 /// Difference between two versions of the intent. In its maps, `Some` is a new or changed entry and `None` a removed

@@ -269,7 +269,7 @@ fn public_key(x: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityE
 
 /// Accepts only names that re-encode identically: one attribute per RDN, UTF-8 or printable.
 fn distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, IdentityError> {
-    let odd = || {
+    let unsupported = || {
         bad(
             "the new CA's certificate",
             "its subject has attributes of an unsupported type",
@@ -279,14 +279,14 @@ fn distinguished_name(name: &X509Name<'_>) -> Result<DistinguishedName, Identity
     for step in name.iter() {
         let mut attributes = step.iter();
         let (Some(a), None) = (attributes.next(), attributes.next()) else {
-            return Err(odd());
+            return Err(unsupported());
         };
-        let oid: Vec<u64> = a.attr_type().iter().ok_or_else(odd)?.collect();
-        let text = a.as_str().map_err(|_| odd())?;
+        let oid: Vec<u64> = a.attr_type().iter().ok_or_else(unsupported)?.collect();
+        let text = a.as_str().map_err(|_| unsupported())?;
         let value = match a.attr_value().tag() {
             Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| odd())?),
-            _ => return Err(odd()),
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(|_| unsupported())?),
+            _ => return Err(unsupported()),
         };
         dn.push(DnType::from_oid(&oid), value);
     }

@@ -95,8 +95,8 @@ impl ClusterMember {
         self.reconciler.look();
         self.to_manager.anew();
         if let Some(m) = self.manager_now() {
-            m.peers.anew();
-            m.leader_client.anew();
+            m.peers.reconnect();
+            m.leader_client.drop_connections();
         }
     }
 

@@ -247,7 +247,7 @@ impl Manager {
         })
     }
 
-    async fn look_after(&self) -> Result<(), ApiError> {
+    async fn maintain_keys(&self) -> Result<(), ApiError> {
         let intent = self.node.intent();
         let mut now = held(&self.store)?;
         if vault_differs(&self.node.vault, now.secrets.unlock.as_ref()) {
@@ -328,7 +328,7 @@ pub(crate) async fn keep(m: Weak<Manager>) {
         if m.store.with(|s| !s.is_initialised()) {
             continue;
         }
-        if let Err(e) = m.look_after().await {
+        if let Err(e) = m.maintain_keys().await {
             tracing::warn!("cannot update the cluster's secrets: {}", e.message);
         }
         drop(m);

@@ -83,7 +83,7 @@ impl LeaderClient {
     }
 
     /// Drops the connections after this node's address changed.
-    pub fn anew(&self) {
+    pub fn drop_connections(&self) {
         self.idle().clear();
     }
 

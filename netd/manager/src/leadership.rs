@@ -33,7 +33,7 @@ pub(crate) async fn follow(m: Weak<Manager>, mut reach: watch::Receiver<Arc<Inte
         };
         status.mark_unchanged();
         let now = reach.borrow_and_update().clone();
-        m.look_who_leads(&now);
+        m.update_leader(&now);
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn by_raft(intent: &Intent, raft: u64) -> Option<(NodeId, &Node)> {
 }
 
 impl Manager {
-    pub(crate) fn look_who_leads(&self, intent: &Intent) {
+    pub(crate) fn update_leader(&self, intent: &Intent) {
         let status = self.store.status();
         let other = || {
             let (node, n) = by_raft(intent, status.leader?)?;

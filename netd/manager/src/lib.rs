@@ -166,7 +166,7 @@ impl Manager {
             node: node.clone(),
             store,
         });
-        m.look_who_leads(&reach.borrow().clone());
+        m.update_leader(&reach.borrow().clone());
         let weak = Arc::downgrade(&m);
         let dispatcher = m.dispatcher.clone();
         let mut running = m.running();

@@ -1,15 +1,15 @@
 //! Follows one connection through the kernels of the nodes.
 //!
-//! The node that a client asks leads the trace (`lead`). It finds the nodes that the probe may pass (`plan`), and sends
-//! them requests (`step`). They tap their devices and read their tables (`node`). A pure function turns their reports
-//! into hops (`explain`).
+//! The node that a client asks directs the trace (`coordinator`). It finds the nodes that the probe may pass (`plan`),
+//! and sends them requests (`step`). They tap their devices and read their tables (`node`). A pure function turns their
+//! reports into hops (`explain`).
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 
+mod coordinator;
 mod destination;
 mod explain;
 mod hop;
 mod host_addresses;
-mod lead;
 mod mtu;
 mod node;
 pub mod packet;
@@ -17,6 +17,6 @@ mod plan;
 mod source;
 mod step;
 
-pub use lead::trace;
+pub use coordinator::trace;
 pub use node::perform;
 pub use step::{Nodes, Step};

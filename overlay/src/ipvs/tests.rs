@@ -29,7 +29,7 @@ fn texts(p: &OverlayPlan) -> Vec<String> {
 
 fn planned(d: &DesiredOverlay, k: &mut Kernel) -> OverlayPlan {
     let wanted = want(d, &setting());
-    k.look(&wanted);
+    k.observe_sandboxes(&wanted);
     plan(&wanted, &k.seen)
 }
 
@@ -62,7 +62,7 @@ fn an_upgrade_leaves_no_device_without_filters() {
         ..setting()
     };
     let wanted = want(&d, &older);
-    k.look(&wanted);
+    k.observe_sandboxes(&wanted);
     k.run(&plan(&wanted, &k.seen)).unwrap();
     // Filters of release 0.1, which this release cannot express.
     let (veth, tunnel) = (names::veth(&id("web.1")), "nx4096".to_owned());

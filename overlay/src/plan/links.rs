@@ -73,7 +73,7 @@ fn devices<'a>(ns: &'a Ns, space: &'a WantedNamespace) -> impl Iterator<Item = (
     })
 }
 
-fn look<'a>(observed: &'a ObservedObjects, ns: &Ns) -> NamespaceState<'a> {
+fn namespace_state<'a>(observed: &'a ObservedObjects, ns: &Ns) -> NamespaceState<'a> {
     match ns {
         Ns::Host => NamespaceState::There(&observed.host),
         Ns::Sandbox(path) => match observed.sandboxes.get(path) {
@@ -135,10 +135,12 @@ impl Planner<'_> {
             .map(|(path, s)| (Ns::Sandbox(path.clone()), &s.space));
         let mut spaces: Vec<(Ns, &WantedNamespace, &ObservedNamespace)> =
             vec![(Ns::Host, &wanted.host, &observed.host)];
-        spaces.extend(sandboxes.filter_map(|(ns, space)| match look(observed, &ns) {
-            NamespaceState::There(seen) => Some((ns, space, seen)),
-            NamespaceState::Gone | NamespaceState::Foreign | NamespaceState::Unknown => None,
-        }));
+        spaces.extend(
+            sandboxes.filter_map(|(ns, space)| match namespace_state(observed, &ns) {
+                NamespaceState::There(seen) => Some((ns, space, seen)),
+                NamespaceState::Gone | NamespaceState::Foreign | NamespaceState::Unknown => None,
+            }),
+        );
         for (ns, wanted, seen) in &spaces {
             self.near(ns, wanted, seen);
         }
@@ -287,7 +289,7 @@ impl Planner<'_> {
     fn veth(&mut self, ns: &Ns, near: &ObservedNamespace, (name, link): (&str, &Link), far: &Ns, peer: &str) {
         let (wanted, observed) = (self.wanted, self.observed);
         let (here, there) = ((ns.clone(), name.to_owned()), (far.clone(), peer.to_owned()));
-        let space = match look(observed, far) {
+        let space = match namespace_state(observed, far) {
             NamespaceState::There(space) => space,
             // The namespace is gone or foreign, so any remaining veth to it is unwanted.
             NamespaceState::Gone | NamespaceState::Foreign => {

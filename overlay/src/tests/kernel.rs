@@ -67,7 +67,7 @@ impl Kernel {
     }
 
     /// Simulates an observation, which reports missing sandboxes as absent.
-    pub(crate) fn look(&mut self, wanted: &WantedObjects) {
+    pub(crate) fn observe_sandboxes(&mut self, wanted: &WantedObjects) {
         for path in wanted.sandboxes.keys() {
             self.seen
                 .sandboxes

@@ -268,7 +268,7 @@ proptest! {
         let mut k = Kernel::new(&TASKS);
         let mut theirs = if early { add_foreign(&mut k, &strangers) } else { Vec::new() };
         let wanted = wish(&first, routed.0, abilities);
-        k.look(&wanted);
+        k.observe_sandboxes(&wanted);
         let p = plan(&wanted, &k.seen);
         let killed = accidents.iter().find_map(|a| if let Accident::Killed(n) = a { Some(*n) } else { None }).unwrap_or(usize::MAX);
         for step in p.steps.iter().take(killed) {
@@ -285,7 +285,7 @@ proptest! {
             // The filter's new owner removes or replaces it.
             (k.seen.filter, k.seen.filter_present) = (None, false);
         }
-        k.look(&wanted);
+        k.observe_sandboxes(&wanted);
         let p = plan(&wanted, &k.seen);
         k.run(&p).map_err(TestCaseError::fail)?;
         holds(&wanted, &k, &p);

@@ -81,16 +81,16 @@ fn start(cli: &Cli) -> anyhow::Result<bool> {
                 file.display()
             )
         })?;
-        return Ok(tell(&Script::parse(&text)?, planted));
+        return Ok(run_and_print(&Script::parse(&text)?, planted));
     }
     if let Some(seed) = cli.seed {
-        return Ok(tell(&Script::generate(seed), planted));
+        return Ok(run_and_print(&Script::generate(seed), planted));
     }
     many(cli, threads, planted)
 }
 
 /// Runs one script and says what happens.
-fn tell(script: &Script, planted: Option<cluster::fault_injection::Mutant>) -> bool {
+fn run_and_print(script: &Script, planted: Option<cluster::fault_injection::Mutant>) -> bool {
     cluster::fault_injection::plant(planted);
     let report = run(script, true);
     println!("{report:#?}");

@@ -20,6 +20,7 @@ mod mirror;
 mod networks;
 mod nodes;
 mod orphaned_credentials;
+mod overlay_twins;
 mod rendered_services;
 mod routes;
 mod services;
@@ -27,7 +28,6 @@ mod sockets;
 mod swarm;
 mod system;
 mod tasks;
-mod twins;
 
 use std::path::PathBuf;
 
@@ -84,7 +84,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         );
     }
     let api = Api::start(Client::new(&cli.socket), Dockerd::new(&cli.docker_socket));
-    tokio::spawn(twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
+    tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
     let local = Server {
         audit: AuditLog::start(api.netd.clone()),

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::{Error, Result, time};
 
-/// The annotation that holds [`Kept`].
-const KEPT: &str = "docker.spec";
+/// The annotation that holds [`ClusterAnnotation`].
+const ANNOTATION: &str = "docker.spec";
 const NANOS_PER_MS: u64 = 1_000_000;
 const MIN_CERT_EXPIRY_MS: u64 = 3_600_000;
 
@@ -82,7 +82,7 @@ struct EncryptionConfig {
 /// The fields that netd has no setting for.
 #[derive(Default, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct Kept {
+struct ClusterAnnotation {
     labels: BTreeMap<String, String>,
     task_defaults: BTreeMap<String, Value>,
     keep_old_snapshots: u64,
@@ -91,16 +91,16 @@ struct Kept {
     force_rotate: u64,
 }
 
-impl Kept {
-    fn of(view: &ClusterView) -> Kept {
-        let kept = view
+impl ClusterAnnotation {
+    fn of(view: &ClusterView) -> ClusterAnnotation {
+        let annotation = view
             .annotations
-            .get(KEPT)
+            .get(ANNOTATION)
             .and_then(|text| serde_json::from_str(text).ok());
-        kept.unwrap_or(Kept {
+        annotation.unwrap_or(ClusterAnnotation {
             election_tick: 10,
             heartbeat_tick: 1,
-            ..Kept::default()
+            ..ClusterAnnotation::default()
         })
     }
 }
@@ -161,8 +161,8 @@ impl Spec {
     }
 
     pub fn update(&self, view: &ClusterView) -> ClusterUpdate {
-        let old = Kept::of(view);
-        let new = Kept {
+        let old = ClusterAnnotation::of(view);
+        let new = ClusterAnnotation {
             labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
             task_defaults: self.task_defaults.as_ref().unwrap_or(&old.task_defaults).clone(),
             keep_old_snapshots: self.raft.keep_old_snapshots.unwrap_or(old.keep_old_snapshots),
@@ -170,7 +170,7 @@ impl Spec {
             heartbeat_tick: given(self.raft.heartbeat_tick).unwrap_or(old.heartbeat_tick),
             force_rotate: given(self.ca.force_rotate).unwrap_or(old.force_rotate),
         };
-        let annotation = (new != old).then(|| (KEPT.to_owned(), Some(json!(new).to_string())));
+        let annotation = (new != old).then(|| (ANNOTATION.to_owned(), Some(json!(new).to_string())));
         ClusterUpdate {
             set: self.settings(),
             annotations: annotation.into_iter().collect(),
@@ -179,7 +179,7 @@ impl Spec {
 
     pub fn rotation(&self, view: &ClusterView) -> Option<CaRotate> {
         let ca_cert = Some(self.ca.signing_cert.clone()).filter(|cert| !["", view.root.trim()].contains(&cert.trim()));
-        let forced = given(self.ca.force_rotate).is_some_and(|count| count != Kept::of(view).force_rotate);
+        let forced = given(self.ca.force_rotate).is_some_and(|count| count != ClusterAnnotation::of(view).force_rotate);
         (forced || ca_cert.is_some()).then_some(CaRotate { ca_cert })
     }
 }
@@ -201,10 +201,10 @@ pub fn to_docker(view: &ClusterView) -> Value {
 }
 
 fn spec(view: &ClusterView) -> Value {
-    let (settings, kept) = (&view.settings, Kept::of(view));
+    let (settings, annotation) = (&view.settings, ClusterAnnotation::of(view));
     let mut ca = json!({"NodeCertExpiry": settings.cert_expiry_ms * NANOS_PER_MS});
-    if kept.force_rotate > 0 {
-        ca["ForceRotate"] = json!(kept.force_rotate);
+    if annotation.force_rotate > 0 {
+        ca["ForceRotate"] = json!(annotation.force_rotate);
     }
     if !settings.external_ca.is_empty() {
         let signers = settings.external_ca.iter();
@@ -214,18 +214,18 @@ fn spec(view: &ClusterView) -> Value {
     }
     json!({
         "Name": "default",
-        "Labels": kept.labels,
+        "Labels": annotation.labels,
         "Orchestration": {"TaskHistoryRetentionLimit": settings.task_history_limit},
         "Raft": {
             "SnapshotInterval": settings.snapshot_interval,
-            "KeepOldSnapshots": kept.keep_old_snapshots,
+            "KeepOldSnapshots": annotation.keep_old_snapshots,
             "LogEntriesForSlowFollowers": settings.log_retention,
-            "ElectionTick": kept.election_tick,
-            "HeartbeatTick": kept.heartbeat_tick,
+            "ElectionTick": annotation.election_tick,
+            "HeartbeatTick": annotation.heartbeat_tick,
         },
         "Dispatcher": {"HeartbeatPeriod": settings.dispatcher_heartbeat_ms * NANOS_PER_MS},
         "CAConfig": ca,
-        "TaskDefaults": kept.task_defaults,
+        "TaskDefaults": annotation.task_defaults,
         "EncryptionConfig": {"AutoLockManagers": settings.autolock},
     })
 }

@@ -90,22 +90,22 @@ impl Logs {
     /// Stops tracking the log of a task that is gone.
     pub(crate) fn end(&self, id: &EndpointId) {
         let mut known = self.known();
-        self.look(&mut known, id);
+        self.stamp_growth(&mut known, id);
         known.remove(id);
     }
 
     /// Records a log's current length.
     fn see(&self, id: &EndpointId) {
-        self.look(&mut self.known(), id);
+        self.stamp_growth(&mut self.known(), id);
     }
 
     fn see_all(&self) {
         let mut known = self.known();
         let ids: Vec<EndpointId> = known.keys().cloned().collect();
-        ids.iter().for_each(|id| self.look(&mut known, id));
+        ids.iter().for_each(|id| self.stamp_growth(&mut known, id));
     }
 
-    fn look(&self, known: &mut Known, id: &EndpointId) {
+    fn stamp_growth(&self, known: &mut Known, id: &EndpointId) {
         let Some(length) = known.get_mut(id) else { return };
         match times::see(&self.path(id), *length) {
             Ok(now) => *length = now,
@@ -116,7 +116,7 @@ impl Logs {
     /// Rotates a log that is too large.
     pub(crate) fn trim(&self, id: &EndpointId) {
         let mut known = self.known();
-        self.look(&mut known, id);
+        self.stamp_growth(&mut known, id);
         match rotation::trim(&self.path(id), rotation::MAX) {
             Ok(cut) => {
                 if let Some(length) = known.get_mut(id).filter(|_| cut) {

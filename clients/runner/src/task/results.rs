@@ -164,7 +164,7 @@ impl Task {
         let mut status = self.status(state, &message, None);
         status.exhausted = next == AfterEnd::UsedUp;
         let recent = self.policy.recent();
-        self.tell(status.clone(), out);
+        self.report_if_changed(status.clone(), out);
         if let AfterEnd::Again(pause) = next {
             self.phase = Phase::Pause { until: now + pause };
             out.push(TaskAction::Remember { recent, done: None });

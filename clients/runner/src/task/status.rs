@@ -21,7 +21,7 @@ impl Task {
     pub(super) fn report_delay(&mut self, why: &str, move_away: bool, out: &mut Vec<TaskAction>) {
         let mut status = self.status(TaskState::Starting, why, None);
         status.exhausted = move_away;
-        self.tell(status, out);
+        self.report_if_changed(status, out);
     }
 
     /// Takes the task out of the balancer before it is known whether it failed.
@@ -42,7 +42,7 @@ impl Task {
             _ => message.to_owned(),
         };
         let status = self.status(state, &message, pid);
-        self.tell(status, out);
+        self.report_if_changed(status, out);
     }
 
     pub(super) fn status(&self, state: TaskState, message: &str, pid: Option<u32>) -> TaskStatus {
@@ -56,7 +56,7 @@ impl Task {
         }
     }
 
-    pub(super) fn tell(&mut self, status: TaskStatus, out: &mut Vec<TaskAction>) {
+    pub(super) fn report_if_changed(&mut self, status: TaskStatus, out: &mut Vec<TaskAction>) {
         if self.last.as_ref() != Some(&status) {
             self.last = Some(status.clone());
             out.push(TaskAction::Report(status));

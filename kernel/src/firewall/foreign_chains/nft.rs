@@ -46,7 +46,7 @@ pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
     let Some((mut socket, mut chains)) = filter_chains()? else {
         return Ok(Vec::new());
     };
-    chains.retain(|chain| look(&mut socket, chain).is_ok_and(|judged| judged.refuses));
+    chains.retain(|chain| read_chain(&mut socket, chain).is_ok_and(|judged| judged.refuses));
     Ok(chains)
 }
 
@@ -63,7 +63,7 @@ fn filter_chains() -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
 
 fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {
     transact(socket, |socket, _| {
-        let judged = look(socket, chain)?;
+        let judged = read_chain(socket, chain)?;
         let wanted = if judged.refuses { wanted } else { &[] };
         if judged.has(wanted) {
             return Ok(Vec::new());
@@ -78,7 +78,7 @@ fn of_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -
     })
 }
 
-fn look(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
+fn read_chain(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
     let mut read = |name: &str| rules(socket, chain, name);
     let base = read(&chain.name)?;
     judge(&base, chain.policy_drops, |r| r.comment.is_some(), &mut read)

@@ -75,7 +75,7 @@ impl Iptables {
         let mut written = false;
         for _ in 0..ATTEMPTS {
             let watch = FirewallWatch::poll(&used)?;
-            let todo = self.look(&all, written)?;
+            let todo = self.plan_restores(&all, written)?;
             if todo.is_empty() {
                 self.watch = Some(watch);
                 self.held = Some(all);
@@ -89,7 +89,7 @@ impl Iptables {
 
     /// Plans the restore runs. A foreign chain with one of netd's names, in either family, fails before anything is
     /// written.
-    fn look(&mut self, all: &Tables, written: bool) -> Result<Vec<wanted::RestoreRun>, FirewallError> {
+    fn plan_restores(&mut self, all: &Tables, written: bool) -> Result<Vec<wanted::RestoreRun>, FirewallError> {
         let mut todo = Vec::new();
         for family in [Family::V4, Family::V6] {
             // A family that the kernel lacks carries no packets.

@@ -81,8 +81,8 @@ impl Fold {
             (None, Some(conf)) => conf,
             (None, None) => return Err("its first records are missing and there is no snapshot"),
         };
-        let stands = snapshot.as_ref().map(|s| (s.index, s.term));
-        let base = match (stands, self.base) {
+        let snapshot_position = snapshot.as_ref().map(|s| (s.index, s.term));
+        let base = match (snapshot_position, self.base) {
             (Some(s), _)
                 if s.0
                     > self

@@ -107,7 +107,7 @@ impl<'a> Filters<'a> {
     }
 
     /// The capacity of a node that now has `had` slots.
-    pub(super) fn look(&self, host: &CandidateNode<'_>, had: u32) -> NodeCapacity {
+    pub(super) fn node_capacity(&self, host: &CandidateNode<'_>, had: u32) -> NodeCapacity {
         let nothing = |limit| NodeCapacity {
             keeps: 0,
             cap: 0,

@@ -165,7 +165,7 @@ impl SlotMove {
         let mut out = Vec::new();
         for m in moves(&flat(before), &flat(after), u32::MAX) {
             if m.to.is_some_and(|to| to != m.from) {
-                tell(&mut out, m);
+                append_move(&mut out, m);
             }
         }
         out
@@ -173,7 +173,7 @@ impl SlotMove {
 }
 
 /// Appends a move, merging it with the last one if the nodes are the same.
-fn tell(out: &mut Vec<SlotMove>, more: SlotMove) {
+fn append_move(out: &mut Vec<SlotMove>, more: SlotMove) {
     match out.last_mut() {
         Some(m) if m.from == more.from && m.to == more.to => m.slots = slots::union(&m.slots, &more.slots),
         _ => out.push(more),
@@ -229,7 +229,7 @@ pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementReques
         }
         let slots = olds.next_if(|o| *o.0 == host.id).map(|o| o.1);
         let had = slots.map_or(0, SlotSet::len);
-        let verdict = filters.look(host, had);
+        let verdict = filters.node_capacity(host, had);
         if let Some(slots) = slots.filter(|s| !s.is_empty()) {
             let (stay, go) = slots::split_highest(slots, had - verdict.keeps);
             lost.extend(go.0.iter().map(|r| (*r, host.id)));
@@ -299,7 +299,7 @@ pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementReques
 
 /// Whether a node that has `had` slots of a service may have `want`.
 pub fn may_have(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32, want: u32) -> bool {
-    let verdict = filter::Filters::new(ask).look(host, had);
+    let verdict = filter::Filters::new(ask).node_capacity(host, had);
     verdict.keeps.max(verdict.cap) >= want
 }
 
@@ -321,7 +321,7 @@ fn global(
             continue;
         };
         let had = before.get(&host.id).is_some_and(|s| s.contains(slot));
-        let verdict = filters.look(host, u32::from(had));
+        let verdict = filters.node_capacity(host, u32::from(had));
         if verdict.cap.max(verdict.keeps) > 0 {
             plan.placed.insert(host.id, SlotSet(vec![(slot, slot)]));
             continue;
@@ -357,7 +357,7 @@ fn moves(lost: &[((u32, u32), NodeId)], given: &[((u32, u32), NodeId)], last: u3
                 None => (high, None),
             };
             let slots = SlotSet(vec![(low, upto)]);
-            tell(&mut out, SlotMove { from, to, slots });
+            append_move(&mut out, SlotMove { from, to, slots });
             low = upto + 1;
         }
     }

@@ -26,7 +26,7 @@ pub fn rebalance(
             let had = now.placed.get(&host.id).map_or(0, SlotSet::len);
             // A node that takes no new slots may keep its own. All others start empty.
             let active = host.node.availability == Availability::Active && !host.avoid;
-            let verdict = filters.look(host, if active { 0 } else { had });
+            let verdict = filters.node_capacity(host, if active { 0 } else { had });
             FilledNode {
                 host,
                 has: 0,

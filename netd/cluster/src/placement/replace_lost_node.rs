@@ -146,7 +146,7 @@ impl NodeBoard {
                     others,
                     avoid: avoid(seen.id),
                 };
-                if filters.look(&host, own[at]).cap > has[at] {
+                if filters.node_capacity(&host, own[at]).cap > has[at] {
                     best = Some(key);
                 }
             }

@@ -17,7 +17,7 @@ pub const MAX_LAG: u64 = 1_000;
 
 impl<D: Disk> RaftNode<D> {
     pub(super) fn change(&mut self, now: Duration, request: u128, change: &ConfChange, force: bool) {
-        self.look_who_leads(now);
+        self.update_leadership(now);
         let answer = match self.check_change(now, change, force) {
             Ok(()) => match self.peer.propose_conf(change) {
                 Ok(index) => {

@@ -1,8 +1,8 @@
 //! A manager's log, Raft and state machine, combined without a clock, thread or socket.
 //!
-//! The caller passes any number of inputs to `RaftNode::handle`, then calls `RaftNode::work`. The inputs share one
-//! durable write per round of Raft. Outputs must be handled in order: only messages that may precede the write come out
-//! before it. `RaftNode::next` says when to tick.
+//! The caller passes any number of inputs to `RaftNode::handle`, then calls `RaftNode::process_ready`. The inputs share
+//! one durable write per round of Raft. Outputs must be handled in order: only messages that may precede the write come
+//! out before it. `RaftNode::next` says when to tick.
 //!
 //! The same inputs and disk give the same outputs. netd and the simulator drive this same code.
 //!
@@ -13,11 +13,11 @@
 mod members;
 mod pace;
 mod pending_requests;
+mod ready;
 mod salvage;
 #[cfg(test)]
 mod tests;
 mod types;
-mod work;
 
 use std::{
     collections::BTreeMap,

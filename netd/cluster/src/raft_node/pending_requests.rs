@@ -165,19 +165,20 @@ impl<D: Disk> RaftNode<D> {
 
     /// Advances the log clock to the state's time, if that is later.
     pub(super) fn anchor(&mut self, now: Duration) {
-        let stands = self.read().now_ms();
-        if stands > self.log_time(now) {
-            self.anchor = (stands, now);
+        let state_time = self.read().now_ms();
+        if state_time > self.log_time(now) {
+            self.anchor = (state_time, now);
         }
     }
 
     /// Resumes log time from where the previous leader stopped.
-    pub(super) fn anchor_anew(&mut self, now: Duration) {
-        let stands = match fault_injection::on(Mutant::TimeGoesBack) {
-            true => 0,
-            false => self.read().now_ms(),
+    pub(super) fn reset_anchor(&mut self, now: Duration) {
+        let state_time = if fault_injection::on(Mutant::TimeGoesBack) {
+            0
+        } else {
+            self.read().now_ms()
         };
-        self.anchor = (stands, now);
+        self.anchor = (state_time, now);
     }
 
     pub(super) fn propose(&mut self, now: Duration, request: u128, command: Command) {
@@ -193,7 +194,7 @@ impl<D: Disk> RaftNode<D> {
             return self.asked.answer(request, Err(RequestError::Overloaded));
         }
         // Fail requests from an earlier term before adding a new one.
-        self.look_who_leads(now);
+        self.update_leadership(now);
         let envelope = Envelope {
             request,
             time_ms: self.log_time(now),
@@ -240,7 +241,7 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Notes whether this manager leads, and in which term.
-    pub(super) fn look_who_leads(&mut self, now: Duration) {
+    pub(super) fn update_leadership(&mut self, now: Duration) {
         let leads = self.peer.is_leader().then(|| self.peer.term());
         if leads == self.led {
             return;
@@ -252,7 +253,7 @@ impl<D: Disk> RaftNode<D> {
         self.led = leads;
         self.sending.clear();
         if leads.is_some() {
-            self.anchor_anew(now);
+            self.reset_anchor(now);
             self.next_beat = now;
         }
     }

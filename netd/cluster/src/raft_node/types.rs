@@ -142,7 +142,7 @@ pub enum RequestError {
     Members { why: String, hint: String },
 }
 
-/// A fatal error. After one from `RaftNode::work`, the disk's content is unknown and the process must exit.
+/// A fatal error. After one from `RaftNode::process_ready`, the disk's content is unknown and the process must exit.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftNodeError {
     #[error(transparent)]

@@ -140,7 +140,7 @@ impl Rollouts {
                 ..RolloutMemory::default()
             };
         }
-        let slots = memory.look(now, name, service, rollout, slot_nodes);
+        let slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
     }
@@ -168,7 +168,7 @@ struct SlotStatus {
 }
 
 impl RolloutMemory {
-    fn look(
+    fn observe_slots(
         &mut self,
         now: Duration,
         name: &Name,

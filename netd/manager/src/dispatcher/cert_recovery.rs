@@ -40,7 +40,7 @@ impl Dispatcher {
                 "again in a minute",
             ));
         }
-        let admitted = self.look_at(&r, bound);
+        let admitted = self.verify_request(&r, bound);
         let (csr, node, role) = match admitted {
             Ok(x) => x,
             Err(e) => {
@@ -64,7 +64,11 @@ impl Dispatcher {
         })
     }
 
-    fn look_at(&self, r: &ReturnRequest, bound: &[u8]) -> Result<(Csr, model::ids::NodeId, Role), IdentityError> {
+    fn verify_request(
+        &self,
+        r: &ReturnRequest,
+        bound: &[u8],
+    ) -> Result<(Csr, model::ids::NodeId, Role), IdentityError> {
         let csr = Csr::parse(&r.csr)?;
         UnparsedPublicKey::new(&ED25519, csr.key())
             .verify(bound, &r.proof)

@@ -99,13 +99,13 @@ pub(super) fn take(
     coming: &mut Option<SnapshotReceive>,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let odd = |why: &str| Err(Error::new(ErrorKind::InvalidData, why.to_owned()));
+    let invalid_data = |why: &str| Err(Error::new(ErrorKind::InvalidData, why.to_owned()));
     match f {
         Frame::Ping(sent) => Frame::pong(sent, inbox.standing()).put(out)?,
         Frame::Message(bytes) => {
             let m = Message::decode(&bytes).map_err(Error::other)?;
             if m.from != from || m.to != raft || m.snapshot.is_some() {
-                return odd("a Raft message has the wrong sender or recipient");
+                return invalid_data("a Raft message has the wrong sender or recipient");
             }
             // A full inbox counts as packet loss; Raft resends.
             inbox.message(m);
@@ -114,7 +114,7 @@ pub(super) fn take(
             let message = Message::decode(&message).map_err(Error::other)?;
             let empty = message.snapshot.as_ref().is_some_and(|s| s.data.is_empty());
             if message.from != from || message.to != raft || !empty || octets > MAX_SNAPSHOT {
-                return odd("an invalid snapshot");
+                return invalid_data("an invalid snapshot");
             }
             *coming = Some(SnapshotReceive {
                 message,
@@ -125,17 +125,17 @@ pub(super) fn take(
         }
         Frame::Piece(piece) => {
             let Some(c) = coming else {
-                return odd("a snapshot chunk arrived with no transfer in progress");
+                return invalid_data("a snapshot chunk arrived with no transfer in progress");
             };
             if c.data.len() as u64 + piece.len() as u64 > c.octets {
-                return odd("a snapshot exceeds its declared length");
+                return invalid_data("a snapshot exceeds its declared length");
             }
             c.data.extend_from_slice(&piece);
             Frame::Taken.put(out)?;
             arrive(inbox, coming, out)?;
         }
         Frame::Pong { .. } | Frame::Taken | Frame::Arrived | Frame::Refused { .. } => {
-            return odd("an unexpected frame");
+            return invalid_data("an unexpected frame");
         }
     }
     Ok(())

@@ -217,7 +217,7 @@ impl RaftTransport {
     }
 
     /// Reconnects after this node's address changed, instead of waiting for the old streams to time out.
-    pub fn anew(&self) {
+    pub fn reconnect(&self) {
         for (_, (_, task)) in std::mem::take(&mut *self.0.shared.table()) {
             task.abort();
         }

@@ -220,7 +220,7 @@ impl<D: Disk> StoreThread<D> {
         let mut later = Vec::new();
         let now = self.now();
         let transport = &mut self.transport;
-        let done = self.manager.work(now, &mut |output| match output {
+        let done = self.manager.process_ready(now, &mut |output| match output {
             Output::Send(message) if message.kind == MessageKind::Append && message.entries.is_empty() => {
                 later.push(message)
             }
@@ -236,7 +236,7 @@ impl<D: Disk> StoreThread<D> {
             self.answer(answer);
         }
         later.into_iter().for_each(&mut self.transport);
-        self.tell(news);
+        self.notify_subscribers(news);
         done
     }
 
@@ -267,7 +267,7 @@ impl<D: Disk> StoreThread<D> {
         }
     }
 
-    /// Makes the current state visible to handles. `tell` notifies subscribers later.
+    /// Makes the current state visible to handles. `notify_subscribers` notifies subscribers later.
     fn publish(&mut self) -> ChangedParts {
         let intent = self.read(State::intent);
         self.manager.set_limits(Limits {
@@ -301,7 +301,7 @@ impl<D: Disk> StoreThread<D> {
         news
     }
 
-    fn tell(&self, news: ChangedParts) {
+    fn notify_subscribers(&self, news: ChangedParts) {
         if news.intent {
             self.shared.intent.send_modify(|_| {});
         }

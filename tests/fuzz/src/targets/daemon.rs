@@ -177,7 +177,7 @@ fn backup_seeds() -> Vec<Vec<u8>> {
 /// Parses a saved intent and derives state from it.
 fn intent(octets: &[u8]) {
     if let Ok(intent) = serde_json::from_slice::<Intent>(octets) {
-        look_at(&intent);
+        derive_node_state(&intent);
     }
 }
 
@@ -186,7 +186,7 @@ fn intent_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Derives everything that a node computes from an intent.
-pub(crate) fn look_at(intent: &Intent) {
+pub(crate) fn derive_node_state(intent: &Intent) {
     let facts = Facts::default();
     let here = HostFacts {
         me: model::NodeId(1),

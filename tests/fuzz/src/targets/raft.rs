@@ -114,10 +114,10 @@ fn lead(node: &mut Node) -> Option<()> {
 }
 
 /// The messages that manager 1 receives while three managers elect a leader, write, and change voters.
-fn heard() -> Vec<Vec<u8>> {
+fn received_messages() -> Vec<Vec<u8>> {
     let mut nodes: BTreeMap<u64, Node> = [1, 2, 3].map(|id| (id, Node::new(id))).into();
     let mut wire: Vec<Message> = Vec::new();
-    let mut heard: Vec<Vec<u8>> = Vec::new();
+    let mut received: Vec<Vec<u8>> = Vec::new();
     for round in 0..80u64 {
         for (id, node) in &mut nodes {
             // Manager 2 is the candidate.
@@ -128,7 +128,7 @@ fn heard() -> Vec<Vec<u8>> {
         }
         for m in std::mem::take(&mut wire) {
             if m.to == 1 {
-                heard.push(sure(m.encode()));
+                received.push(sure(m.encode()));
             }
             if let Some(node) = nodes.get_mut(&m.to) {
                 let _ = node.peer.handle(&m);
@@ -149,27 +149,30 @@ fn heard() -> Vec<Vec<u8>> {
             conf: Conf::single(1),
             data: b"state".to_vec(),
         }),
-        ..sure(Message::decode(heard.first().map_or(&[][..], |m| m)))
+        ..sure(Message::decode(received.first().map_or(&[][..], |m| m)))
     };
     let snapshot = Message {
         kind: MessageKind::Snapshot,
         term: 9,
         ..snapshot
     };
-    heard.push(sure(snapshot.encode()));
-    heard
+    received.push(sure(snapshot.encode()));
+    received
 }
 
 /// Which kinds of messages are among the examples.
 pub fn raft_kinds() -> Vec<MessageKind> {
-    heard().iter().map(|m| sure(Message::decode(m)).kind).collect()
+    received_messages()
+        .iter()
+        .map(|m| sure(Message::decode(m)).kind)
+        .collect()
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let heard = heard();
+    let received = received_messages();
     let mut out: Vec<Vec<u8>> = Vec::new();
     for what in 0..4u8 {
-        for some in heard.chunks(6).take(12).chain(heard.chunks(6).last()) {
+        for some in received.chunks(6).take(12).chain(received.chunks(6).last()) {
             out.push([&[what][..], &join(some)].concat());
         }
     }

@@ -13,7 +13,7 @@ use netd_rpc::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::daemon::{self, look_at};
+use super::daemon::{self, derive_node_state};
 
 /// Reads the next message from memory.
 fn next<T: DeserializeOwned>(octets: &mut &[u8], max: usize) -> Option<T> {
@@ -115,7 +115,7 @@ pub(crate) fn manager(octets: &[u8]) {
     let mut intent = Intent::default();
     while let Some(m) = next::<ToNode>(&mut from, MAX_DOWN) {
         match m {
-            ToNode::Delta(delta) if intent.apply((*delta).clone()) => look_at(&intent),
+            ToNode::Delta(delta) if intent.apply((*delta).clone()) => derive_node_state(&intent),
             ToNode::Reply {
                 reply: Ok(ManagerReply::Certificate(issued)),
                 ..

@@ -291,7 +291,7 @@ impl World {
         let disk = h.disk.clone();
         disk.clear_spent();
         let mut out: Vec<(u64, Output)> = Vec::new();
-        let done = m.work(local, &mut |o| out.push((disk.spent(), o)));
+        let done = m.process_ready(local, &mut |o| out.push((disk.spent(), o)));
         let spent = disk.spent();
         h.busy_until = now + spent;
         let gives = |o: &Output| matches!(o, Output::Send(m) if m.kind == MessageKind::VoteReply && !m.reject);
@@ -356,7 +356,7 @@ impl World {
                     Err(why) => ClientReply::Not(why),
                 };
                 for client in self.hosts[host].proposals.remove(&request).unwrap_or_default() {
-                    self.tell(late, client, request, told.clone());
+                    self.send_reply(late, client, request, told.clone());
                 }
             }
             Output::Read { id, answer } => {
@@ -364,24 +364,24 @@ impl World {
                     return broken(0, "a read is answered that was not asked");
                 };
                 let told = match answer {
-                    Ok(index) => ClientReply::Read(index, self.look(host, &ask)),
+                    Ok(index) => ClientReply::Read(index, self.read_value(host, &ask)),
                     Err(why) => ClientReply::Not(why),
                 };
-                self.tell(late, client, request, told);
+                self.send_reply(late, client, request, told);
             }
             Output::Changed { request, answer } => self.on_members_changed(host, request, &answer),
         }
         Ok(())
     }
 
-    fn tell(&mut self, late: u64, client: usize, request: u128, told: ClientReply) {
+    fn send_reply(&mut self, late: u64, client: usize, request: u128, told: ClientReply) {
         let way = self.net.way(&mut self.rng);
         if !self.rng.chance(self.net.weather.loss) {
             self.plan(late + way, Event::Told { client, request, told });
         }
     }
 
-    fn look(&self, host: usize, ask: &ClientRequest) -> u64 {
+    fn read_value(&self, host: usize, ask: &ClientRequest) -> u64 {
         let Some(m) = &self.hosts[host].manager else { return 0 };
         let state = m.read();
         match ask {

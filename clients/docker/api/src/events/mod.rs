@@ -14,7 +14,7 @@ use crate::{
     api::Api,
     event_log::{Cursor, Event, now_nanos},
     http::{Answer, Query, Request, Response},
-    twins,
+    overlay_twins,
 };
 
 /// The filters that name an actor, by its id or name.
@@ -34,7 +34,7 @@ const LAST_EVENTS: Duration = Duration::from_millis(200);
 
 pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
     let filters = parse_filters(request.query.text("filters"))?;
-    twins::widen_event_filter(&api.mirror.last(), &filters, &mut request.query);
+    overlay_twins::widen_event_filter(&api.mirror.last(), &filters, &mut request.query);
     let now = now_nanos();
     let period = period(&request.query, now)?;
     let (since, until) = (*period.start(), *period.end());
@@ -66,7 +66,7 @@ pub(crate) async fn stream(api: &Api, mut request: Request) -> Answer {
 /// One of dockerd's events as clients see it, unless it is hidden.
 fn local_event(api: &Api, mut event: Value) -> Option<Value> {
     // dockerd may be in a swarm of its own.
-    (event["scope"] != "swarm" && twins::rewrite_event(&api.mirror.last(), &mut event)).then_some(event)
+    (event["scope"] != "swarm" && overlay_twins::rewrite_event(&api.mirror.last(), &mut event)).then_some(event)
 }
 
 fn follow_swarm(cursor: Cursor, wanted: impl Fn(&Event) -> bool) -> impl Stream<Item = io::Result<Value>> {

@@ -11,7 +11,7 @@ use crate::{
     api::Api,
     http::{Answer, Request, Response},
     mirror::{Cluster, Kind},
-    twins,
+    overlay_twins,
 };
 
 /// netd-run's label with the id of a task's endpoint.
@@ -65,7 +65,7 @@ pub(super) fn networks(container: &Value) -> impl Iterator<Item = (&String, &Val
 
 /// Whether one of the container's networks has the name of an overlay.
 pub(super) fn names_overlay(cluster: &Cluster, container: &Value) -> bool {
-    networks(container).any(|(name, _)| twins::overlay_named(cluster, name).is_some())
+    networks(container).any(|(name, _)| overlay_twins::overlay_named(cluster, name).is_some())
 }
 
 async fn fetch(api: &Api, request: Request) -> Result<Vec<Value>> {
@@ -83,7 +83,7 @@ async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
         cluster = api.mirror.sync(&[Kind::Networks, Kind::Endpoints]).await;
     }
     let twins = match containers.iter().any(|container| names_overlay(&cluster, container)) {
-        true => twins::list(&api.dockerd).await?,
+        true => overlay_twins::list(&api.dockerd).await?,
         false => Vec::new(),
     };
     for container in containers {
@@ -113,7 +113,7 @@ fn running_task(container: &Value) -> Option<&str> {
 
 fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     let twin = twins.iter().find(|twin| twin["Id"] == settings["NetworkID"]);
-    if let Some(info) = twin.and_then(|twin| twins::overlay_of(cluster, twin)) {
+    if let Some(info) = twin.and_then(|twin| overlay_twins::overlay_of(cluster, twin)) {
         settings["NetworkID"] = network::id(info).into();
         settings["IPAMConfig"] = json!({"IPv4Address": settings["IPAddress"]});
     }

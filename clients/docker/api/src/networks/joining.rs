@@ -13,7 +13,7 @@ use super::{
 use crate::{
     api::Api,
     http::{Answer, Request, escape},
-    twins,
+    overlay_twins,
 };
 
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
@@ -96,7 +96,7 @@ async fn overlay(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
 async fn prepare(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
     let found = overlay(api, term).await?;
     if let Some(info) = found.as_ref().filter(|info| network::is_attachable(info)) {
-        twins::ensure(&api.dockerd, info).await?;
+        overlay_twins::ensure(&api.dockerd, info).await?;
     }
     Ok(found)
 }

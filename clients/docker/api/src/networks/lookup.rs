@@ -6,7 +6,7 @@ use model::api::NetworkInfo;
 use netd_swarm::{Error, Result, network};
 use serde_json::Value;
 
-use crate::{api::Api, dockerd::within, http::escape, mirror::Cluster, twins};
+use crate::{api::Api, dockerd::within, http::escape, mirror::Cluster, overlay_twins};
 
 /// Overlays do not need dockerd, so their routes go on without it after this time.
 pub(super) const DOCKERD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,14 +28,18 @@ pub(super) async fn find<'a>(api: &Api, cluster: &'a Cluster, term: &str) -> Res
         return Ok(Found::Overlay(info));
     }
     let local = local(api, term).await;
-    let twin = local.as_ref().and_then(|local| twins::overlay_of(cluster, local));
-    let visible = local.filter(|local| !twins::is_hidden(cluster, local));
-    Ok(match (twins::overlay_named(cluster, term).or(twin), visible, overlay) {
-        (Some(_), Some(local), _) if local["Name"] == term => Found::Both,
-        (Some(info), _, _) | (None, None, Ok(Some(info))) => Found::Overlay(info),
-        (None, None, Err(ambiguous)) if ambiguous.status != 404 => return Err(ambiguous),
-        _ => Found::Local,
-    })
+    let twin = local
+        .as_ref()
+        .and_then(|local| overlay_twins::overlay_of(cluster, local));
+    let visible = local.filter(|local| !overlay_twins::is_hidden(cluster, local));
+    Ok(
+        match (overlay_twins::overlay_named(cluster, term).or(twin), visible, overlay) {
+            (Some(_), Some(local), _) if local["Name"] == term => Found::Both,
+            (Some(info), _, _) | (None, None, Ok(Some(info))) => Found::Overlay(info),
+            (None, None, Err(ambiguous)) if ambiguous.status != 404 => return Err(ambiguous),
+            _ => Found::Local,
+        },
+    )
 }
 
 /// Like [`find`], but refuses a shared name.

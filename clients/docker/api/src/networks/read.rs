@@ -14,7 +14,7 @@ use crate::{
     dockerd::within,
     http::{Answer, Request, Response},
     mirror::Cluster,
-    twins,
+    overlay_twins,
 };
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
@@ -31,7 +31,11 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
         match within(DOCKERD_TIMEOUT, api.dockerd.forward(request)).await {
             Ok(answer) => {
                 let local: Vec<Value> = serde_json::from_value(answer.into_json().await?).unwrap_or_default();
-                all.extend(local.into_iter().filter(|local| !twins::is_hidden(&cluster, local)));
+                all.extend(
+                    local
+                        .into_iter()
+                        .filter(|local| !overlay_twins::is_hidden(&cluster, local)),
+                );
             }
             // A manager without dockerd still deploys stacks.
             Err(_) if cluster.is_member() => {}
@@ -93,7 +97,7 @@ async fn inspect_in(api: &Api, cluster: &Cluster, request: Request, term: &str) 
         return Ok(Response::ok(&details(api, cluster, info, verbose).await));
     }
     let local = api.dockerd.forward(request).await?.into_json().await?;
-    match twins::is_hidden(cluster, &local) {
+    match overlay_twins::is_hidden(cluster, &local) {
         true => Err(Error::not_found("network", term)),
         false => Ok(Response::ok(&local)),
     }

@@ -15,7 +15,7 @@ use crate::{
     dockerd::within,
     http::{Answer, Request, Response, escape},
     mirror::Kind,
-    twins,
+    overlay_twins,
 };
 
 pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
@@ -23,7 +23,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let name = field(&body, "Name").as_str().unwrap_or_default();
     let exists = || Error::new(409, format!("network with name {name} already exists"));
     let cluster = lookup::cluster(api).await;
-    if twins::overlay_named(&cluster, name).is_some() && field(&body, "Driver") != "netd" {
+    if overlay_twins::overlay_named(&cluster, name).is_some() && field(&body, "Driver") != "netd" {
         return Err(exists());
     }
     let of_cluster = field(&body, "Driver") == "overlay" || field(&body, "Scope") == "swarm";
@@ -74,10 +74,10 @@ pub(crate) async fn remove(api: &Api, request: Request, term: &str) -> Answer {
     Ok(Response::empty(204))
 }
 
-/// Frees the name in dockerd before the answer. `twins::keep_swept` repeats a sweep that fails.
+/// Frees the name in dockerd before the answer. `overlay_twins::keep_swept` repeats a sweep that fails.
 async fn after_removal(api: &Api) {
     api.mirror.sync(&[Kind::Networks]).await;
-    let _ = within(lookup::DOCKERD_TIMEOUT, twins::sweep(&api.dockerd, &api.mirror)).await;
+    let _ = within(lookup::DOCKERD_TIMEOUT, overlay_twins::sweep(&api.dockerd, &api.mirror)).await;
 }
 
 pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
@@ -127,7 +127,11 @@ async fn prune_singly(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec
         let text = |key: &str| local[key].as_str().unwrap_or_default();
         let labels = serde_json::from_value(local["Labels"].clone()).unwrap_or_default();
         let is_old = time::parse(text("Created")).is_ok_and(|nanos| nanos / 1_000_000 <= until_ms);
-        if !is_old || local["ConfigOnly"] == true || twins::is_hidden(&cluster, &local) || is_spared(filters, &labels) {
+        if !is_old
+            || local["ConfigOnly"] == true
+            || overlay_twins::is_hidden(&cluster, &local)
+            || is_spared(filters, &labels)
+        {
             continue;
         }
         match api.dockerd.delete(&format!("/networks/{}", text("Id"))).await {
@@ -144,7 +148,7 @@ async fn prune_singly(api: &Api, filters: &Filters, until_ms: u64) -> Result<Vec
 async fn prune_local(api: &Api, mut request: Request, filters: &Filters) -> Result<Vec<Value>> {
     // dockerd spares only the networks that match every `label!`, so a second one would void the client's.
     if filters.values("label!").is_empty() {
-        let mut all = json!({"label!": [twins::LABEL]});
+        let mut all = json!({"label!": [overlay_twins::LABEL]});
         for key in ["label", "until"]
             .into_iter()
             .filter(|key| !filters.values(key).is_empty())
@@ -156,7 +160,7 @@ async fn prune_local(api: &Api, mut request: Request, filters: &Filters) -> Resu
     let answer = api.dockerd.forward(request).await?.into_json().await?;
     let cluster = api.mirror.last();
     let mut names = answer["NetworksDeleted"].as_array().cloned().unwrap_or_default();
-    names.retain(|name| twins::overlay_named(&cluster, name.as_str().unwrap_or_default()).is_none());
+    names.retain(|name| overlay_twins::overlay_named(&cluster, name.as_str().unwrap_or_default()).is_none());
     Ok(names)
 }
 

@@ -10,14 +10,14 @@ use model::api::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::{
-    kept::{Kept, MTU_OPTION, Pool, VNI_OPTION, is_attachable},
+    annotation::{MTU_OPTION, NetworkAnnotation, Pool, VNI_OPTION, is_attachable},
     target::{Target, is_ingress, name},
 };
 use crate::time;
 
 pub fn to_docker(info: &NetworkInfo) -> Value {
-    let kept = Kept::read(&info.annotations).unwrap_or_default();
-    let ipam_options = Some(&kept.ipam.options).filter(|options| !options.is_empty());
+    let annotation = NetworkAnnotation::read(&info.annotations).unwrap_or_default();
+    let ipam_options = Some(&annotation.ipam.options).filter(|options| !options.is_empty());
     json!({
         "Name": name(info),
         "Id": info.meta.id,
@@ -26,14 +26,14 @@ pub fn to_docker(info: &NetworkInfo) -> Value {
         "Driver": "overlay",
         "EnableIPv4": true,
         "EnableIPv6": info.network.subnet6.is_some(),
-        "IPAM": {"Driver": "default", "Options": ipam_options, "Config": pools(info, &kept)},
+        "IPAM": {"Driver": "default", "Options": ipam_options, "Config": pools(info, &annotation)},
         "Internal": info.network.internal,
         "Attachable": is_attachable(info),
         "Ingress": is_ingress(info),
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": false,
         "Containers": {},
-        "Options": options(info, &kept),
+        "Options": options(info, &annotation),
         "Labels": info.labels,
     })
 }
@@ -65,8 +65,8 @@ impl Target<'_> {
 
 /// `NetworksAttachments[].Network` of a task.
 pub fn in_task(info: &NetworkInfo) -> Value {
-    let kept = Kept::read(&info.annotations).unwrap_or_default();
-    let ipam = json!({"Driver": {"Name": "default"}, "Configs": pools(info, &kept)});
+    let annotation = NetworkAnnotation::read(&info.annotations).unwrap_or_default();
+    let ipam = json!({"Driver": {"Name": "default"}, "Configs": pools(info, &annotation)});
     let mut spec = json!({
         "Name": name(info),
         "Labels": info.labels,
@@ -89,7 +89,7 @@ pub fn in_task(info: &NetworkInfo) -> Value {
         "CreatedAt": time::format(info.meta.created_ms),
         "UpdatedAt": time::format(info.meta.updated_ms),
         "Spec": spec,
-        "DriverState": {"Name": "overlay", "Options": options(info, &kept)},
+        "DriverState": {"Name": "overlay", "Options": options(info, &annotation)},
         "IPAMOptions": ipam,
     })
 }
@@ -102,13 +102,17 @@ pub fn addresses(info: &NetworkInfo, v4: Option<Ipv4Addr>, v6: Option<Ipv6Addr>)
     v4.into_iter().chain(v6).collect()
 }
 
-fn pools(info: &NetworkInfo, kept: &Kept) -> Vec<Pool> {
+fn pools(info: &NetworkInfo, annotation: &NetworkAnnotation) -> Vec<Pool> {
     let subnets = [
         Some(IpNet::V4(info.network.subnet)),
         info.network.subnet6.map(IpNet::V6),
     ];
     let pool = |subnet: IpNet| {
-        let asked = kept.ipam.config.iter().find(|pool| pool.subnet.parse() == Ok(subnet));
+        let asked = annotation
+            .ipam
+            .config
+            .iter()
+            .find(|pool| pool.subnet.parse() == Ok(subnet));
         let mut pool = asked.cloned().unwrap_or_default();
         pool.subnet = subnet.to_string();
         if pool.gateway.is_empty() {
@@ -120,8 +124,8 @@ fn pools(info: &NetworkInfo, kept: &Kept) -> Vec<Pool> {
     subnets.into_iter().flatten().map(pool).collect()
 }
 
-fn options(info: &NetworkInfo, kept: &Kept) -> BTreeMap<String, String> {
-    let mut options = kept.options.clone();
+fn options(info: &NetworkInfo, annotation: &NetworkAnnotation) -> BTreeMap<String, String> {
+    let mut options = annotation.options.clone();
     options.insert(VNI_OPTION.into(), info.network.vni.get().to_string());
     options.extend(info.network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string())));
     options

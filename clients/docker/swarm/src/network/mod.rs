@@ -2,16 +2,16 @@
 //!
 //! netd's network `default` appears as `ingress`. The predefined `host` and `bridge` have ids, but no network of netd.
 
+mod annotation;
 mod answer;
-mod kept;
 mod operations;
 mod request;
 mod target;
 #[cfg(test)]
 mod tests;
 
+pub use annotation::{is_attachable, unmet_protection};
 pub use answer::{addresses, in_task, to_docker};
-pub use kept::{is_attachable, unmet_protection};
 pub use operations::{Created, create, list, remove};
 pub use request::{Creation, from_docker};
 pub use target::{BRIDGE_ID, HOST_ID, Target, find, id, is_ingress, name};

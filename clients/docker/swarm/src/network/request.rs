@@ -7,7 +7,7 @@ use model::{Name, NetworkSpec, Vni};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::kept::{DEFAULT, Kept, MTU_OPTION, Pool, TYPED_NAME, VNI_OPTION, unmet_protection};
+use super::annotation::{DEFAULT, MTU_OPTION, NetworkAnnotation, Pool, TYPED_NAME, VNI_OPTION, unmet_protection};
 use crate::{Error, Result, json};
 
 #[derive(Debug, Clone)]
@@ -42,27 +42,27 @@ struct ConfigFrom {
 
 /// Also reads an item of Swarm's `GET /networks`.
 pub fn from_docker(body: &Value) -> Result<Creation> {
-    let (request, mut kept): (Request, Kept) = (json::from_value(body)?, json::from_value(body)?);
+    let (request, mut annotation): (Request, NetworkAnnotation) = (json::from_value(body)?, json::from_value(body)?);
     let name = parse_name(&request.name)?;
-    check(&request, &kept)?;
+    check(&request, &annotation)?;
     if !request.id.is_empty() {
         // That swarm still uses its VNI.
-        kept.options.remove(VNI_OPTION);
+        annotation.options.remove(VNI_OPTION);
     }
     let mut spec = NetworkSpec {
         ipv6: request.ipv6,
         internal: request.internal,
-        mtu: number(&kept, MTU_OPTION)?.filter(|mtu| *mtu > 0),
-        vni: number::<u32>(&kept, VNI_OPTION)?.map(Vni::try_from).transpose()?,
+        mtu: number(&annotation, MTU_OPTION)?.filter(|mtu| *mtu > 0),
+        vni: number::<u32>(&annotation, VNI_OPTION)?.map(Vni::try_from).transpose()?,
         labels: request.labels,
-        annotations: kept.annotations(),
+        annotations: annotation.annotations(),
         ..NetworkSpec::default()
     };
     if request.name != name.as_str() {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
     let mut warnings = Vec::from_iter(unmet_protection(&name, &spec.annotations));
-    for pool in kept.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
+    for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;
         if !pool.range.is_empty() || !pool.auxiliary_addresses.is_empty() {
             warnings.push(format!(
@@ -90,14 +90,14 @@ fn parse_name(name: &str) -> Result<Name> {
     }
 }
 
-fn check(request: &Request, kept: &Kept) -> Result<()> {
+fn check(request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
     if request.ingress {
         return Err(Error::already_exists("ingress network is already present"));
     }
     let lacking = if !matches!(request.driver.as_str(), "" | "overlay") {
         format!("the driver {}; use overlay", request.driver)
-    } else if !matches!(kept.ipam.driver.as_str(), "" | "default") {
-        format!("the IPAM driver {}; leave out --ipam-driver", kept.ipam.driver)
+    } else if !matches!(annotation.ipam.driver.as_str(), "" | "default") {
+        format!("the IPAM driver {}; leave out --ipam-driver", annotation.ipam.driver)
     } else if !request.config_from.network.is_empty() {
         "a configuration for each node; leave out --config-from".to_owned()
     } else if request.ipv4 == Some(false) {
@@ -111,9 +111,9 @@ fn check(request: &Request, kept: &Kept) -> Result<()> {
     )))
 }
 
-fn number<T: FromStr>(kept: &Kept, option: &str) -> Result<Option<T>> {
+fn number<T: FromStr>(annotation: &NetworkAnnotation, option: &str) -> Result<Option<T>> {
     let bad = |text| Error::invalid_argument(format!("option {option}={text} is not one number in its range"));
-    let text = kept.options.get(option);
+    let text = annotation.options.get(option);
     text.map(|text| text.parse().map_err(|_| bad(text))).transpose()
 }
 

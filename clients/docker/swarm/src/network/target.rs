@@ -2,7 +2,7 @@
 
 use model::api::NetworkInfo;
 
-use super::kept::{DEFAULT, TYPED_NAME};
+use super::annotation::{DEFAULT, TYPED_NAME};
 use crate::{Result, lookup};
 
 pub const HOST_ID: &str = "x0host0000000000000000000";

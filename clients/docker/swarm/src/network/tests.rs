@@ -27,7 +27,7 @@ fn every_field_comes_back() {
     let body = json!({
         "Name": "Shop_back", "Driver": "overlay", "Internal": true, "Attachable": false, "EnableIPv6": true,
         "Labels": {"a": "b"},
-        "Options": {"encrypted": "", kept::MTU_OPTION: "1400", kept::VNI_OPTION: "77"},
+        "Options": {"encrypted": "", annotation::MTU_OPTION: "1400", annotation::VNI_OPTION: "77"},
         "IPAM": {"Driver": "default", "Options": {"x": "y"}, "Config": [
             {"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.128/25", "Gateway": "10.9.0.1"},
             {"Subnet": "fd09::/64", "Gateway": "fd09::1"},
@@ -56,7 +56,7 @@ fn refusals_name_the_value() {
         (json!({"Name": "a", "Ingress": true}), 409, "already present"),
         (json!({"Name": "a", "Driver": "macvlan"}), 400, "macvlan"),
         (
-            json!({"Name": "a", "Options": {kept::MTU_OPTION: "70000"}}),
+            json!({"Name": "a", "Options": {annotation::MTU_OPTION: "70000"}}),
             400,
             "70000",
         ),

@@ -72,7 +72,7 @@ pub(super) fn to_netd(container: ContainerSpec) -> Result<ServiceSpec> {
         run: Some(Box::new(run)),
         ..ServiceSpec::default()
     };
-    // netd hides its own variables, so the remainder must hold a client's copy.
+    // netd hides its own variables, so the annotation must hold a client's copy.
     spec.unmark();
     policies::health_to_netd(container.healthcheck.unwrap_or_default(), &mut spec)?;
     Ok(spec)

@@ -1,7 +1,7 @@
 //! Swarm's services.
 //!
-//! Neither specification can express all of the other. `remainder` keeps the part that only Swarm has, and `merge` the
-//! part that only netd has.
+//! Neither specification can express all of the other. `spec_annotation` keeps the part that only Swarm has, and
+//! `merge` the part that only netd has.
 
 mod check;
 mod container;
@@ -14,9 +14,9 @@ mod operations;
 mod placement;
 mod policies;
 mod privileges;
-mod remainder;
 mod render;
 mod request;
+mod spec_annotation;
 #[cfg(test)]
 mod tests;
 mod wire;

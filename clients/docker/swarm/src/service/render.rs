@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     convert::is_implicit,
-    remainder,
+    spec_annotation,
     wire::{EndpointSpec, Port, Spec, to_word},
 };
 use crate::{network, time};
@@ -38,7 +38,7 @@ pub fn is_visible(spec: &ServiceSpec) -> bool {
 
 /// The name with its capitals, which netd folds.
 pub fn name(name: &Name, spec: &ServiceSpec) -> String {
-    remainder::spelling(name.as_str(), spec).unwrap_or_else(|| name.to_string())
+    spec_annotation::spelling(name.as_str(), spec).unwrap_or_else(|| name.to_string())
 }
 
 /// The word of the filter `mode`.
@@ -52,12 +52,12 @@ pub fn mode(spec: &ServiceSpec) -> &'static str {
 }
 
 pub fn spec(name: &Name, spec: &ServiceSpec, ids: &impl Ids) -> Value {
-    with_ids(remainder::restore(name.as_str(), spec), ids)
+    with_ids(spec_annotation::restore(name.as_str(), spec), ids)
 }
 
 /// The `Spec` of a task.
 pub fn task_template(spec: &ServiceSpec, ids: &impl Ids) -> Value {
-    with_ids(remainder::restore("", spec), ids)["TaskTemplate"].take()
+    with_ids(spec_annotation::restore("", spec), ids)["TaskTemplate"].take()
 }
 
 fn with_ids(mut swarm: Spec, ids: &impl Ids) -> Value {
@@ -88,7 +88,7 @@ fn with_ids(mut swarm: Spec, ids: &impl Ids) -> Value {
 /// The answer of `GET /services/ID`.
 pub fn to_docker<'n>(info: &ServiceInfo, ids: &impl Ids, networks: impl Fn(&Name) -> Option<&'n NetworkInfo>) -> Value {
     let ServiceInfo { name, service, meta } = info;
-    let swarm = remainder::restore(name.as_str(), &service.spec);
+    let swarm = spec_annotation::restore(name.as_str(), &service.spec);
     let mut answer = json!({
         "ID": meta.id,
         "Version": {"Index": meta.version},

@@ -7,7 +7,7 @@ use super::{
     check, convert, defaults,
     merge::merge,
     placement::{self, Node},
-    remainder,
+    spec_annotation,
     wire::Spec,
 };
 use crate::{
@@ -75,7 +75,7 @@ pub(super) fn specification(
         if (spec.mode, spec.job.is_some()) != (stored.spec.mode, stored.spec.job.is_some()) {
             return Err(Error::unimplemented("service mode change is not allowed"));
         }
-        let shown = remainder::restore(name.as_str(), &stored.spec);
+        let shown = spec_annotation::restore(name.as_str(), &stored.spec);
         let forced = shown.task_template.force_update != swarm.task_template.force_update;
         let mut shown = convert::to_netd(shown, nodes)?;
         // Constraints depend on the nodes, which may have changed since.
@@ -85,6 +85,6 @@ pub(super) fn specification(
             spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
         }
     }
-    remainder::keep(name.as_str(), &mut spec, swarm);
+    spec_annotation::store(name.as_str(), &mut spec, swarm);
     Ok(spec)
 }

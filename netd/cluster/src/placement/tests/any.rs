@@ -7,7 +7,7 @@ use super::*;
 
 /// Finds a node's capacity by trying one more slot until a filter refuses.
 fn room(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32) -> (u32, u32) {
-    let v = filter::Filters::new(ask).look(host, had);
+    let v = filter::Filters::new(ask).node_capacity(host, had);
     (v.keeps, v.cap.max(v.keeps))
 }
 

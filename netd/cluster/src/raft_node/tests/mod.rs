@@ -171,7 +171,7 @@ impl Net {
         let (now, at) = (self.now, self.now + self.delay);
         let m = self.managers.get_mut(&id).unwrap();
         let (wire, out) = (&mut self.wire, &mut self.out);
-        m.work(now, &mut |o| match o {
+        m.process_ready(now, &mut |o| match o {
             Output::Send(m) => wire.push((at, m)),
             o => out.push(o),
         })

@@ -216,14 +216,14 @@ fn a_cluster_goes_on_from_one_state() {
     let disk = Files::default();
     let mut m = RaftNode::restore(net.now, disk.clone(), &KEY, [1; 32], options(), raft, &state).unwrap();
     let mut sent = 0;
-    m.work(net.now, &mut |_| sent += 1).unwrap();
+    m.process_ready(net.now, &mut |_| sent += 1).unwrap();
     assert!(m.peer().is_settled());
     assert_eq!(sent, 0);
     let mut other = RaftNode::open(net.now, disk, &KEY, [2; 32], options())
         .unwrap()
         .unwrap()
         .manager;
-    other.work(net.now, &mut |_| {}).unwrap();
+    other.process_ready(net.now, &mut |_| {}).unwrap();
     assert_eq!((other.id(), other.read().intent()), (raft, state.intent()));
 }
 

@@ -1,9 +1,9 @@
-//! The manager's side of one node's stream: feeds [`machine`] with events and performs its actions.
+//! The manager's side of one node's stream: feeds [`state_machine`] with events and performs its actions.
 //!
 //! No event is read while a write is pending. A slow node therefore skips broadcasts, and nothing piles up for it.
 
-mod machine;
 mod requests;
+mod state_machine;
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -12,7 +12,6 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
 use model::{
     error::{ApiError, Code},
     ids::NodeId,
@@ -21,6 +20,7 @@ use model::{
 use netd_identity::{IdentityError, PeerId, admit_node};
 use netd_rpc::{HANDSHAKE, MAX_UP, frame, message::ToNode};
 use requests::RunningRequests;
+use state_machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Notify, mpsc, watch},

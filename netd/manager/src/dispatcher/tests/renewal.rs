@@ -76,10 +76,10 @@ impl TestManager {
     /// Applies a rotation step and publishes it.
     fn step(&self, step: RotationStep) {
         self.port.secrets.lock().unwrap().step(step, 0, 0).unwrap();
-        self.tell();
+        self.publish_trust();
     }
 
-    fn tell(&self) {
+    fn publish_trust(&self) {
         let trust = self.port.now().trust();
         self.port.change(|i| i.trust = trust);
     }
@@ -117,13 +117,13 @@ async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
 async fn a_change_of_the_ca_is_followed_at_once() {
     let m = manager().await;
     let mut n = keeper(&m, "ca").await;
-    m.tell();
+    m.publish_trust();
     let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
     let old = m.port.now().ca.root().fingerprint();
     m.port.secrets.lock().unwrap().ca.begin("c1", None, 0).unwrap();
-    m.tell();
+    m.publish_trust();
     let coming = m.port.now().ca.coming().fingerprint();
     soon(n.holding.wait_for(|h| h.roots == [old.clone(), coming.clone()]))
         .await

@@ -364,7 +364,7 @@ impl Draft {
             }
             Match::Listed(name) => {
                 if let Some(list) = rules.lists.get(name) {
-                    self.look(name, list.key);
+                    self.match_set(name, list.key);
                 }
             }
         }
@@ -404,7 +404,7 @@ impl Draft {
         parts.join(" . ")
     }
 
-    fn look(&mut self, list: &str, key: ListKey) {
+    fn match_set(&mut self, list: &str, key: ListKey) {
         let read = self.key(key);
         let set = set_name(list, self.family.unwrap_or(Family::V4));
         self.say(format!("{read} @{set}"));

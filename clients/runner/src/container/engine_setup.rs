@@ -26,7 +26,7 @@ use crate::docker::Docker;
 const RELOAD: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Setup {
+pub(crate) struct EngineSetup {
     /// Directory in containerd's PATH that gets a link to netd-runc.
     #[arg(long, default_value = "/usr/local/bin", value_name = "DIR")]
     bin_dir: PathBuf,
@@ -38,7 +38,7 @@ pub(crate) struct Setup {
     live_restore: bool,
 }
 
-impl Setup {
+impl EngineSetup {
     pub(crate) async fn run(&self, socket: &Path) -> anyhow::Result<()> {
         let wrapper = std::env::current_exe()?.with_file_name("netd-runc");
         ensure!(

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::json::is_default;
 
-const KEPT: &str = "docker.network";
+const ANNOTATION: &str = "docker.network";
 /// The name as typed, if it has capitals.
 pub(super) const TYPED_NAME: &str = "docker.name";
 /// netd's name of the network that appears as `ingress`.
@@ -19,7 +19,7 @@ pub(super) const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_l
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Kept {
+pub(super) struct NetworkAnnotation {
     pub(super) attachable: bool,
     pub(super) options: BTreeMap<String, String>,
     #[serde(rename = "IPAM")]
@@ -46,27 +46,30 @@ pub(super) struct Pool {
     pub(super) auxiliary_addresses: BTreeMap<String, String>,
 }
 
-impl Kept {
-    pub(super) fn read(annotations: &Annotations) -> Option<Kept> {
-        serde_json::from_str(annotations.get(KEPT)?).ok()
+impl NetworkAnnotation {
+    pub(super) fn read(annotations: &Annotations) -> Option<NetworkAnnotation> {
+        serde_json::from_str(annotations.get(ANNOTATION)?).ok()
     }
 
     pub(super) fn annotations(&self) -> Annotations {
-        [(KEPT.to_owned(), json!(self).to_string())].into()
+        [(ANNOTATION.to_owned(), json!(self).to_string())].into()
     }
 }
 
 /// Whether plain containers may join. Networks from netctl have no such flag, and accept them.
 pub fn is_attachable(info: &NetworkInfo) -> bool {
-    Kept::read(&info.annotations).map_or(info.name.as_str() != DEFAULT, |kept| kept.attachable)
+    NetworkAnnotation::read(&info.annotations).map_or(info.name.as_str() != DEFAULT, |annotation| annotation.attachable)
 }
 
 /// The warning for a network that asks for encryption. Swarm ignores the option's value.
 pub fn unmet_protection(name: &Name, annotations: &Annotations) -> Option<String> {
-    Kept::read(annotations)?.options.contains_key("encrypted").then(|| {
-        format!(
-            "network {name} has the option encrypted, but netd does not encrypt; \
+    NetworkAnnotation::read(annotations)?
+        .options
+        .contains_key("encrypted")
+        .then(|| {
+            format!(
+                "network {name} has the option encrypted, but netd does not encrypt; \
              use IPsec between the hosts, and create the network without the option"
-        )
-    })
+            )
+        })
 }

@@ -1,4 +1,4 @@
-//! Leads a trace: resolves both ends, has the nodes watch, sends the probe and collects the reports.
+//! Coordinates a trace: resolves both ends, has the nodes watch, sends the probe and collects the reports.
 
 use std::{
     collections::BTreeMap,
@@ -31,21 +31,22 @@ const MAX_MASQUERADE: usize = 2;
 
 /// Traces one connection. If the future is dropped, the nodes keep their taps for a minute.
 pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) -> Result<Trace, ApiError> {
-    let (intent, facts) = (agent.intent(), agent.facts());
+    let intent = agent.intent();
+    let facts = agent.facts();
     let view = View {
         me: agent.me,
         intent: &intent,
         facts: &facts,
     };
     let source = view.source(nodes, &request.from)?;
-    let leader = Leader::new(view, nodes, request, &source)?;
+    let coordinator = Coordinator::new(view, nodes, request, &source)?;
     let lookup = Lookup {
         view,
         nodes,
         source: &source,
         name: &request.to,
         port: request.port,
-        proto: leader.proto,
+        proto: coordinator.proto,
         ipv6: request.ipv6 || matches!(source, Source::Client(IpAddr::V6(_))),
     };
     let found = lookup.address().await?;
@@ -53,8 +54,8 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
     if let Some(address) = found.address {
         destination::check(address, &source)?;
         let to = SocketAddr::new(address, lookup.port(address)?);
-        let plan = leader.plan(source, to, found.node).await?;
-        hops.extend(leader.follow(plan, to).await?);
+        let plan = coordinator.plan(source, to, found.node).await?;
+        hops.extend(coordinator.follow(plan, to).await?);
     }
     Ok(Trace {
         outcome: outcome(&hops),
@@ -75,7 +76,7 @@ fn outcome(hops: &[Hop]) -> TraceOutcome {
     }
 }
 
-struct Leader<'a, N> {
+struct Coordinator<'a, N> {
     view: View<'a>,
     nodes: &'a N,
     id: u64,
@@ -83,17 +84,15 @@ struct Leader<'a, N> {
     wait: Duration,
 }
 
-impl<'a, N: Nodes> Leader<'a, N> {
+impl<'a, N: Nodes> Coordinator<'a, N> {
     fn new(view: View<'a>, nodes: &'a N, request: &TraceRequest, source: &Source) -> Result<Self, ApiError> {
         let usual = if matches!(source, Source::Client(_)) {
             MAX_WAIT
         } else {
             ANSWER_WAIT
         };
-        let (proto, wait) = (
-            request.proto.unwrap_or(Proto::Tcp),
-            request.timeout_ms.map_or(usual, Duration::from_millis),
-        );
+        let proto = request.proto.unwrap_or(Proto::Tcp);
+        let wait = request.timeout_ms.map_or(usual, Duration::from_millis);
         let (message, hint) = if proto == Proto::Sctp {
             ("netd cannot trace sctp".to_owned(), "use tcp or udp")
         } else if request.port == Some(0) {
@@ -104,7 +103,7 @@ impl<'a, N: Nodes> Leader<'a, N> {
                 "--timeout 2s",
             )
         } else {
-            return Ok(Leader {
+            return Ok(Coordinator {
                 view,
                 nodes,
                 id: rand::random(),
@@ -129,13 +128,13 @@ impl<'a, N: Nodes> Leader<'a, N> {
             return Err(ApiError::new(Code::Invalid, message, "netctl node ls"));
         }
         if let Source::Outside(node) = &mut source {
-            *node = Some(self.stand_in(owner)?);
+            *node = Some(self.outside_client_node(owner)?);
         }
         Ok(Plan::new(self.view, source, self.proto, to, owner))
     }
 
     /// A node whose host can play a client of `entry`.
-    fn stand_in(&self, entry: Option<NodeId>) -> Result<NodeId, ApiError> {
+    fn outside_client_node(&self, entry: Option<NodeId>) -> Result<NodeId, ApiError> {
         let View { me, intent, facts } = self.view;
         let able = |node: &NodeId| {
             facts.health.get(node) == Some(&NodeHealth::Ready)
@@ -154,7 +153,8 @@ impl<'a, N: Nodes> Leader<'a, N> {
 
     async fn follow(&self, plan: Plan, to: SocketAddr) -> Result<Vec<Hop>, ApiError> {
         let actor = plan.source.node().or(plan.entry).unwrap_or(self.view.me);
-        let (name, proto) = (self.view.name(actor), self.proto);
+        let name = self.view.name(actor);
+        let proto = self.proto;
         let from: Result<SocketAddr, String> = match plan.source {
             Source::Client(address) => Ok((address, 0).into()),
             _ => {
@@ -198,7 +198,7 @@ impl<'a, N: Nodes> Leader<'a, N> {
             return Ok(vec![failed(HopKind::Ingress, &name, "no_client", detail, hint)]);
         };
         Ok(self
-            .judge(Observations {
+            .explain_and_check(Observations {
                 plan,
                 probe,
                 response,
@@ -218,7 +218,8 @@ impl<'a, N: Nodes> Leader<'a, N> {
             hosts: Vec::new(),
         };
         if let Source::Client(client) = plan.source {
-            (filter.ports, filter.hosts) = (plan.ports(probe.to), vec![client]);
+            filter.ports = plan.ports(probe.to);
+            filter.hosts = vec![client];
             if plan
                 .service
                 .as_ref()
@@ -248,7 +249,8 @@ impl<'a, N: Nodes> Leader<'a, N> {
 
     /// Returns `None` if the awaited client did not come.
     async fn send(&self, actor: NodeId, source: &Source, probe: Probe) -> Result<Option<(Probe, Response)>, ApiError> {
-        let (id, wait) = (self.id, self.wait);
+        let id = self.id;
+        let wait = self.wait;
         if let Source::Client(client) = *source {
             return self
                 .nodes
@@ -308,7 +310,7 @@ impl<'a, N: Nodes> Leader<'a, N> {
     }
 
     /// Explains the observations, and makes the further checks that the explanation calls for.
-    async fn judge(&self, mut seen: Observations) -> Vec<Hop> {
+    async fn explain_and_check(&self, mut seen: Observations) -> Vec<Hop> {
         let (mut hops, crossing) = explain(&seen);
         match (hops.last().and_then(|hop| hop.reason.as_deref()), crossing) {
             (Some("lost" | "node_silent" | "not_sent"), _) => {

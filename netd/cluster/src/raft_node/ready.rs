@@ -1,4 +1,4 @@
-//! Processes Raft's pending work: writes, sends and applies, in that order.
+//! Processes Raft's `Ready`: writes, sends and applies, in that order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,28 +11,28 @@ use crate::{
 };
 
 /// Maximum bytes of entries merged into one message.
-const MAX_JOINED: usize = 1 << 20;
+const MAX_MERGED: usize = 1 << 20;
 
 impl<D: Disk> RaftNode<D> {
     /// Processes all inputs so far and emits the outputs. After an error the disk's content is unknown and the process
     /// must exit; earlier outputs remain valid. A full disk is not an error: each call retries the write.
-    pub fn work(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
+    pub fn process_ready(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
         if self.failed {
             return Err(RaftNodeError::Failed);
         }
-        let done = self.rounds(now, out);
+        let done = self.drain_ready(now, out);
         self.failed = done.is_err();
         done
     }
 
-    fn rounds(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
+    fn drain_ready(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
         loop {
             let ready = match self.stalled.take() {
                 Some(ready) => Some(ready),
                 None => self.peer.ready()?,
             };
             let Some(mut ready) = ready else {
-                self.look_who_leads(now);
+                self.update_leadership(now);
                 self.leave_joint()?;
                 if !self.begin_round()? && !self.peer.has_ready() {
                     break;
@@ -51,7 +51,7 @@ impl<D: Disk> RaftNode<D> {
             for (index, round) in std::mem::take(&mut ready.reads) {
                 self.asked.confirmed(index, &round);
             }
-            self.hurry(now, &ready.entries)?;
+            self.apply_uncommitted(now, &ready.entries)?;
             let after = self.peer.persisted()?;
             self.send(now, after.messages, out);
             let early = self.apply(now, &ready.committed)?;
@@ -73,9 +73,10 @@ impl<D: Disk> RaftNode<D> {
     }
 
     fn send(&mut self, now: Duration, messages: Vec<Message>, out: &mut impl FnMut(Output)) {
-        for m in joined(messages) {
+        for m in merge_appends(messages) {
             if m.kind == MessageKind::Snapshot {
-                let (since, told) = (now, None);
+                let since = now;
+                let told = None;
                 self.sending.insert(m.to, SnapshotTransfer { since, told });
             }
             out(Output::Send(m));
@@ -88,12 +89,14 @@ impl<D: Disk> RaftNode<D> {
             let state = State::decode(&s.data)?;
             self.log.install(s, ready.hard)?;
             let mut shared = self.state.write().unwrap_or_else(|e| e.into_inner());
-            match fault_injection::on(Mutant::KeepOldState) {
-                true => shared.pass(s.index),
-                false => *shared = state,
+            if fault_injection::on(Mutant::KeepOldState) {
+                shared.pass(s.index)
+            } else {
+                *shared = state
             }
             drop(shared);
-            (self.entries_since, self.octets_since) = (0, 0);
+            self.entries_since = 0;
+            self.octets_since = 0;
         }
         self.log.append(ready.hard, &ready.entries, ready.must_sync)?;
         Ok(())
@@ -147,11 +150,9 @@ impl<D: Disk> RaftNode<D> {
     }
 
     /// Injected faults: treats the leader's own write as committed.
-    fn hurry(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
-        let (applies, answers) = (
-            fault_injection::on(Mutant::ApplyBeforeCommit),
-            fault_injection::on(Mutant::AnswerBeforeCommit),
-        );
+    fn apply_uncommitted(&mut self, now: Duration, entries: &[Entry]) -> Result<(), RaftNodeError> {
+        let applies = fault_injection::on(Mutant::ApplyBeforeCommit);
+        let answers = fault_injection::on(Mutant::AnswerBeforeCommit);
         if applies {
             let commands = entries.iter().filter(|e| matches!(e.body, EntryBody::Command(_)));
             self.apply(now, &commands.cloned().collect::<Vec<_>>())?;
@@ -239,20 +240,21 @@ impl<D: Disk> RaftNode<D> {
         let keep_from = index.saturating_sub(self.limits.retain);
         self.peer.snapshotted(snapshot, keep_from);
         self.log.compact(keep_from)?;
-        (self.entries_since, self.octets_since) = (0, 0);
+        self.entries_since = 0;
+        self.octets_since = 0;
         Ok(())
     }
 }
 
 /// Merges consecutive appends to the same member. Otherwise each proposal would be sent, read and acknowledged
 /// separately.
-fn joined(messages: Vec<Message>) -> Vec<Message> {
+fn merge_appends(messages: Vec<Message>) -> Vec<Message> {
     let mut out: Vec<(Message, usize)> = Vec::with_capacity(messages.len());
     for mut m in messages {
         let size = m.entries.iter().map(octets).sum();
         let last = out.iter_mut().rev().find(|(l, _)| l.to == m.to);
         match last {
-            Some((l, octets)) if goes_on(l, &m) && *octets + size <= MAX_JOINED => {
+            Some((l, octets)) if can_merge(l, &m) && *octets + size <= MAX_MERGED => {
                 l.entries.append(&mut m.entries);
                 l.commit = l.commit.max(m.commit);
                 *octets += size;
@@ -271,7 +273,7 @@ fn octets(e: &Entry) -> usize {
 }
 
 /// Whether `next` can be merged into `first`.
-fn goes_on(first: &Message, next: &Message) -> bool {
+fn can_merge(first: &Message, next: &Message) -> bool {
     let before = (first.index, first.log_term);
     let end = first.entries.last().map_or(before, |e| (e.index, e.term));
     let plain = |m: &Message| {
@@ -331,7 +333,7 @@ mod tests {
             append(2, (7, 3), &[(8, 4), (9, 4), (10, 4)], 8),
             append(3, (7, 3), &[(8, 4), (9, 4), (10, 4)], 6),
         ];
-        assert_eq!(joined(each), want);
+        assert_eq!(merge_appends(each), want);
     }
 
     #[test]
@@ -350,21 +352,21 @@ mod tests {
             heartbeat,
         ] {
             let both = vec![first.clone(), next];
-            assert_eq!(joined(both.clone()), both);
+            assert_eq!(merge_appends(both.clone()), both);
         }
         // Merging never reorders messages to one member.
         let mut vote = append(2, (8, 4), &[], 5);
         vote.kind = MessageKind::Vote;
         let three = vec![first.clone(), vote, append(2, (8, 4), &[(9, 4)], 5)];
-        assert_eq!(joined(three.clone()), three);
+        assert_eq!(merge_appends(three.clone()), three);
     }
 
     #[test]
     fn a_message_grows_to_its_bound() {
         let one = |index: u64| append(2, (index - 1, 4), &[(index, 4)], 0);
-        let all = joined((1..=20_000).map(one).collect());
+        let all = merge_appends((1..=20_000).map(one).collect());
         let sizes: Vec<usize> = all.iter().map(|m| m.entries.iter().map(octets).sum()).collect();
-        assert!(sizes.len() > 1 && sizes.iter().all(|s| *s <= MAX_JOINED), "{sizes:?}");
+        assert!(sizes.len() > 1 && sizes.iter().all(|s| *s <= MAX_MERGED), "{sizes:?}");
         assert_eq!(all.iter().map(|m| m.entries.len()).sum::<usize>(), 20_000);
     }
 }

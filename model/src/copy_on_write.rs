@@ -1,4 +1,4 @@
-//! Values with many holders and few changes.
+//! Copy-on-write values, for data with many holders and few changes.
 
 use std::{
     collections::{BTreeMap, btree_map},

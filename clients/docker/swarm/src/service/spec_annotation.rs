@@ -15,7 +15,7 @@ use crate::derived_id;
 const ANNOTATION: &str = "docker.spec";
 
 /// Annotates `spec`, so that [`restore`] returns `swarm`.
-pub(super) fn keep(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
+pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
     match difference(&json!(convert::to_swarm(name, spec)), &json!(swarm)) {
         Some(tree) => spec.annotations.insert(ANNOTATION.into(), tree.to_string()),
         None => spec.annotations.remove(ANNOTATION),
