@@ -17,6 +17,7 @@ use hyper::{
     upgrade::Upgraded,
 };
 use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use stream::{Stream, read_frame, split_frame};
 use tokio::{net::UnixStream, time::timeout};
@@ -29,6 +30,14 @@ const NEWER_API: &str = "/v1.44";
 const SUBPATH_API: &str = "/v1.45";
 /// Longest duration of a call that is no stream.
 const CALL: Duration = Duration::from_secs(120);
+/// The bytes that [`escape`] encodes: all but those of an image reference.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b'@');
 
 /// A connection that carries the input and output of a process.
 pub(crate) type Hijacked = TokioIo<Upgraded>;
@@ -201,9 +210,20 @@ fn encode(body: &impl Serialize) -> Result<Bytes, DockerError> {
 
 /// Percent-encodes a part of a path or a query (RFC 3986 2.1).
 pub(crate) fn escape(text: &str) -> String {
-    let encode = |b: u8| match b.is_ascii_alphanumeric() || b"-._/:@".contains(&b) {
-        true => char::from(b).to_string(),
-        false => format!("%{b:02X}"),
-    };
-    text.bytes().map(encode).collect()
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escape_spares_only_the_characters_of_an_image_reference() {
+        let reference = "host-1:5000/a_b/C.d@sha256:0f";
+        assert_eq!(escape(reference), reference);
+        assert_eq!(
+            escape("{\"a\": ~%+&=?\né}"),
+            "%7B%22a%22:%20%7E%25%2B%26%3D%3F%0A%C3%A9%7D"
+        );
+    }
 }
