@@ -123,32 +123,32 @@ impl Load {
         let begun = Instant::now();
         let mut kernel = KernelHandles::open(&inputs.config, false)?;
         println!("open_s={:.4}", begun.elapsed().as_secs_f64());
-        let mut pass = |facts: &Arc<Facts>, look: bool| -> anyhow::Result<(PassOutcome, Duration)> {
-            if look {
-                kernel.look_again();
+        let mut pass = |facts: &Arc<Facts>, resync: bool| -> anyhow::Result<(PassOutcome, Duration)> {
+            if resync {
+                kernel.request_resync();
             }
             let begun = Instant::now();
-            let done = kernel.pass(&inputs, &intent, facts, &BTreeMap::new(), &|_| {});
+            let outcome = kernel.pass(&inputs, &intent, facts, &BTreeMap::new(), &|_| {});
             let took = begun.elapsed();
             ensure!(
-                done.problems.is_empty(),
+                outcome.problems.is_empty(),
                 "{:?}",
-                done.problems.iter().take(3).collect::<Vec<_>>()
+                outcome.problems.iter().take(3).collect::<Vec<_>>()
             );
-            Ok((done, took))
+            Ok((outcome, took))
         };
-        let (done, took) = pass(&facts, true)?;
+        let (outcome, took) = pass(&facts, true)?;
         println!("first_s={:.4}", took.as_secs_f64());
-        println!("first_writes={}", done.writes);
-        let (mut again, mut looked, mut writes) = (Vec::new(), Vec::new(), 0);
+        println!("first_writes={}", outcome.writes);
+        let (mut again, mut resynced, mut writes) = (Vec::new(), Vec::new(), 0);
         for _ in 0..CHANGES {
-            for (look, all) in [(true, &mut looked), (false, &mut again)] {
-                let (done, took) = pass(&facts, look)?;
-                writes += done.writes;
+            for (resync, all) in [(true, &mut resynced), (false, &mut again)] {
+                let (outcome, took) = pass(&facts, resync)?;
+                writes += outcome.writes;
                 all.push(took);
             }
         }
-        println!("look_ms={:.3}", median(&mut looked));
+        println!("look_ms={:.3}", median(&mut resynced));
         println!("again_ms={:.3}", median(&mut again));
         println!("again_writes={writes}");
         if !self.changes {
@@ -162,8 +162,8 @@ impl Load {
                 let mut next = Facts::clone(&facts);
                 self.set(&mut next, service, state)?;
                 facts = Arc::new(next);
-                let (done, took) = pass(&facts, false)?;
-                writes += done.writes;
+                let (outcome, took) = pass(&facts, false)?;
+                writes += outcome.writes;
                 changed.push(took);
             }
         }

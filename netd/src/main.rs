@@ -74,7 +74,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         anyhow::bail!("netd makes namespaces and loads kernel programs: it needs root; try: sudo systemctl start netd");
     }
-    netd_reconcile::possible(config.datapath.mode)?;
+    netd_reconcile::check_mode(config.datapath.mode)?;
     keep_secrets_in()?;
     open_many();
     kernel::heap::share_arenas();

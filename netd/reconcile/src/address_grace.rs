@@ -4,31 +4,31 @@
 use std::time::{Duration, Instant};
 
 /// Longest wait for a new address.
-const MOVING: Duration = Duration::from_millis(500);
+const GRACE: Duration = Duration::from_millis(500);
 
 /// Whether a device of this host has the data-path address.
 #[derive(Debug, Default)]
 pub(crate) struct AddressGrace {
     /// The address was present at the last write.
-    had: bool,
+    was_present: bool,
     /// When the address was first seen missing.
-    since: Option<Instant>,
+    missing_since: Option<Instant>,
 }
 
 impl AddressGrace {
     /// Records whether the address is present. Returns the maximum time to hold off writes, if any. No polling is
     /// needed, because the kernel reports new addresses.
-    pub(crate) fn wait(&mut self, is_there: bool, now: Instant) -> Option<Duration> {
-        if !is_there && self.had {
-            let since = *self.since.get_or_insert(now);
-            let left = MOVING.saturating_sub(now.saturating_duration_since(since));
+    pub(crate) fn hold_off(&mut self, is_present: bool, now: Instant) -> Option<Duration> {
+        if !is_present && self.was_present {
+            let missing_since = *self.missing_since.get_or_insert(now);
+            let left = GRACE.saturating_sub(now.saturating_duration_since(missing_since));
             if !left.is_zero() {
                 return Some(left);
             }
         }
         *self = AddressGrace {
-            had: is_there,
-            since: None,
+            was_present: is_present,
+            missing_since: None,
         };
         None
     }
@@ -44,19 +44,19 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn an_address_that_goes_is_waited_for_once_and_not_for_ever() {
         let begin = Instant::now();
-        let mut it = AddressGrace::default();
-        assert_eq!(it.wait(false, begin), None, "it was never here");
-        assert_eq!(it.wait(true, begin), None);
+        let mut grace = AddressGrace::default();
+        assert_eq!(grace.hold_off(false, begin), None, "it was never here");
+        assert_eq!(grace.hold_off(true, begin), None);
         // Further passes do not extend the deadline.
-        assert_eq!(it.wait(false, begin + 100 * MS), Some(500 * MS));
-        assert_eq!(it.wait(false, begin + 300 * MS), Some(300 * MS));
-        assert_eq!(it.wait(false, begin + 599 * MS), Some(MS));
-        assert_eq!(it.wait(false, begin + 600 * MS), None, "it goes on as it is");
-        assert_eq!(it.wait(false, begin + 700 * MS), None);
+        assert_eq!(grace.hold_off(false, begin + 100 * MS), Some(500 * MS));
+        assert_eq!(grace.hold_off(false, begin + 300 * MS), Some(300 * MS));
+        assert_eq!(grace.hold_off(false, begin + 599 * MS), Some(MS));
+        assert_eq!(grace.hold_off(false, begin + 600 * MS), None, "it goes on as it is");
+        assert_eq!(grace.hold_off(false, begin + 700 * MS), None);
         // Each new absence gets a full grace period.
-        assert_eq!(it.wait(true, begin + 800 * MS), None);
-        assert_eq!(it.wait(false, begin + 900 * MS), Some(500 * MS));
-        assert_eq!(it.wait(true, begin + 950 * MS), None);
-        assert_eq!(it.wait(false, begin + 1000 * MS), Some(500 * MS));
+        assert_eq!(grace.hold_off(true, begin + 800 * MS), None);
+        assert_eq!(grace.hold_off(false, begin + 900 * MS), Some(500 * MS));
+        assert_eq!(grace.hold_off(true, begin + 950 * MS), None);
+        assert_eq!(grace.hold_off(false, begin + 1000 * MS), Some(500 * MS));
     }
 }

@@ -9,57 +9,58 @@ use kernel::sysctl::{self, SysctlError};
 const COUNT: &str = "net/netfilter/nf_conntrack_count";
 const MAX: &str = "net/netfilter/nf_conntrack_max";
 /// Warning threshold in percent, which leaves time to react.
-const NEARLY: u64 = 95;
+const WARN_PERCENT: u64 = 95;
 /// Minimum interval between reads, so that a burst of passes shares one.
-const PAUSE: Duration = Duration::from_secs(2);
+const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The last reading.
 #[derive(Debug, Default)]
 pub(crate) struct Conntrack {
-    looked: Option<Instant>,
-    fill: Option<Fill>,
+    read_at: Option<Instant>,
+    usage: Option<TableUsage>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Fill {
+struct TableUsage {
     count: u64,
     max: u64,
 }
 
 impl Conntrack {
     /// Returns a warning if the table is nearly full. Refreshes an old reading from the calling thread's namespace.
-    pub(crate) fn problem(&mut self) -> Result<Option<String>, SysctlError> {
-        if self.looked.is_none_or(|at| at.elapsed() >= PAUSE) {
-            self.looked = Some(Instant::now());
-            self.fill = fill()?;
+    pub(crate) fn warning(&mut self) -> Result<Option<String>, SysctlError> {
+        if self.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
+            self.read_at = Some(Instant::now());
+            self.usage = read_usage()?;
         }
-        Ok(self.fill.and_then(Fill::problem))
+        Ok(self.usage.and_then(TableUsage::warning))
     }
 }
 
 /// Returns `None` if connection tracking is not loaded.
-fn fill() -> Result<Option<Fill>, SysctlError> {
+fn read_usage() -> Result<Option<TableUsage>, SysctlError> {
     let number = |key| Ok(sysctl::read(key)?.and_then(|n| n.trim().parse().ok()));
     Ok(match (number(COUNT)?, number(MAX)?) {
-        (Some(count), Some(max)) => Some(Fill { count, max }),
+        (Some(count), Some(max)) => Some(TableUsage { count, max }),
         _ => None,
     })
 }
 
-impl Fill {
-    fn problem(self) -> Option<String> {
-        let Fill { count, max } = self;
+impl TableUsage {
+    fn warning(self) -> Option<String> {
+        let TableUsage { count, max } = self;
         // 0: no limit.
-        if max == 0 || count.saturating_mul(100) < max.saturating_mul(NEARLY) {
+        if max == 0 || count.saturating_mul(100) < max.saturating_mul(WARN_PERCENT) {
             return None;
         }
-        let state = match count >= max {
-            true => "is full: new connections are dropped by the kernel",
-            false => "is nearly full: new connections will be dropped by the kernel",
+        let state = if count >= max {
+            "is full: new connections are dropped by the kernel"
+        } else {
+            "is nearly full: new connections will be dropped by the kernel"
         };
-        let more = max.saturating_mul(2);
+        let doubled = max.saturating_mul(2);
         Some(format!(
-            "the kernel's table of connections {state} ({count} of {max}); try: sysctl -w net.netfilter.nf_conntrack_max={more}"
+            "the kernel's table of connections {state} ({count} of {max}); try: sysctl -w net.netfilter.nf_conntrack_max={doubled}"
         ))
     }
 }
@@ -70,11 +71,11 @@ mod tests {
 
     #[test]
     fn it_is_told_before_it_is_full_and_when_it_is() {
-        let told = |count, max| Fill { count, max }.problem();
-        assert_eq!(told(0, 0), None, "no limit");
-        assert_eq!(told(94, 100), None);
-        assert!(told(95, 100).is_some_and(|t| t.contains("nearly full") && t.contains("95 of 100")));
-        assert!(told(100, 100).is_some_and(|t| t.contains("is full") && t.contains("nf_conntrack_max=200")));
-        assert!(told(u64::MAX, u64::MAX).is_some());
+        let warning = |count, max| TableUsage { count, max }.warning();
+        assert_eq!(warning(0, 0), None, "no limit");
+        assert_eq!(warning(94, 100), None);
+        assert!(warning(95, 100).is_some_and(|t| t.contains("nearly full") && t.contains("95 of 100")));
+        assert!(warning(100, 100).is_some_and(|t| t.contains("is full") && t.contains("nf_conntrack_max=200")));
+        assert!(warning(u64::MAX, u64::MAX).is_some());
     }
 }

@@ -14,9 +14,9 @@ use kernel::firewall::{
 };
 
 /// Resync interval, for changes that raise no event.
-const IDLE: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Poll interval if other programs use iptables-legacy, which has no events.
-const LEGACY: Duration = Duration::from_millis(500);
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains accept rules in other programs' chains.
 #[derive(Default)]
@@ -24,47 +24,51 @@ pub(crate) struct ForeignChains {
     /// A chain has changed since the last check.
     changed: Arc<AtomicBool>,
     /// The input and time of the last check.
-    last: Option<(RequiredTraffic, Instant)>,
-    legacy: bool,
+    last_sync: Option<(RequiredTraffic, Instant)>,
+    legacy_in_use: bool,
     /// Chains that still block our traffic.
     obstacles: Vec<String>,
 }
 
 impl ForeignChains {
     /// The flag to set when a chain changes.
-    pub(crate) fn flag(&self) -> Arc<AtomicBool> {
+    pub(crate) fn changed_flag(&self) -> Arc<AtomicBool> {
         self.changed.clone()
     }
 
-    /// Whether [`Self::look`] must be called periodically.
-    pub(crate) fn polls(&self) -> bool {
-        self.legacy
+    /// Whether [`Self::recheck`] must be called periodically.
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.legacy_in_use
     }
 
     /// Updates the chains if a check is due. Returns the number of writes.
-    pub(crate) fn keep(&mut self, ways: RequiredTraffic) -> Result<u64, FirewallError> {
+    pub(crate) fn sync(&mut self, required: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
-        let rest = if self.legacy { LEGACY } else { IDLE };
-        match &self.last {
-            Some((last, at)) if !changed && *last == ways && at.elapsed() < rest => return Ok(0),
+        let interval = if self.legacy_in_use {
+            LEGACY_POLL_INTERVAL
+        } else {
+            RESYNC_INTERVAL
+        };
+        match &self.last_sync {
+            Some((last, at)) if !changed && *last == required && at.elapsed() < interval => return Ok(0),
             _ => {}
         }
-        self.last = None;
-        let (writes, obstacles) = foreign_chains::keep(&ways)?;
+        self.last_sync = None;
+        let (writes, obstacles) = foreign_chains::keep(&required)?;
         self.obstacles = obstacles.iter().map(ToString::to_string).collect();
-        self.legacy = foreign_chains::is_legacy_used();
-        self.last = Some((ways, Instant::now()));
+        self.legacy_in_use = foreign_chains::is_legacy_used();
+        self.last_sync = Some((required, Instant::now()));
         Ok(writes)
     }
 
-    /// Repeats `keep` with its last input. Returns whether a pass is needed, because that failed or the blocking chains
+    /// Repeats `sync` with its last input. Returns whether a pass is needed, because that failed or the blocking chains
     /// changed.
-    pub(crate) fn look(&mut self) -> bool {
-        let Some((ways, _)) = self.last.clone() else {
+    pub(crate) fn recheck(&mut self) -> bool {
+        let Some((required, _)) = self.last_sync.clone() else {
             return true;
         };
         let before = self.obstacles.clone();
-        self.keep(ways).is_err() || self.obstacles != before
+        self.sync(required).is_err() || self.obstacles != before
     }
 
     /// Chains that still block our traffic, for the status.
@@ -73,8 +77,8 @@ impl ForeignChains {
     }
 
     /// Removes our rules from other programs' chains.
-    pub(crate) fn leave(&mut self) -> Result<(), FirewallError> {
-        self.last = None;
+    pub(crate) fn remove_rules(&mut self) -> Result<(), FirewallError> {
+        self.last_sync = None;
         foreign_chains::keep(&RequiredTraffic::default()).map(drop)
     }
 }

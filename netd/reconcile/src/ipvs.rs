@@ -26,38 +26,40 @@ use overlay::{DesiredOverlay, ObservedSandbox, names};
 use crate::{
     conntrack::Conntrack,
     desired::{self, ViewInputs},
-    outcome::{KernelError, PassInputs, PassOutcome, failures},
+    error::KernelError,
+    outcome::{PassOutcome, failed_steps},
+    pass_inputs::PassInputs,
     rule_locations,
 };
 
 /// Kernel handles of the IPVS data path.
 pub(crate) struct Ipvs {
     /// Folder of the sandboxes.
-    folder: PathBuf,
+    netns_dir: PathBuf,
     /// Folder of the flow program's pins.
-    pins: PathBuf,
+    pin_dir: PathBuf,
     /// Loaded for the node's first endpoint, since its maps take 32 MiB.
     flows: Option<FlowProgram>,
-    offers: Abilities,
+    abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
     networks: BTreeMap<Vni, SandboxHandles>,
     /// Schedulers that the kernel lacks, with the number of virtual servers affected.
-    replaced: BTreeMap<Scheduler, usize>,
+    missing_schedulers: BTreeMap<Scheduler, usize>,
     /// Published SCTP ports omitted because the packet filter cannot match SCTP.
-    unmatched: Vec<MeshProblem>,
+    omitted_sctp_ports: Vec<MeshProblem>,
     conntrack: Conntrack,
     /// The last pass, if it had no problems.
-    last: Option<CleanPass>,
+    last_clean: Option<CleanPass>,
     /// Forces the next pass to resync all objects.
-    look: bool,
+    resync_due: bool,
 }
 
 /// A pass without problems, after which the kernel matched the view.
 struct CleanPass {
-    basis: ViewInputs,
+    view: ViewInputs,
     desired: Arc<DesiredOverlay>,
     /// Networks whose sandbox exists.
-    there: BTreeSet<Vni>,
+    sandboxes_present: BTreeSet<Vni>,
     index: EndpointIndex,
 }
 
@@ -74,73 +76,74 @@ struct SandboxHandles {
 struct NamespaceFirewall<T> {
     firewall: Firewall,
     /// The input of the installed rules; `None` forces a resync.
-    holds: Option<T>,
+    installed: Option<T>,
 }
 
 impl Ipvs {
     /// Opens the data path in the calling thread's namespace. Nothing is written.
-    pub(crate) fn open(folder: &Path, pins: &Path, offers: Abilities) -> Result<Ipvs, KernelError> {
+    pub(crate) fn open(netns_dir: &Path, pin_dir: &Path, abilities: Abilities) -> Result<Ipvs, KernelError> {
         let host = NamespaceFirewall::open(&Netns::current()?)?;
-        tracing::info!("data path opened: {offers}, rules in {}", host.firewall.kind());
+        tracing::info!("data path opened: {abilities}, rules in {}", host.firewall.kind());
         Ok(Ipvs {
-            folder: folder.to_owned(),
-            pins: pins.to_owned(),
+            netns_dir: netns_dir.to_owned(),
+            pin_dir: pin_dir.to_owned(),
             flows: None,
-            offers,
+            abilities,
             host,
             networks: BTreeMap::new(),
-            replaced: BTreeMap::new(),
-            unmatched: Vec::new(),
+            missing_schedulers: BTreeMap::new(),
+            omitted_sctp_ports: Vec::new(),
             conntrack: Conntrack::default(),
-            last: None,
-            look: true,
+            last_clean: None,
+            resync_due: true,
         })
     }
 
     /// Removes this data path's leftovers from the kernel. Returns the failures.
-    pub(crate) fn remains(folder: &Path, pins: &Path) -> Result<Vec<String>, KernelError> {
+    pub(crate) fn remove_leftovers(netns_dir: &Path, pin_dir: &Path) -> Result<Vec<String>, KernelError> {
         // Clean either kind of filter, since the kernel may have changed.
         let mut host = Firewall::open(&Netns::current()?)?;
         host.remove()?;
         host.remove_other()?;
-        let shape = OverlayKind::Routed {
-            folder,
+        let overlay_kind = OverlayKind::Routed {
+            folder: netns_dir,
             classifiers: true,
             program: None,
         };
-        let round = fabric::reconcile_wanted(shape.want(&DesiredOverlay::default()), None, Extent::All)?;
-        ipvs_flows::remove(pins)?;
-        Ok(failures(&round))
+        let round = fabric::reconcile_wanted(overlay_kind.want(&DesiredOverlay::default()), None, Extent::All)?;
+        ipvs_flows::remove(pin_dir)?;
+        Ok(failed_steps(&round))
     }
 
     /// Makes the next pass read the kernel instead of trusting its cached copy.
-    pub(crate) fn forget_mirrors(&mut self) {
-        if !self.replaced.is_empty()
-            && let Ok(offers) = ipvs::probe()
+    pub(crate) fn invalidate_caches(&mut self) {
+        if !self.missing_schedulers.is_empty()
+            && let Ok(abilities) = ipvs::probe()
         {
             // A missing module may have been loaded since.
-            self.offers = offers;
+            self.abilities = abilities;
         }
         if let Some(flows) = &mut self.flows {
             flows.forget_targets();
         }
-        self.host.holds = None;
+        self.host.installed = None;
         for network in self.networks.values_mut() {
-            (network.table, network.filter.holds) = (None, None);
+            network.table = None;
+            network.filter.installed = None;
         }
     }
 
     /// Whether another program changed our rules, so that a pass is due.
-    pub(crate) fn is_disturbed(&mut self) -> bool {
-        let mut any = self.host.is_disturbed();
+    pub(crate) fn was_changed_externally(&mut self) -> bool {
+        let mut any = self.host.was_changed_externally();
         for network in self.networks.values_mut() {
-            any |= network.filter.is_disturbed();
+            any |= network.filter.was_changed_externally();
         }
         any
     }
 
     /// Whether our host rules are in chains shared with other programs.
-    pub(crate) fn is_in_their_chains(&self) -> bool {
+    pub(crate) fn uses_shared_chains(&self) -> bool {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
@@ -149,7 +152,7 @@ impl Ipvs {
             let kind = n.filter.firewall.kind();
             (
                 *vni,
-                rule_locations::ipvs_network(&self.folder, *vni, kind, n.table.as_ref()),
+                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, n.table.as_ref()),
             )
         };
         RuleLocations {
@@ -176,181 +179,186 @@ impl Ipvs {
     }
 
     /// Makes the next pass resync all objects.
-    pub(crate) fn look_again(&mut self) {
-        self.look = true;
+    pub(crate) fn request_resync(&mut self) {
+        self.resync_due = true;
     }
 
     /// Removes this data path from the kernel.
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.networks.clear();
-        self.last = None;
-        self.host.holds = None;
+        self.last_clean = None;
+        self.host.installed = None;
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
-        let wanted = self.shape().want(&DesiredOverlay::default());
+        let wanted = self.overlay_kind().want(&DesiredOverlay::default());
         let round = fabric::reconcile_wanted(wanted, None, Extent::All)?;
-        for failure in failures(&round) {
+        for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
         }
         self.flows = None;
-        Ok(ipvs_flows::remove(&self.pins)?)
+        Ok(ipvs_flows::remove(&self.pin_dir)?)
     }
 
-    fn shape(&self) -> OverlayKind<'_> {
+    fn overlay_kind(&self) -> OverlayKind<'_> {
         OverlayKind::Routed {
-            folder: &self.folder,
+            folder: &self.netns_dir,
             classifiers: true,
             program: self.flows.as_ref().map(FlowProgram::id),
         }
     }
 
-    /// Reads objects only if they should change or a resync is due ([`Self::look_again`]). After a clean pass, handles
-    /// only changed services.
-    pub(crate) fn pass(&mut self, world: &mut PassInputs<'_>, done: &mut PassOutcome) -> Result<(), KernelError> {
-        let extent = match world.inputs.only_add {
-            true => Extent::Additions,
-            false => Extent::All,
+    /// Reads objects only if they should change or a resync is due ([`Self::request_resync`]). After a clean pass,
+    /// handles only changed services.
+    pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> Result<(), KernelError> {
+        let extent = if pass.inputs.only_add {
+            Extent::Additions
+        } else {
+            Extent::All
         };
         // After any failure below, the next pass is a full one.
-        let last = self.last.take().filter(|_| extent == Extent::All);
-        let look = std::mem::replace(&mut self.look, false);
-        let mut now = world.basis();
-        let (desired, there) = match &last {
-            Some(last) if !look && now.has_overlay_of(&last.basis) => {
-                done.attached.clone_from(&last.basis.here.ifindex);
-                (last.desired.clone(), last.there.clone())
+        let last = self.last_clean.take().filter(|_| extent == Extent::All);
+        let resync = std::mem::replace(&mut self.resync_due, false);
+        let mut now = pass.view();
+        let (desired, sandboxes_present) = match &last {
+            Some(last) if !resync && now.has_same_overlay(&last.view) => {
+                outcome.attached.clone_from(&last.view.host.ifindex);
+                (last.desired.clone(), last.sandboxes_present.clone())
             }
-            _ => self.objects(world, extent, done)?,
+            _ => self.apply_objects(pass, extent, outcome)?,
         };
-        done.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
-        now.here.ifindex.clone_from(&done.attached);
-        world.here.ifindex.clone_from(&done.attached);
-        let mut same = last.filter(|last| last.desired == desired && last.there == there);
-        let patched = same.as_mut().is_some_and(|last| self.patch(last, &now, done));
+        outcome.mtu = desired.node.as_ref().map_or(0, |n| n.mtu);
+        now.host.ifindex.clone_from(&outcome.attached);
+        pass.host.ifindex.clone_from(&outcome.attached);
+        let mut unchanged = last.filter(|last| last.desired == desired && last.sandboxes_present == sandboxes_present);
+        let patched = unchanged
+            .as_mut()
+            .is_some_and(|last| self.apply_changed_services(last, &now, outcome));
         if !patched {
-            self.balance(world, &desired, &there, extent, done)?;
+            self.apply_balancing(pass, &desired, &sandboxes_present, extent, outcome)?;
         }
-        if extent == Extent::All && done.problems.is_empty() && done.endpoints.is_empty() {
-            let index = same.filter(|_| patched).map(|last| last.index);
-            self.last = Some(CleanPass {
+        if extent == Extent::All && outcome.problems.is_empty() && outcome.endpoints.is_empty() {
+            let index = unchanged.filter(|_| patched).map(|last| last.index);
+            self.last_clean = Some(CleanPass {
                 index: index.unwrap_or_else(|| EndpointIndex::new(&now.facts)),
-                basis: now,
+                view: now,
                 desired,
-                there,
+                sandboxes_present,
             });
         }
-        done.notes.extend(self.conntrack.problem()?);
+        outcome.warnings.extend(self.conntrack.warning()?);
         Ok(())
     }
 
     /// Applies the network objects. Returns the networks whose sandbox exists.
-    fn objects(
+    fn apply_objects(
         &mut self,
-        world: &mut PassInputs<'_>,
+        pass: &mut PassInputs<'_>,
         extent: Extent,
-        done: &mut PassOutcome,
+        outcome: &mut PassOutcome,
     ) -> Result<(Arc<DesiredOverlay>, BTreeSet<Vni>), KernelError> {
-        let desired = desired::overlay_desired(world.intent, world.facts, &world.here, world.endpoints);
+        let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
         if extent == Extent::All {
-            self.let_go(&desired);
+            self.close_stale_sandboxes(&desired);
         }
-        if self.flows.is_none() && (!desired.endpoints.is_empty() || self.pins.exists()) {
-            self.flows = Some(FlowProgram::open(&self.pins)?);
+        if self.flows.is_none() && (!desired.endpoints.is_empty() || self.pin_dir.exists()) {
+            self.flows = Some(FlowProgram::open(&self.pin_dir)?);
         }
-        let round = world.objects(self.shape().want(&desired), done)?;
+        let round = pass.apply_objects(self.overlay_kind().want(&desired), outcome)?;
         let sandboxes = &round.survey.observed.sandboxes;
-        let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.folder, vni)) {
+        let space = |vni: Vni| match sandboxes.get(&names::sandbox(&self.netns_dir, vni)) {
             Some(ObservedSandbox::Ours(space)) => Some(space),
             _ => None,
         };
         for (id, endpoint) in &desired.endpoints {
             if let Some(link) = space(endpoint.vni).and_then(|space| space.links.get(&names::veth(id)))
-                && !done.endpoints.contains_key(id)
+                && !outcome.endpoints.contains_key(id)
             {
-                done.attached.insert(id.clone(), link.index);
+                outcome.attached.insert(id.clone(), link.index);
             }
         }
-        let there = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
-        let there = there.collect();
-        Ok((Arc::new(desired), there))
+        let sandboxes_present = desired.networks.keys().copied().filter(|vni| space(*vni).is_some());
+        let sandboxes_present = sandboxes_present.collect();
+        Ok((Arc::new(desired), sandboxes_present))
     }
 
     /// Applies all services and their marking rules.
-    fn balance(
+    fn apply_balancing(
         &mut self,
-        world: &PassInputs<'_>,
+        pass: &PassInputs<'_>,
         desired: &DesiredOverlay,
-        there: &BTreeSet<Vni>,
+        sandboxes_present: &BTreeSet<Vni>,
         extent: Extent,
-        done: &mut PassOutcome,
+        outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
-        let mut wanted = desired::mesh_wanted(world.intent, world.facts, &world.here, world.endpoints);
-        self.unmatched.clear();
+        let mut wanted = desired::desired_mesh(pass.intent, pass.facts, &pass.host, pass.endpoints);
+        self.omitted_sctp_ports.clear();
         let mut ports = wanted.services.values().flat_map(|s| &s.ports);
         if ports.any(|p| p.proto == Proto::Sctp) && !self.host.firewall.matches_sctp()? {
-            self.unmatched = wanted.without_sctp();
+            self.omitted_sctp_ports = wanted.without_sctp();
         }
-        done.notes.extend(self.unmatched.iter().map(|p| p.to_string()));
+        outcome
+            .warnings
+            .extend(self.omitted_sctp_ports.iter().map(|p| p.to_string()));
         let mut lowered = lower(&wanted);
-        done.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
+        outcome.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
         if let Some(flows) = &mut self.flows {
             let written = match extent {
                 Extent::All => flows.set_targets(&lowered.targets),
                 Extent::Additions => flows.add_targets(&lowered.targets),
             };
             match written {
-                Ok(writes) => done.writes += writes as u64,
-                Err(e) => done.problems.push(chain(&e)),
+                Ok(writes) => outcome.writes += writes as u64,
+                Err(e) => outcome.problems.push(chain(&e)),
             }
         }
-        self.replaced.clear();
+        self.missing_schedulers.clear();
         for sandbox in lowered.networks.values_mut() {
-            self.settle(&mut sandbox.table);
+            self.adapt_to_kernel(&mut sandbox.table);
         }
-        done.notes.extend(self.replaced.iter().map(|(was, servers)| {
+        outcome.warnings.extend(self.missing_schedulers.iter().map(|(was, servers)| {
             format!(
                 "this kernel's IPVS has no scheduler {was}: {servers} virtual servers have rr instead; hint: netd looks again within a minute after: modprobe ip_vs_{was}"
             )
         }));
         for (vni, rules) in desired::sandbox_rules(desired, &lowered) {
-            if !there.contains(&vni) {
+            if !sandboxes_present.contains(&vni) {
                 continue;
             }
             let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
-            if let Err(e) = self.network(vni, sandbox, rules, extent, done) {
+            if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
                 self.networks.remove(&vni);
-                done.problems.push(format!("network {vni}: {}", chain(&e)));
+                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
             }
         }
-        let rules = desired::host_rules(desired, &lowered, &world.here);
-        done.writes += self.host.apply(rules, extent, |host| host.rules())?;
+        let rules = desired::host_rules(desired, &lowered, &pass.host);
+        outcome.writes += self.host.apply(rules, extent, |host| host.rules())?;
         Ok(())
     }
 
     /// Fast path for changes of backends only, which affect no rule. Returns `false` if a full pass is needed.
-    fn patch(&mut self, last: &mut CleanPass, now: &ViewInputs, done: &mut PassOutcome) -> bool {
-        let is_held = |n: &SandboxHandles| n.table.is_some() && n.filter.holds.is_some();
-        let mut networks = last.there.iter().map(|vni| self.networks.get(vni));
-        let all_held = self.host.holds.is_some() && networks.all(|n| n.is_some_and(is_held));
-        if !all_held || !self.replaced.is_empty() || !self.unmatched.is_empty() {
+    fn apply_changed_services(&mut self, last: &mut CleanPass, now: &ViewInputs, outcome: &mut PassOutcome) -> bool {
+        let is_cached = |n: &SandboxHandles| n.table.is_some() && n.filter.installed.is_some();
+        let mut networks = last.sandboxes_present.iter().map(|vni| self.networks.get(vni));
+        let all_cached = self.host.installed.is_some() && networks.all(|n| n.is_some_and(is_cached));
+        if !all_cached || !self.missing_schedulers.is_empty() || !self.omitted_sctp_ports.is_empty() {
             return false;
         }
-        let Some(services) = now.services_changed(&last.basis) else {
+        let Some(services) = now.services_changed(&last.view) else {
             return false;
         };
-        let services = last.index.follow(&last.basis.facts, &now.facts, services);
+        let services = last.index.follow(&last.view.facts, &now.facts, services);
         if services.services.is_empty() {
             return true;
         }
-        let mut before = lower(&last.basis.mesh_wanted_of(&services));
-        let mut after = lower(&now.mesh_wanted_of(&services));
+        let mut before = lower(&last.view.desired_mesh_for(&services));
+        let mut after = lower(&now.desired_mesh_for(&services));
         if !before.differs_in_backends_alone(&after) {
             return false;
         }
         for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
-            self.settle(&mut sandbox.table);
+            self.adapt_to_kernel(&mut sandbox.table);
         }
-        if !self.replaced.is_empty() {
+        if !self.missing_schedulers.is_empty() {
             return false;
         }
         for (vni, after) in after.networks {
@@ -358,13 +366,14 @@ impl Ipvs {
             let Some(network) = self.networks.get_mut(&vni) else {
                 continue;
             };
-            let Some(mut held) = network.table.take() else {
+            let Some(mut cached) = network.table.take() else {
                 continue;
             };
-            let (before, after) = (before.table_after(&held), after.table_after(&held));
-            if network.tell(vni, &before, &after, Extent::All, done) {
-                held.services.extend(after.services);
-                network.table = Some(held);
+            let before = before.table_after(&cached);
+            let after = after.table_after(&cached);
+            if network.apply_table(vni, &before, &after, Extent::All, outcome) {
+                cached.services.extend(after.services);
+                network.table = Some(cached);
             }
         }
         true
@@ -372,37 +381,37 @@ impl Ipvs {
 
     /// Closes the handles of unwanted or vanished sandboxes. An open handle keeps a namespace and its VXLAN device
     /// alive.
-    fn let_go(&mut self, desired: &DesiredOverlay) {
-        let folder = &self.folder;
+    fn close_stale_sandboxes(&mut self, desired: &DesiredOverlay) {
+        let netns_dir = &self.netns_dir;
         self.networks.retain(|vni, network| {
-            let there = || Netns::open(&names::sandbox(folder, *vni)).is_ok_and(|n| n.id() == network.id);
-            desired.networks.contains_key(vni) && there()
+            let exists = || Netns::open(&names::sandbox(netns_dir, *vni)).is_ok_and(|n| n.id() == network.id);
+            desired.networks.contains_key(vni) && exists()
         });
     }
 
     /// Adapts the table to what this kernel supports.
-    fn settle(&mut self, table: &mut IpvsTable) {
-        if !self.offers.ipv6 {
+    fn adapt_to_kernel(&mut self, table: &mut IpvsTable) {
+        if !self.abilities.ipv6 {
             table.services.retain(|key, _| key.family == Family::V4);
         }
-        for (_, was) in table.settle_for(&self.offers.schedulers) {
-            *self.replaced.entry(was).or_default() += 1;
+        for (_, was) in table.settle_for(&self.abilities.schedulers) {
+            *self.missing_schedulers.entry(was).or_default() += 1;
         }
     }
 
     /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
-    fn network(
+    fn apply_sandbox(
         &mut self,
         vni: Vni,
         sandbox: Sandbox,
         rules: rules::SandboxRules,
         extent: Extent,
-        done: &mut PassOutcome,
+        outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
         let network = match self.networks.entry(vni) {
-            std::collections::btree_map::Entry::Occupied(held) => held.into_mut(),
+            std::collections::btree_map::Entry::Occupied(entry) => entry.into_mut(),
             std::collections::btree_map::Entry::Vacant(free) => {
-                let netns = Netns::open(&names::sandbox(&self.folder, vni))?;
+                let netns = Netns::open(&names::sandbox(&self.netns_dir, vni))?;
                 free.insert(SandboxHandles {
                     id: netns.id(),
                     ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
@@ -411,40 +420,48 @@ impl Ipvs {
                 })
             }
         };
-        let seen = match network.table.take() {
-            Some(seen) => seen,
+        let observed = match network.table.take() {
+            Some(observed) => observed,
             None => network.ipvs.observe()?,
         };
-        let table = sandbox.table_after(&seen);
-        if table == seen || network.tell(vni, &seen, &table, extent, done) {
+        let table = sandbox.table_after(&observed);
+        if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
             network.table = Some(table);
         }
-        done.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
+        outcome.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
         Ok(())
     }
 }
 
 impl SandboxHandles {
     /// Applies the difference between two tables. Returns whether IPVS now holds `wanted`.
-    fn tell(&mut self, vni: Vni, seen: &IpvsTable, wanted: &IpvsTable, extent: Extent, done: &mut PassOutcome) -> bool {
-        let mut steps = mesh::ipvs::plan(seen, wanted);
+    fn apply_table(
+        &mut self,
+        vni: Vni,
+        observed: &IpvsTable,
+        wanted: &IpvsTable,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> bool {
+        let mut steps = mesh::ipvs::plan(observed, wanted);
         if extent == Extent::Additions {
-            steps.retain(adds);
+            steps.retain(is_addition);
         }
         for step in &steps {
             tracing::debug!("network {vni}: {step:?}");
         }
         let report = self.ipvs.apply(&steps);
-        done.writes += report.done as u64;
+        outcome.writes += report.done as u64;
         let failed = report.failed.iter();
-        done.problems
+        outcome
+            .problems
             .extend(failed.map(|(step, e)| format!("network {vni}, {step:?}: {}", chain(e))));
         report.failed.is_empty() && extent == Extent::All
     }
 }
 
 /// Whether a step takes nothing away and replaces nothing.
-fn adds(step: &IpvsStep) -> bool {
+fn is_addition(step: &IpvsStep) -> bool {
     matches!(
         step,
         IpvsStep::SetService { new: true, .. } | IpvsStep::SetDest { new: true, .. }
@@ -455,31 +472,31 @@ impl<T: PartialEq> NamespaceFirewall<T> {
     fn open(netns: &Netns) -> Result<Self, KernelError> {
         Ok(NamespaceFirewall {
             firewall: Firewall::open(netns)?,
-            holds: None,
+            installed: None,
         })
     }
 
     /// Installs the rules for `wanted`. Returns the number of writes.
     fn apply(&mut self, wanted: T, extent: Extent, rules: impl Fn(&T) -> rules::Rules) -> Result<u64, KernelError> {
-        if self.holds.as_ref() == Some(&wanted) {
+        if self.installed.as_ref() == Some(&wanted) {
             return Ok(0);
         }
         // A possibly stale view must not replace existing rules.
         if extent == Extent::Additions && self.firewall.is_there()? {
             return Ok(0);
         }
-        let wrote = match self.holds.take() {
+        let wrote = match self.installed.take() {
             Some(_) => self.firewall.update(&rules(&wanted))?,
             None => self.firewall.apply(&rules(&wanted))?,
         };
-        self.holds = Some(wanted);
+        self.installed = Some(wanted);
         Ok(u64::from(wrote))
     }
 
-    fn is_disturbed(&mut self) -> bool {
+    fn was_changed_externally(&mut self) -> bool {
         let changed = self.firewall.changed().unwrap_or(true);
         if changed {
-            self.holds = None;
+            self.installed = None;
         }
         changed
     }

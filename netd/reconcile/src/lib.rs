@@ -9,12 +9,15 @@ mod address_grace;
 mod conntrack;
 pub mod desired;
 mod ebpf;
+mod error;
 mod foreign_chains;
 mod ipvs;
+mod kernel_events;
 mod map_growth;
 mod network_timeouts;
 mod outcome;
 mod pass;
+mod pass_inputs;
 mod pass_loop;
 mod problem_names;
 mod reserved_ports;
@@ -32,23 +35,24 @@ use std::{
     time::Duration,
 };
 
+use error::KernelError;
+use kernel_events::{watch_ipsec_policies, watch_nftables, watch_rtnetlink};
 use model::ApiError;
 use netd_agent::{
     datapath::{ChosenDatapath, DatapathInputs, Reconcile, Reconciled, StartDatapath},
     datapath_choice,
 };
 use netd_config::{Config, Mode};
-use outcome::KernelError;
-use pass_loop::Loop;
+use pass_loop::PassLoop;
 use tokio::sync::watch;
-use wake::{ResyncHandle, Wake, watch_kernel, watch_policies, watch_rules};
+use wake::{ResyncHandle, Wake};
 
 pub use outcome::PassOutcome;
 pub use pass::KernelHandles;
 
 pub struct Reconciler {
     wake: SyncSender<Wake>,
-    bell: ResyncHandle,
+    resync: ResyncHandle,
     status: watch::Receiver<Arc<Reconciled>>,
     counters: Arc<Mutex<BTreeMap<String, u64>>>,
     chosen: ChosenDatapath,
@@ -60,26 +64,30 @@ impl Reconciler {
     pub fn start(inputs: DatapathInputs, kernel: KernelHandles) -> std::io::Result<Reconciler> {
         // One pending wake covers all changes since the pass began. The extra capacity is for requests (counters,
         // stop).
-        let (wake, woken) = sync_channel(8);
-        let (out, status) = watch::channel(Arc::new(Reconciled::default()));
+        let (wake, wakes) = sync_channel(8);
+        let (status_sender, status) = watch::channel(Arc::new(Reconciled::default()));
         let counters = Arc::new(Mutex::new(BTreeMap::new()));
         let chosen = kernel.chosen().clone();
-        let bell = ResyncHandle {
+        let resync = ResyncHandle {
             wake: wake.clone(),
-            look: Arc::new(AtomicBool::new(true)),
+            requested: Arc::new(AtomicBool::new(true)),
         };
-        watch_kernel(bell.clone())?;
-        watch_policies(bell.clone())?;
+        watch_rtnetlink(resync.clone())?;
+        watch_ipsec_policies(resync.clone())?;
         // A data path that caches its rules polls them for changes itself.
-        watch_rules(bell.clone(), !kernel.trusts(), kernel.others_changed())?;
+        watch_nftables(
+            resync.clone(),
+            !kernel.polls_own_rules(),
+            kernel.foreign_chains_changed(),
+        )?;
         let thread = std::thread::Builder::new().name("reconcile".into()).spawn({
             let counters = counters.clone();
-            let look = bell.look.clone();
-            move || Loop::new(inputs, kernel, woken, out, counters, look).run()
+            let resync_requested = resync.requested.clone();
+            move || PassLoop::new(inputs, kernel, wakes, status_sender, counters, resync_requested).run()
         })?;
         Ok(Reconciler {
             wake,
-            bell,
+            resync,
             status,
             counters,
             chosen,
@@ -99,17 +107,17 @@ impl Reconciler {
 impl Reconcile for Reconciler {
     /// Requests a pass with a full resync.
     fn look(&self) {
-        self.bell.ring();
+        self.resync.request();
     }
 
     /// Requests a pass for changed facts or endpoints, without a full resync.
     fn heard(&self) {
-        let _ = self.wake.try_send(Wake::Heard);
+        let _ = self.wake.try_send(Wake::FactsChanged);
     }
 
     /// Signals a new intent.
     fn decided(&self) {
-        let _ = self.wake.try_send(Wake::Decided);
+        let _ = self.wake.try_send(Wake::IntentChanged);
     }
 
     /// The data path in use, and why.
@@ -124,9 +132,9 @@ impl Reconcile for Reconciler {
 
     /// Counters of the data path that are not 0. Blocking.
     fn counters(&self) -> BTreeMap<String, u64> {
-        let (tell, told) = sync_channel(1);
-        if self.wake.send(Wake::Count(tell)).is_ok() {
-            let _ = told.recv_timeout(Duration::from_secs(2));
+        let (reply, replied) = sync_channel(1);
+        if self.wake.send(Wake::ReadCounters(reply)).is_ok() {
+            let _ = replied.recv_timeout(Duration::from_secs(2));
         }
         self.counters.lock().map(|c| c.clone()).unwrap_or_default()
     }
@@ -139,27 +147,28 @@ impl Reconcile for Reconciler {
 
     /// Removes netd's kernel objects and stops the thread. Blocking.
     fn unload(&self) -> Result<(), String> {
-        let (tell, told) = sync_channel(1);
+        let (reply, replied) = sync_channel(1);
         let sent = self
             .wake
-            .send(Wake::Unload(tell))
+            .send(Wake::Unload(reply))
             .map_err(|_| "the reconciler has ended".to_owned());
-        let done = sent.and_then(|()| {
-            told.recv()
+        let outcome = sent.and_then(|()| {
+            replied
+                .recv()
                 .unwrap_or_else(|_| Err("the reconciler has ended".to_owned()))
         });
         self.join();
-        done
+        outcome
     }
 }
 
-/// Opens what the kernel needs for the data path that this node is to use. The answer starts the reconciler.
+/// Chooses and opens this node's data path. The returned function starts the reconciler.
 pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> {
     let kernel = KernelHandles::open(config, only_add)?;
     Ok(Box::new(move |inputs| Ok(Arc::new(Reconciler::start(inputs, kernel)?))))
 }
 
-/// Whether the mode that the configuration asks for can be had on this host.
-pub fn possible(mode: Mode) -> Result<(), KernelError> {
+/// Fails if this host cannot run the configured mode.
+pub fn check_mode(mode: Mode) -> Result<(), KernelError> {
     datapath_choice::possible(mode).map_err(KernelError::NoIpvs)
 }

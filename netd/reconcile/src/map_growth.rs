@@ -42,80 +42,87 @@ impl MapGrowth {
 
     /// Opens the data path with the sizes that the settings ask for.
     pub(crate) fn open(&self, bpffs: &Path) -> Result<DataPath, BpfError> {
-        let (path, report) = DataPath::open_sized(bpffs, |found| self.sizing.at_start(found))?;
+        let (datapath, report) = DataPath::open_sized(bpffs, |found| self.sizing.at_start(found))?;
         tracing::info!(
             adopted = report.adopted_maps,
             replaced = report.replaced_programs,
-            flows = path.sizes().flows,
+            flows = datapath.sizes().flows,
             "data path opened"
         );
-        Ok(path)
+        Ok(datapath)
     }
 
     /// Whether [`Self::is_due`] must be polled.
-    pub(crate) fn awaits_traffic(&self, path: &DataPath) -> bool {
+    pub(crate) fn awaits_traffic(&self, datapath: &DataPath) -> bool {
         self.preparing.is_some()
-            || self.failure.is_none() && !path.services.get_all().is_empty() && self.sizing.awaits_traffic(path.sizes())
+            || self.failure.is_none()
+                && !datapath.services.get_all().is_empty()
+                && self.sizing.awaits_traffic(datapath.sizes())
     }
 
-    /// Whether [`Self::follow_traffic`] has work to do.
-    pub(crate) fn is_due(&self, path: &DataPath) -> bool {
+    /// Whether [`Self::grow_for_traffic`] has work to do.
+    pub(crate) fn is_due(&self, datapath: &DataPath) -> bool {
         match &self.preparing {
             Some(thread) => thread.is_finished(),
-            None => self.due(path).is_some(),
+            None => self.due_sizes(datapath).is_some(),
         }
     }
 
-    fn due(&self, path: &DataPath) -> Option<Sizes> {
+    fn due_sizes(&self, datapath: &DataPath) -> Option<Sizes> {
         // A counter that cannot be read counts as traffic.
-        let entries = || path.counter(C_FLOW_ENTRIES).unwrap_or(u64::MAX);
-        self.awaits_traffic(path)
-            .then(|| self.sizing.for_traffic(path.sizes(), entries()))?
+        let entries = || datapath.counter(C_FLOW_ENTRIES).unwrap_or(u64::MAX);
+        self.awaits_traffic(datapath)
+            .then(|| self.sizing.for_traffic(datapath.sizes(), entries()))?
     }
 
-    pub(crate) fn forget_failure(&mut self) {
+    pub(crate) fn clear_failure(&mut self) {
         self.failure = None;
     }
 
     /// Gives the maps of flows their full size, once the node has traffic.
-    pub(crate) fn follow_traffic(&mut self, path: &mut DataPath, done: &mut PassOutcome) {
+    pub(crate) fn grow_for_traffic(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) {
         if self.preparing.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.finish(path, done);
-        } else if let Some(sizes) = self.due(path).filter(|_| self.preparing.is_none()) {
+            self.finish(datapath, outcome);
+        } else if let Some(sizes) = self.due_sizes(datapath).filter(|_| self.preparing.is_none()) {
             match Builder::new()
                 .name("map-growth".into())
-                .spawn(path.prepare_resize(sizes))
+                .spawn(datapath.prepare_resize(sizes))
             {
                 Ok(thread) => self.preparing = Some(thread),
-                Err(e) => self.failure = Some(failure("flows", &e)),
+                Err(e) => self.failure = Some(failure_message("flows", &e)),
             }
         }
-        done.notes.extend(self.failure.clone());
+        outcome.warnings.extend(self.failure.clone());
     }
 
     /// Waits for the growth that is being prepared, and completes it.
-    pub(crate) fn finish(&mut self, path: &mut DataPath, done: &mut PassOutcome) {
+    pub(crate) fn finish(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) {
         let Some(thread) = self.preparing.take() else { return };
         let prepared = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        match prepared.and_then(|prepared| path.finish_resize(prepared)) {
-            Ok(()) => grown(path, done),
-            Err(e) => self.failure = Some(failure("flows", &e)),
+        match prepared.and_then(|prepared| datapath.finish_resize(prepared)) {
+            Ok(()) => record_growth(datapath, outcome),
+            Err(e) => self.failure = Some(failure_message("flows", &e)),
         }
     }
 
     /// Makes room for what a plan has left out. Returns whether there is more now.
-    pub(crate) fn make_room(&mut self, path: &mut DataPath, problems: &[MeshProblem], done: &mut PassOutcome) -> bool {
-        let Some(sizes) = self.sizing.for_problems(path.sizes(), problems) else {
+    pub(crate) fn grow_for_services(
+        &mut self,
+        datapath: &mut DataPath,
+        problems: &[MeshProblem],
+        outcome: &mut PassOutcome,
+    ) -> bool {
+        let Some(sizes) = self.sizing.for_problems(datapath.sizes(), problems) else {
             return false;
         };
-        self.finish(path, done);
-        let flows = path.sizes().flows;
-        let outcome = path.resize(Sizes { flows, ..sizes });
-        match &outcome {
-            Ok(()) => grown(path, done),
-            Err(e) => done.problems.push(failure("services", e)),
+        self.finish(datapath, outcome);
+        let flows = datapath.sizes().flows;
+        let resized = datapath.resize(Sizes { flows, ..sizes });
+        match &resized {
+            Ok(()) => record_growth(datapath, outcome),
+            Err(e) => outcome.problems.push(failure_message("services", e)),
         }
-        outcome.is_ok()
+        resized.is_ok()
     }
 }
 
@@ -126,14 +133,14 @@ impl Drop for MapGrowth {
     }
 }
 
-fn grown(path: &DataPath, done: &mut PassOutcome) {
-    tracing::info!(sizes = ?path.sizes(), "the eBPF maps have grown");
-    done.writes += 1;
+fn record_growth(datapath: &DataPath, outcome: &mut PassOutcome) {
+    tracing::info!(sizes = ?datapath.sizes(), "the eBPF maps have grown");
+    outcome.writes += 1;
 }
 
-fn failure(of: &str, e: &(dyn Error + 'static)) -> String {
+fn failure_message(maps: &str, e: &(dyn Error + 'static)) -> String {
     format!(
-        "the eBPF maps of {of} cannot grow: {}; hint: check this host's memory: free -m",
+        "the eBPF maps of {maps} cannot grow: {}; hint: check this host's memory: free -m",
         chain(e)
     )
 }

@@ -18,25 +18,25 @@ pub(crate) struct NetworkTimeouts {
 
 impl NetworkTimeouts {
     /// Visits the changed services only. Returns the contents of the map `timeouts`.
-    pub(crate) fn follow(&mut self, intent: &Intent) -> BTreeMap<u32, IdleTimeouts> {
+    pub(crate) fn update(&mut self, intent: &Intent) -> BTreeMap<u32, IdleTimeouts> {
         let before = std::mem::replace(&mut self.services, intent.services.clone());
         for (_, old, new) in before.diff(&intent.services) {
-            self.count(old, -1);
-            self.count(new, 1);
+            self.adjust_count(old, -1);
+            self.adjust_count(new, 1);
         }
         let all = intent
             .networks
             .iter()
-            .map(|(name, network)| (network.vni.get(), lowered(self.of(name))));
+            .map(|(name, network)| (network.vni.get(), to_idle_timeouts(self.for_network(name))));
         all.filter(|(_, timeouts)| *timeouts != IdleTimeouts::default())
             .collect()
     }
 
-    pub(crate) fn of(&self, network: &Name) -> FlowTimeouts {
+    pub(crate) fn for_network(&self, network: &Name) -> FlowTimeouts {
         Timeouts::kept(self.settings.get(network).into_iter().flat_map(BTreeMap::keys))
     }
 
-    fn count(&mut self, service: Option<&Service>, change: i64) {
+    fn adjust_count(&mut self, service: Option<&Service>, change: i64) {
         let Some(service) = service else { return };
         for network in &service.spec.networks {
             let settings = self.settings.entry(network.clone()).or_default();
@@ -49,7 +49,7 @@ impl NetworkTimeouts {
     }
 }
 
-fn lowered(timeouts: FlowTimeouts) -> IdleTimeouts {
+fn to_idle_timeouts(timeouts: FlowTimeouts) -> IdleTimeouts {
     IdleTimeouts {
         tcp: timeouts.tcp_s,
         tcp_fin: timeouts.tcp_fin_s,

@@ -24,33 +24,35 @@ use crate::{
     address_grace::AddressGrace,
     desired::{self, HostFacts},
     ebpf::Ebpf,
+    error::KernelError,
     foreign_chains::ForeignChains,
     ipvs::Ipvs,
     map_growth::MapGrowth,
-    outcome::{KernelError, PassInputs, PassOutcome},
-    reserved_ports::{PublishedNumbers, ReserveInTasks, ReservedPorts},
+    outcome::PassOutcome,
+    pass_inputs::PassInputs,
+    reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     sysctl_restore::SysctlRestore,
 };
 
 /// Handles to all kernel state that the reconciler writes.
 pub struct KernelHandles {
     rtnl: Rtnl,
-    reserve: ReservedPorts,
-    reserve_in_tasks: ReserveInTasks,
-    published: PublishedNumbers,
-    former: SysctlRestore,
-    memory: LastDatapath,
-    folders: Folders,
+    reserved_ports: ReservedPorts,
+    task_reserved_ports: TaskReservedPorts,
+    published_ports: PublishedPortNumbers,
+    sysctl_restore: SysctlRestore,
+    last_datapath: LastDatapath,
+    dirs: DatapathDirs,
     chosen: ChosenDatapath,
-    way: DatapathHandles,
-    others: ForeignChains,
-    absence: AddressGrace,
+    datapath: DatapathHandles,
+    foreign_chains: ForeignChains,
+    address_grace: AddressGrace,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
-    host: Option<(IpAddr, host::Host)>,
+    cached_host: Option<(IpAddr, host::Host)>,
 }
 
 /// The directories of the data paths.
-struct Folders {
+struct DatapathDirs {
     /// Folder of the sandboxes.
     netns: PathBuf,
     /// Folder of the pins.
@@ -66,75 +68,76 @@ enum DatapathHandles {
 
 impl KernelHandles {
     /// Chooses and opens the data path in the calling thread's namespace, adopting existing objects. For `only_add`,
-    /// see `ReconcilerInputs`.
+    /// see [`DatapathInputs::only_add`].
     pub fn open(config: &Config, only_add: bool) -> Result<KernelHandles, KernelError> {
         let state = &config.node.state_dir;
-        let mut memory = LastDatapath::open(state);
+        let mut last_datapath = LastDatapath::open(state);
         // The table's owner will report a read error shortly.
         let endpoints = Endpoints::open(state).map(|e| e.all().values().filter(|e| e.netns.exists()).count());
-        let before = DatapathLeftovers {
-            last: memory.last(),
+        let leftovers = DatapathLeftovers {
+            last: last_datapath.last(),
             endpoints: endpoints.unwrap_or_default(),
             only_add,
         };
-        let (chosen, offers) = ChosenDatapath::new(config.datapath.mode, before).map_err(KernelError::NoIpvs)?;
+        let (chosen, support) = ChosenDatapath::new(config.datapath.mode, leftovers).map_err(KernelError::NoIpvs)?;
         tracing::info!("data path: {}", chosen.why);
-        if before.endpoints > 0 && before.last != chosen.datapath {
+        if leftovers.endpoints > 0 && leftovers.last != chosen.datapath {
             tracing::warn!(
                 "the data path changes from {} to {} under {} endpoints: they keep their addresses, and connections through virtual addresses and published ports are cut; hint: drain the node before the next change: netctl node drain NODE",
-                datapath_choice::word(before.last),
+                datapath_choice::word(leftovers.last),
                 datapath_choice::word(chosen.datapath),
-                before.endpoints
+                leftovers.endpoints
             );
         }
-        memory.begin(chosen.datapath)?;
-        let folders = Folders {
+        last_datapath.begin(chosen.datapath)?;
+        let dirs = DatapathDirs {
             netns: config.netns_dir(),
             bpffs: config.node.bpffs_dir.clone(),
             ipvs_pins: config.ipvs_pin_dir(),
         };
-        let way = match offers {
-            DatapathSupport::Ipvs(offers) => {
-                DatapathHandles::Ipvs(Box::new(Ipvs::open(&folders.netns, &folders.ipvs_pins, offers)?))
+        let datapath = match support {
+            DatapathSupport::Ipvs(support) => {
+                DatapathHandles::Ipvs(Box::new(Ipvs::open(&dirs.netns, &dirs.ipvs_pins, support)?))
             }
             DatapathSupport::Ebpf => {
                 let growth = MapGrowth::new(config);
-                DatapathHandles::Ebpf(Box::new(Ebpf::open(&folders.bpffs, &folders.netns, growth)?))
+                DatapathHandles::Ebpf(Box::new(Ebpf::open(&dirs.bpffs, &dirs.netns, growth)?))
             }
         };
         Ok(KernelHandles {
             rtnl: Rtnl::open()?,
-            reserve: ReservedPorts::open(state),
-            reserve_in_tasks: ReserveInTasks::open(state),
-            published: PublishedNumbers::default(),
-            former: SysctlRestore::open(state),
-            memory,
-            folders,
+            reserved_ports: ReservedPorts::open(state),
+            task_reserved_ports: TaskReservedPorts::open(state),
+            published_ports: PublishedPortNumbers::default(),
+            sysctl_restore: SysctlRestore::open(state),
+            last_datapath,
+            dirs,
             chosen,
-            way,
-            others: ForeignChains::default(),
-            absence: AddressGrace::default(),
-            host: None,
+            datapath,
+            foreign_chains: ForeignChains::default(),
+            address_grace: AddressGrace::default(),
+            cached_host: None,
         })
     }
 
     /// Removes everything that the previous data path left in the kernel. A node uses exactly one. Runs just before the
     /// new one's first pass, to keep the outage short.
-    fn leave(&mut self, done: &mut PassOutcome) -> Result<(), KernelError> {
-        let Some(old) = self.memory.leaving() else {
+    fn remove_previous_datapath(&mut self, outcome: &mut PassOutcome) -> Result<(), KernelError> {
+        let Some(old) = self.last_datapath.leaving() else {
             return Ok(());
         };
-        let left = match old {
-            Datapath::Ebpf => Ebpf::remains(&self.folders.bpffs)?,
-            Datapath::Ipvs => Ipvs::remains(&self.folders.netns, &self.folders.ipvs_pins)?,
+        let failures = match old {
+            Datapath::Ebpf => Ebpf::remove_leftovers(&self.dirs.bpffs)?,
+            Datapath::Ipvs => Ipvs::remove_leftovers(&self.dirs.netns, &self.dirs.ipvs_pins)?,
         };
-        if left.is_empty() {
+        if failures.is_empty() {
             tracing::info!("nothing of data path {} is left", datapath_choice::word(old));
-            return Ok(self.memory.left()?);
+            return Ok(self.last_datapath.left()?);
         }
         let old = datapath_choice::word(old);
-        done.problems.extend(
-            left.iter()
+        outcome.problems.extend(
+            failures
+                .iter()
                 .map(|e| format!("cannot remove the remains of data path {old}: {e}")),
         );
         Ok(())
@@ -146,55 +149,58 @@ impl KernelHandles {
     }
 
     /// Makes the next pass read the kernel instead of trusting its cached copy.
-    pub fn forget_mirrors(&mut self) {
-        match &mut self.way {
-            DatapathHandles::Ebpf(e) => e.forget_mirrors(),
-            DatapathHandles::Ipvs(i) => i.forget_mirrors(),
+    pub fn invalidate_caches(&mut self) {
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(e) => e.invalidate_caches(),
+            DatapathHandles::Ipvs(i) => i.invalidate_caches(),
         }
     }
 
     /// Makes the next pass resync all objects, including unchanged ones.
-    pub fn look_again(&mut self) {
-        self.host = None;
-        match &mut self.way {
-            DatapathHandles::Ebpf(e) => e.look_again(),
-            DatapathHandles::Ipvs(i) => i.look_again(),
+    pub fn request_resync(&mut self) {
+        self.cached_host = None;
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(e) => e.request_resync(),
+            DatapathHandles::Ipvs(i) => i.request_resync(),
         }
     }
 
-    /// Whether the data path detects changes to its own rules through `is_disturbed`.
-    pub fn trusts(&self) -> bool {
-        matches!(self.way, DatapathHandles::Ipvs(_))
+    /// Whether the data path detects changes to its own rules through `poll_for_changes`.
+    pub fn polls_own_rules(&self) -> bool {
+        matches!(self.datapath, DatapathHandles::Ipvs(_))
     }
 
-    /// Whether `is_disturbed` must be polled.
-    pub fn watches(&self) -> bool {
-        self.trusts() || self.others.polls() || matches!(&self.way, DatapathHandles::Ebpf(e) if e.awaits_traffic())
+    /// Whether `poll_for_changes` must be called periodically.
+    pub fn needs_polling(&self) -> bool {
+        self.polls_own_rules()
+            || self.foreign_chains.needs_polling()
+            || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.awaits_traffic())
     }
 
-    /// Whether something that raises no event needs a pass: another program's change to our objects, or the first traffic.
-    pub fn is_disturbed(&mut self) -> bool {
-        let others = self.others.polls() && self.others.look();
-        let ours = match &mut self.way {
+    /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
+    /// traffic.
+    pub fn poll_for_changes(&mut self) -> bool {
+        let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
+        let datapath_changed = match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.must_grow(),
-            DatapathHandles::Ipvs(i) => i.is_disturbed(),
+            DatapathHandles::Ipvs(i) => i.was_changed_externally(),
         };
-        ours || others
+        datapath_changed || foreign_changed
     }
 
     /// The flag to set when another program changes its packet filter.
-    pub fn others_changed(&self) -> Arc<AtomicBool> {
-        self.others.flag()
+    pub fn foreign_chains_changed(&self) -> Arc<AtomicBool> {
+        self.foreign_chains.changed_flag()
     }
 
     /// Handles such a change. Returns whether a pass is needed to update the status.
-    pub fn follow_others(&mut self) -> bool {
-        self.others.look()
+    pub fn recheck_foreign_chains(&mut self) -> bool {
+        self.foreign_chains.recheck()
     }
 
     /// Counters of the data path that are not 0.
     pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
-        match &mut self.way {
+        match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.counters(),
             DatapathHandles::Ipvs(i) => i.counters(),
         }
@@ -202,37 +208,37 @@ impl KernelHandles {
 
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
-        self.reserve.sync(&BTreeSet::new())?;
-        self.reserve_in_tasks
+        self.reserved_ports.sync(&BTreeSet::new())?;
+        self.task_reserved_ports
             .sync(&BTreeSet::new(), &BTreeMap::new(), &mut Vec::new());
-        match &mut self.way {
+        match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.unload()?,
             DatapathHandles::Ipvs(i) => i.unload()?,
         }
-        self.others.leave()?;
-        self.former.give_back(&BTreeMap::new())?;
+        self.foreign_chains.remove_rules()?;
+        self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
         Ok(())
     }
 
-    /// Runs one pass. Calls `tell` with this host's addresses before writing anything, so that subscribers learn of an
-    /// address change without waiting for the firewall.
+    /// Runs one pass. Calls `publish_addresses` with this host's addresses before writing anything, so that subscribers
+    /// learn of an address change without waiting for the firewall.
     pub fn pass(
         &mut self,
         inputs: &DatapathInputs,
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
         endpoints: &BTreeMap<EndpointId, Endpoint>,
-        tell: &dyn Fn(&BTreeSet<IpAddr>),
+        publish_addresses: &dyn Fn(&BTreeSet<IpAddr>),
     ) -> PassOutcome {
-        let mut done = PassOutcome::default();
-        if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, tell, &mut done) {
-            done.problems.push(chain(&e));
+        let mut outcome = PassOutcome::default();
+        if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, publish_addresses, &mut outcome) {
+            outcome.problems.push(chain(&e));
         }
-        done.locations = match &self.way {
+        outcome.locations = match &self.datapath {
             DatapathHandles::Ebpf(e) => e.locations(intent),
             DatapathHandles::Ipvs(i) => i.locations(),
         };
-        done
+        outcome
     }
 
     fn try_pass(
@@ -241,97 +247,108 @@ impl KernelHandles {
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
         endpoints: &BTreeMap<EndpointId, Endpoint>,
-        tell: &dyn Fn(&BTreeSet<IpAddr>),
-        done: &mut PassOutcome,
+        publish_addresses: &dyn Fn(&BTreeSet<IpAddr>),
+        outcome: &mut PassOutcome,
     ) -> Result<(), KernelError> {
         let vtep = inputs.addresses.borrow().source;
-        let seen = match &self.host {
-            Some((address, seen)) if *address == vtep => seen.clone(),
-            _ => self.host.insert((vtep, host::look(&mut self.rtnl, vtep)?)).1.clone(),
+        let observed_host = match &self.cached_host {
+            Some((address, observed_host)) if *address == vtep => observed_host.clone(),
+            _ => {
+                let observed_host = host::look(&mut self.rtnl, vtep)?;
+                self.cached_host = Some((vtep, observed_host.clone()));
+                observed_host
+            }
         };
-        tell(&seen.addresses);
-        done.addresses = Some(seen.addresses.clone());
-        done.again = self.absence.wait(seen.underlay.is_some(), Instant::now());
-        if done.again.is_some() {
+        publish_addresses(&observed_host.addresses);
+        outcome.addresses = Some(observed_host.addresses.clone());
+        outcome.postponed_for = self
+            .address_grace
+            .hold_off(observed_host.underlay.is_some(), Instant::now());
+        if outcome.postponed_for.is_some() {
             return Ok(());
         }
-        let underlay_mtu = match &seen.underlay {
+        let underlay_mtu = match &observed_host.underlay {
             Some((_, mtu)) => *mtu,
             None => {
-                done.problems.push(format!(
+                outcome.problems.push(format!(
                     "no device of this host holds the data-path address {vtep}; hint: set datapath.address or cluster.advertise in netd's configuration to one of this host's: ip address show"
                 ));
                 1500
             }
         };
-        let here = HostFacts {
+        let host = HostFacts {
             me: inputs.me,
             datapath: self.chosen.datapath,
             vtep,
             vxlan_port: intent.settings.data_path_port,
             underlay_mtu,
-            uplinks: seen.uplinks.clone(),
-            ways: seen.ways.clone(),
-            answers: match self.chosen.datapath {
-                Datapath::Ipvs => host::answers(&mut self.rtnl, &seen.addresses)?,
+            uplinks: observed_host.uplinks.clone(),
+            ingress_devices: observed_host.ways.clone(),
+            reply_tables: match self.chosen.datapath {
+                Datapath::Ipvs => host::answers(&mut self.rtnl, &observed_host.addresses)?,
                 Datapath::Ebpf => BTreeMap::new(),
             },
-            direct: false,
-            addresses: seen.addresses.clone(),
-            devices: seen.devices.clone(),
+            direct_tunnel: false,
+            addresses: observed_host.addresses.clone(),
+            devices: observed_host.devices.clone(),
             ifindex: BTreeMap::new(),
         };
-        done.notes.extend(desired::unreached(intent, facts, &here));
+        outcome
+            .warnings
+            .extend(desired::unreachable_nodes(intent, facts, &host));
         if let Some((name, subnet)) = view::inside(intent, vtep) {
-            done.notes.push(format!(
+            outcome.warnings.push(format!(
                 "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
             ));
         }
-        let published = self.published.follow(&intent.services);
-        let reserved = match inputs.only_add {
-            true => self.reserve.sync(&(published | &self.reserve.held())),
-            false => self.reserve.sync(published),
+        let published = self.published_ports.update(&intent.services);
+        let reserved = if inputs.only_add {
+            self.reserved_ports.sync(&(published | &self.reserved_ports.owned()))
+        } else {
+            self.reserved_ports.sync(published)
         };
         match reserved {
-            Ok(n) => done.writes += n,
-            Err(e) => done.problems.push(chain(&e)),
+            Ok(n) => outcome.writes += n,
+            Err(e) => outcome.problems.push(chain(&e)),
         }
         if !inputs.only_add {
-            self.leave(done)?;
+            self.remove_previous_datapath(outcome)?;
         }
-        let mut world = PassInputs {
+        let mut pass = PassInputs {
             inputs,
             intent,
             facts,
             endpoints,
-            seen,
-            former: &mut self.former,
-            here,
+            observed_host,
+            sysctl_restore: &mut self.sysctl_restore,
+            host,
         };
-        let passed = match &mut self.way {
-            DatapathHandles::Ebpf(e) => e.pass(&mut world, done),
-            DatapathHandles::Ipvs(i) => i.pass(&mut world, done),
+        let result = match &mut self.datapath {
+            DatapathHandles::Ebpf(e) => e.pass(&mut pass, outcome),
+            DatapathHandles::Ipvs(i) => i.pass(&mut pass, outcome),
         };
         // Reserve ports before the task is reported as attached and its command starts.
         let mut tasks: BTreeMap<&Path, BTreeSet<u32>> = BTreeMap::new();
         for (id, e) in endpoints {
             let devices = tasks.entry(&e.netns).or_default();
-            devices.extend(done.attached.get(id));
+            devices.extend(outcome.attached.get(id));
         }
-        let problems = &mut done.problems;
-        done.writes += self.reserve_in_tasks.sync(self.published.ports(), &tasks, problems);
-        let in_chain = match &self.way {
+        let problems = &mut outcome.problems;
+        outcome.writes += self
+            .task_reserved_ports
+            .sync(self.published_ports.ports(), &tasks, problems);
+        let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
-            DatapathHandles::Ipvs(i) => i.is_in_their_chains(),
+            DatapathHandles::Ipvs(i) => i.uses_shared_chains(),
         };
-        let ways = RequiredTraffic {
+        let required = RequiredTraffic {
             // In a shared chain, our own rules already come first.
-            devices: (!in_chain).then(|| overlay::names::VETH_PREFIX.to_owned()),
+            devices: (!in_shared_chains).then(|| overlay::names::VETH_PREFIX.to_owned()),
             tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
         };
-        done.writes += self.others.keep(ways)?;
-        done.obstacles = self.others.obstacles().to_vec();
-        done.notes.extend_from_slice(&done.obstacles);
-        passed
+        outcome.writes += self.foreign_chains.sync(required)?;
+        outcome.obstacles = self.foreign_chains.obstacles().to_vec();
+        outcome.warnings.extend_from_slice(&outcome.obstacles);
+        result
     }
 }

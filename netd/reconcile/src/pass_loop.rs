@@ -19,62 +19,62 @@ use tokio::sync::watch;
 use crate::{
     pass::KernelHandles,
     problem_names,
-    wake::{IDLE, Wake},
+    wake::{RESYNC_INTERVAL, Wake},
 };
 
 /// Delay before a pass, so that a burst of changes costs one plan.
-const GATHER: Duration = Duration::from_millis(3);
+const DEBOUNCE: Duration = Duration::from_millis(3);
 /// A changed row or endpoint gets its pass at once, if the last pass ended this long ago.
-const QUIET: Duration = Duration::from_millis(10);
+const QUIET_PERIOD: Duration = Duration::from_millis(10);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
 /// idle daemon's work.
-const MAPS: Duration = Duration::from_secs(60);
+const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 /// Poll interval for outside changes to our rules.
-const RULES: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
 /// Reported while this node has neither a saved view nor a manager.
-const NOTHING_KNOWN: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
+const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
 
-pub(crate) struct Loop {
+pub(crate) struct PassLoop {
     inputs: DatapathInputs,
     kernel: KernelHandles,
-    woken: Receiver<Wake>,
-    out: watch::Sender<Arc<Reconciled>>,
+    wakes: Receiver<Wake>,
+    status: watch::Sender<Arc<Reconciled>>,
     counters: Arc<Mutex<BTreeMap<String, u64>>>,
-    total: u64,
+    total_writes: u64,
     runs: u64,
     /// Forces the next pass to resync all objects.
-    look: Arc<AtomicBool>,
+    resync_requested: Arc<AtomicBool>,
     /// Time of the last full resync.
-    looked: Instant,
+    last_resync: Instant,
     /// Intent of the last pass, if that left no problem.
-    passed: Option<Arc<Intent>>,
+    applied_intent: Option<Arc<Intent>>,
     /// When the maps were read last.
-    read: Instant,
+    caches_read_at: Instant,
 }
 
 enum WakeEffect {
-    /// A pass after [`GATHER`].
+    /// A pass after [`DEBOUNCE`].
     Pass,
-    /// The same, or at once after [`QUIET`].
-    Hurry,
+    /// The same, or at once after [`QUIET_PERIOD`].
+    PassPromptly,
     Wait,
-    End,
+    Stop,
 }
 
 enum PassEnd {
     /// No problems.
-    Whole,
+    Clean,
     /// Some steps failed and need a retry.
-    InPart,
-    /// Postponed before any write; see `PassOutcome::again`.
-    NotYet(Duration),
+    Failed,
+    /// Postponed before any write; see `PassOutcome::postponed_for`.
+    Postponed(Duration),
 }
 
 /// Whether two intents need the same kernel state. Many changes, such as new keys, do not affect it.
-fn same_kernel(a: &Intent, b: &Intent) -> bool {
+fn needs_same_kernel_state(a: &Intent, b: &Intent) -> bool {
     let parts = |i: &Intent| (i.cluster.is_empty(), i.revision == 0);
     parts(a) == parts(b)
         && a.nodes == b.nodes
@@ -87,60 +87,61 @@ fn same_kernel(a: &Intent, b: &Intent) -> bool {
 }
 
 /// The delay before the pass for a changed row or endpoint. A resync always waits, since kernel events come in bursts.
-fn gather_time(since_last_pass: Duration, resyncs: bool) -> Duration {
-    match since_last_pass >= QUIET && !resyncs {
-        true => Duration::ZERO,
-        false => GATHER,
+fn debounce_delay(since_last_pass: Duration, resyncs: bool) -> Duration {
+    if since_last_pass >= QUIET_PERIOD && !resyncs {
+        Duration::ZERO
+    } else {
+        DEBOUNCE
     }
 }
 
-impl Loop {
+impl PassLoop {
     pub(crate) fn new(
         inputs: DatapathInputs,
         kernel: KernelHandles,
-        woken: Receiver<Wake>,
-        out: watch::Sender<Arc<Reconciled>>,
+        wakes: Receiver<Wake>,
+        status: watch::Sender<Arc<Reconciled>>,
         counters: Arc<Mutex<BTreeMap<String, u64>>>,
-        look: Arc<AtomicBool>,
-    ) -> Loop {
-        Loop {
+        resync_requested: Arc<AtomicBool>,
+    ) -> PassLoop {
+        PassLoop {
             inputs,
             kernel,
-            woken,
-            out,
+            wakes,
+            status,
             counters,
-            total: 0,
+            total_writes: 0,
             runs: 0,
-            look,
-            looked: Instant::now(),
-            passed: None,
-            read: Instant::now(),
+            resync_requested,
+            last_resync: Instant::now(),
+            applied_intent: None,
+            caches_read_at: Instant::now(),
         }
     }
 
     pub(crate) fn run(mut self) {
         let mut retry = RETRY.0;
         loop {
-            let passed = self.pass();
-            if !matches!(passed, PassEnd::Whole) {
-                self.passed = None;
+            let end = self.pass();
+            if !matches!(end, PassEnd::Clean) {
+                self.applied_intent = None;
             }
             if self.runs == 1 {
                 // Release the memory that loading the programs used.
                 kernel::heap::trim();
             }
-            let pause = match passed {
-                PassEnd::Whole => {
+            let pause = match end {
+                PassEnd::Clean => {
                     retry = RETRY.0;
                     // Passes for changed facts do not postpone the full resync.
-                    IDLE.saturating_sub(self.looked.elapsed())
+                    RESYNC_INTERVAL.saturating_sub(self.last_resync.elapsed())
                 }
-                PassEnd::InPart => {
+                PassEnd::Failed => {
                     let now = retry;
                     retry = (retry * 2).min(RETRY.1);
                     now
                 }
-                PassEnd::NotYet(left) => left,
+                PassEnd::Postponed(left) => left,
             };
             if !self.wait(pause) {
                 return;
@@ -151,89 +152,94 @@ impl Loop {
     /// Waits until a pass is due. Returns `false` to stop.
     fn wait(&mut self, pause: Duration) -> bool {
         let began = Instant::now();
-        let (until, mut gather) = (began + pause, GATHER);
+        let until = began + pause;
+        let mut delay = DEBOUNCE;
         loop {
             let mut left = until.saturating_duration_since(Instant::now());
-            if self.kernel.watches() && left > RULES {
-                left = RULES;
+            if self.kernel.needs_polling() && left > POLL_INTERVAL {
+                left = POLL_INTERVAL;
             }
-            match self.woken.recv_timeout(left) {
-                Ok(wake) => match self.heed(wake) {
+            match self.wakes.recv_timeout(left) {
+                Ok(wake) => match self.handle_wake(wake) {
                     WakeEffect::Pass => break,
-                    WakeEffect::Hurry => {
-                        gather = gather_time(began.elapsed(), self.look.load(Ordering::Acquire));
+                    WakeEffect::PassPromptly => {
+                        delay = debounce_delay(began.elapsed(), self.resync_requested.load(Ordering::Acquire));
                         break;
                     }
                     // A resync request may have found the channel full.
-                    WakeEffect::Wait if self.look.load(Ordering::Acquire) => break,
+                    WakeEffect::Wait if self.resync_requested.load(Ordering::Acquire) => break,
                     WakeEffect::Wait => {}
-                    WakeEffect::End => return false,
+                    WakeEffect::Stop => return false,
                 },
                 Err(RecvTimeoutError::Disconnected) => return false,
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if self.kernel.is_disturbed() {
+                    if self.kernel.poll_for_changes() {
                         break;
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.look.store(true, Ordering::Release);
-                    if self.read.elapsed() >= MAPS {
-                        self.read = Instant::now();
-                        self.kernel.forget_mirrors();
+                    self.resync_requested.store(true, Ordering::Release);
+                    if self.caches_read_at.elapsed() >= CACHE_LIFETIME {
+                        self.caches_read_at = Instant::now();
+                        self.kernel.invalidate_caches();
                     }
                     return true;
                 }
             }
         }
-        std::thread::sleep(gather);
+        std::thread::sleep(delay);
         // One pass handles all pending wakes.
-        while let Ok(wake) = self.woken.try_recv() {
-            if matches!(self.heed(wake), WakeEffect::End) {
+        while let Ok(wake) = self.wakes.try_recv() {
+            if matches!(self.handle_wake(wake), WakeEffect::Stop) {
                 return false;
             }
         }
         true
     }
 
-    fn heed(&mut self, wake: Wake) -> WakeEffect {
+    fn handle_wake(&mut self, wake: Wake) -> WakeEffect {
         match wake {
-            Wake::Look => WakeEffect::Pass,
-            Wake::Heard => WakeEffect::Hurry,
-            Wake::Others => match self.kernel.follow_others() {
-                true => WakeEffect::Pass,
-                false => WakeEffect::Wait,
-            },
-            Wake::Decided => self.decided(),
-            Wake::Count(tell) => {
-                self.count();
-                let _ = tell.try_send(());
+            Wake::Resync => WakeEffect::Pass,
+            Wake::FactsChanged => WakeEffect::PassPromptly,
+            Wake::ForeignChainsChanged => {
+                if self.kernel.recheck_foreign_chains() {
+                    WakeEffect::Pass
+                } else {
+                    WakeEffect::Wait
+                }
+            }
+            Wake::IntentChanged => self.handle_new_intent(),
+            Wake::ReadCounters(reply) => {
+                self.read_counters();
+                let _ = reply.try_send(());
                 WakeEffect::Wait
             }
-            Wake::Unload(tell) => {
-                let _ = tell.send(self.kernel.unload().map_err(|e| e.to_string()));
-                WakeEffect::End
+            Wake::Unload(reply) => {
+                let _ = reply.send(self.kernel.unload().map_err(|e| e.to_string()));
+                WakeEffect::Stop
             }
-            Wake::Stop => WakeEffect::End,
+            Wake::Stop => WakeEffect::Stop,
         }
     }
 
     /// Marks a new intent as applied without a pass, if it needs no kernel change.
-    fn decided(&mut self) -> WakeEffect {
+    fn handle_new_intent(&mut self) -> WakeEffect {
         let now = self.inputs.intent.borrow().clone();
-        match &self.passed {
-            Some(passed) if same_kernel(passed, &now) => {}
+        match &self.applied_intent {
+            Some(applied) if needs_same_kernel_state(applied, &now) => {}
             _ => return WakeEffect::Pass,
         }
         let revision = now.revision;
-        self.passed = Some(now);
-        self.out.send_modify(|status| {
+        self.applied_intent = Some(now);
+        self.status.send_modify(|status| {
             let status = Arc::make_mut(status);
-            (status.applied, status.tried) = (revision, revision);
+            status.applied = revision;
+            status.tried = revision;
         });
         WakeEffect::Wait
     }
 
-    fn count(&mut self) {
+    fn read_counters(&mut self) {
         match self.kernel.counters() {
             Ok(now) => {
                 if let Ok(mut c) = self.counters.lock() {
@@ -245,10 +251,10 @@ impl Loop {
     }
 
     fn pass(&mut self) -> PassEnd {
-        let asked = self.look.swap(false, Ordering::AcqRel);
-        if asked || self.looked.elapsed() >= IDLE {
-            self.kernel.look_again();
-            self.looked = Instant::now();
+        let requested = self.resync_requested.swap(false, Ordering::AcqRel);
+        if requested || self.last_resync.elapsed() >= RESYNC_INTERVAL {
+            self.kernel.request_resync();
+            self.last_resync = Instant::now();
         }
         let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
@@ -261,19 +267,19 @@ impl Loop {
             .unwrap_or_default();
         // The namespace path of an ended process may lead to another process by now.
         let (ended, endpoints): (BTreeMap<_, _>, BTreeMap<_, _>) = endpoints.into_iter().partition(|(_, e)| e.ended);
-        let before = self.out.borrow().clone();
+        let before = self.status.borrow().clone();
         if intent.revision == 0 {
             // An unknown intent must not be treated as an empty one.
             self.runs += 1;
             let mut status = (*before).clone();
             status.writes.runs = self.runs;
-            status.problems = vec![NOTHING_KNOWN.to_owned()];
-            self.out.send_replace(Arc::new(status));
-            return PassEnd::Whole;
+            status.problems = vec![NO_INTENT.to_owned()];
+            self.status.send_replace(Arc::new(status));
+            return PassEnd::Clean;
         }
-        let out = &self.out;
-        let tell = |addresses: &BTreeSet<IpAddr>| {
-            out.send_if_modified(|status| {
+        let status_sender = &self.status;
+        let publish_addresses = |addresses: &BTreeSet<IpAddr>| {
+            status_sender.send_if_modified(|status| {
                 let new = status.addresses != *addresses;
                 if new {
                     Arc::make_mut(status).addresses.clone_from(addresses);
@@ -281,43 +287,48 @@ impl Loop {
                 new
             });
         };
-        let mut done = self.kernel.pass(&self.inputs, &intent, &facts, &endpoints, &tell);
-        for text in done.problems.iter_mut().chain(&mut done.notes) {
+        let mut outcome = self
+            .kernel
+            .pass(&self.inputs, &intent, &facts, &endpoints, &publish_addresses);
+        for text in outcome.problems.iter_mut().chain(&mut outcome.warnings) {
             problem_names::name_services(&intent, text);
         }
-        if let Some(left) = done.again {
+        if let Some(left) = outcome.postponed_for {
             // The previous status still holds.
-            return PassEnd::NotYet(left);
+            return PassEnd::Postponed(left);
         }
-        self.total += done.writes;
+        self.total_writes += outcome.writes;
         self.runs += 1;
-        let clean = done.problems.is_empty();
-        for note in done.notes.iter().filter(|n| !before.problems.contains(n)) {
-            tracing::warn!("{note}");
+        let clean = outcome.problems.is_empty();
+        for warning in outcome.warnings.iter().filter(|n| !before.problems.contains(n)) {
+            tracing::warn!("{warning}");
         }
-        if done.writes > 0 || done.problems != before.problems {
+        if outcome.writes > 0 || outcome.problems != before.problems {
             tracing::info!(
                 revision = intent.revision,
-                writes = done.writes,
-                problems = done.problems.len(),
+                writes = outcome.writes,
+                problems = outcome.problems.len(),
                 us = began.elapsed().as_micros() as u64,
                 "reconciled"
             );
         }
-        for p in done.problems.iter().filter(|p| !before.problems.contains(p)) {
+        for p in outcome.problems.iter().filter(|p| !before.problems.contains(p)) {
             tracing::warn!("not applied: {p}");
         }
-        done.problems.append(&mut done.notes);
+        outcome.problems.append(&mut outcome.warnings);
         for id in ended.keys() {
             let why = format!("its process has ended; try: netctl endpoint rm {id}");
-            done.endpoints.insert(id.clone(), why);
+            outcome.endpoints.insert(id.clone(), why);
         }
         if let Ok(mut table) = self.inputs.endpoints.lock() {
             for (id, e) in endpoints.iter().chain(&ended) {
-                let attached = done.attached.contains_key(id);
-                let problem = done.endpoints.get(id).cloned();
+                let attached = outcome.attached.contains_key(id);
+                let problem = outcome.endpoints.get(id).cloned();
                 if e.attached != attached || e.problem != problem {
-                    table.note(id, |e| (e.attached, e.problem) = (attached, problem));
+                    table.note(id, |e| {
+                        e.attached = attached;
+                        e.problem = problem;
+                    });
                 }
             }
         }
@@ -327,24 +338,21 @@ impl Loop {
             tried: intent.revision,
             held: view::held(&facts),
             writes: KernelWrites {
-                last: done.writes,
-                total: self.total,
+                last: outcome.writes,
+                total: self.total_writes,
                 runs: self.runs,
             },
-            problems: done.problems,
-            obstacles: done.obstacles,
-            endpoints: done.endpoints,
-            attached: done.attached,
-            mtu: done.mtu,
-            addresses: done.addresses.unwrap_or(before.addresses.clone()),
-            locations: done.locations,
+            problems: outcome.problems,
+            obstacles: outcome.obstacles,
+            endpoints: outcome.endpoints,
+            attached: outcome.attached,
+            mtu: outcome.mtu,
+            addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
+            locations: outcome.locations,
         };
-        self.out.send_replace(Arc::new(status));
-        self.passed = Some(intent);
-        match clean {
-            true => PassEnd::Whole,
-            false => PassEnd::InPart,
-        }
+        self.status.send_replace(Arc::new(status));
+        self.applied_intent = Some(intent);
+        if clean { PassEnd::Clean } else { PassEnd::Failed }
     }
 }
 
@@ -354,9 +362,9 @@ mod tests {
 
     #[test]
     fn only_the_first_change_after_a_quiet_time_skips_the_gathering() {
-        assert_eq!(gather_time(QUIET, false), Duration::ZERO);
-        assert_eq!(gather_time(QUIET / 2, false), GATHER);
-        assert_eq!(gather_time(IDLE, true), GATHER);
+        assert_eq!(debounce_delay(QUIET_PERIOD, false), Duration::ZERO);
+        assert_eq!(debounce_delay(QUIET_PERIOD / 2, false), DEBOUNCE);
+        assert_eq!(debounce_delay(RESYNC_INTERVAL, true), DEBOUNCE);
     }
 
     #[test]
@@ -370,9 +378,12 @@ mod tests {
         other.revision = 8;
         other.settings.task_history_limit += 1;
         other.trust.gossip.push(2);
-        assert!(same_kernel(&one, &other));
+        assert!(needs_same_kernel_state(&one, &other));
         other.placements.insert("web".parse().unwrap(), Default::default());
-        assert!(!same_kernel(&one, &other));
-        assert!(!same_kernel(&Intent::default(), &one), "nothing known is another thing");
+        assert!(!needs_same_kernel_state(&one, &other));
+        assert!(
+            !needs_same_kernel_state(&Intent::default(), &one),
+            "nothing known is another thing"
+        );
     }
 }

@@ -11,8 +11,8 @@ use overlay::names;
 /// Published ports of the IPVS data path.
 pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
     DatapathLocation {
-        rules: rules(kind),
-        look: look(kind, ""),
+        rules: describe_rules(kind),
+        look: inspect_commands(kind, ""),
         ..DatapathLocation::default()
     }
 }
@@ -21,7 +21,7 @@ pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
 pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: Option<&IpvsTable>) -> DatapathLocation {
     let path = names::sandbox(folder, vni).display().to_string();
     let enter = format!("nsenter --net={path} ");
-    let kept = |t: &IpvsTable| FlowTimeouts {
+    let timeouts = |t: &IpvsTable| FlowTimeouts {
         tcp_s: t.timeouts.tcp,
         tcp_fin_s: t.timeouts.tcp_fin,
         udp_s: t.timeouts.udp,
@@ -41,12 +41,12 @@ pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: O
         devices: devices.into(),
         rules: format!(
             "IPVS services by mark, marks by {}; who may send, and where replies go, by filters at the devices",
-            rules(kind)
+            describe_rules(kind)
         ),
-        kept: table.map(kept),
+        kept: table.map(timeouts),
         look: [format!("{enter}ipvsadm -Ln")]
             .into_iter()
-            .chain(look(kind, &enter))
+            .chain(inspect_commands(kind, &enter))
             .chain([format!("{enter}tc -s filter show dev {} ingress", names::tunnel(vni))])
             .collect(),
         namespace: Some(path),
@@ -74,7 +74,7 @@ pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes) -> DatapathLocation {
     }
 }
 
-fn rules(kind: FirewallKind) -> String {
+fn describe_rules(kind: FirewallKind) -> String {
     match kind {
         FirewallKind::Nftables => "nf_tables, table inet netd".to_owned(),
         FirewallKind::Iptables => {
@@ -84,7 +84,7 @@ fn rules(kind: FirewallKind) -> String {
 }
 
 /// Commands that show the rules. Every namespace has rules for both address families.
-fn look(kind: FirewallKind, enter: &str) -> Vec<String> {
+fn inspect_commands(kind: FirewallKind, enter: &str) -> Vec<String> {
     let commands: &[&str] = match kind {
         FirewallKind::Nftables => &["nft list table inet netd"],
         FirewallKind::Iptables => &["iptables-legacy-save", "ip6tables-legacy-save"],
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_is_found_by_what_is_told() {
+    fn a_location_names_the_namespace_devices_and_commands() {
         let vni = Vni::try_from(4097).unwrap();
         let table = IpvsTable::default();
         let location = ipvs_network(Path::new("/run/netd/netns"), vni, FirewallKind::Iptables, Some(&table));

@@ -12,18 +12,18 @@ use kernel::sysctl::{self, SysctlError};
 use overlay::Sysctl;
 
 /// The sysctls to restore, by the last part of their key.
-const OWN: [&str; 3] = ["accept_local", "route_localnet", "send_redirects"];
+const RESTORED: [&str; 3] = ["accept_local", "route_localnet", "send_redirects"];
 
 /// The original values, saved in the state directory to survive a restart.
 #[derive(Debug)]
 pub(crate) struct SysctlRestore {
     file: PathBuf,
-    was: BTreeMap<String, FormerValue>,
+    changed: BTreeMap<String, ChangedSysctl>,
 }
 
 /// A setting that netd has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct FormerValue {
+struct ChangedSysctl {
     before: String,
     ours: String,
 }
@@ -31,44 +31,49 @@ struct FormerValue {
 impl SysctlRestore {
     pub(crate) fn open(state_dir: &Path) -> SysctlRestore {
         let file = state_dir.join("former-settings");
-        let was = std::fs::read_to_string(&file).map(|t| parse(&t)).unwrap_or_default();
-        SysctlRestore { file, was }
+        let changed = std::fs::read_to_string(&file).map(|t| parse(&t)).unwrap_or_default();
+        SysctlRestore { file, changed }
     }
 
     /// Records the original values. Call before a pass sets `wanted`.
-    pub(crate) fn note(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<(), SysctlError> {
-        let before = self.was.clone();
-        for (key, sysctl) in wanted.iter().filter(|(key, _)| is_own(key)) {
+    pub(crate) fn record_originals(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<(), SysctlError> {
+        let before = self.changed.clone();
+        for (key, sysctl) in wanted.iter().filter(|(key, _)| is_restored(key)) {
             let now = sysctl::read(key)?;
-            note(&mut self.was, key, now.as_deref(), sysctl.value);
+            record_original(&mut self.changed, key, now.as_deref(), sysctl.value);
         }
-        if self.was != before {
-            self.write();
+        if self.changed != before {
+            self.save();
         }
         Ok(())
     }
 
     /// Restores sysctls that are no longer wanted. Returns the number of writes.
-    pub(crate) fn give_back(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<u64, SysctlError> {
-        let due: Vec<String> = self.was.keys().filter(|k| !wanted.contains_key(*k)).cloned().collect();
+    pub(crate) fn restore_unwanted(&mut self, wanted: &BTreeMap<String, Sysctl>) -> Result<u64, SysctlError> {
+        let due: Vec<String> = self
+            .changed
+            .keys()
+            .filter(|k| !wanted.contains_key(*k))
+            .cloned()
+            .collect();
         let mut writes = 0;
         for key in &due {
-            let Some(was) = self.was.get(key) else { continue };
+            let Some(change) = self.changed.get(key) else { continue };
             // Leave a value that someone else has changed since.
-            if sysctl::read(key)?.as_ref() == Some(&was.ours) {
-                writes += u64::from(sysctl::set(key, &was.before)?);
+            if sysctl::read(key)?.as_ref() == Some(&change.ours) {
+                writes += u64::from(sysctl::set(key, &change.before)?);
             }
-            self.was.remove(key);
+            self.changed.remove(key);
         }
         if !due.is_empty() {
-            self.write();
+            self.save();
         }
         Ok(writes)
     }
 
-    fn write(&self) {
+    fn save(&self) {
         let lines: String = self
-            .was
+            .changed
             .iter()
             .map(|(k, w)| format!("{k} {} {}\n", w.before, w.ours))
             .collect();
@@ -78,27 +83,31 @@ impl SysctlRestore {
     }
 }
 
-fn is_own(key: &str) -> bool {
+fn is_restored(key: &str) -> bool {
     let mut parts = key.split('/').rev();
-    let (last, device) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    OWN.contains(&last) && matches!(device, "lo" | "all")
+    let last = parts.next().unwrap_or_default();
+    let device = parts.next().unwrap_or_default();
+    RESTORED.contains(&last) && matches!(device, "lo" | "all")
 }
 
 /// Records the original of a sysctl that changes from `now` to `ours`.
-fn note(was: &mut BTreeMap<String, FormerValue>, key: &str, now: Option<&str>, ours: &str) {
+fn record_original(changed: &mut BTreeMap<String, ChangedSysctl>, key: &str, now: Option<&str>, ours: &str) {
     // An equal value needs no record. Any other is the value to restore, even if it was set after ours.
     if let Some(now) = now.filter(|now| *now != ours) {
-        let (before, ours) = (now.to_owned(), ours.to_owned());
-        was.insert(key.to_owned(), FormerValue { before, ours });
+        let before = now.to_owned();
+        let ours = ours.to_owned();
+        changed.insert(key.to_owned(), ChangedSysctl { before, ours });
     }
 }
 
 /// Parses lines of key, original value and our value. Skips damaged lines.
-fn parse(text: &str) -> BTreeMap<String, FormerValue> {
+fn parse(text: &str) -> BTreeMap<String, ChangedSysctl> {
     let line = |line: &str| {
         let mut words = line.split_whitespace().map(str::to_owned);
-        let (key, before, ours) = (words.next()?, words.next()?, words.next()?);
-        is_own(&key).then_some((key, FormerValue { before, ours }))
+        let key = words.next()?;
+        let before = words.next()?;
+        let ours = words.next()?;
+        is_restored(&key).then_some((key, ChangedSysctl { before, ours }))
     };
     text.lines().filter_map(line).collect()
 }
@@ -116,7 +125,7 @@ mod tests {
     }
 
     /// Runs `f` in a new network namespace with a host's initial sysctls.
-    fn alone(f: impl FnOnce(&Path) + Send) {
+    fn in_new_namespace(f: impl FnOnce(&Path) + Send) {
         let dir = std::env::temp_dir().join(format!("netd-former-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         kernel::netns::run_in_new(|| f(&dir)).unwrap();
@@ -125,34 +134,34 @@ mod tests {
 
     #[test]
     fn a_setting_is_given_back_also_after_a_restart() {
-        alone(|dir| {
-            let mut former = SysctlRestore::open(dir);
-            former.note(&wanted()).unwrap();
+        in_new_namespace(|dir| {
+            let mut restore = SysctlRestore::open(dir);
+            restore.record_originals(&wanted()).unwrap();
             assert!(sysctl::set(KEY, "1").unwrap());
             // The record survives another pass and a restart.
-            former.note(&wanted()).unwrap();
-            let mut former = SysctlRestore::open(dir);
-            assert_eq!(former.give_back(&wanted()).unwrap(), 0, "it is still wanted");
-            assert_eq!(former.give_back(&BTreeMap::new()).unwrap(), 1);
+            restore.record_originals(&wanted()).unwrap();
+            let mut restore = SysctlRestore::open(dir);
+            assert_eq!(restore.restore_unwanted(&wanted()).unwrap(), 0, "it is still wanted");
+            assert_eq!(restore.restore_unwanted(&BTreeMap::new()).unwrap(), 1);
             assert_eq!(sysctl::read(KEY).unwrap().as_deref(), Some("0"));
-            assert_eq!(SysctlRestore::open(dir).was, BTreeMap::new());
+            assert_eq!(SysctlRestore::open(dir).changed, BTreeMap::new());
         });
     }
 
     #[test]
     fn what_others_set_stays() {
-        let mut was = BTreeMap::new();
-        note(&mut was, KEY, Some("1"), "1");
-        assert!(was.is_empty(), "the operator had it so");
-        note(&mut was, KEY, Some("0"), "1");
-        note(&mut was, KEY, Some("1"), "1");
-        assert_eq!(was.get(KEY).map(|w| w.before.as_str()), Some("0"));
-        note(&mut was, KEY, None, "1");
-        assert_eq!(was.len(), 1, "a kernel without it");
+        let mut changed = BTreeMap::new();
+        record_original(&mut changed, KEY, Some("1"), "1");
+        assert!(changed.is_empty(), "the operator had it so");
+        record_original(&mut changed, KEY, Some("0"), "1");
+        record_original(&mut changed, KEY, Some("1"), "1");
+        assert_eq!(changed.get(KEY).map(|w| w.before.as_str()), Some("0"));
+        record_original(&mut changed, KEY, None, "1");
+        assert_eq!(changed.len(), 1, "a kernel without it");
         assert_eq!(
             parse("net/ipv4/conf/lo/accept_local 0\nnet/core/x 0 1\n"),
             BTreeMap::new()
         );
-        assert!(!is_own("net/ipv4/conf/nvh7/route_localnet") && !is_own("net/ipv4/conf/all/forwarding"));
+        assert!(!is_restored("net/ipv4/conf/nvh7/route_localnet") && !is_restored("net/ipv4/conf/all/forwarding"));
     }
 }

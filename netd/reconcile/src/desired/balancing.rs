@@ -22,20 +22,20 @@ use super::{HostFacts, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
-pub fn mesh_wanted(
+pub fn desired_mesh(
     intent: &Intent,
     facts: &Facts,
-    here: &HostFacts,
+    host: &HostFacts,
     own: &BTreeMap<EndpointId, Endpoint>,
 ) -> mesh::DesiredMesh {
-    mesh_wanted_of(intent, facts, here, own, None)
+    desired_mesh_for(intent, facts, host, own, None)
 }
 
-/// Like `mesh_wanted`, for selected services. `None` selects all.
-pub(super) fn mesh_wanted_of(
+/// Like `desired_mesh`, for selected services. `None` selects all.
+pub(super) fn desired_mesh_for(
     intent: &Intent,
     facts: &Facts,
-    here: &HostFacts,
+    host: &HostFacts,
     own: &BTreeMap<EndpointId, Endpoint>,
     only: Option<&ServiceSelection>,
 ) -> mesh::DesiredMesh {
@@ -47,7 +47,7 @@ pub(super) fn mesh_wanted_of(
         None => Box::new(intent.services.values()),
         Some(only) => Box::new(only.services.iter().filter_map(|n| intent.services.get(n))),
     };
-    let told: Box<dyn Iterator<Item = EndpointFact<'_>>> = match only {
+    let rows: Box<dyn Iterator<Item = EndpointFact<'_>>> = match only {
         None => Box::new(endpoints(intent, facts)),
         Some(only) => Box::new(endpoints_at(intent, facts, &only.rows)),
     };
@@ -57,7 +57,7 @@ pub(super) fn mesh_wanted_of(
             let known = |(net, vip): (_, &Vip)| Some((intent.networks.get(net)?, *vip));
             service.vips.iter().filter_map(known)
         };
-        let ports = service.ports.values().map(|p| port(p, here)).collect();
+        let ports = service.ports.values().map(|p| mesh_port(p, host)).collect();
         services.insert(
             service.index,
             mesh::MeshService {
@@ -71,8 +71,8 @@ pub(super) fn mesh_wanted_of(
             },
         );
     }
-    let mut quiet: BTreeMap<u32, BTreeSet<BackendId>> = BTreeMap::new();
-    for e in told {
+    let mut not_listening: BTreeMap<u32, BTreeSet<BackendId>> = BTreeMap::new();
+    for e in rows {
         let Some(service) = known(e.row.service.as_ref()) else {
             continue;
         };
@@ -81,7 +81,7 @@ pub(super) fn mesh_wanted_of(
         };
         let state = match (out_because(intent, facts, e), e.row.state) {
             // Local state overrides a row from before a restart.
-            (None, _) if e.node == here.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
+            (None, _) if e.node == host.me && !own.get(e.id).is_some_and(|o| o.serves(intent)) => {
                 BackendState::Draining
             }
             (None, _) if e.row.extras.weight.get() == 0 => BackendState::Draining,
@@ -89,7 +89,7 @@ pub(super) fn mesh_wanted_of(
             (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
             _ => continue,
         };
-        let Some(location) = location(facts, here, e) else {
+        let Some(location) = backend_location(facts, host, e) else {
             continue;
         };
         let backend = Backend {
@@ -100,18 +100,18 @@ pub(super) fn mesh_wanted_of(
             location,
             slot: e.row.slot,
             state,
-            weight: weight(intent, e.node),
+            weight: node_weight(intent, e.node),
             endpoint_weight: e.row.extras.weight.get(),
         };
         let id = BackendId {
             node: e.node,
             endpoint: e.id.clone(),
         };
-        if e.node != here.me {
+        if e.node != host.me {
             let listens = |port| listens(&e.row.listening, port);
-            lead(wanted, &id, service, here, |p| target_there(service, e.row, p), listens);
+            set_target_ports(wanted, &id, service, host, |p| target_there(service, e.row, p), listens);
             if e.row.listening.is_empty() {
-                quiet.entry(service.index).or_default().insert(id.clone());
+                not_listening.entry(service.index).or_default().insert(id.clone());
             }
         }
         wanted.backends.insert(id, backend);
@@ -123,19 +123,19 @@ pub(super) fn mesh_wanted_of(
         let (Some(wanted), Some((_, network)), Some(ifindex)) = (
             services.get_mut(&service.index),
             intent.network_by_vni(e.vni),
-            here.ifindex.get(id),
+            host.ifindex.get(id),
         ) else {
             continue;
         };
         let key = BackendId {
-            node: here.me,
+            node: host.me,
             endpoint: id.clone(),
         };
         // For our own endpoints, local state overrides the row.
         let listens = |port| e.listening.contains(&port);
-        lead(wanted, &key, service, here, |p| e.target(service, p), listens);
+        set_target_ports(wanted, &key, service, host, |p| e.target(service, p), listens);
         if e.listening.is_empty() {
-            quiet.entry(service.index).or_default().insert(key.clone());
+            not_listening.entry(service.index).or_default().insert(key.clone());
         }
         wanted.backends.entry(key).or_insert_with(|| Backend {
             vni: e.vni,
@@ -145,64 +145,68 @@ pub(super) fn mesh_wanted_of(
             location: BackendLocation::Local { ifindex: *ifindex },
             slot: e.slot,
             state: BackendState::Draining,
-            weight: weight(intent, here.me),
+            weight: node_weight(intent, host.me),
             endpoint_weight: e.extras.weight.get(),
         });
     }
-    for (index, quiet) in &quiet {
-        services.get_mut(index).into_iter().for_each(|s| step_back(s, quiet));
+    for (index, not_listening) in &not_listening {
+        services
+            .get_mut(index)
+            .into_iter()
+            .for_each(|s| drain_not_listening(s, not_listening));
     }
     let node = mesh::MeshNode {
-        id: here.me,
-        vtep: here.vtep,
-        datapath: here.datapath,
+        id: host.me,
+        vtep: host.vtep,
+        datapath: host.datapath,
     };
     mesh::DesiredMesh {
         node,
-        local: here.addresses.clone(),
+        local: host.addresses.clone(),
         early: some_translate_early(intent, facts),
         services,
     }
 }
 
 /// A node's balancing weight, from its label.
-fn weight(intent: &Intent, node: NodeId) -> u16 {
+fn node_weight(intent: &Intent, node: NodeId) -> u16 {
     let label = intent.nodes.get(&node).and_then(|n| n.labels.get(Lb::WEIGHT));
     label.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
 /// Keeps new connections from backends that listen nowhere, if others in the service do listen. Without a published
 /// port, that is the only sign that they are still starting.
-fn step_back(service: &mut mesh::MeshService, quiet: &BTreeSet<BackendId>) {
-    let listens = |(id, b): (&BackendId, &Backend)| b.state == BackendState::Active && !quiet.contains(id);
+fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet<BackendId>) {
+    let listens = |(id, b): (&BackendId, &Backend)| b.state == BackendState::Active && !not_listening.contains(id);
     if service.backends.iter().any(listens) {
-        let quiet = service.backends.iter_mut().filter(|(id, _)| quiet.contains(id));
-        quiet.for_each(|(_, b)| b.state = BackendState::Draining);
+        let not_listening = service.backends.iter_mut().filter(|(id, _)| not_listening.contains(id));
+        not_listening.for_each(|(_, b)| b.state = BackendState::Draining);
     }
 }
 
 /// Sets a backend's target ports, and marks those without a listener. A task started before a port was published may
 /// already listen on it.
-fn lead(
+fn set_target_ports(
     wanted: &mut mesh::MeshService,
     id: &BackendId,
     service: &Service,
-    here: &HostFacts,
+    host: &HostFacts,
     target: impl Fn(&PublishedPort) -> Option<u16>,
     listens: impl Fn((Proto, u16)) -> bool,
 ) {
-    let (mut others, mut silent) = (BTreeMap::new(), BTreeSet::new());
+    let mut targets = BTreeMap::new();
+    let mut silent = BTreeSet::new();
     for p in service.ports.values() {
         let at = target(p).unwrap_or(p.spec.target);
         if at != p.spec.target {
-            others.insert(port(p, here), at);
+            targets.insert(mesh_port(p, host), at);
         }
         if !listens((p.spec.proto, at)) {
-            silent.insert(port(p, here));
+            silent.insert(mesh_port(p, host));
         }
     }
-    if !others.is_empty() {
-        wanted.others.insert(id.clone(), others);
+    if !targets.is_empty() {
+        wanted.others.insert(id.clone(), targets);
     }
     if !silent.is_empty() {
         wanted.silent.insert(id.clone(), silent);
@@ -210,7 +214,7 @@ fn lead(
 }
 
 /// A published port with the local addresses that it applies to.
-fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
+fn mesh_port(published: &PublishedPort, host: &HostFacts) -> MeshPort {
     let spec = &published.spec;
     MeshPort {
         published: spec.published,
@@ -220,7 +224,7 @@ fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
         on: match spec.on {
             PublishAddress::All => None,
             PublishAddress::Address(a) => Some(BTreeSet::from([a])),
-            PublishAddress::Device(d) => Some(here.devices.get(d.as_str()).cloned().unwrap_or_default()),
+            PublishAddress::Device(d) => Some(host.devices.get(d.as_str()).cloned().unwrap_or_default()),
         },
         mark: published.mark,
     }
@@ -228,14 +232,14 @@ fn port(published: &PublishedPort, here: &HostFacts) -> MeshPort {
 
 /// Locates an endpoint. Returns `None` if it is unreachable, e.g. because its interface or its node's row is still
 /// missing.
-fn location(facts: &Facts, here: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
-    if e.node == here.me {
-        return here.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
+fn backend_location(facts: &Facts, host: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
+    if e.node == host.me {
+        return host.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
     }
     let row = node_row(facts, e.node)?;
-    let mut vtep = underlay::way(here, row).ok()?;
+    let mut vtep = underlay::tunnel_destination(host, row).ok()?;
     // The lowering must still recognise this node's own address.
-    if here.datapath == model::row::Datapath::Ebpf && vtep != here.vtep {
+    if host.datapath == model::row::Datapath::Ebpf && vtep != host.vtep {
         vtep = overlay::vtep_in_maps(e.node, vtep).into();
     }
     Some(BackendLocation::Remote {
@@ -299,24 +303,24 @@ mod tests {
             cancelled_drains: 0,
         };
         let own = BTreeMap::from([(id.clone(), endpoint)]);
-        let mut here = HostFacts {
+        let mut host = HostFacts {
             me: NodeId(1),
             datapath: model::row::Datapath::Ebpf,
             vtep: [198, 18, 0, 1].into(),
             vxlan_port: 4789,
             underlay_mtu: 1500,
             uplinks: Default::default(),
-            ways: Default::default(),
-            answers: Default::default(),
-            direct: true,
+            ingress_devices: Default::default(),
+            reply_tables: Default::default(),
+            direct_tunnel: true,
             addresses: Default::default(),
             devices: Default::default(),
             ifindex: BTreeMap::new(),
         };
-        let wanted = mesh_wanted(&intent, &Facts::default(), &here, &own);
+        let wanted = desired_mesh(&intent, &Facts::default(), &host, &own);
         assert!(wanted.services[&7].backends.is_empty(), "no interface yet");
-        here.ifindex.insert(id, 5);
-        let wanted = mesh_wanted(&intent, &Facts::default(), &here, &own);
+        host.ifindex.insert(id, 5);
+        let wanted = desired_mesh(&intent, &Facts::default(), &host, &own);
         let states: Vec<BackendState> = wanted.services[&7].backends.values().map(|b| b.state).collect();
         assert_eq!(states, [BackendState::Draining], "known, but takes no new flows");
     }
@@ -324,16 +328,16 @@ mod tests {
     #[test]
     fn where_ports_lead_at_a_task_that_a_change_has_not_reached() {
         use model::intent::{Pending, Rollout, RolloutState, SlotSet};
-        let here = HostFacts {
+        let host = HostFacts {
             me: NodeId(1),
             datapath: model::row::Datapath::Ebpf,
             vtep: [198, 18, 0, 1].into(),
             vxlan_port: 4789,
             underlay_mtu: 1500,
             uplinks: Default::default(),
-            ways: Default::default(),
-            answers: Default::default(),
-            direct: true,
+            ingress_devices: Default::default(),
+            reply_tables: Default::default(),
+            direct_tunnel: true,
             addresses: Default::default(),
             devices: Default::default(),
             ifindex: BTreeMap::new(),
@@ -363,10 +367,11 @@ mod tests {
             surge: SlotSet::default(),
             message: String::new(),
         });
-        let told = |slot, on: &[u16]| {
-            let (mut wanted, id) = (mesh::MeshService::default(), backend(1));
+        let describe = |slot, on: &[u16]| {
+            let mut wanted = mesh::MeshService::default();
+            let id = backend(1);
             let target = |p: &PublishedPort| service.target(slot, p);
-            lead(&mut wanted, &id, &service, &here, target, |(_, port)| {
+            set_target_ports(&mut wanted, &id, &service, &host, target, |(_, port)| {
                 on.contains(&port)
             });
             let numbers = |p: &MeshPort| p.published;
@@ -375,15 +380,15 @@ mod tests {
             let others: Vec<(u16, u16)> = others.iter().map(|(p, at)| (numbers(p), *at)).collect();
             (others, silent.iter().map(numbers).collect::<Vec<_>>())
         };
-        assert_eq!(told(Some(1), &[8080]), (vec![(80, 8080)], vec![443]));
+        assert_eq!(describe(Some(1), &[8080]), (vec![(80, 8080)], vec![443]));
         assert_eq!(
-            told(Some(1), &[8080, 443]),
+            describe(Some(1), &[8080, 443]),
             (vec![(80, 8080)], vec![]),
             "it happens to listen there"
         );
         for slot in [Some(2), None] {
-            assert_eq!(told(slot, &[9090, 443]), (vec![], vec![]));
-            assert_eq!(told(slot, &[443]), (vec![], vec![80]));
+            assert_eq!(describe(slot, &[9090, 443]), (vec![], vec![]));
+            assert_eq!(describe(slot, &[443]), (vec![], vec![80]));
         }
     }
 
@@ -395,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_without_a_listener_is_told_and_holds_up_nothing_else() {
+    fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         use cluster::view::served;
         use cluster::view::silence;
 
@@ -426,7 +431,7 @@ mod tests {
         assert_eq!(ports(EndpointState::Ready, &[80]), Some(vec!["8090/tcp".to_owned()]));
         assert_eq!(ports(EndpointState::Ready, &[80, 443]).map(|p| p.len()), Some(2));
         assert_eq!(ports(EndpointState::Starting, &[80, 443]), None);
-        let told = |on: &[u16]| {
+        let describe = |on: &[u16]| {
             let key = model::RowKey::Endpoint("shop.1".parse().unwrap());
             let row = model::Row {
                 owner: NodeId(1),
@@ -438,12 +443,12 @@ mod tests {
             facts.rows.insert(NodeId(1), BTreeMap::from([(key, row)]).into());
             silence(&intent, &facts, NodeId(1), &"shop.1".parse().unwrap())
         };
-        assert_eq!(told(&[80]).as_deref(), Some("nothing listens on 443/tcp"));
-        assert_eq!(told(&[80, 443]), None);
+        assert_eq!(describe(&[80]).as_deref(), Some("nothing listens on 443/tcp"));
+        assert_eq!(describe(&[80, 443]), None);
     }
 
     #[test]
-    fn who_listens_nowhere_steps_back_for_those_who_do() {
+    fn backends_without_a_listener_drain_while_others_listen() {
         let state = |n: u64, state| {
             let b = Backend {
                 vni: Vni::try_from(4097).unwrap(),
@@ -459,12 +464,12 @@ mod tests {
             (backend(n), b)
         };
         use BackendState::{Active, Draining};
-        let after = |states: [BackendState; 3], quiet: &[u64]| {
+        let after = |states: [BackendState; 3], not_listening: &[u64]| {
             let mut service = mesh::MeshService {
                 backends: (1..).zip(states).map(|(n, s)| state(n, s)).collect(),
                 ..mesh::MeshService::default()
             };
-            step_back(&mut service, &quiet.iter().map(|n| backend(*n)).collect());
+            drain_not_listening(&mut service, &not_listening.iter().map(|n| backend(*n)).collect());
             service.backends.values().map(|b| b.state).collect::<Vec<_>>()
         };
         assert_eq!(after([Active; 3], &[2]), [Active, Draining, Active]);

@@ -15,10 +15,10 @@ use model::{EndpointId, NodeId, row::Datapath};
 
 pub(crate) use changes::ViewInputs;
 pub(crate) use packet_rules::{host_rules, sandbox_rules};
-pub(crate) use underlay::unreached;
+pub(crate) use underlay::unreachable_nodes;
 
-pub use balancing::mesh_wanted;
-pub use network::overlay_desired;
+pub use balancing::desired_mesh;
+pub use network::desired_overlay;
 
 /// Host properties that the cores need besides intent and facts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub struct HostFacts {
     pub underlay_mtu: u32,
     /// Devices that lead outside.
     pub uplinks: BTreeSet<String>,
-    /// All devices that packets for tasks may come by.
-    pub ways: BTreeSet<String>,
+    /// All devices on which packets for tasks may arrive.
+    pub ingress_devices: BTreeSet<String>,
     /// Routing table for replies from each local address. IPVS only; the eBPF programs consult the policy rules
     /// themselves.
-    pub answers: BTreeMap<IpAddr, u32>,
+    pub reply_tables: BTreeMap<IpAddr, u32>,
     /// The eBPF programs may encapsulate and decapsulate directly, because the host has no IPsec policies.
-    pub direct: bool,
+    pub direct_tunnel: bool,
     /// All local addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// Addresses by device.

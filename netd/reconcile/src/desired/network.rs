@@ -15,8 +15,8 @@ use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
 
 use super::{HostFacts, underlay};
 
-/// Octets of the outer headers: IPv4 20 or IPv6 40, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348 5).
-fn overhead(underlay: IpAddr) -> u32 {
+/// Bytes of the outer headers: IPv4 20 or IPv6 40, UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348 5).
+fn tunnel_overhead(underlay: IpAddr) -> u32 {
     if underlay.is_ipv4() { 50 } else { 70 }
 }
 /// Source address when a task reaches itself through its VIP: the dummy address of RFC 7600. 169.254.0.0/16 would not
@@ -26,16 +26,16 @@ const HAIRPIN4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const HAIRPIN6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, 0x64, 2);
 
 /// The node's configuration flags for the eBPF programs.
-fn flags(here: &HostFacts, early: bool) -> u32 {
+fn config_flags(host: &HostFacts, early: bool) -> u32 {
     let flag = |on: bool, flag: u32| if on { flag } else { 0 };
-    flag(here.direct, ebpf_abi::CFG_DIRECT) | flag(early, ebpf_abi::CFG_EARLY)
+    flag(host.direct_tunnel, ebpf_abi::CFG_DIRECT) | flag(early, ebpf_abi::CFG_EARLY)
 }
 
 /// The desired overlay. Includes only remote nodes that gossip already describes.
-pub fn overlay_desired(
+pub fn desired_overlay(
     intent: &Intent,
     facts: &Facts,
-    here: &HostFacts,
+    host: &HostFacts,
     endpoints: &BTreeMap<EndpointId, Endpoint>,
 ) -> overlay::DesiredOverlay {
     let mut blocks: BTreeMap<NodeId, BTreeSet<(Vni, IpNet)>> = BTreeMap::new();
@@ -61,9 +61,9 @@ pub fn overlay_desired(
         };
         networks.insert(n.vni, network);
     }
-    let remotes = intent.nodes.keys().filter(|id| **id != here.me).filter_map(|id| {
+    let remotes = intent.nodes.keys().filter(|id| **id != host.me).filter_map(|id| {
         let row = node_row(facts, *id)?;
-        let vtep = underlay::way(here, row).ok()?;
+        let vtep = underlay::tunnel_destination(host, row).ok()?;
         let blocks = blocks.get(id).cloned().unwrap_or_default();
         Some((
             *id,
@@ -90,21 +90,21 @@ pub fn overlay_desired(
         };
         Some((id.clone(), wanted))
     });
-    let overhead = overhead(here.vtep);
+    let overhead = tunnel_overhead(host.vtep);
     overlay::DesiredOverlay {
         node: Some(overlay::OverlayNode {
-            vtep: here.vtep,
-            own4: underlay::own4(here),
-            vxlan_port: here.vxlan_port,
+            vtep: host.vtep,
+            own4: underlay::host_ipv4(host),
+            vxlan_port: host.vxlan_port,
             // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
-            mtu: u16::try_from(here.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX),
-            mac: node_mac(here.me),
+            mtu: u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX),
+            mac: node_mac(host.me),
             hairpin4: HAIRPIN4,
             hairpin6: HAIRPIN6,
-            uplinks: here.ways.clone(),
-            answers: here.answers.clone(),
-            blocks: blocks.get(&here.me).cloned().unwrap_or_default(),
-            flags: flags(here, some_translate_early(intent, facts)),
+            uplinks: host.ingress_devices.clone(),
+            answers: host.reply_tables.clone(),
+            blocks: blocks.get(&host.me).cloned().unwrap_or_default(),
+            flags: config_flags(host, some_translate_early(intent, facts)),
         }),
         networks,
         endpoints: local.collect(),

@@ -12,7 +12,7 @@ use overlay::{ipvs::marks::answer, names};
 use super::{HostFacts, underlay};
 
 /// Inputs of the rules in the host's namespace.
-pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, here: &HostFacts) -> rules::HostRules {
+pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, host: &HostFacts) -> rules::HostRules {
     let networks = desired.networks.iter().map(|(vni, n)| rules::HostNetwork {
         device: names::host_end(*vni),
         pools: n.subnets().map(|s| s.trunc()).collect(),
@@ -33,31 +33,35 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         members: desired.remotes.values().map(|r| r.vtep).collect(),
         prefix: names::HOST_PREFIX.to_owned(),
         networks: networks.collect(),
-        v4: Some(underlay::own4(here).unwrap_or(stand_in4(here.me))),
-        v6: Some(underlay::own6(here).unwrap_or(stand_in6(here.me))),
-        addresses: masquerading_addresses(lowered, here),
-        answers: here.answers.iter().map(|(a, table)| (*a, answer(*table))).collect(),
+        v4: Some(underlay::host_ipv4(host).unwrap_or(substitute_ipv4(host.me))),
+        v6: Some(underlay::host_ipv6(host).unwrap_or(substitute_ipv6(host.me))),
+        addresses: masquerading_addresses(lowered, host),
+        answers: host
+            .reply_tables
+            .iter()
+            .map(|(a, table)| (*a, answer(*table)))
+            .collect(),
         published: published.collect(),
     }
 }
 
 /// Empty unless a port masquerades, so that other changes of the host's addresses cost no run of iptables.
-fn masquerading_addresses(lowered: &Lowered, here: &HostFacts) -> BTreeSet<IpAddr> {
+fn masquerading_addresses(lowered: &Lowered, host: &HostFacts) -> BTreeSet<IpAddr> {
     let is_needed = lowered.published.values().any(|port| port.masquerade);
     let usable = |address: &&IpAddr| is_needed && mesh::desired::publishable(address) && !address.is_loopback();
-    here.addresses.iter().filter(usable).copied().collect()
+    host.addresses.iter().filter(usable).copied().collect()
 }
 
 /// A substitute address for a host without IPv4, from the reserved range (RFC 1112 4). Hairpin connections and those to
 /// 127.0.0.1 need a source whose replies pass through the host. It differs per node, so that backends can distinguish
 /// clients with the same port.
-fn stand_in4(me: NodeId) -> Ipv4Addr {
+fn substitute_ipv4(me: NodeId) -> Ipv4Addr {
     let [.., a, b, c] = me.0.to_be_bytes();
     Ipv4Addr::new(240, a, b, c)
 }
 
 /// The same for IPv6, from the discard prefix (RFC 6666).
-fn stand_in6(me: NodeId) -> Ipv6Addr {
+fn substitute_ipv6(me: NodeId) -> Ipv6Addr {
     let [.., a, b, c, d] = me.0.to_be_bytes().map(u16::from);
     Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, a << 8 | b, c << 8 | d)
 }
@@ -72,7 +76,7 @@ pub(crate) fn sandbox_rules(
             tunnel: names::tunnel(*vni),
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
-            marks: lowered.networks.get(vni).map(marks).unwrap_or_default(),
+            marks: lowered.networks.get(vni).map(destination_marks).unwrap_or_default(),
         };
         (*vni, sandbox)
     };
@@ -80,7 +84,7 @@ pub(crate) fn sandbox_rules(
 }
 
 /// The packet mark for each destination.
-fn marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
+fn destination_marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     let to = |address: IpAddr, proto: Proto, port: Option<u16>| rules::Destination {
         address,
         transport: proto.into(),
@@ -107,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn here(uplink: &[&str]) -> HostFacts {
+    fn host_facts(uplink: &[&str]) -> HostFacts {
         let uplink = uplink.iter().map(|a| a.parse().unwrap()).collect();
         HostFacts {
             me: NodeId(1),
@@ -116,9 +120,9 @@ mod tests {
             vxlan_port: 4789,
             underlay_mtu: 1500,
             uplinks: ["eth0".to_owned()].into(),
-            ways: Default::default(),
-            answers: Default::default(),
-            direct: false,
+            ingress_devices: Default::default(),
+            reply_tables: Default::default(),
+            direct_tunnel: false,
             addresses: Default::default(),
             devices: [("eth0".to_owned(), uplink)].into(),
             ifindex: BTreeMap::new(),
@@ -159,7 +163,7 @@ mod tests {
             ..Lowered::default()
         };
         for internal in [false, true] {
-            let host = host_rules(&desired(internal), &lowered, &here(&["198.18.0.11"]));
+            let host = host_rules(&desired(internal), &lowered, &host_facts(&["198.18.0.11"]));
             let network = host.networks.first().unwrap();
             assert_eq!(
                 (network.device.as_str(), network.outside, network.pools.len()),
@@ -173,34 +177,35 @@ mod tests {
 
     #[test]
     fn a_host_without_an_address_of_a_family_has_one_that_stands_for_it() {
-        let told = |here: &HostFacts| {
-            let rules = host_rules(&desired(false), &Lowered::default(), here);
+        let found = |host: &HostFacts| {
+            let rules = host_rules(&desired(false), &Lowered::default(), host);
             (rules.v4.unwrap().to_string(), rules.v6.unwrap().to_string())
         };
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
-        let mut four = here(&["198.18.0.11"]);
-        assert_eq!(told(&four), pair("198.18.0.11", "100::6e:6574:0:1"));
+        let mut four = host_facts(&["198.18.0.11"]);
+        assert_eq!(found(&four), pair("198.18.0.11", "100::6e:6574:0:1"));
         assert_eq!(
-            told(&here(&["198.18.0.11", "fd18::11"])),
+            found(&host_facts(&["198.18.0.11", "fd18::11"])),
             pair("198.18.0.11", "fd18::11")
         );
-        let mut six = here(&["fd18::11"]);
+        let mut six = host_facts(&["fd18::11"]);
         six.vtep = "fd18::11".parse().unwrap();
-        assert_eq!(told(&six), pair("240.0.0.1", "fd18::11"));
+        assert_eq!(found(&six), pair("240.0.0.1", "fd18::11"));
         // Each node has one of its own.
-        (four.me, six.me) = (NodeId(0x12_3456), NodeId(0x12_3456));
-        assert_eq!(told(&four).1, "100::6e:6574:12:3456");
-        assert_eq!(told(&six).0, "240.18.52.86");
+        four.me = NodeId(0x12_3456);
+        six.me = NodeId(0x12_3456);
+        assert_eq!(found(&four).1, "100::6e:6574:12:3456");
+        assert_eq!(found(&six).0, "240.18.52.86");
     }
 
     #[test]
     fn the_tunnel_is_that_of_the_underlay() {
         let mut desired = desired(false);
         for vtep in ["198.18.0.11", "fd18::11"] {
-            let mut here = here(&[vtep]);
-            here.vtep = vtep.parse().unwrap();
+            let mut host = host_facts(&[vtep]);
+            host.vtep = vtep.parse().unwrap();
             desired.node = Some(overlay::OverlayNode {
-                vtep: here.vtep,
+                vtep: host.vtep,
                 own4: None,
                 vxlan_port: 4790,
                 mtu: 1430,
@@ -212,8 +217,8 @@ mod tests {
                 blocks: Default::default(),
                 flags: 0,
             });
-            let rules = host_rules(&desired, &Lowered::default(), &here);
-            assert_eq!(rules.tunnel, Some((here.vtep, 4790)));
+            let rules = host_rules(&desired, &Lowered::default(), &host);
+            assert_eq!(rules.tunnel, Some((host.vtep, 4790)));
         }
     }
 
@@ -235,7 +240,7 @@ mod tests {
             networks: [(vni, sandbox)].into(),
             ..Lowered::default()
         };
-        let told: Vec<_> = sandbox_rules(&desired(false), &lowered)[&vni]
+        let found: Vec<_> = sandbox_rules(&desired(false), &lowered)[&vni]
             .marks
             .iter()
             .map(|(to, mark)| (to.address, to.transport.number(), to.port, mark - MARK_BASE))
@@ -246,7 +251,7 @@ mod tests {
             (vip, 17, None, VIP_MARKS),
             (node, 6, Some(80), 1),
         ];
-        assert_eq!(told.len(), wanted.len());
-        assert!(wanted.iter().all(|w| told.contains(w)), "{told:?}");
+        assert_eq!(found.len(), wanted.len());
+        assert!(wanted.iter().all(|w| found.contains(w)), "{found:?}");
     }
 }

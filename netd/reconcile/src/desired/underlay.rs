@@ -9,35 +9,35 @@ use model::{Intent, NodeRow};
 use super::HostFacts;
 
 /// Maximum nodes listed individually.
-const NAMED: usize = 3;
+const MAX_LISTED: usize = 3;
 
 /// The VXLAN destination for a node. If it is unreachable, returns the reason and a hint.
-pub(super) fn way(here: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
-    let there = to.datapath_addr;
-    if here.vtep.is_ipv4() == there.is_ipv4() {
-        return Ok(there);
+pub(super) fn tunnel_destination(host: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
+    let remote = to.datapath_addr;
+    if host.vtep.is_ipv4() == remote.is_ipv4() {
+        return Ok(remote);
     }
     Err((
-        format!("its data-path address is {there}, and this node's {}", here.vtep),
+        format!("its data-path address is {remote}, and this node's {}", host.vtep),
         "use a datapath.address of one family on all nodes",
     ))
 }
 
 /// Problem reports for members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints
 /// are not used as backends.
-pub(crate) fn unreached(intent: &Intent, facts: &Facts, here: &HostFacts) -> Vec<String> {
-    let others = intent.nodes.iter().filter(|(id, _)| **id != here.me);
+pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts) -> Vec<String> {
+    let others = intent.nodes.iter().filter(|(id, _)| **id != host.me);
     let mut all: Vec<(String, &'static str)> = others
         .filter_map(|(id, node)| {
-            let (why, hint) = way(here, node_row(facts, *id)?).err()?;
+            let (why, hint) = tunnel_destination(host, node_row(facts, *id)?).err()?;
             Some((
                 format!("node {} ({id}) is not reached through networks: {why}", node.hostname),
                 hint,
             ))
         })
         .collect();
-    let more = all.len().saturating_sub(NAMED);
-    all.truncate(NAMED);
+    let more = all.len().saturating_sub(MAX_LISTED);
+    all.truncate(MAX_LISTED);
     if let (Some((last, _)), 1..) = (all.last_mut(), more) {
         last.push_str(&format!(" (and {more} more nodes)"));
     }
@@ -46,22 +46,22 @@ pub(crate) fn unreached(intent: &Intent, facts: &Facts, here: &HostFacts) -> Vec
         .collect()
 }
 
-fn outside(here: &HostFacts) -> impl Iterator<Item = IpAddr> {
-    let devices = here.uplinks.iter().filter_map(|d| here.devices.get(d));
-    [here.vtep].into_iter().chain(devices.flatten().copied())
+fn host_addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
+    let devices = host.uplinks.iter().filter_map(|d| host.devices.get(d));
+    [host.vtep].into_iter().chain(devices.flatten().copied())
 }
 
 /// This host's IPv4 address: the tunnel source, or else an uplink's address.
-pub(super) fn own4(here: &HostFacts) -> Option<Ipv4Addr> {
-    outside(here).find_map(|a| match a {
+pub(super) fn host_ipv4(host: &HostFacts) -> Option<Ipv4Addr> {
+    host_addresses(host).find_map(|a| match a {
         IpAddr::V4(a) if !a.is_loopback() => Some(a),
         _ => None,
     })
 }
 
 /// The same for IPv6.
-pub(super) fn own6(here: &HostFacts) -> Option<Ipv6Addr> {
-    outside(here).find_map(|a| match a {
+pub(super) fn host_ipv6(host: &HostFacts) -> Option<Ipv6Addr> {
+    host_addresses(host).find_map(|a| match a {
         IpAddr::V6(a) if !a.is_loopback() => Some(a),
         _ => None,
     })
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    fn here(vtep: &str, datapath: Datapath, eth0: &[&str]) -> HostFacts {
+    fn host_facts(vtep: &str, datapath: Datapath, eth0: &[&str]) -> HostFacts {
         HostFacts {
             me: NodeId(1),
             datapath,
@@ -85,9 +85,9 @@ mod tests {
             vxlan_port: 4789,
             underlay_mtu: 1500,
             uplinks: ["eth0".to_owned()].into(),
-            ways: Default::default(),
-            answers: Default::default(),
-            direct: false,
+            ingress_devices: Default::default(),
+            reply_tables: Default::default(),
+            direct_tunnel: false,
             addresses: Default::default(),
             devices: [("eth0".to_owned(), eth0.iter().map(|a| a.parse().unwrap()).collect())].into(),
             ifindex: BTreeMap::new(),
@@ -97,26 +97,26 @@ mod tests {
     #[test]
     fn nodes_of_one_family_reach_each_other_and_the_others_are_named() {
         let (intent, facts) = members(&["fd18::1", "fd18::2", "198.18.0.3"]);
-        let remotes = |here: &HostFacts| {
-            let desired = crate::desired::network::overlay_desired(&intent, &facts, here, &BTreeMap::new());
+        let remotes = |host: &HostFacts| {
+            let desired = crate::desired::network::desired_overlay(&intent, &facts, host, &BTreeMap::new());
             let at = |(id, r): (&NodeId, &overlay::RemoteNode)| (id.0, r.vtep.to_string());
             desired.remotes.iter().map(at).collect::<Vec<_>>()
         };
-        let six = here("fd18::1", Datapath::Ipvs, &["fd18::1"]);
+        let six = host_facts("fd18::1", Datapath::Ipvs, &["fd18::1"]);
         assert_eq!(remotes(&six), [(2, "fd18::2".to_owned())]);
-        let told = unreached(&intent, &facts, &six);
+        let warnings = unreachable_nodes(&intent, &facts, &six);
         assert_eq!(
-            told,
+            warnings,
             [
                 "node h3 (@3) is not reached through networks: its data-path address is 198.18.0.3, and this node's fd18::1; hint: use a datapath.address of one family on all nodes"
             ]
         );
-        let four = here("198.18.0.1", Datapath::Ipvs, &["198.18.0.1"]);
+        let four = host_facts("198.18.0.1", Datapath::Ipvs, &["198.18.0.1"]);
         assert_eq!(remotes(&four), [(3, "198.18.0.3".to_owned())]);
-        assert!(unreached(&intent, &facts, &four)[0].starts_with("node h2 (@2)"));
-        let programs = here("fd18::1", Datapath::Ebpf, &["fd18::1"]);
+        assert!(unreachable_nodes(&intent, &facts, &four)[0].starts_with("node h2 (@2)"));
+        let programs = host_facts("fd18::1", Datapath::Ebpf, &["fd18::1"]);
         assert_eq!(remotes(&programs), remotes(&six));
-        assert_eq!(unreached(&intent, &facts, &programs), told);
+        assert_eq!(unreachable_nodes(&intent, &facts, &programs), warnings);
     }
 
     #[test]
@@ -130,20 +130,23 @@ mod tests {
             "198.18.0.6",
         ];
         let (intent, facts) = members(&at);
-        let told = unreached(&intent, &facts, &here("fd18::1", Datapath::Ipvs, &[]));
-        assert_eq!(told.len(), NAMED);
-        assert!(told[2].contains("h4") && told[2].contains("2 more"), "{told:?}");
+        let warnings = unreachable_nodes(&intent, &facts, &host_facts("fd18::1", Datapath::Ipvs, &[]));
+        assert_eq!(warnings.len(), MAX_LISTED);
+        assert!(
+            warnings[2].contains("h4") && warnings[2].contains("2 more"),
+            "{warnings:?}"
+        );
     }
 
     #[test]
     fn tasks_have_what_the_outer_headers_leave() {
         let (intent, facts) = members(&["fd18::1"]);
         let mtu = |vtep: &str, underlay_mtu| {
-            let here = HostFacts {
+            let host = HostFacts {
                 underlay_mtu,
-                ..here(vtep, Datapath::Ipvs, &[])
+                ..host_facts(vtep, Datapath::Ipvs, &[])
             };
-            let desired = crate::desired::network::overlay_desired(&intent, &facts, &here, &BTreeMap::new());
+            let desired = crate::desired::network::desired_overlay(&intent, &facts, &host, &BTreeMap::new());
             desired.node.unwrap().mtu
         };
         assert_eq!((mtu("198.18.0.1", 1500), mtu("fd18::1", 1500)), (1450, 1430));
@@ -154,9 +157,12 @@ mod tests {
     #[test]
     fn what_a_host_sends_into_networks_comes_from_an_address_of_its_own() {
         let own = |vtep: &str, eth0: &[&str]| {
-            let here = here(vtep, Datapath::Ipvs, eth0);
+            let host = host_facts(vtep, Datapath::Ipvs, eth0);
             let text = |a: Option<IpAddr>| a.map(|a| a.to_string()).unwrap_or_default();
-            (text(own4(&here).map(IpAddr::V4)), text(own6(&here).map(IpAddr::V6)))
+            (
+                text(host_ipv4(&host).map(IpAddr::V4)),
+                text(host_ipv6(&host).map(IpAddr::V6)),
+            )
         };
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         assert_eq!(own("198.18.0.1", &["198.18.0.1"]), pair("198.18.0.1", ""));

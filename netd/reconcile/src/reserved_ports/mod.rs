@@ -14,38 +14,38 @@ use std::{
 use kernel::sysctl::{self, SysctlError};
 use model::{Map, Name, intent::Service};
 
-pub(crate) use tasks::ReserveInTasks;
+pub(crate) use tasks::TaskReservedPorts;
 
-const RESERVED: &str = "net/ipv4/ip_local_reserved_ports";
-const RANGE: &str = "net/ipv4/ip_local_port_range";
+const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
+const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 
 /// The set of published port numbers, updated incrementally.
 #[derive(Debug, Default)]
-pub(crate) struct PublishedNumbers {
-    seen: Map<Name, Service>,
+pub(crate) struct PublishedPortNumbers {
+    services: Map<Name, Service>,
     /// How many services publish each.
-    by: BTreeMap<u16, usize>,
+    publishers: BTreeMap<u16, usize>,
     ports: BTreeSet<u16>,
 }
 
-impl PublishedNumbers {
+impl PublishedPortNumbers {
     /// Updates the set from `services` and returns it.
-    pub(crate) fn follow(&mut self, services: &Map<Name, Service>) -> &BTreeSet<u16> {
-        let before = std::mem::replace(&mut self.seen, services.clone());
+    pub(crate) fn update(&mut self, services: &Map<Name, Service>) -> &BTreeSet<u16> {
+        let before = std::mem::replace(&mut self.services, services.clone());
         let ports = |service: Option<&Service>| -> Vec<u16> {
             let ports = service.into_iter().flat_map(|s| s.ports.values());
             ports.map(|p| p.spec.published).collect()
         };
         for (_, was, is) in before.diff(services) {
             for port in ports(is) {
-                *self.by.entry(port).or_default() += 1;
+                *self.publishers.entry(port).or_default() += 1;
                 self.ports.insert(port);
             }
             for port in ports(was) {
-                if let Some(by) = self.by.get_mut(&port) {
-                    *by -= 1;
-                    if *by == 0 {
-                        self.by.remove(&port);
+                if let Some(publishers) = self.publishers.get_mut(&port) {
+                    *publishers -= 1;
+                    if *publishers == 0 {
+                        self.publishers.remove(&port);
                         self.ports.remove(&port);
                     }
                 }
@@ -54,7 +54,7 @@ impl PublishedNumbers {
         &self.ports
     }
 
-    /// The result of the last `follow`.
+    /// The result of the last `update`.
     pub(crate) fn ports(&self) -> &BTreeSet<u16> {
         &self.ports
     }
@@ -70,29 +70,31 @@ pub(crate) struct ReservedPorts {
 impl ReservedPorts {
     pub(crate) fn open(state_dir: &Path) -> ReservedPorts {
         let file = state_dir.join("reserved-ports");
-        let ours = std::fs::read_to_string(&file).map(|t| parse(&t)).unwrap_or_default();
+        let ours = std::fs::read_to_string(&file)
+            .map(|t| parse_ports(&t))
+            .unwrap_or_default();
         ReservedPorts { file, ours }
     }
 
     /// The ports that netd has reserved.
-    pub(crate) fn held(&self) -> BTreeSet<u16> {
+    pub(crate) fn owned(&self) -> BTreeSet<u16> {
         self.ours.clone()
     }
 
     /// Reserves these ports and keeps other programs' entries. Returns the number of writes.
     pub(crate) fn sync(&mut self, published: &BTreeSet<u16>) -> Result<u64, SysctlError> {
-        let Some(range) = range()? else {
+        let Some(range) = ephemeral_range()? else {
             return Ok(0);
         };
-        let want: BTreeSet<u16> = published.iter().copied().filter(|p| range.contains(p)).collect();
-        if want.is_empty() && self.ours.is_empty() {
+        let wanted: BTreeSet<u16> = published.iter().copied().filter(|p| range.contains(p)).collect();
+        if wanted.is_empty() && self.ours.is_empty() {
             return Ok(0);
         }
-        let now = parse(&sysctl::read(RESERVED)?.unwrap_or_default());
-        let (list, ours) = merge(&now, &self.ours, &want);
+        let now = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
+        let (list, ours) = merge(&now, &self.ours, &wanted);
         if ours != self.ours {
             // Record our entries before writing the sysctl, so that a crash in between never removes the operator's.
-            if let Err(e) = netd_config::write_atomic(&self.file, print(&ours).as_bytes(), 0o600) {
+            if let Err(e) = netd_config::write_atomic(&self.file, format_ports(&ours).as_bytes(), 0o600) {
                 tracing::warn!("{}: {e}", self.file.display());
             }
             self.ours = ours;
@@ -100,27 +102,27 @@ impl ReservedPorts {
         if list == now {
             Ok(0)
         } else {
-            Ok(u64::from(sysctl::set(RESERVED, &print(&list))?))
+            Ok(u64::from(sysctl::set(RESERVED_PORTS, &format_ports(&list))?))
         }
     }
 }
 
 /// The ephemeral port range of the calling thread's namespace.
-fn range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
-    let text = sysctl::read(RANGE)?.unwrap_or_default();
+fn ephemeral_range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
+    let text = sysctl::read(EPHEMERAL_RANGE)?.unwrap_or_default();
     let mut ends = text.split_whitespace().filter_map(|n| n.parse::<u16>().ok());
     Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
 }
 
 /// Returns the list to write and our share of it. An entry that someone else added never becomes ours.
-fn merge(now: &BTreeSet<u16>, ours: &BTreeSet<u16>, want: &BTreeSet<u16>) -> (BTreeSet<u16>, BTreeSet<u16>) {
+fn merge(now: &BTreeSet<u16>, ours: &BTreeSet<u16>, wanted: &BTreeSet<u16>) -> (BTreeSet<u16>, BTreeSet<u16>) {
     let foreign: BTreeSet<u16> = now.difference(ours).copied().collect();
-    let ours = want.difference(&foreign).copied().collect();
+    let ours = wanted.difference(&foreign).copied().collect();
     (foreign.union(&ours).copied().collect(), ours)
 }
 
 /// `80,443,8000-8010`, as the kernel prints it.
-fn parse(text: &str) -> BTreeSet<u16> {
+fn parse_ports(text: &str) -> BTreeSet<u16> {
     let mut out = BTreeSet::new();
     for part in text.trim().split(',') {
         let (a, b) = part.split_once('-').unwrap_or((part, part));
@@ -131,7 +133,7 @@ fn parse(text: &str) -> BTreeSet<u16> {
     out
 }
 
-fn print(ports: &BTreeSet<u16>) -> String {
+fn format_ports(ports: &BTreeSet<u16>) -> String {
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for p in ports {
         match ranges.last_mut() {
@@ -155,7 +157,8 @@ mod tests {
                 let mut service = Service::default();
                 for port in ports {
                     let spec: model::PortSpec = port.parse().unwrap();
-                    let (auto, mark) = (false, 1);
+                    let auto = false;
+                    let mark = 1;
                     service
                         .ports
                         .insert(spec.key(), model::intent::PublishedPort { spec, auto, mark });
@@ -165,23 +168,23 @@ mod tests {
             let all = all.iter().map(|(name, ports)| (name.parse().unwrap(), service(ports)));
             all.collect()
         };
-        let mut published = PublishedNumbers::default();
-        let mut follow =
-            |all: &[(&str, &[&str])]| -> Vec<u16> { published.follow(&services(all)).iter().copied().collect() };
-        assert_eq!(follow(&[("a", &["53/udp", "53/tcp"]), ("b", &["80"])]), [53, 80]);
-        assert_eq!(follow(&[("a", &["53/udp", "81"])]), [53, 81]);
-        assert_eq!(follow(&[("b", &["53/tcp"]), ("a", &["81"])]), [53, 81]);
-        assert_eq!(follow(&[]), [0; 0]);
+        let mut published = PublishedPortNumbers::default();
+        let mut update =
+            |all: &[(&str, &[&str])]| -> Vec<u16> { published.update(&services(all)).iter().copied().collect() };
+        assert_eq!(update(&[("a", &["53/udp", "53/tcp"]), ("b", &["80"])]), [53, 80]);
+        assert_eq!(update(&[("a", &["53/udp", "81"])]), [53, 81]);
+        assert_eq!(update(&[("b", &["53/tcp"]), ("a", &["81"])]), [53, 81]);
+        assert_eq!(update(&[]), [0; 0]);
     }
 
     #[test]
     fn the_operators_entries_stay() {
-        let set = |t: &str| parse(t);
+        let set = |t: &str| parse_ports(t);
         let (list, ours) = merge(&set("40000-40002,50000"), &set("50000"), &set("40001,45000"));
-        assert_eq!(print(&list), "40000-40002,45000\n");
-        assert_eq!(print(&ours), "45000\n");
+        assert_eq!(format_ports(&list), "40000-40002,45000\n");
+        assert_eq!(format_ports(&ours), "45000\n");
         let (list, ours) = merge(&list, &ours, &set(""));
-        assert_eq!(print(&list), "40000-40002\n");
+        assert_eq!(format_ports(&list), "40000-40002\n");
         assert!(ours.is_empty());
     }
 }

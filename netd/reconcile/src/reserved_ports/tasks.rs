@@ -12,17 +12,17 @@ use kernel::{
 };
 use model::error::chain;
 
-use super::{RESERVED, merge, parse, print, range};
-use crate::outcome::KernelError;
+use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports};
+use crate::error::KernelError;
 
 /// The ports that netd reserved in tasks. Saved on disk, because a task outlives netd and may have its own entries.
 #[derive(Debug)]
-pub(crate) struct ReserveInTasks {
+pub(crate) struct TaskReservedPorts {
     file: PathBuf,
     /// By namespace; those without an entry of ours are left out.
     ours: BTreeMap<PathBuf, BTreeSet<u16>>,
     /// Namespaces that were brought up to date since netd started.
-    seen: BTreeMap<PathBuf, TaskNamespace>,
+    synced: BTreeMap<PathBuf, TaskNamespace>,
 }
 
 #[derive(Debug)]
@@ -33,15 +33,18 @@ struct TaskNamespace {
     wanted: BTreeSet<u16>,
 }
 
-impl ReserveInTasks {
-    pub(crate) fn open(state_dir: &Path) -> ReserveInTasks {
+impl TaskReservedPorts {
+    pub(crate) fn open(state_dir: &Path) -> TaskReservedPorts {
         let file = state_dir.join("reserved-ports-of-tasks");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
-        let line = |line: &str| line.split_once(' ').map(|(ports, path)| (path.into(), parse(ports)));
-        ReserveInTasks {
+        let line = |line: &str| {
+            line.split_once(' ')
+                .map(|(ports, path)| (path.into(), parse_ports(ports)))
+        };
+        TaskReservedPorts {
             file,
             ours: text.lines().filter_map(line).collect(),
-            seen: BTreeMap::new(),
+            synced: BTreeMap::new(),
         }
     }
 
@@ -54,19 +57,20 @@ impl ReserveInTasks {
         problems: &mut Vec<String>,
     ) -> u64 {
         let before = self.ours.clone();
-        let mut writes = self.give_back(tasks, problems);
-        self.seen.retain(|path, _| tasks.contains_key(path.as_path()));
-        let of = |range: &Option<RangeInclusive<u16>>| -> BTreeSet<u16> {
+        let mut writes = self.release_detached(tasks, problems);
+        self.synced.retain(|path, _| tasks.contains_key(path.as_path()));
+        let published_in = |range: &Option<RangeInclusive<u16>>| -> BTreeSet<u16> {
             let within = |r: &RangeInclusive<u16>| published.range(r.clone()).copied().collect();
             range.as_ref().map(within).unwrap_or_default()
         };
         let mut due = Vec::new();
         for (path, devices) in tasks.iter().filter(|(_, devices)| !devices.is_empty()) {
-            let is_done = |seen: &TaskNamespace| seen.devices == *devices && seen.wanted == of(&seen.range);
-            if self.seen.get(*path).is_some_and(is_done) {
+            let is_done =
+                |synced: &TaskNamespace| synced.devices == *devices && synced.wanted == published_in(&synced.range);
+            if self.synced.get(*path).is_some_and(is_done) {
                 continue;
             }
-            let (range, now) = match inside(path, || Ok((range()?, sysctl::read(RESERVED)?))) {
+            let (range, now) = match in_namespace(path, || Ok((ephemeral_range()?, sysctl::read(RESERVED_PORTS)?))) {
                 Ok(Some(read)) => read,
                 Ok(None) => continue,
                 Err(e) => {
@@ -74,32 +78,34 @@ impl ReserveInTasks {
                     continue;
                 }
             };
-            let (wanted, now) = (of(&range), parse(&now.unwrap_or_default()));
+            let wanted = published_in(&range);
+            let now = parse_ports(&now.unwrap_or_default());
             let (list, ours) = merge(&now, self.ours.get(*path).unwrap_or(&BTreeSet::new()), &wanted);
-            match ours.is_empty() {
-                true => self.ours.remove(*path),
-                false => self.ours.insert(path.to_path_buf(), ours),
-            };
-            let seen = TaskNamespace {
+            if ours.is_empty() {
+                self.ours.remove(*path);
+            } else {
+                self.ours.insert(path.to_path_buf(), ours);
+            }
+            let synced = TaskNamespace {
                 devices: devices.clone(),
                 range,
                 wanted,
             };
-            due.push((*path, (list != now).then_some(list), seen));
+            due.push((*path, (list != now).then_some(list), synced));
         }
         // Record our entries before writing the sysctls, so that a crash in between never removes anyone else's.
         if self.ours != before {
-            self.write();
+            self.save();
         }
-        for (path, list, seen) in due {
+        for (path, list, synced) in due {
             let written = match list {
-                Some(list) => inside(path, || sysctl::set(RESERVED, &print(&list))),
+                Some(list) => in_namespace(path, || sysctl::set(RESERVED_PORTS, &format_ports(&list))),
                 None => Ok(None),
             };
             match written {
                 Ok(wrote) => {
                     writes += u64::from(wrote == Some(true));
-                    self.seen.insert(path.to_owned(), seen);
+                    self.synced.insert(path.to_owned(), synced);
                 }
                 Err(e) => problems.push(format!("{}: {}", path.display(), chain(&e))),
             }
@@ -108,29 +114,30 @@ impl ReserveInTasks {
     }
 
     /// Removes our entries from detached namespaces that still exist.
-    fn give_back(&mut self, tasks: &BTreeMap<&Path, BTreeSet<u32>>, problems: &mut Vec<String>) -> u64 {
+    fn release_detached(&mut self, tasks: &BTreeMap<&Path, BTreeSet<u32>>, problems: &mut Vec<String>) -> u64 {
         let mut writes = 0;
         self.ours.retain(|path, ours| {
             if tasks.contains_key(path.as_path()) {
                 return true;
             }
-            let given = inside(path, || {
-                let now = parse(&sysctl::read(RESERVED)?.unwrap_or_default());
+            let released = in_namespace(path, || {
+                let now = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
                 let (list, _) = merge(&now, ours, &BTreeSet::new());
-                sysctl::set(RESERVED, &print(&list))
+                sysctl::set(RESERVED_PORTS, &format_ports(&list))
             });
-            match &given {
+            match &released {
                 Ok(wrote) => writes += u64::from(*wrote == Some(true)),
                 Err(e) => problems.push(format!("{}: {}", path.display(), chain(e))),
             }
-            given.is_err()
+            released.is_err()
         });
         writes
     }
 
-    fn write(&self) {
-        let line =
-            |(path, ports): (&PathBuf, &BTreeSet<u16>)| format!("{} {}\n", print(ports).trim_end(), path.display());
+    fn save(&self) {
+        let line = |(path, ports): (&PathBuf, &BTreeSet<u16>)| {
+            format!("{} {}\n", format_ports(ports).trim_end(), path.display())
+        };
         let text: String = self.ours.iter().map(line).collect();
         if let Err(e) = netd_config::write_atomic(&self.file, text.as_bytes(), 0o600) {
             tracing::warn!("{}: {e}", self.file.display());
@@ -139,7 +146,10 @@ impl ReserveInTasks {
 }
 
 /// Runs `f` in a task's namespace. Returns `None` if the namespace is gone.
-fn inside<T: Send>(path: &Path, f: impl FnOnce() -> Result<T, SysctlError> + Send) -> Result<Option<T>, KernelError> {
+fn in_namespace<T: Send>(
+    path: &Path,
+    f: impl FnOnce() -> Result<T, SysctlError> + Send,
+) -> Result<Option<T>, KernelError> {
     match Netns::open(path) {
         Ok(ns) => Ok(Some(netns::run_in(&ns, f)??)),
         Err(e) if e.is_absent() => Ok(None),
@@ -153,7 +163,7 @@ mod tests {
 
     /// The list of a task's namespace.
     fn list(path: &Path) -> String {
-        inside(path, || sysctl::read(RESERVED))
+        in_namespace(path, || sysctl::read(RESERVED_PORTS))
             .unwrap()
             .unwrap()
             .unwrap_or_default()
@@ -165,22 +175,22 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         let path = dir.join("web.1");
         netns::create(&path).unwrap();
-        inside(&path, || sysctl::set(RESERVED, "50000")).unwrap();
-        let sync = |reserve: &mut ReserveInTasks, ports: &[u16], device: u32| {
+        in_namespace(&path, || sysctl::set(RESERVED_PORTS, "50000")).unwrap();
+        let sync = |reserve: &mut TaskReservedPorts, ports: &[u16], device: u32| {
             let mut problems = Vec::new();
             let tasks = BTreeMap::from([(path.as_path(), BTreeSet::from([device]))]);
             let writes = reserve.sync(&ports.iter().copied().collect(), &tasks, &mut problems);
             assert_eq!(problems, Vec::<String>::new());
             (writes, list(&path))
         };
-        let mut reserve = ReserveInTasks::open(&dir);
+        let mut reserve = TaskReservedPorts::open(&dir);
         assert_eq!(
             sync(&mut reserve, &[80, 40_000, 50_000], 7),
             (1, "40000,50000".to_owned())
         );
         assert_eq!(sync(&mut reserve, &[80, 81, 40_000, 50_000], 7).0, 0);
         // A restarted netd recognises its entries and leaves the task's own.
-        let mut reserve = ReserveInTasks::open(&dir);
+        let mut reserve = TaskReservedPorts::open(&dir);
         assert_eq!(sync(&mut reserve, &[80, 40_000], 7), (0, "40000,50000".to_owned()));
         assert_eq!(sync(&mut reserve, &[80], 7), (1, "50000".to_owned()));
         // A task that is started again has a new namespace at the same path.

@@ -195,17 +195,17 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         vxlan_port: 4789,
         underlay_mtu: 1500,
         uplinks: ["eth0".to_owned()].into(),
-        ways: Default::default(),
-        answers: Default::default(),
-        direct: true,
+        ingress_devices: Default::default(),
+        reply_tables: Default::default(),
+        direct_tunnel: true,
         addresses: Default::default(),
         devices: Default::default(),
         ifindex: Default::default(),
     };
     let none = Default::default();
     let _ = name_table::names(intent, &facts);
-    let _ = desired::overlay_desired(intent, &facts, &here, &none);
-    let _ = desired::mesh_wanted(intent, &facts, &here, &none);
+    let _ = desired::desired_overlay(intent, &facts, &here, &none);
+    let _ = desired::desired_mesh(intent, &facts, &here, &none);
 }
 
 #[cfg(test)]

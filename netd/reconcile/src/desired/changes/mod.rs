@@ -15,49 +15,51 @@ use cluster::{
 use model::{EndpointId, Intent, Name, Row, RowKey};
 use netd_agent::endpoints::Endpoint;
 
-use super::{HostFacts, balancing::mesh_wanted_of};
+use super::{HostFacts, balancing::desired_mesh_for};
 
 #[derive(Debug, Clone)]
 pub(crate) struct ViewInputs {
     pub intent: Arc<Intent>,
     pub facts: Arc<Facts>,
-    pub here: HostFacts,
+    pub host: HostFacts,
     /// Endpoints of this node.
     pub endpoints: BTreeMap<EndpointId, Endpoint>,
 }
 
 impl ViewInputs {
     /// The desired mesh for the selected services.
-    pub(crate) fn mesh_wanted_of(&self, some: &ServiceSelection) -> mesh::DesiredMesh {
-        mesh_wanted_of(&self.intent, &self.facts, &self.here, &self.endpoints, Some(some))
+    pub(crate) fn desired_mesh_for(&self, selection: &ServiceSelection) -> mesh::DesiredMesh {
+        desired_mesh_for(&self.intent, &self.facts, &self.host, &self.endpoints, Some(selection))
     }
 
-    /// Whether `overlay_desired` would certainly return the same as for `before`. Interface indices do not affect it.
-    pub(crate) fn has_overlay_of(&self, before: &ViewInputs) -> bool {
-        self.has_ground_of(before) && self.intent.services == before.intent.services
+    /// Whether `desired_overlay` would certainly return the same as for `before`. Interface indices do not affect it.
+    pub(crate) fn has_same_overlay(&self, before: &ViewInputs) -> bool {
+        self.has_same_topology(before) && self.intent.services == before.intent.services
     }
 
-    /// Like `has_overlay_of`, ignoring services and their VIPs.
-    pub(crate) fn has_ground_of(&self, before: &ViewInputs) -> bool {
-        self.has_host_of(before)
+    /// Like `has_same_overlay`, ignoring services and their VIPs.
+    pub(crate) fn has_same_topology(&self, before: &ViewInputs) -> bool {
+        self.has_same_host(before)
             && same_attachments(&before.endpoints, &self.endpoints)
             && self.intent.blocks == before.intent.blocks
             && same_node_rows(&before.facts, &self.facts)
     }
 
     /// Whether host, nodes and networks are unchanged.
-    fn has_host_of(&self, before: &ViewInputs) -> bool {
-        let (a, b) = (&before.intent, &self.intent);
-        let bare = |here: &HostFacts| HostFacts {
+    fn has_same_host(&self, before: &ViewInputs) -> bool {
+        let a = &before.intent;
+        let b = &self.intent;
+        let stripped = |host: &HostFacts| HostFacts {
             ifindex: BTreeMap::new(),
-            ..here.clone()
+            ..host.clone()
         };
-        bare(&self.here) == bare(&before.here) && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks)
+        stripped(&self.host) == stripped(&before.host)
+            && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks)
     }
 
     /// The services whose mesh state may have changed. `None` means any of them.
     pub(crate) fn services_changed(&self, before: &ViewInputs) -> Option<BTreeSet<Name>> {
-        if !self.has_host_of(before)
+        if !self.has_same_host(before)
             || self.facts.health != before.facts.health
             || !same_node_rows(&before.facts, &self.facts)
         {
@@ -70,12 +72,12 @@ impl ViewInputs {
                 out.extend([a, b].into_iter().flatten().filter_map(|e| e.service.clone()));
             });
         }
-        each_difference(&before.here.ifindex, &self.here.ifindex, |id, _, _| {
+        each_difference(&before.host.ifindex, &self.host.ifindex, |id, _, _| {
             let own = [before, self]
                 .into_iter()
                 .filter_map(|b| b.endpoints.get(id)?.service.clone());
             out.extend(own);
-            let rows = self.facts.rows.get(&self.here.me);
+            let rows = self.facts.rows.get(&self.host.me);
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
             out.extend(row.and_then(service_of).cloned());
         });
@@ -85,7 +87,7 @@ impl ViewInputs {
 
 /// Whether the endpoints differ at most in their readiness and their share of traffic, which only the mesh reads.
 fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId, Endpoint>) -> bool {
-    let bare = |e: &Endpoint| Endpoint {
+    let stripped = |e: &Endpoint| Endpoint {
         extras: Default::default(),
         draining: false,
         cancelled_drains: 0,
@@ -96,7 +98,10 @@ fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId,
         served: false,
         ..e.clone()
     };
-    a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| a == b || bare(a) == bare(b))
+    a.keys().eq(b.keys())
+        && a.values()
+            .zip(b.values())
+            .all(|(a, b)| a == b || stripped(a) == stripped(b))
 }
 
 /// Whether both have the same nodes with the same node rows.

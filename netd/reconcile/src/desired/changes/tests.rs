@@ -60,7 +60,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Row) {
 }
 
 /// Two services; a backend of each on node 2.
-fn basis() -> ViewInputs {
+fn view() -> ViewInputs {
     let mut intent = Intent::default();
     let network = Network {
         vni: vni(),
@@ -94,16 +94,16 @@ fn basis() -> ViewInputs {
             health: [(NodeId(2), NodeHealth::Ready)].into(),
             seq: 1,
         }),
-        here: HostFacts {
+        host: HostFacts {
             me: NodeId(1),
             datapath: Datapath::Ipvs,
             vtep: [198, 18, 0, 1].into(),
             vxlan_port: 4789,
             underlay_mtu: 1500,
             uplinks: BTreeSet::new(),
-            ways: Default::default(),
-            answers: Default::default(),
-            direct: false,
+            ingress_devices: Default::default(),
+            reply_tables: Default::default(),
+            direct_tunnel: false,
             addresses: BTreeSet::new(),
             devices: BTreeMap::new(),
             ifindex: BTreeMap::new(),
@@ -113,23 +113,23 @@ fn basis() -> ViewInputs {
 }
 
 fn changed(facts: impl FnOnce(&mut Facts)) -> Option<Vec<String>> {
-    let before = basis();
+    let before = view();
     let mut now = before.clone();
     facts(Arc::make_mut(&mut now.facts));
-    let told = now.services_changed(&before)?;
-    assert!(now.has_overlay_of(&before));
+    let changed_names = now.services_changed(&before)?;
+    assert!(now.has_same_overlay(&before));
     // The updated index finds the same as a rebuilt one, and both select enough rows.
     let mut index = EndpointIndex::new(&before.facts);
-    let chosen = index.follow(&before.facts, &now.facts, told.clone());
+    let chosen = index.follow(&before.facts, &now.facts, changed_names.clone());
     assert_eq!(index, EndpointIndex::new(&now.facts));
-    for basis in [&before, &now] {
-        let mut all = balancing::mesh_wanted(&basis.intent, &basis.facts, &basis.here, &basis.endpoints);
-        let of = |n: &Name| basis.intent.services.get(n).map(|s| s.index);
-        let wanted: BTreeSet<u32> = told.iter().filter_map(of).collect();
+    for view in [&before, &now] {
+        let mut all = balancing::desired_mesh(&view.intent, &view.facts, &view.host, &view.endpoints);
+        let of = |n: &Name| view.intent.services.get(n).map(|s| s.index);
+        let wanted: BTreeSet<u32> = changed_names.iter().filter_map(of).collect();
         all.services.retain(|index, _| wanted.contains(index));
-        assert_eq!(basis.mesh_wanted_of(&chosen).services, all.services);
+        assert_eq!(view.desired_mesh_for(&chosen).services, all.services);
     }
-    Some(told.iter().map(Name::to_string).collect())
+    Some(changed_names.iter().map(Name::to_string).collect())
 }
 
 fn set(facts: &mut Facts, (key, row): (RowKey, Row)) {
@@ -172,25 +172,25 @@ fn a_node_is_about_all_services() {
 }
 
 #[test]
-fn what_is_decided_is_about_its_service_or_about_all() {
-    let before = basis();
+fn an_intent_change_affects_its_service_or_all() {
+    let before = view();
     let mut now = before.clone();
     let intent = Arc::make_mut(&mut now.intent);
     intent.services.get_mut(&name("api")).unwrap().index = 7;
     intent.services.insert(name("new"), Service::default());
     intent.services.remove(&name("web"));
-    let told = now.services_changed(&before).unwrap();
-    assert_eq!(told, [name("api"), name("new"), name("web")].into());
-    assert!(!now.has_overlay_of(&before), "VIPs have routes");
+    let changed_names = now.services_changed(&before).unwrap();
+    assert_eq!(changed_names, [name("api"), name("new"), name("web")].into());
+    assert!(!now.has_same_overlay(&before), "VIPs have routes");
 
     let mut now = before.clone();
     Arc::make_mut(&mut now.intent).networks.clear();
     assert_eq!(now.services_changed(&before), None);
 
     let mut now = before.clone();
-    now.here.addresses.insert(Ipv4Addr::LOCALHOST.into());
+    now.host.addresses.insert(Ipv4Addr::LOCALHOST.into());
     assert_eq!(now.services_changed(&before), None);
-    assert!(!now.has_overlay_of(&before));
+    assert!(!now.has_same_overlay(&before));
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         attached: true,
         problem: None,
     };
-    let mut before = basis();
+    let mut before = view();
     let id: EndpointId = "w".parse().unwrap();
     before.endpoints.insert(id.clone(), own);
     let with = |change: fn(&mut Endpoint)| {
@@ -229,12 +229,12 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         change(now.endpoints.get_mut(&id).unwrap());
         now
     };
-    let overlay = |v: &ViewInputs| crate::desired::overlay_desired(&v.intent, &v.facts, &v.here, &v.endpoints);
+    let overlay = |v: &ViewInputs| crate::desired::desired_overlay(&v.intent, &v.facts, &v.host, &v.endpoints);
     let now =
         with(|e| (e.extras.healthy, e.healthy, e.running, e.draining) = (Some(false), Some(true), Some(true), true));
-    assert!(now.has_overlay_of(&before) && overlay(&now) == overlay(&before));
+    assert!(now.has_same_overlay(&before) && overlay(&now) == overlay(&before));
     assert_eq!(now.services_changed(&before), Some([name("web")].into()));
-    assert!(!with(|e| e.offset += 1).has_overlay_of(&before));
-    assert!(!with(|e| e.netns.push("other")).has_overlay_of(&before));
-    assert!(!basis().has_overlay_of(&before));
+    assert!(!with(|e| e.offset += 1).has_same_overlay(&before));
+    assert!(!with(|e| e.netns.push("other")).has_same_overlay(&before));
+    assert!(!view().has_same_overlay(&before));
 }

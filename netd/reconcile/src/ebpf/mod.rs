@@ -1,0 +1,269 @@
+//! Reconciles the eBPF data path: network objects, programs, and the overlay and balancing maps.
+
+mod balancing;
+mod objects;
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use balancing::{apply_balancing, apply_step};
+use cluster::view::EndpointIndex;
+use ebpf_abi::options::SVC_LEAST_LOADED;
+use kernel::{
+    bpf::{self, BpfError, DataPath},
+    fabric,
+};
+use mesh::ebpf::AppliedMaps;
+use model::{Intent, api::DatapathLocation};
+use netd_agent::datapath::RuleLocations;
+use objects::{apply_objects, sync_vip_routes};
+
+use crate::{
+    desired::{self, ViewInputs},
+    error::KernelError,
+    map_growth::MapGrowth,
+    network_timeouts::NetworkTimeouts,
+    outcome::{PassOutcome, failed_steps},
+    pass_inputs::PassInputs,
+    rule_locations,
+};
+
+/// Kernel handles of the eBPF data path.
+pub(crate) struct Ebpf {
+    bpffs: PathBuf,
+    /// Directory of the IPVS data path's sandboxes.
+    netns_dir: PathBuf,
+    /// `None` once unloaded.
+    datapath: Option<DataPath>,
+    growth: MapGrowth,
+    /// Forces the next pass to reread the maps.
+    caches_stale: bool,
+    timeouts: NetworkTimeouts,
+    /// The last pass, if it had no problems.
+    last_clean: Option<CleanPass>,
+    /// Forces the next pass to resync all objects.
+    resync_due: bool,
+}
+
+/// A pass without problems, after which the kernel matched the view.
+struct CleanPass {
+    view: ViewInputs,
+    mtu: u16,
+    /// Warnings about the objects.
+    warnings: Vec<String>,
+    index: EndpointIndex,
+    applied: AppliedMaps,
+}
+
+impl Ebpf {
+    /// Opens the data path in the calling thread's namespace, adopting existing pins under `bpffs`.
+    pub(crate) fn open(bpffs: &Path, netns_dir: &Path, growth: MapGrowth) -> Result<Ebpf, KernelError> {
+        Ok(Ebpf {
+            bpffs: bpffs.to_owned(),
+            netns_dir: netns_dir.to_owned(),
+            datapath: Some(growth.open(bpffs)?),
+            growth,
+            caches_stale: false,
+            timeouts: NetworkTimeouts::default(),
+            last_clean: None,
+            resync_due: true,
+        })
+    }
+
+    /// Makes the next pass read the maps instead of trusting its cached copy.
+    pub(crate) fn invalidate_caches(&mut self) {
+        self.caches_stale = true;
+        self.growth.clear_failure();
+    }
+
+    /// Whether [`Self::must_grow`] must be polled.
+    pub(crate) fn awaits_traffic(&self) -> bool {
+        self.datapath.as_ref().is_some_and(|dp| self.growth.awaits_traffic(dp))
+    }
+
+    /// Whether the next pass will take a step to enlarge the maps of flows.
+    pub(crate) fn must_grow(&self) -> bool {
+        self.datapath.as_ref().is_some_and(|dp| self.growth.is_due(dp))
+    }
+
+    /// Makes the next pass resync all objects.
+    pub(crate) fn request_resync(&mut self) {
+        self.resync_due = true;
+    }
+
+    /// Counters that are not 0.
+    pub(crate) fn counters(&self) -> Result<BTreeMap<String, u64>, KernelError> {
+        let Some(dp) = &self.datapath else {
+            return Ok(BTreeMap::new());
+        };
+        Ok(dp
+            .counters()?
+            .into_iter()
+            .filter(|(_, n)| *n > 0)
+            .map(|(name, n)| (name.to_owned(), n))
+            .collect())
+    }
+
+    pub(crate) fn locations(&self, intent: &Intent) -> RuleLocations {
+        let Some(dp) = &self.datapath else {
+            return RuleLocations::default();
+        };
+        let location = rule_locations::ebpf(&self.bpffs, dp.sizes());
+        let of = |network| DatapathLocation {
+            kept: Some(self.timeouts.for_network(network)),
+            ..location.clone()
+        };
+        RuleLocations {
+            networks: intent.networks.iter().map(|(name, n)| (n.vni, of(name))).collect(),
+            host: Some(location),
+        }
+    }
+
+    /// Removes this data path's leftovers from the kernel. Returns the failures.
+    pub(crate) fn remove_leftovers(bpffs: &Path) -> Result<Vec<String>, KernelError> {
+        // Remove programs first, while their targets still exist.
+        bpf::remove(bpffs)?;
+        Ok(failed_steps(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
+    }
+
+    /// Removes this data path from the kernel.
+    pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
+        self.last_clean = None;
+        let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
+        for failure in failed_steps(&round) {
+            tracing::warn!("{failure}");
+        }
+        if let Some(mut dp) = self.datapath.take() {
+            self.growth.finish(&mut dp, &mut PassOutcome::default());
+            dp.unload()?;
+        }
+        Ok(())
+    }
+
+    /// Applies links, addresses, routes, neighbours, sysctls and the filter; then local endpoints, remote routes and
+    /// balancing, in that order. Reads objects only if they should change or a resync is due
+    /// ([`Self::request_resync`]). After a clean pass, handles only changed services.
+    pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> Result<(), KernelError> {
+        if self.datapath.is_none() {
+            self.datapath = Some(self.growth.open(&self.bpffs)?);
+        }
+        let Some(dp) = self.datapath.as_mut() else {
+            return Ok(());
+        };
+        let only_add = pass.inputs.only_add;
+        let reread = std::mem::take(&mut self.caches_stale);
+        let resync = std::mem::take(&mut self.resync_due);
+        // After any failure below, the next pass is a full one.
+        let mut last = self.last_clean.take().filter(|_| !only_add && !reread);
+        if reread {
+            reread_maps(dp)?;
+        }
+        let timeouts = self.timeouts.update(pass.intent);
+        if !only_add {
+            outcome.writes += u64::from(!dp.balancing.timeouts.sync(&timeouts)?.is_empty());
+        }
+        let unchanged = last.as_ref().filter(|last| {
+            pass.host.direct_tunnel = last.view.host.direct_tunnel;
+            !resync && pass.view().has_same_topology(&last.view)
+        });
+        let warnings = match unchanged {
+            Some(last) => {
+                outcome.mtu = last.mtu;
+                outcome.attached.clone_from(&last.view.host.ifindex);
+                outcome.writes += sync_vip_routes(dp, &last.view.intent, pass.intent)?;
+                last.warnings.clone()
+            }
+            None => apply_objects(dp, &self.netns_dir, pass, only_add, outcome)?,
+        };
+        outcome.warnings.extend_from_slice(&warnings);
+        pass.host.ifindex.clone_from(&outcome.attached);
+        let now = pass.view();
+        let patched = match &mut last {
+            Some(last) => last.apply_changed_services(dp, &now, outcome)?,
+            None => false,
+        };
+        let services_removed = last.as_ref().is_some_and(|last| {
+            let mut changes = last.view.intent.services.diff(&now.intent.services);
+            changes.any(|(_, _, is)| is.is_none())
+        });
+        let clean_state = match last.filter(|_| patched) {
+            Some(last) => Some((last.index, last.applied)),
+            None => {
+                let wanted = desired::desired_mesh(pass.intent, pass.facts, &pass.host, pass.endpoints);
+                let observed = apply_balancing(dp, &mut self.growth, &wanted, only_add, outcome)?;
+                let clean = !only_add && outcome.problems.is_empty();
+                clean.then(|| (EndpointIndex::new(&now.facts), AppliedMaps::new(&wanted, observed)))
+            }
+        };
+        if services_removed {
+            // The next service may get the same index.
+            dp.sweep_flow_counters()?;
+        }
+        self.growth.grow_for_traffic(dp, outcome);
+        if let Some((index, applied)) =
+            clean_state.filter(|_| outcome.problems.is_empty() && outcome.endpoints.is_empty())
+        {
+            self.last_clean = Some(CleanPass {
+                view: now,
+                mtu: outcome.mtu,
+                warnings,
+                index,
+                applied,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl CleanPass {
+    /// Updates only the changed services. Returns `false` if a full pass is needed.
+    fn apply_changed_services(
+        &mut self,
+        dp: &mut DataPath,
+        now: &ViewInputs,
+        outcome: &mut PassOutcome,
+    ) -> Result<bool, KernelError> {
+        let Some(services) = now.services_changed(&self.view) else {
+            return Ok(false);
+        };
+        let services = self.index.follow(&self.view.facts, &now.facts, services);
+        if services.services.is_empty() {
+            return Ok(true);
+        }
+        let before = self.view.desired_mesh_for(&services);
+        let after = now.desired_mesh_for(&services);
+        let Some(steps) = self.applied.plan(&before, &after) else {
+            return Ok(false);
+        };
+        for step in &steps {
+            outcome.writes += apply_step(dp, step)?;
+            self.applied.apply(step);
+        }
+        Ok(true)
+    }
+}
+
+fn reread_maps(dp: &mut DataPath) -> Result<(), BpfError> {
+    dp.pools.refresh()?;
+    dp.members.refresh()?;
+    dp.vtep_addrs.refresh()?;
+    dp.vtep_handles.refresh()?;
+    dp.l3_devices.refresh()?;
+    dp.ep_config.refresh()?;
+    dp.ep_extra.refresh()?;
+    dp.ep_by_addr.refresh()?;
+    dp.ep_by_mac.refresh()?;
+    dp.routes.refresh()?;
+    dp.services.refresh()?;
+    dp.backends.refresh()?;
+    dp.targets.refresh()?;
+    dp.sweep_flow_counters()?;
+    dp.balancing.options.refresh()?;
+    dp.balancing.timeouts.refresh()?;
+    if dp.services.get_all().values().any(|s| s.flags & SVC_LEAST_LOADED != 0) {
+        dp.balancing.recount_loads(dp.backends.get_all())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,46 @@
+//! The errors that end a pass.
+
+use kernel::{
+    bpf::BpfError, fabric::ObserveError, firewall::FirewallError, ipvs::IpvsError, netns::NetnsError, rtnl::RtnlError,
+    sysctl::SysctlError,
+};
+use model::{ApiError, Code, error::chain};
+use netd_agent::datapath_choice::LastDatapathError;
+
+/// An error that affects the whole data path.
+#[derive(Debug, thiserror::Error)]
+pub enum KernelError {
+    #[error(transparent)]
+    Bpf(#[from] BpfError),
+    /// Links, addresses, filter.
+    #[error(transparent)]
+    Observe(#[from] ObserveError),
+    /// Reading the host's network state failed.
+    #[error(transparent)]
+    Rtnl(#[from] RtnlError),
+    #[error(transparent)]
+    Sysctl(#[from] SysctlError),
+    #[error(transparent)]
+    Ipvs(#[from] IpvsError),
+    /// The rules of the IPVS data path.
+    #[error(transparent)]
+    Firewall(#[from] FirewallError),
+    #[error(transparent)]
+    Netns(#[from] NetnsError),
+    /// IPVS is required but unavailable.
+    #[error("datapath.mode is ipvs, and {0}, or datapath.mode = \"auto\"")]
+    NoIpvs(String),
+    /// The data path in use could not be recorded on disk.
+    #[error(transparent)]
+    LastDatapath(#[from] LastDatapathError),
+}
+
+impl From<KernelError> for ApiError {
+    fn from(e: KernelError) -> ApiError {
+        ApiError::new(
+            Code::Unsupported,
+            chain(&e),
+            "run it as root on Linux 5.15 or newer; the message names what is missing",
+        )
+    }
+}

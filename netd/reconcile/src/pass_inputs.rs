@@ -1,0 +1,58 @@
+//! The inputs of a pass, for both data paths.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use cluster::rows::Facts;
+use kernel::fabric::{self, Extent, Round};
+use model::{EndpointId, Intent};
+use netd_agent::{datapath::DatapathInputs, endpoints::Endpoint, host::Host};
+use overlay::WantedObjects;
+
+use crate::{
+    desired::{HostFacts, ViewInputs},
+    error::KernelError,
+    outcome::PassOutcome,
+    sysctl_restore::SysctlRestore,
+};
+
+pub(crate) struct PassInputs<'a> {
+    pub(crate) inputs: &'a DatapathInputs,
+    pub(crate) intent: &'a Arc<Intent>,
+    pub(crate) facts: &'a Arc<Facts>,
+    pub(crate) endpoints: &'a BTreeMap<EndpointId, Endpoint>,
+    pub(crate) observed_host: Host,
+    pub(crate) sysctl_restore: &'a mut SysctlRestore,
+    /// Host facts for the view. The data path adds its own findings.
+    pub(crate) host: HostFacts,
+}
+
+impl PassInputs<'_> {
+    /// Reconciles a data path's network objects.
+    pub(crate) fn apply_objects(
+        &mut self,
+        wanted: WantedObjects,
+        outcome: &mut PassOutcome,
+    ) -> Result<Round, KernelError> {
+        let extent = if self.inputs.only_add {
+            Extent::Additions
+        } else {
+            Extent::All
+        };
+        self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
+        let round = fabric::reconcile_wanted(wanted, None, extent)?;
+        outcome.record_round(&round, self.endpoints);
+        if extent == Extent::All {
+            outcome.writes += self.sysctl_restore.restore_unwanted(&round.wanted.host.sysctls)?;
+        }
+        Ok(round)
+    }
+
+    pub(crate) fn view(&self) -> ViewInputs {
+        ViewInputs {
+            intent: self.intent.clone(),
+            facts: self.facts.clone(),
+            host: self.host.clone(),
+            endpoints: self.endpoints.clone(),
+        }
+    }
+}
