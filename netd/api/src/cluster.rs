@@ -38,7 +38,7 @@ pub(crate) async fn join(
 }
 
 pub(crate) async fn discover(State(d): State<ApiState>, Body(req): Body<Discover>) -> Result<Answer<Discovered>, Fail> {
-    let addresses = discover::find(&req.url, &d.discovery())
+    let addresses = discover::find(&req.url, &d.discover_context())
         .await
         .map_err(model::ApiError::from)?;
     Ok(Answer(Discovered { addresses }))

@@ -197,7 +197,7 @@ pub(crate) async fn watch(
             if let Some(f) = &mut facts {
                 f.mark_unchanged();
             }
-            if c.is_none() && d.is_apart() {
+            if c.is_none() && d.is_suspended() {
                 // The assignments are unknown, not empty. End a stream that has sent some: its client reconnects, as
                 // after a restart, and reports its tasks to the new subsystems.
                 if matches!(&known, WatchPosition::Assignments(runner) if runner.has_sent())

@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// After this long without a manager, the node runs discovery again.
-const LOST: Duration = Duration::from_secs(5);
+const REDISCOVER_AFTER: Duration = Duration::from_secs(5);
 /// Retry interval for writing this manager's address to the log.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(1);
 
-async fn find(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<SocketAddr>, ApiError> {
+async fn discover_addresses(source: &str, context: &DiscoverContext, port: u16) -> Result<Vec<SocketAddr>, ApiError> {
     let named = discover::find(source, context).await?;
     resolve::resolve(&named, port).await
 }
@@ -45,7 +45,7 @@ impl ClusterMember {
             let now = Some((addresses, ipv6_tunnels));
             if now != seen {
                 seen = now;
-                self.choose_addresses(ipv6_tunnels).await;
+                self.update_addresses(ipv6_tunnels).await;
             }
             if reconciled.changed().await.is_err() {
                 return;
@@ -60,8 +60,9 @@ impl ClusterMember {
         Some(self.node_row(&facts, oldest)?.datapath_addr.is_ipv6())
     }
 
-    async fn choose_addresses(&self, ipv6_tunnels: Option<bool>) {
-        let (mut addressing, old) = (self.addressing().clone(), self.addresses());
+    async fn update_addresses(&self, ipv6_tunnels: Option<bool>) {
+        let mut addressing = self.addressing().clone();
+        let old = self.addresses();
         let was_ipv6 = old.data_path.is_ipv6();
         if ipv6_tunnels == Some(!was_ipv6) {
             addressing.ipv6_tunnels = ipv6_tunnels;
@@ -77,21 +78,21 @@ impl ClusterMember {
                     tracing::warn!("{}", e.message);
                 }
                 *self.addressing() = addressing;
-                self.moved(now);
+                self.publish_addresses(now);
             }
             Ok(_) => {}
             Err(e) => tracing::warn!("{}; continuing with the last address; hint: {}", e.message, e.hint),
         }
     }
 
-    fn moved(&self, now: NodeAddresses) {
+    fn publish_addresses(&self, now: NodeAddresses) {
         let old = self.addresses.send_replace(now.clone());
         // Move gossip first, because it carries the announcement.
         if old.gossip != now.gossip {
             self.gossip.moved(now.gossip);
         }
         self.publish_node();
-        self.announce();
+        self.update_announcement();
         self.reconciler.look();
         self.to_manager.anew();
         if let Some(m) = self.manager_now() {
@@ -101,7 +102,7 @@ impl ClusterMember {
     }
 
     /// Writes this manager's address to the log, for nodes that have not met it through gossip.
-    async fn tell_log(&self) {
+    async fn write_address_to_log(&self) {
         loop {
             let rpc = Some(self.addresses().rpc.to_string());
             let intent = self.intent();
@@ -120,54 +121,55 @@ impl ClusterMember {
                 Ok(_) => return,
                 Err(e) => tracing::warn!("this manager's address is not in the log yet: {}", e.message),
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY).await;
         }
     }
 
     /// Passes the managers' addresses from gossip to the RPC clients. A manager that has moved must be reachable before
     /// the log can record the move.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
-        let (mut facts, mut intent) = (self.facts.clone(), self.intent_changes());
-        let mut silent = Vec::new();
+        let mut facts = self.facts.clone();
+        let mut intent = self.intent_changes();
+        let mut dead = Vec::new();
         loop {
-            let (known, now) = (facts.borrow_and_update().clone(), intent.borrow_and_update().clone());
+            let known = facts.borrow_and_update().clone();
+            let now = intent.borrow_and_update().clone();
             let managers = now
                 .nodes
                 .iter()
                 .filter(|(id, n)| n.role == Role::Manager && **id != self.me);
-            let at: BTreeMap<NodeId, SocketAddr> = managers
+            let addresses: BTreeMap<NodeId, SocketAddr> = managers
                 .filter_map(|(id, n)| {
                     let rpc: SocketAddr = n.rpc.as_ref()?.parse().ok()?;
                     let row = self.node_row(&known, *id)?;
                     Some((*id, SocketAddr::new(row.gossip.ip(), rpc.port())))
                 })
                 .collect();
-            let mut reach = now;
-            for (id, addr) in &at {
+            let mut reachable = now;
+            for (id, addr) in &addresses {
                 let rpc = Some(addr.to_string());
-                if reach.nodes.get(id).is_some_and(|n| n.rpc != rpc)
-                    && let Some(n) = Arc::make_mut(&mut reach).nodes.get_mut(id)
+                if reachable.nodes.get(id).is_some_and(|n| n.rpc != rpc)
+                    && let Some(n) = Arc::make_mut(&mut reachable).nodes.get_mut(id)
                 {
                     n.rpc = rpc;
                 }
             }
-            self.reach.send_if_modified(|old| {
-                let new = !Arc::ptr_eq(old, &reach) && *old != reach;
-                *old = reach;
+            self.reachable_intent.send_if_modified(|old| {
+                let new = !Arc::ptr_eq(old, &reachable) && *old != reachable;
+                *old = reachable;
                 new
             });
             // Gossip notices a dead leader long before the stream's heartbeats do, and a worker's clients are waiting.
-            let is_silent =
-                |id: &NodeId| matches!(known.health.get(id), Some(NodeHealth::Down | NodeHealth::DaemonDown));
+            let is_dead = |id: &NodeId| matches!(known.health.get(id), Some(NodeHealth::Down | NodeHealth::DaemonDown));
             let leader_died = self
                 .to_manager
                 .leader()
-                .is_some_and(|id| is_silent(&id) && !silent.contains(&id));
-            silent = at.keys().copied().filter(is_silent).collect();
-            if leader_died && silent.len() < at.len() && self.manager_now().is_none() {
+                .is_some_and(|id| is_dead(&id) && !dead.contains(&id));
+            dead = addresses.keys().copied().filter(is_dead).collect();
+            if leader_died && dead.len() < addresses.len() && self.manager_now().is_none() {
                 self.to_manager.anew();
             }
-            self.to_manager.managers_at(at);
+            self.to_manager.managers_at(addresses);
             let r = tokio::select! {
                 r = facts.changed() => r,
                 r = intent.changed() => r,
@@ -180,10 +182,11 @@ impl ClusterMember {
 
     /// Keeps this manager's address in the log.
     pub(crate) async fn keep_address_in_log(self: Arc<Self>) {
-        let (mut manager, mut addresses) = (self.manager.subscribe(), self.addresses.subscribe());
+        let mut manager = self.manager.subscribe();
+        let mut addresses = self.addresses.subscribe();
         let mut intent = self.intent_changes();
         loop {
-            self.tell_log().await;
+            self.write_address_to_log().await;
             let r = tokio::select! {
                 r = manager.changed() => r,
                 r = addresses.changed() => r,
@@ -195,20 +198,9 @@ impl ClusterMember {
         }
     }
 
-    /// A node is announced while it is a manager.
-    pub(crate) async fn keep_announced(self: Arc<Self>) {
-        let mut manager = self.manager.subscribe();
-        loop {
-            self.announce();
-            if manager.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Repeats the discovery used at join when no manager is reachable. All managers may have moved without this node
     /// noticing.
-    pub(crate) async fn look_for_managers(self: Arc<Self>) {
+    pub(crate) async fn rediscover_managers(self: Arc<Self>) {
         let addressing = self.addressing().discover.clone();
         let sources: Vec<String> = addressing
             .into_iter()
@@ -222,7 +214,7 @@ impl ClusterMember {
         };
         let mut connected = self.to_manager.connected();
         loop {
-            let up = tokio::time::timeout(LOST, connected.wait_for(|c| *c)).await;
+            let up = tokio::time::timeout(REDISCOVER_AFTER, connected.wait_for(|c| *c)).await;
             match up.map(|r| r.map(|_| ())) {
                 Ok(Ok(())) => {
                     if connected.wait_for(|c| !*c).await.is_err() {
@@ -234,7 +226,7 @@ impl ClusterMember {
                 Err(_) => {}
             }
             for source in &sources {
-                match find(source, &context, self.config.cluster.listen.port()).await {
+                match discover_addresses(source, &context, self.config.cluster.listen.port()).await {
                     Ok(found) => {
                         let gossip = found
                             .iter()

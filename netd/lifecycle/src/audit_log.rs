@@ -15,9 +15,9 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 /// Entries that wait for the disk. Further ones are counted as lost.
-const QUEUE: usize = 8192;
+const QUEUE_DEPTH: usize = 8192;
 /// Under load the thread pauses so long, to write many lines at once.
-const GATHER: Duration = Duration::from_millis(1);
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
 
 /// Each file rotates by itself, so that frequent entries cannot displace rare ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +71,7 @@ pub struct AuditLog {
 
 impl AuditLog {
     pub(crate) fn start(config: &Config) -> io::Result<AuditLog> {
-        let (queue, entries) = mpsc::channel(QUEUE);
+        let (queue, entries) = mpsc::channel(QUEUE_DEPTH);
         let log = AuditLog {
             dir: config.audit_dir(),
             queue,
@@ -119,9 +119,10 @@ struct AuditWriter {
 impl AuditWriter {
     fn run(&self, mut entries: mpsc::Receiver<QueuedLine>) {
         let mut batch = Vec::new();
-        while entries.blocking_recv_many(&mut batch, QUEUE) > 0 {
+        while entries.blocking_recv_many(&mut batch, QUEUE_DEPTH) > 0 {
             // Each batch opens its files anew, so that other programs may move or delete them.
-            let (mut open, is_busy) = (BTreeMap::new(), batch.len() > 1);
+            let mut open = BTreeMap::new();
+            let is_busy = batch.len() > 1;
             for (file, line, _) in &mut batch {
                 self.write(*file, open.entry(*file).or_default(), line);
             }
@@ -129,7 +130,7 @@ impl AuditWriter {
                 let _ = done.send(());
             }
             if is_busy {
-                std::thread::sleep(GATHER);
+                std::thread::sleep(BATCH_PAUSE);
             }
         }
     }
@@ -164,7 +165,8 @@ impl AuditWriter {
         };
         if size > 0 && size + line.len() as u64 > self.max_size {
             self.rotate(path)?;
-            (file, size) = (self.open(path)?, 0);
+            file = self.open(path)?;
+            size = 0;
         }
         // A full disk may take half a line.
         file.write_all(line.as_bytes())

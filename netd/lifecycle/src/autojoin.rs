@@ -11,20 +11,20 @@ use netd_identity::{Credentials, JoinToken, read_token};
 use crate::Daemon;
 
 /// First and longest pause between two rounds over all addresses.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// The setting's name, for problem reports.
-const ABOUT: &str = "cluster.join";
+const PROBLEM_KEY: &str = "cluster.join";
 
 /// Retries every address until this node is in a cluster. An existing member stays, and reports a problem if the token
 /// is for another cluster.
 pub(crate) async fn run(daemon: Weak<Daemon>) {
-    let mut pause = PAUSE.0;
+    let mut pause = RETRY.0;
     loop {
         let Some(d) = daemon.upgrade() else { return };
         if let Some(c) = d.cluster_now() {
-            let elsewhere = another_cluster(&d);
-            d.problem(
-                ABOUT,
+            let elsewhere = token_is_for_another_cluster(&d);
+            d.set_problem(
+                PROBLEM_KEY,
                 elsewhere.then(|| {
                     format!(
                         "this node is in cluster {}, and [cluster] join names another one; hint: take cluster.join out of the configuration, or restart netd after: netctl cluster leave",
@@ -34,9 +34,9 @@ pub(crate) async fn run(daemon: Weak<Daemon>) {
             );
             return;
         }
-        match round(&d).await {
+        match try_each_address(&d).await {
             Ok(()) => {
-                d.problem(ABOUT, None);
+                d.set_problem(PROBLEM_KEY, None);
                 return;
             }
             Err(_) if d.cluster_now().is_some() => continue,
@@ -44,24 +44,25 @@ pub(crate) async fn run(daemon: Weak<Daemon>) {
                 let text = model::hint::inline(&e.message.replace('\n', "; "), &e.hint);
                 let text = format!("not joined yet: {text}");
                 tracing::warn!("{text}");
-                d.problem(ABOUT, Some(text));
+                d.set_problem(PROBLEM_KEY, Some(text));
             }
         }
         let mut changed = d.cluster_changes();
         drop(d);
         // Somebody may init or join by hand meanwhile.
         let _ = tokio::time::timeout(pause, changed.wait_for(Option::is_some)).await;
-        pause = (pause * 2).min(PAUSE.1);
+        pause = (pause * 2).min(RETRY.1);
     }
 }
 
-async fn round(d: &Arc<Daemon>) -> Result<(), ApiError> {
-    let token = token(d)?;
+async fn try_each_address(d: &Arc<Daemon>) -> Result<(), ApiError> {
+    let token = configured_token(d)?;
     let mut last = None;
-    for addressing in &d.config.cluster.join {
-        let (addr, discover) = match addressing.contains("://") {
-            true => (String::new(), Some(addressing.clone())),
-            false => (addressing.clone(), None),
+    for target in &d.config.cluster.join {
+        let (addr, discover) = if target.contains("://") {
+            (String::new(), Some(target.clone()))
+        } else {
+            (target.clone(), None)
         };
         let request = ClusterJoin {
             token: token.to_string(),
@@ -76,7 +77,7 @@ async fn round(d: &Arc<Daemon>) -> Result<(), ApiError> {
         };
         match d.join(request).await {
             Ok(joined) => {
-                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %addressing, "joined");
+                tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %target, "joined");
                 return Ok(());
             }
             Err(e) => last = Some(e),
@@ -85,8 +86,8 @@ async fn round(d: &Arc<Daemon>) -> Result<(), ApiError> {
     Err(last.unwrap_or_else(|| ApiError::new(Code::Invalid, "[cluster] join is empty", "join = [\"192.0.2.1:2377\"]")))
 }
 
-fn token(d: &Daemon) -> Result<JoinToken, ApiError> {
-    let wrong = |why: String| {
+fn configured_token(d: &Daemon) -> Result<JoinToken, ApiError> {
+    let invalid = |why: String| {
         ApiError::new(
             Code::Invalid,
             why,
@@ -98,13 +99,13 @@ fn token(d: &Daemon) -> Result<JoinToken, ApiError> {
         .cluster
         .token_file
         .as_ref()
-        .ok_or_else(|| wrong("[cluster] token_file is not set".into()))?;
-    read_token(path).map_err(wrong)
+        .ok_or_else(|| invalid("[cluster] token_file is not set".into()))?;
+    read_token(path).map_err(invalid)
 }
 
 /// Whether the token pins a different CA than this node's. `false` if the token is unreadable.
-fn another_cluster(d: &Daemon) -> bool {
-    let Ok(token) = token(d) else { return false };
+fn token_is_for_another_cluster(d: &Daemon) -> bool {
+    let Ok(token) = configured_token(d) else { return false };
     match Credentials::load(&d.vault) {
         Ok(Some(c)) => !token.pins(&c.ca),
         _ => false,

@@ -16,8 +16,8 @@ use crate::Daemon;
 impl Daemon {
     /// Creates a cluster with this node as its only manager.
     pub async fn init(self: &Arc<Self>, mut req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
-        let _turn = self.changing.lock().await;
-        self.refuse_second()?;
+        let _guard = self.membership_lock.lock().await;
+        self.ensure_no_cluster()?;
         let flags = AddressFlags {
             advertise: req.advertise_addr.as_deref(),
             listen: req.listen_addr.as_deref(),
@@ -27,14 +27,14 @@ impl Daemon {
             discover: None,
             toward: None,
         };
-        let (addressing, now) = self.addressing(flags).await?;
+        let (addressing, now) = self.choose_addresses(flags).await?;
         let access = req.settings.remove(worker_access::KEY);
         let access = access
             .as_deref()
             .map_or(Ok(worker_access::DEFAULT), worker_access::parse)?;
-        let settings = self.first_settings(&req)?;
+        let settings = self.initial_settings(&req)?;
         let config = addressing.effective(&self.config);
-        self.refuse_taken(Some(config.cluster.listen), &config, settings.data_path_port)
+        self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
             .await?;
         let key = NodeKey::load_or_create(&self.vault)?;
         let rpc = now.rpc;
@@ -44,14 +44,14 @@ impl Daemon {
         self.wipe_log()?;
         let entered = async {
             addressing.save(&self.config)?;
-            let c = self.enter(credentials.clone(), Some(first), None).await?;
-            self.begin_with(&credentials)?;
+            let c = self.start_member(credentials.clone(), Some(first), None).await?;
+            self.save_credentials(&credentials)?;
             Ok::<_, ApiError>(c)
         };
         let c = match entered.await {
             Ok(c) => c,
             Err(e) => {
-                self.undo().await;
+                self.roll_back_entry().await;
                 return Err(e);
             }
         };
@@ -69,7 +69,7 @@ impl Daemon {
     }
 
     /// A new cluster's settings: this node's configuration, overridden by the request.
-    fn first_settings(&self, req: &ClusterInit) -> Result<ClusterSettings, ApiError> {
+    fn initial_settings(&self, req: &ClusterInit) -> Result<ClusterSettings, ApiError> {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let cluster = &self.config.cluster;
         let mut settings = ClusterSettings {

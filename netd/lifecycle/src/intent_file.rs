@@ -17,17 +17,17 @@ use netd_manager::Manager;
 use tokio::sync::watch;
 
 /// The snapshot.
-pub(crate) const WHOLE: &str = "intent.json";
+pub(crate) const SNAPSHOT: &str = "intent.json";
 /// Changes since the snapshot.
 pub(crate) const CHANGES: &str = "intent-changes.json";
 /// The changes may grow to this many bytes, however small the snapshot is.
-const FEW: usize = 64 << 10;
+const MIN_CHANGES_LIMIT: usize = 64 << 10;
 
 /// Returns `None` if the last view is missing or unreadable.
 pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
-    let bytes = std::fs::read(state.join(WHOLE)).ok()?;
+    let bytes = std::fs::read(state.join(SNAPSHOT)).ok()?;
     let mut intent: Intent = serde_json::from_slice(&bytes)
-        .inspect_err(|e| tracing::warn!("{WHOLE}: {e}; managers will send it again"))
+        .inspect_err(|e| tracing::warn!("{SNAPSHOT}: {e}; managers will send it again"))
         .ok()?;
     let changes = std::fs::read(state.join(CHANGES)).unwrap_or_default();
     for line in changes.split(|b| *b == b'\n') {
@@ -46,10 +46,10 @@ pub(crate) fn read(state: &Path) -> Option<Arc<Intent>> {
 pub(crate) struct IntentFile {
     state: PathBuf,
     /// The intent on disk; the default value if unknown.
-    held: Arc<Intent>,
+    saved: Arc<Intent>,
     /// Sizes of the snapshot and of the changes, in bytes.
-    whole: usize,
-    changes: usize,
+    snapshot_bytes: usize,
+    changes_bytes: usize,
 }
 
 impl IntentFile {
@@ -57,52 +57,53 @@ impl IntentFile {
     pub(crate) fn new(state: PathBuf) -> IntentFile {
         IntentFile {
             state,
-            held: Arc::default(),
-            whole: 0,
-            changes: 0,
+            saved: Arc::default(),
+            snapshot_bytes: 0,
+            changes_bytes: 0,
         }
     }
 
     /// Brings the disk up to date.
     pub(crate) fn write(&mut self, now: &Arc<Intent>) -> io::Result<()> {
-        let held = std::mem::take(&mut self.held);
-        if held.revision > 0 && held.cluster == now.cluster {
-            let mut line = serde_json::to_vec(&held.delta_to(now))?;
+        let saved = std::mem::take(&mut self.saved);
+        if saved.revision > 0 && saved.cluster == now.cluster {
+            let mut line = serde_json::to_vec(&saved.delta_to(now))?;
             line.push(b'\n');
-            if self.changes + line.len() <= FEW.max(self.whole / 2) {
+            if self.changes_bytes + line.len() <= MIN_CHANGES_LIMIT.max(self.snapshot_bytes / 2) {
                 let path = self.state.join(CHANGES);
                 let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
                 file.write_all(&line)?;
                 file.sync_data()?;
-                self.changes += line.len();
-                self.held = now.clone();
+                self.changes_bytes += line.len();
+                self.saved = now.clone();
                 return Ok(());
             }
         }
         let bytes = serde_json::to_vec(&**now)?;
-        netd_config::write_atomic(&self.state.join(WHOLE), &bytes, 0o600)?;
+        netd_config::write_atomic(&self.state.join(SNAPSHOT), &bytes, 0o600)?;
         match File::options().write(true).open(self.state.join(CHANGES)) {
             Ok(file) => file.set_len(0)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => return Err(e),
         }
-        (self.whole, self.changes) = (bytes.len(), 0);
-        self.held = now.clone();
+        self.snapshot_bytes = bytes.len();
+        self.changes_bytes = 0;
+        self.saved = now.clone();
         Ok(())
     }
 }
 
 /// Minimum interval between writes of the last view on a worker.
-const KEEP: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The same on a manager.
-const KEEP_MANAGER: Duration = Duration::from_secs(5);
+const MANAGER_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the last view on disk. `managed`: whether this node is a manager, and has it in the log too.
-pub(crate) async fn keep_intent(
-    state: std::path::PathBuf,
+/// Keeps the last intent on disk, so that the node can reboot without managers.
+pub(crate) async fn keep_intent_saved(
+    state: PathBuf,
     mut intent: watch::Receiver<Arc<Intent>>,
-    managed: impl Fn() -> bool,
+    manager: watch::Receiver<Option<Arc<Manager>>>,
 ) {
     let mut written = read(&state).map_or(0, |i| i.revision);
     let disk = Arc::new(Mutex::new(IntentFile::new(state)));
@@ -124,9 +125,9 @@ pub(crate) async fn keep_intent(
         // still needs this view while locked.
         let written_at = tokio::time::Instant::now();
         loop {
-            tokio::time::sleep(KEEP).await;
-            let late = written_at.elapsed() >= KEEP_MANAGER;
-            if late || !managed() || intent.borrow().settings.autolock {
+            tokio::time::sleep(SAVE_INTERVAL).await;
+            let late = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
+            if late || manager.borrow().is_none() || intent.borrow().settings.autolock {
                 break;
             }
         }
@@ -136,14 +137,6 @@ pub(crate) async fn keep_intent(
     }
 }
 
-/// Saves the last view, so that the node can reboot without managers.
-pub(crate) async fn keep_view(state: PathBuf, known: watch::Receiver<Arc<model::Intent>>, manager: ManagerRole) {
-    keep_intent(state, known, move || manager.borrow().is_some()).await;
-}
-
-/// Watches the local manager, if there is one.
-pub(crate) type ManagerRole = watch::Receiver<Option<Arc<Manager>>>;
-
 #[cfg(test)]
 mod tests {
     use model::intent::Service;
@@ -152,7 +145,8 @@ mod tests {
 
     fn with(before: &Intent, revision: u64, service: &str) -> Arc<Intent> {
         let mut now = before.clone();
-        (now.revision, now.cluster) = (revision, "c".into());
+        now.revision = revision;
+        now.cluster = "c".into();
         now.services.insert(service.parse().unwrap(), Service::default());
         Arc::new(now)
     }
@@ -173,27 +167,27 @@ mod tests {
             now = with(&now, n, &format!("s{n}"));
         }
         last.write(&now).unwrap();
-        let octets = || {
+        let sizes = || {
             let of = |name| std::fs::metadata(state.join(name)).map_or(0, |m| m.len());
-            (of(WHOLE), of(CHANGES))
+            (of(SNAPSHOT), of(CHANGES))
         };
-        let (whole, changes) = octets();
+        let (snapshot, changes) = sizes();
         assert_eq!(changes, 0);
         for n in 2001..=2010 {
             now = with(&now, n, &format!("s{n}"));
             last.write(&now).unwrap();
             assert_eq!(read(&state).unwrap(), now);
         }
-        let (same, changes) = octets();
-        assert_eq!(same, whole);
-        assert!(changes > 0 && changes < whole / 50, "{changes} of {whole}");
+        let (same, changes) = sizes();
+        assert_eq!(same, snapshot);
+        assert!(changes > 0 && changes < snapshot / 50, "{changes} of {snapshot}");
         // Many changes trigger a new snapshot.
         for n in 2011..=4000 {
             now = with(&now, n, &format!("s{n}"));
             last.write(&now).unwrap();
         }
-        let (more, changes) = octets();
-        assert!(more > whole && changes <= more / 2 + FEW as u64);
+        let (more, changes) = sizes();
+        assert!(more > snapshot && changes <= more / 2 + MIN_CHANGES_LIMIT as u64);
         assert_eq!(read(&state).unwrap(), now);
         std::fs::remove_dir_all(state).unwrap();
     }
@@ -220,7 +214,7 @@ mod tests {
         // Another cluster's.
         let mut other = (*one).clone();
         other.cluster = "d".into();
-        std::fs::write(state.join(WHOLE), serde_json::to_vec(&other).unwrap()).unwrap();
+        std::fs::write(state.join(SNAPSHOT), serde_json::to_vec(&other).unwrap()).unwrap();
         assert_eq!(read(&state).unwrap().revision, 5);
         std::fs::remove_dir_all(state).unwrap();
     }

@@ -19,7 +19,7 @@ use crate::{Daemon, discover, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node.
-fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
+fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
     let all = [now.advertise, now.data_path, now.source];
     let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
         return Ok(());
@@ -36,13 +36,13 @@ fn refuse_inside(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
 impl Daemon {
     /// Joins through the given manager, or through the first discovered one that admits this node.
     pub async fn join(self: &Arc<Self>, req: ClusterJoin) -> Result<ClusterJoinAnswer, ApiError> {
-        let _turn = self.changing.lock().await;
-        self.refuse_second()?;
+        let _guard = self.membership_lock.lock().await;
+        self.ensure_no_cluster()?;
         let token = req.token.parse()?;
         let port = self.config.cluster.listen.port();
         let named = match (&req.discover, req.addr.as_str()) {
             (None, addr) if !addr.is_empty() => vec![addr.to_owned()],
-            (Some(url), "") => discover::find(url, &self.discovery()).await?,
+            (Some(url), "") => discover::find(url, &self.discover_context()).await?,
             _ => {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -55,9 +55,9 @@ impl Daemon {
         if let [one] = all.as_slice() {
             return self.join_at(&req, &token, *one).await;
         }
-        let mut answering = resolve::answering(all);
+        let mut probes = resolve::probe(all);
         let mut why = Vec::new();
-        while let Some((addr, reached)) = answering.next().await {
+        while let Some((addr, reached)) = probes.next().await {
             let tried = match reached {
                 Ok(()) => self.join_at(&req, &token, addr).await.map_err(|e| e.message),
                 Err(e) => Err(e),
@@ -67,7 +67,7 @@ impl Daemon {
                 Err(e) => why.push(format!("{addr}: {e}")),
             }
         }
-        Err(resolve::nobody(&why))
+        Err(resolve::not_admitted_error(&why))
     }
 
     async fn join_at(
@@ -85,9 +85,9 @@ impl Daemon {
             discover: req.discover.as_deref(),
             toward: Some(to.ip()),
         };
-        let (mut addressing, now) = self.addressing(flags).await?;
+        let (mut addressing, now) = self.choose_addresses(flags).await?;
         let config = addressing.effective(&self.config);
-        self.refuse_taken(None, &config, None).await?;
+        self.ensure_ports_free(None, &config, None).await?;
         let key = NodeKey::load_or_create(&self.vault)?;
         let offer = JoinOffer {
             hostname: &self.hostname,
@@ -103,18 +103,18 @@ impl Daemon {
         addressing.seeds = gossip;
         let port = intent.settings.data_path_port;
         let entered = async {
-            self.refuse_taken(None, &config, Some(port)).await?;
-            refuse_inside(&intent, &now)?;
+            self.ensure_ports_free(None, &config, Some(port)).await?;
+            ensure_outside_networks(&intent, &now)?;
             addressing.save(&self.config)?;
-            let c = self.enter(credentials.clone(), None, Some(intent)).await?;
-            self.begin_with(&credentials)?;
+            let c = self.start_member(credentials.clone(), None, Some(intent)).await?;
+            self.save_credentials(&credentials)?;
             Ok::<_, ApiError>(c)
         };
         let c = match entered.await {
             Ok(c) => c,
             Err(e) => {
-                self.unjoin(&credentials, &key).await;
-                self.undo().await;
+                self.deregister(&credentials, &key).await;
+                self.roll_back_entry().await;
                 return Err(e);
             }
         };
@@ -127,7 +127,7 @@ impl Daemon {
     }
 
     /// Asks the managers to remove this node again after a failed join.
-    async fn unjoin(&self, credentials: &Credentials, key: &NodeKey) {
+    async fn deregister(&self, credentials: &Credentials, key: &NodeKey) {
         if let Some(c) = self.cluster_now() {
             if let Err(e) = c.tell_leaving().await {
                 tracing::warn!("cannot undo the join: {e}; hint: on a manager: netctl node rm {}", c.me);

@@ -12,27 +12,44 @@ use tower::ServiceExt;
 use crate::{Daemon, member::ClusterMember};
 
 /// Longest wait for this node to see its own demotion.
-const DEMOTED: Duration = Duration::from_secs(15);
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Daemon {
     /// Leaves the cluster: deregisters from the managers, removes netd's kernel objects and wipes the state.
     pub async fn leave(self: &Arc<Self>, force: bool) -> Result<(), ApiError> {
-        let _turn = self.changing.lock().await;
+        let _guard = self.membership_lock.lock().await;
         if force && self.vault.locked().is_some() {
             return self.leave_locked().await;
         }
         let c = self.cluster()?;
-        let told = self.say_goodbye(&c, force).await;
-        if let Err(e) = told {
+        let notified = self.notify_managers(&c, force).await;
+        if let Err(e) = notified {
             if !force {
                 return Err(e);
             }
             tracing::warn!("leaving without the managers' confirmation: {}", e.message);
         }
         self.cluster.send_replace(None);
-        c.unannounce().await;
-        let cleared = c.clear().await;
-        self.wipe()?;
+        c.withdraw_announcement().await;
+        let cleared = c.stop_and_unload().await;
+        self.wipe_state()?;
+        cleared.map_err(|e| {
+            ApiError::internal(
+                "left the cluster, but the kernel still holds objects that netd created",
+                e,
+            )
+        })
+    }
+
+    /// Leaves the cluster without notifying it, for a locked manager whose key is lost.
+    async fn leave_locked(&self) -> Result<(), ApiError> {
+        let cleared = match self.locked.lock().await.take() {
+            Some(subsystems) => subsystems.stop_and_unload().await,
+            None => Ok(()),
+        };
+        self.wipe_state()?;
+        // Watchers of assignments now get an empty list.
+        self.cluster.send_replace(None);
         cleared.map_err(|e| {
             ApiError::internal(
                 "left the cluster, but the kernel still holds objects that netd created",
@@ -42,7 +59,7 @@ impl Daemon {
     }
 
     /// Notifies the managers. A manager is demoted first, so that the others keep their quorum.
-    async fn say_goodbye(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
+    async fn notify_managers(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let intent = c.intent();
         let others = intent.nodes.keys().filter(|n| **n != c.me).count();
         let managers = intent
@@ -62,7 +79,7 @@ impl Daemon {
                 }
                 return Ok(());
             }
-            self.demote_me(c, force).await?;
+            self.demote_self(c, force).await?;
         }
         c.tell_leaving().await.map_err(|e| {
             ApiError::new(
@@ -73,7 +90,7 @@ impl Daemon {
         })
     }
 
-    async fn demote_me(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
+    async fn demote_self(self: &Arc<Self>, c: &Arc<ClusterMember>, force: bool) -> Result<(), ApiError> {
         let change = RoleChange {
             role: Role::Worker,
             force,
@@ -95,13 +112,13 @@ impl Daemon {
             return Err(serde_json::from_slice(&body)
                 .unwrap_or_else(|_| ApiError::internal("demoting this node", "no reason was given")));
         }
-        match c.has_role(Role::Worker, DEMOTED).await {
-            true => Ok(()),
-            false => Err(ApiError::new(
-                Code::NotConverged,
-                "the managers removed this node, but it has not been notified",
-                "netctl cluster leave",
-            )),
+        if c.wait_for_role(Role::Worker, DEMOTION_TIMEOUT).await {
+            return Ok(());
         }
+        Err(ApiError::new(
+            Code::NotConverged,
+            "the managers removed this node, but it has not been notified",
+            "netctl cluster leave",
+        ))
     }
 }

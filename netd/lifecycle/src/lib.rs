@@ -1,14 +1,16 @@
 //! The daemon's lifecycle: start, init, join and leave.
 //!
-//! The API talks to `Daemon`. While this node is a member, that holds a `ClusterMember`, which owns all running subsystems.
-//! Leaving drops it.
+//! The API talks to `Daemon`. While this node is a member, that holds a `ClusterMember`, which owns all running
+//! subsystems. Leaving drops it.
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
 mod audit_log;
 mod autojoin;
+mod backup;
 pub mod discover;
+mod entry;
 mod init;
 mod intent_file;
 mod join;
@@ -17,37 +19,32 @@ mod locked;
 mod log_dir;
 mod member;
 mod recover;
+mod renew;
 mod resolve;
 mod role;
 mod unlock;
+mod wipe;
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
 
-use locked::Locked;
+use locked::LockedManager;
 use model::{ApiError, Code, Intent};
-use netd_agent::{
-    address::{self, AddressFlags, NodeAddress, PortUse},
-    assignments::AssignmentWatch,
-    datapath::OpenDatapath,
-    runner_presence::Runners,
-};
+use netd_agent::{assignments::AssignmentWatch, datapath::OpenDatapath, runner_presence::Runners};
 use netd_config::{Config, ConfigError};
 use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
 use netd_manager::FirstCommand;
-use netd_rpc::NodeAddresses;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::{mpsc, watch};
 
 pub use audit_log::{AuditFile, AuditLog};
+pub use backup::backup;
 pub use member::ClusterMember;
-pub use recover::backup;
 
 /// The parts above this one, which the program plugs in.
 #[derive(Clone, Copy)]
@@ -68,18 +65,18 @@ pub struct Daemon {
     /// Set before shutdown drops the cluster, so that its absence is not mistaken for leaving.
     stopping: AtomicBool,
     /// Set while the cluster's subsystems are being restarted.
-    between: AtomicBool,
+    restarting: AtomicBool,
     /// The newest assignments that a runner on this node has read.
     pub assigned: AssignmentWatch,
     /// The runners that watch the assignments.
     pub runners: Runners,
     vault: Arc<Vault>,
-    locked: tokio::sync::Mutex<Option<Locked>>,
+    locked: tokio::sync::Mutex<Option<LockedManager>>,
     /// The first pass of a locked manager is over.
-    stands: watch::Sender<bool>,
-    tries: Mutex<TokenLimiter>,
+    locked_ready: watch::Sender<bool>,
+    unlock_limiter: Mutex<TokenLimiter>,
     /// Serialises init, join and leave.
-    changing: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
     problems: Mutex<BTreeMap<&'static str, String>>,
     fatal: mpsc::Sender<String>,
     /// Keeps a second daemon from using the same state directory.
@@ -113,7 +110,7 @@ impl Daemon {
             None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
         };
         let vault = Arc::new(Vault::open(state)?);
-        let (fatal, ends) = mpsc::channel(4);
+        let (fatal, fatal_errors) = mpsc::channel(4);
         let assigned = AssignmentWatch::open(&config.node.run_dir);
         let daemon = Arc::new(Daemon {
             audit: AuditLog::start(&config)?,
@@ -122,42 +119,42 @@ impl Daemon {
             plugins,
             cluster: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
-            between: AtomicBool::new(false),
+            restarting: AtomicBool::new(false),
             assigned,
             runners: Runners::default(),
             vault,
             locked: tokio::sync::Mutex::new(None),
-            stands: watch::Sender::new(false),
-            tries: Mutex::default(),
-            changing: tokio::sync::Mutex::new(()),
+            locked_ready: watch::Sender::new(false),
+            unlock_limiter: Mutex::default(),
+            membership_lock: tokio::sync::Mutex::new(()),
             problems: Mutex::default(),
             fatal,
             _lock: lock,
         });
         for fault in daemon.config.faults() {
             if let ConfigError::Value { key, .. } = &fault {
-                daemon.problem(key, Some(fault.to_string()));
+                daemon.set_problem(key, Some(fault.to_string()));
             }
         }
         if let Some(about) = daemon.vault.locked() {
-            daemon.stay_locked(&about).await?;
+            daemon.start_locked(&about).await?;
         } else if let Some(credentials) = Credentials::load(&daemon.vault)? {
             tracing::info!(node = %credentials.node, cluster = %credentials.cluster, "resuming cluster membership");
-            let _turn = daemon.changing.lock().await;
+            let _guard = daemon.membership_lock.lock().await;
             daemon
-                .enter(credentials, None, None)
+                .start_member(credentials, None, None)
                 .await
                 .map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
         }
         if !daemon.config.cluster.join.is_empty() {
             tokio::spawn(autojoin::run(Arc::downgrade(&daemon)));
         }
-        Ok((daemon, ends))
+        Ok((daemon, fatal_errors))
     }
 
     /// The cluster, or why there is none.
     pub fn cluster(&self) -> Result<Arc<ClusterMember>, ApiError> {
-        self.cluster_now().ok_or_else(|| self.why_none())
+        self.cluster_now().ok_or_else(|| self.no_cluster_error())
     }
 
     /// Whether this is a manager that waits for its unlock key.
@@ -167,8 +164,8 @@ impl Daemon {
 
     /// Whether this node is a member whose subsystems are not running: locked, or about to start. Call this after
     /// [`Daemon::cluster_now`], then check that again, since they may have started meanwhile.
-    pub fn is_apart(&self) -> bool {
-        self.is_locked() || self.between.load(Ordering::Acquire)
+    pub fn is_suspended(&self) -> bool {
+        self.is_locked() || self.restarting.load(Ordering::Acquire)
     }
 
     /// Call this after [`Daemon::cluster_now`]: a stopping node is still a member.
@@ -176,7 +173,7 @@ impl Daemon {
         self.stopping.load(Ordering::Acquire)
     }
 
-    fn why_none(&self) -> ApiError {
+    fn no_cluster_error(&self) -> ApiError {
         if self.is_stopping() {
             return ApiError::new(
                 Code::Unavailable,
@@ -203,7 +200,7 @@ impl Daemon {
     pub fn is_ready(&self) -> bool {
         match self.cluster_now() {
             Some(c) => c.reconciled().writes.runs > 0,
-            None => self.vault.locked().is_none() || *self.stands.borrow(),
+            None => self.vault.locked().is_none() || *self.locked_ready.borrow(),
         }
     }
 
@@ -213,7 +210,7 @@ impl Daemon {
             let mut status = c.reconcile_changes();
             let _ = status.wait_for(|s| s.writes.runs > 0).await;
         } else if self.vault.locked().is_some() {
-            let _ = self.stands.subscribe().wait_for(|s| *s).await;
+            let _ = self.locked_ready.subscribe().wait_for(|s| *s).await;
         }
     }
 
@@ -227,7 +224,7 @@ impl Daemon {
     }
 
     /// Sets or clears a line of [`Daemon::problems`].
-    pub fn problem(&self, about: &'static str, what: Option<String>) {
+    pub fn set_problem(&self, about: &'static str, what: Option<String>) {
         if let Ok(mut p) = self.problems.lock() {
             match what {
                 Some(what) => p.insert(about, what),
@@ -241,7 +238,7 @@ impl Daemon {
         self.config.node.run_dir.join("watch")
     }
 
-    pub fn discovery(&self) -> discover::DiscoverContext {
+    pub fn discover_context(&self) -> discover::DiscoverContext {
         discover::DiscoverContext {
             resolv_conf: self.config.dns.resolv_conf.clone(),
         }
@@ -258,7 +255,7 @@ impl Daemon {
         }
     }
 
-    async fn enter(
+    async fn start_member(
         self: &Arc<Self>,
         credentials: Credentials,
         first: Option<FirstCommand>,
@@ -269,7 +266,7 @@ impl Daemon {
             &self.hostname,
             credentials,
             first,
-            member::ClusterEntry {
+            member::MemberParts {
                 known,
                 vault: self.vault.clone(),
                 open_datapath: self.plugins.open_datapath,
@@ -281,104 +278,7 @@ impl Daemon {
         )
         .await?;
         self.cluster.send_replace(Some(c.clone()));
-        self.between.store(false, Ordering::Release);
+        self.restarting.store(false, Ordering::Release);
         Ok(c)
-    }
-
-    /// Chooses this node's addresses from the flags and the configuration.
-    async fn addressing(&self, flags: AddressFlags<'_>) -> Result<(NodeAddress, NodeAddresses), ApiError> {
-        let mut addressing = NodeAddress::asked(flags, &self.config).await?;
-        let now = addressing.look(&addressing.effective(&self.config)).await?;
-        addressing.settle(&now);
-        Ok((addressing, now))
-    }
-
-    /// Fails if a port that this node needs is in use, and names the holder.
-    async fn refuse_taken(
-        &self,
-        rpc: Option<SocketAddr>,
-        config: &Config,
-        vxlan: impl Into<Option<u16>>,
-    ) -> Result<(), ApiError> {
-        let ports = PortUse {
-            rpc,
-            gossip: config.cluster.gossip_port,
-            vxlan: vxlan.into(),
-            sandboxes: config.netns_dir(),
-        };
-        tokio::task::spawn_blocking(move || address::refuse_taken(&ports))
-            .await
-            .map_err(|e| ApiError::internal("listing the ports in use", e))?
-    }
-
-    fn refuse_second(&self) -> Result<(), ApiError> {
-        match self.cluster_now() {
-            Some(c) => Err(ApiError::new(
-                Code::Conflict,
-                format!("this node is in cluster {} already, as {}", c.intent().cluster, c.me),
-                "netctl status\nnetctl cluster leave",
-            )
-            .because("exists")
-            .about("cluster", "self")),
-            None if self.vault.locked().is_some() => Err(self.why_none()),
-            None => Ok(()),
-        }
-    }
-
-    /// Saves the credentials, which makes this node a member. Keeps any that were renewed meanwhile.
-    fn begin_with(&self, credentials: &Credentials) -> Result<(), ApiError> {
-        match Credentials::load(&self.vault)? {
-            Some(newer) if newer.cluster == credentials.cluster => Ok(()),
-            _ => Ok(credentials.save(&self.vault)?),
-        }
-    }
-
-    /// Rolls back a failed init or join, leaving this node in no cluster.
-    async fn undo(&self) {
-        if let Some(c) = self.cluster.send_replace(None)
-            && let Err(e) = c.clear().await
-        {
-            tracing::warn!("undoing: {e}");
-        }
-        if let Err(e) = self.wipe() {
-            tracing::warn!("undoing: {}", e.message);
-        }
-    }
-
-    /// Deletes a log without credentials, left by an interrupted init.
-    fn wipe_log(&self) -> Result<(), ApiError> {
-        log_dir::forget_log(&self.config, &self.vault)
-    }
-
-    fn wipe(&self) -> Result<(), ApiError> {
-        // There is no cluster to re-enter.
-        self.between.store(false, Ordering::Release);
-        let state = &self.config.node.state_dir;
-        self.wipe_log()?;
-        self.vault.wipe()?;
-        for folder in [state.join("gossip"), self.watch_dir()] {
-            match std::fs::remove_dir_all(folder) {
-                Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(ApiError::internal("the state cannot be wiped", e));
-                }
-                _ => {}
-            }
-        }
-        for name in [
-            intent_file::WHOLE,
-            intent_file::CHANGES,
-            netd_agent::ended_jobs::FILE,
-            "endpoints.json",
-            "endpoint-extras",
-            "node.json",
-        ] {
-            match std::fs::remove_file(state.join(name)) {
-                Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(ApiError::internal("the state cannot be wiped", e));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
     }
 }

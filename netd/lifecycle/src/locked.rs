@@ -25,19 +25,23 @@ use tokio::{sync::watch, task::JoinSet};
 use crate::intent_file;
 
 /// The running subsystems of a locked manager.
-pub(crate) struct Locked {
+pub(crate) struct LockedManager {
     reconciler: Arc<dyn Reconcile>,
     reconciled: watch::Receiver<Arc<Reconciled>>,
-    names: Arc<DnsServer>,
-    running: JoinSet<()>,
+    dns_server: Arc<DnsServer>,
+    tasks: JoinSet<()>,
     /// Never updated. Dropping the senders stops the subsystems.
     _intent: watch::Sender<Arc<Intent>>,
     _facts: watch::Sender<Arc<Facts>>,
     _addresses: watch::Sender<NodeAddresses>,
 }
 
-impl Locked {
-    pub(crate) async fn start(config: &Config, about: &LockedNode, open: OpenDatapath) -> Result<Locked, ApiError> {
+impl LockedManager {
+    pub(crate) async fn start(
+        config: &Config,
+        node: &LockedNode,
+        open: OpenDatapath,
+    ) -> Result<LockedManager, ApiError> {
         let state = config.node.state_dir.clone();
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
@@ -45,21 +49,22 @@ impl Locked {
         let addresses = watch::Sender::new(now);
         let start_datapath = open_kernel(open, config, true).await?;
         let last = intent_file::read(&state).unwrap_or_default();
-        let facts = last_facts(&state, about, last.clone()).map_err(|e| ApiError::internal("the last view", e))?;
-        let (intent, facts) = (watch::Sender::new(last), watch::Sender::new(facts));
+        let facts = last_facts(&state, node, last.clone()).map_err(|e| ApiError::internal("the last view", e))?;
+        let intent = watch::Sender::new(last);
+        let facts = watch::Sender::new(facts);
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
         endpoints.recall(
             facts
                 .borrow()
                 .rows
-                .get(&about.node)
+                .get(&node.node)
                 .into_iter()
                 .flat_map(|rows| rows.iter()),
         );
         let endpoints = Arc::new(Mutex::new(endpoints));
         look_who_listens(&endpoints).await;
         let inputs = DatapathInputs {
-            me: about.node,
+            me: node.node,
             config: config.clone(),
             addresses: addresses.subscribe(),
             intent: intent.subscribe(),
@@ -70,12 +75,14 @@ impl Locked {
         let table = name_table::names(&intent.borrow(), &facts.borrow());
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let table = watch::Sender::new(Arc::new(table));
-        let names = Arc::new(DnsServer::start(table.subscribe(), config));
-        names.serve_host(config).await;
+        let dns_server = Arc::new(DnsServer::start(table.subscribe(), config));
+        dns_server.serve_host(config).await;
         let reconciled = reconciler.status();
-        let mut running = JoinSet::new();
-        running.spawn({
-            let (names, address, mut reconciled) = (names.clone(), config.dns.address, reconciled.clone());
+        let mut tasks = JoinSet::new();
+        tasks.spawn({
+            let dns_server = dns_server.clone();
+            let address = config.dns.address;
+            let mut reconciled = reconciled.clone();
             async move {
                 // Must live as long as the DNS server.
                 let _table = table;
@@ -87,18 +94,18 @@ impl Locked {
                         name_table::views(endpoints.all(), address)
                     };
                     // `sync` logs its own failures.
-                    let _ = names.sync(views).await;
+                    let _ = dns_server.sync(views).await;
                     if reconciled.changed().await.is_err() {
                         return;
                     }
                 }
             }
         });
-        Ok(Locked {
+        Ok(LockedManager {
             reconciler,
             reconciled,
-            names,
-            running,
+            dns_server,
+            tasks,
             _intent: intent,
             _facts: facts,
             _addresses: addresses,
@@ -112,15 +119,15 @@ impl Locked {
 
     /// Stops the subsystems and leaves the kernel state in place.
     pub(crate) async fn stop(mut self) {
-        self.running.shutdown().await;
+        self.tasks.shutdown().await;
         let _ = tokio::task::spawn_blocking(move || self.reconciler.stop()).await;
     }
 
     /// Stops the subsystems and removes netd's kernel objects.
-    pub(crate) async fn clear(mut self) -> Result<(), String> {
-        self.running.shutdown().await;
-        let names = self.names.unload().await;
+    pub(crate) async fn stop_and_unload(mut self) -> Result<(), String> {
+        self.tasks.shutdown().await;
+        let dns_unloaded = self.dns_server.unload().await;
         let done = tokio::task::spawn_blocking(move || self.reconciler.unload());
-        done.await.map_err(|e| e.to_string())?.and(names)
+        done.await.map_err(|e| e.to_string())?.and(dns_unloaded)
     }
 }

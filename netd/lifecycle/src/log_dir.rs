@@ -35,16 +35,17 @@ pub(crate) async fn open_log(
     vault: &Vault,
     first: Option<FirstCommand>,
 ) -> Result<Option<OpenLog>, ApiError> {
-    let (dir, state) = (config.log_dir(), config.node.state_dir.clone());
-    not_moved(&state, &dir)?;
+    let dir = config.log_dir();
+    let state = config.node.state_dir.clone();
+    ensure_not_moved(&state, &dir)?;
     let key = log_key(vault)?;
-    let (transport, send) = transport();
+    let (transport, send) = deferred_transport();
     let opened = tokio::task::spawn_blocking(move || match first {
         Some(f) => Store::create(&dir, key, f.command, send).map(Some),
         None => Store::open(&dir, key, send).or_else(|e| match e {
-            StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if others_manage(&state) => {
+            StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if has_other_managers(&state) => {
                 tracing::error!("{e}; continuing without it: the other managers have the same log, and will send it");
-                lay_aside(&dir).map(|()| None)
+                set_aside_damaged(&dir).map(|()| None)
             }
             e => Err(e),
         }),
@@ -61,7 +62,8 @@ pub(crate) async fn open_log(
 
 /// Records the log's directory.
 fn record_dir(config: &Config) -> Result<(), ApiError> {
-    let (file, dir) = (config.node.state_dir.join(LOG_DIR_FILE), config.log_dir());
+    let file = config.node.state_dir.join(LOG_DIR_FILE);
+    let dir = config.log_dir();
     let text = dir.as_os_str().as_encoded_bytes();
     if std::fs::read(&file).is_ok_and(|old| old == text) {
         return Ok(());
@@ -71,13 +73,14 @@ fn record_dir(config: &Config) -> Result<(), ApiError> {
 
 /// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the
 /// only manager, have none.
-fn not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
+fn ensure_not_moved(state: &Path, dir: &Path) -> Result<(), ApiError> {
     let last = std::fs::read(state.join(LOG_DIR_FILE)).map(|text| PathBuf::from(OsString::from_vec(text)));
     let last = last.unwrap_or_else(|_| state.join("raft"));
     if last == dir || !holds_log(&last) || holds_log(dir) {
         return Ok(());
     }
-    let (last, dir) = (last.display(), dir.display());
+    let last = last.display();
+    let dir = dir.display();
     Err(ApiError::new(
         model::Code::Conflict,
         format!("[cluster] log_dir is {dir}, and this manager's log is in {last}"),
@@ -95,27 +98,27 @@ fn holds_log(dir: &Path) -> bool {
 }
 
 /// Replaces any existing log with an empty one. `id` must never have voted.
-pub(crate) async fn join_log(config: &Config, vault: &Vault, id: u64) -> Result<OpenLog, ApiError> {
-    forget_log(config, vault)?;
+pub(crate) async fn create_empty_log(config: &Config, vault: &Vault, id: u64) -> Result<OpenLog, ApiError> {
+    wipe_log(config, vault)?;
     let dir = config.log_dir();
     let key = log_key(vault)?;
-    let (transport, send) = transport();
-    let made = tokio::task::spawn_blocking(move || Store::join(&dir, key, id, send));
-    let store = made.await.map_err(|e| ApiError::internal("the log", e))?;
+    let (transport, send) = deferred_transport();
+    let created = tokio::task::spawn_blocking(move || Store::join(&dir, key, id, send));
+    let store = created.await.map_err(|e| ApiError::internal("the log", e))?;
     let store = store.map_err(|e| ApiError::internal("the log", e))?;
     record_dir(config)?;
     Ok(OpenLog { store, transport })
 }
 
 /// Deletes the log and its key, after a demotion or before a fresh start.
-pub(crate) fn forget_log(config: &Config, vault: &Vault) -> Result<(), ApiError> {
+pub(crate) fn wipe_log(config: &Config, vault: &Vault) -> Result<(), ApiError> {
     Store::wipe(&config.log_dir()).map_err(|e| ApiError::internal("the old log cannot be wiped", e))?;
     let _ = std::fs::remove_file(config.node.state_dir.join(LOG_DIR_FILE));
     Ok(vault.remove(LOG_KEY)?)
 }
 
 /// A sender for Raft messages, and the cell in which to install its transport later.
-fn transport() -> (Arc<OnceLock<RaftTransport>>, RaftSender) {
+fn deferred_transport() -> (Arc<OnceLock<RaftTransport>>, RaftSender) {
     let to: Arc<OnceLock<RaftTransport>> = Arc::default();
     let send: RaftSender = Box::new({
         let to = to.clone();
@@ -129,13 +132,13 @@ fn transport() -> (Arc<OnceLock<RaftTransport>>, RaftSender) {
 }
 
 /// Whether the last view names managers beside this node.
-fn others_manage(state: &std::path::Path) -> bool {
+fn has_other_managers(state: &std::path::Path) -> bool {
     let managers = |i: &Intent| i.nodes.values().filter(|n| n.role == Role::Manager).count();
     intent_file::read(state).is_some_and(|i| managers(&i) > 1)
 }
 
 /// Renames a damaged log instead of deleting it, so that an operator can inspect it.
-fn lay_aside(dir: &std::path::Path) -> Result<(), StoreError> {
+fn set_aside_damaged(dir: &std::path::Path) -> Result<(), StoreError> {
     let mut aside = dir.as_os_str().to_owned();
     aside.push(".damaged");
     let aside = std::path::PathBuf::from(aside);
@@ -171,22 +174,23 @@ mod tests {
     fn a_log_that_is_elsewhere_is_not_taken_for_none() {
         let state = std::env::temp_dir().join(format!("netd-log-place-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&state);
-        let (old, new) = (state.join("raft"), state.join("fast"));
+        let old = state.join("raft");
+        let new = state.join("fast");
         std::fs::create_dir_all(&old).unwrap();
-        not_moved(&state, &new).unwrap();
+        ensure_not_moved(&state, &new).unwrap();
         std::fs::write(old.join("log-0000000000000001"), b"").unwrap();
-        let e = not_moved(&state, &new).unwrap_err();
+        let e = ensure_not_moved(&state, &new).unwrap_err();
         assert!(e.message.contains("raft") && e.message.contains("fast"), "{e:?}");
         assert!(e.hint.contains("move the folder"), "{e:?}");
-        not_moved(&state, &old).unwrap();
+        ensure_not_moved(&state, &old).unwrap();
         // Move it as the error advises, then move it again.
         std::fs::rename(&old, &new).unwrap();
-        not_moved(&state, &new).unwrap();
+        ensure_not_moved(&state, &new).unwrap();
         std::fs::write(state.join(LOG_DIR_FILE), new.as_os_str().as_encoded_bytes()).unwrap();
-        not_moved(&state, &state.join("other")).unwrap_err();
+        ensure_not_moved(&state, &state.join("other")).unwrap_err();
         // A lost log is not a moved one; the other managers have a copy.
         std::fs::remove_dir_all(&new).unwrap();
-        not_moved(&state, &state.join("other")).unwrap();
+        ensure_not_moved(&state, &state.join("other")).unwrap();
         std::fs::remove_dir_all(&state).unwrap();
     }
 }

@@ -18,12 +18,12 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     discover::{Announcer, DiscoverContext},
-    intent_file::{self, keep_view},
+    intent_file::{self, keep_intent_saved},
     log_dir::open_log,
 };
 
 /// The inputs that a node needs to start as a cluster member.
-pub(crate) struct ClusterEntry {
+pub(crate) struct MemberParts {
     /// The intent that it got when it joined.
     pub(crate) known: Option<Arc<Intent>>,
     /// Stores the node's secrets.
@@ -47,7 +47,7 @@ pub struct ClusterMember {
     pub(crate) fatal: mpsc::Sender<String>,
     pub(crate) addressing: Mutex<NodeAddress>,
     /// The intent, with manager addresses updated from gossip.
-    pub(crate) reach: watch::Sender<Arc<Intent>>,
+    pub(crate) reachable_intent: watch::Sender<Arc<Intent>>,
     announcer: Mutex<Option<Announcer>>,
     /// State that the API keeps for as long as this membership runs, by type.
     pub api_state: Mutex<axum::http::Extensions>,
@@ -68,7 +68,7 @@ impl ClusterMember {
         hostname: &str,
         mut credentials: Credentials,
         first: Option<FirstCommand>,
-        enter: ClusterEntry,
+        inputs: MemberParts,
     ) -> Result<Arc<ClusterMember>, ApiError> {
         let state = config.node.state_dir.clone();
         let me = credentials.node;
@@ -76,10 +76,10 @@ impl ClusterMember {
         let config = &addressing.effective(config);
         let (addressing, now) = where_now(addressing, config).await?;
         let seeds = addressing.seeds.clone();
-        let vault = enter.vault;
+        let vault = inputs.vault;
         let key = Arc::new(NodeKey::load_or_create(&vault)?);
         let tls = Arc::new(Tls::new(&credentials, &key)?);
-        let start_datapath = open_kernel(enter.open_datapath, config, false).await?;
+        let start_datapath = open_kernel(inputs.open_datapath, config, false).await?;
         let announcer = match &config.cluster.announce {
             Some(url) => {
                 let context = DiscoverContext {
@@ -92,7 +92,7 @@ impl ClusterMember {
 
         // The intent comes from disk at first, then from the local log or a manager's stream.
         let log = open_log(config, &vault, first).await?;
-        let last = enter.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
+        let last = inputs.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
         if log.is_none() {
             cert_renewal::revive(&mut credentials, &last, &key, &vault, &tls).await;
         }
@@ -113,7 +113,7 @@ impl ClusterMember {
             key,
             tls,
             vault: vault.clone(),
-            runners: enter.runners,
+            runners: inputs.runners,
             start_datapath,
         };
         let (agent, asked) = Agent::start(config, &credentials, parts).await?;
@@ -123,35 +123,35 @@ impl ClusterMember {
             facts: agent.facts_changes(),
             addresses: agent.addresses.subscribe(),
             vault,
-            router: enter.router,
-            query: enter.query,
+            router: inputs.router,
+            query: inputs.query,
         });
         let c = Arc::new(ClusterMember {
             node,
             manager: watch::Sender::new(None),
             role_problem: watch::Sender::new(None),
-            fatal: enter.fatal,
+            fatal: inputs.fatal,
             addressing: Mutex::new(addressing),
-            reach: watch::Sender::new(agent.intent()),
+            reachable_intent: watch::Sender::new(agent.intent()),
             announcer: Mutex::new(announcer),
             api_state: Mutex::default(),
             agent,
         });
         if let (Some(log), Some(listener)) = (log, listener) {
-            c.install(log, listener);
+            c.start_manager(log, listener);
         }
         c.agent.run(credentials);
         c.spawn(c.clone().follow_addresses());
         c.spawn(c.clone().follow_managers());
-        c.spawn(c.clone().look_for_managers());
+        c.spawn(c.clone().rediscover_managers());
         c.spawn(c.clone().keep_announced());
         c.spawn(c.clone().keep_address_in_log());
         c.spawn(c.agent.clone().answer(asked, {
             let c = c.clone();
-            move || c.clone().may_listen()
+            move || c.clone().check_rpc_listen()
         }));
         c.spawn(c.clone().follow_role());
-        c.spawn(keep_view(
+        c.spawn(keep_intent_saved(
             config.node.state_dir.clone(),
             c.known.watch(),
             c.manager.subscribe(),
@@ -169,21 +169,32 @@ impl ClusterMember {
         self.announcer.lock().ok()?.as_ref()?.problem()
     }
 
+    /// Updates the announcement whenever this node becomes a manager or stops being one.
+    pub(crate) async fn keep_announced(self: Arc<Self>) {
+        let mut manager = self.manager.subscribe();
+        loop {
+            self.update_announcement();
+            if manager.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Announces this node only while it is a manager, since nodes cannot join through a worker.
-    pub(crate) fn announce(&self) {
+    pub(crate) fn update_announcement(&self) {
         let addr = self.manager_now().map(|_| self.addresses().rpc.to_string());
         if let Ok(a) = self.announcer.lock()
             && let Some(a) = a.as_ref()
         {
-            a.say(addr);
+            a.set_address(addr);
         }
     }
 
     /// Takes this node out of the registry.
-    pub(crate) async fn unannounce(&self) {
+    pub(crate) async fn withdraw_announcement(&self) {
         let announcer = self.announcer.lock().ok().and_then(|mut a| a.take());
         if let Some(a) = announcer {
-            a.end().await;
+            a.stop().await;
         }
     }
 
@@ -198,7 +209,7 @@ impl ClusterMember {
     }
 
     /// Stops all subsystems and removes netd's kernel objects.
-    pub(crate) async fn clear(self: &Arc<Self>) -> Result<(), String> {
+    pub(crate) async fn stop_and_unload(self: &Arc<Self>) -> Result<(), String> {
         self.stop_subsystems().await;
         self.unload().await
     }

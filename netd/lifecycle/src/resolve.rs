@@ -1,4 +1,4 @@
-//! Probes many addresses concurrently and yields the reachable ones, fastest first.
+//! Resolves the managers' addresses, and probes them concurrently.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -13,31 +13,32 @@ use tokio::{
 };
 
 /// How long an address has to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Addresses tried at once.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
 /// `host[:port]`, a name or an address, as socket addresses.
 pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAddr>, ApiError> {
     let mut out = Vec::new();
-    let mut wrong = None;
+    let mut failure = None;
     for text in named {
         if let Ok(addr) = text.parse::<SocketAddr>() {
             out.push(addr);
         } else if let Ok(ip) = text.parse::<IpAddr>() {
             out.push(SocketAddr::new(ip, port));
         } else {
-            let name = match text.contains(':') {
-                true => text.clone(),
-                false => format!("{text}:{port}"),
+            let name = if text.contains(':') {
+                text.clone()
+            } else {
+                format!("{text}:{port}")
             };
             match lookup_host(&name).await {
                 Ok(found) => out.extend(found),
-                Err(e) => wrong = Some(format!("{text:?} is neither an address nor a name that resolves: {e}")),
+                Err(e) => failure = Some(format!("{text:?} is neither an address nor a name that resolves: {e}")),
             }
         }
     }
-    match wrong {
+    match failure {
         Some(why) if out.is_empty() => Err(ApiError::new(
             Code::Invalid,
             why,
@@ -48,20 +49,20 @@ pub(crate) async fn resolve(named: &[String], port: u16) -> Result<Vec<SocketAdd
 }
 
 /// Yields each address with its probe result, in order of completion.
-pub(crate) fn answering(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
-    let one = |addr: SocketAddr| async move {
-        let reached = match timeout(ANSWER, TcpStream::connect(addr)).await {
+pub(crate) fn probe(all: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
+    let connect = |addr: SocketAddr| async move {
+        let reached = match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(e.to_string()),
-            Err(_) => Err(format!("no answer within {} s", ANSWER.as_secs())),
+            Err(_) => Err(format!("no answer within {} s", CONNECT_TIMEOUT.as_secs())),
         };
         (addr, reached)
     };
-    Box::pin(stream::iter(all).map(one).buffer_unordered(AT_ONCE))
+    Box::pin(stream::iter(all).map(connect).buffer_unordered(MAX_CONCURRENT))
 }
 
 /// The error for when no manager admitted this node. Lists the first few reasons.
-pub(crate) fn nobody(why: &[String]) -> ApiError {
+pub(crate) fn not_admitted_error(why: &[String]) -> ApiError {
     const SHOWN: usize = 5;
     let mut lines: Vec<&str> = why.iter().take(SHOWN).map(String::as_str).collect();
     let more = format!("and {} more", why.len().saturating_sub(SHOWN));

@@ -16,7 +16,7 @@ use crate::{
 /// Retry interval for a failed role change.
 const RETRY: Duration = Duration::from_secs(1);
 /// Longest wait for a certificate with a new role.
-const CERTIFIED: Duration = Duration::from_secs(10);
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClusterMember {
     /// The local manager, if one is running.
@@ -61,7 +61,7 @@ impl ClusterMember {
     }
 
     /// Waits until this node has assumed `role`.
-    pub(crate) async fn has_role(&self, role: Role, limit: Duration) -> bool {
+    pub(crate) async fn wait_for_role(&self, role: Role, limit: Duration) -> bool {
         let mut manager = self.manager.subscribe();
         let done = manager.wait_for(|m| m.is_some() == (role == Role::Manager));
         matches!(tokio::time::timeout(limit, done).await, Ok(Ok(_)))
@@ -84,7 +84,7 @@ impl ClusterMember {
     }
 
     /// Starts the local manager on an open log.
-    pub(crate) fn install(self: &Arc<Self>, log: OpenLog, listener: TcpListener) {
+    pub(crate) fn start_manager(self: &Arc<Self>, log: OpenLog, listener: TcpListener) {
         let parts = ManagerParts {
             store: log.store,
             transport: log.transport,
@@ -92,11 +92,13 @@ impl ClusterMember {
             addresses: self.addresses.subscribe(),
             tls: self.tls.clone(),
             known: self.known.clone(),
-            reach: self.reach.subscribe(),
+            reach: self.reachable_intent.subscribe(),
         };
         let m = Manager::start(parts, self.node.clone());
         tracing::info!(raft = m.raft(), "this node is a manager");
-        let (local, dispatcher, mut leader) = (self.local.clone(), Arc::new(m.dispatcher.clone()), m.leader());
+        let local = self.local.clone();
+        let dispatcher = Arc::new(m.dispatcher.clone());
+        let mut leader = m.leader();
         self.spawn(async move {
             loop {
                 let leads = *leader.borrow_and_update() == Leader::Me;
@@ -109,7 +111,8 @@ impl ClusterMember {
                 }
             }
         });
-        let (to_manager, mut superseded) = (self.to_manager.clone(), m.peers.superseded());
+        let to_manager = self.to_manager.clone();
+        let mut superseded = m.peers.superseded();
         self.spawn(async move {
             while superseded.changed().await.is_ok() {
                 let met = *superseded.borrow_and_update();
@@ -119,7 +122,8 @@ impl ClusterMember {
                 }
             }
         });
-        let (fatal, mut failed) = (self.fatal.clone(), m.store.fatal());
+        let fatal = self.fatal.clone();
+        let mut failed = m.store.fatal();
         self.spawn(async move {
             let why = failed
                 .wait_for(Option::is_some)
@@ -146,7 +150,7 @@ impl ClusterMember {
         let mut intent = self.known.watch();
         loop {
             intent.mark_unchanged();
-            let done = self.adapt().await;
+            let done = self.apply_role().await;
             let problem = done.as_ref().err().map(|e| e.message.clone());
             self.role_problem.send_if_modified(|old| {
                 let changed = *old != problem;
@@ -169,7 +173,7 @@ impl ClusterMember {
         }
     }
 
-    async fn adapt(self: &Arc<Self>) -> Result<(), ApiError> {
+    async fn apply_role(self: &Arc<Self>) -> Result<(), ApiError> {
         let intent = self.intent();
         // A removed or not yet known node has no role.
         let Some(node) = intent.nodes.get(&self.me) else {
@@ -184,29 +188,29 @@ impl ClusterMember {
                     has = raft,
                     "the log has given this manager another id in Raft"
                 );
-                self.end(&m).await?;
-                self.begin(raft).await
+                self.stop_manager(&m).await?;
+                self.become_manager(raft).await
             }
-            (Some(raft), None) => self.begin(raft).await,
+            (Some(raft), None) => self.become_manager(raft).await,
             (None, Some(m)) => {
-                self.end(&m).await?;
-                self.certify(Role::Worker).await
+                self.stop_manager(&m).await?;
+                self.wait_for_certificate(Role::Worker).await
             }
-            (None, None) => self.certify(Role::Worker).await,
+            (None, None) => self.wait_for_certificate(Role::Worker).await,
         }
     }
 
     /// Waits for a certificate with this role. Renewal starts by itself when the role in the log changes.
-    async fn certify(&self, role: Role) -> Result<(), ApiError> {
+    async fn wait_for_certificate(&self, role: Role) -> Result<(), ApiError> {
         let mut certified = self.certified.subscribe();
-        let done = tokio::time::timeout(CERTIFIED, certified.wait_for(|r| *r == role)).await;
+        let done = tokio::time::timeout(CERTIFICATE_TIMEOUT, certified.wait_for(|r| *r == role)).await;
         match done {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::new(
                 Code::Unavailable,
                 format!(
                     "no certificate as a {} yet{}",
-                    word(role),
+                    role_name(role),
                     self.trouble().map(|t| format!(": {t}")).unwrap_or_default()
                 ),
                 "netctl cluster members",
@@ -214,27 +218,27 @@ impl ClusterMember {
         }
     }
 
-    async fn begin(self: &Arc<Self>, raft: u64) -> Result<(), ApiError> {
-        self.certify(Role::Manager).await?;
+    async fn become_manager(self: &Arc<Self>, raft: u64) -> Result<(), ApiError> {
+        self.wait_for_certificate(Role::Manager).await?;
         let id = self.to_manager.raft_id(raft).await?;
         let listener = listen(self.rpc_listen()).await?;
-        let log = log_dir::join_log(&self.config, &self.vault, id).await?;
-        self.install(log, listener);
+        let log = log_dir::create_empty_log(&self.config, &self.vault, id).await?;
+        self.start_manager(log, listener);
         Ok(())
     }
 
     /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
-    async fn end(&self, m: &Arc<Manager>) -> Result<(), ApiError> {
+    async fn stop_manager(&self, m: &Arc<Manager>) -> Result<(), ApiError> {
         self.manager.send_replace(None);
         self.local.send_replace(None);
         m.stop().await;
         tracing::info!("this node is no manager any more");
-        log_dir::forget_log(&self.config, &self.vault)?;
+        log_dir::wipe_log(&self.config, &self.vault)?;
         self.unseal().await
     }
 
     /// Returns the address at which this node would serve manager RPC.
-    pub(crate) async fn may_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
+    pub(crate) async fn check_rpc_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
         if self.manager_now().is_none() {
             // Bind and release the port, to check it before promising it.
             listen(self.rpc_listen()).await.map_err(|e| e.message)?;
@@ -243,7 +247,7 @@ impl ClusterMember {
     }
 }
 
-fn word(role: Role) -> &'static str {
+fn role_name(role: Role) -> &'static str {
     match role {
         Role::Manager => "manager",
         Role::Worker => "worker",

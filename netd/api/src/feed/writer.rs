@@ -124,7 +124,7 @@ impl Writer {
         });
         self.failed_at = problem.as_ref().map(|_| Instant::now());
         if let Some(daemon) = self.daemon.upgrade() {
-            daemon.problem(self.resource.name(), problem);
+            daemon.set_problem(self.resource.name(), problem);
         }
     }
 }

@@ -52,7 +52,7 @@ async fn bind(d: &ApiState, address: SocketAddr) -> TcpListener {
                 "cannot serve metrics on {address}: {e}; hint: set another metrics.listen, or free the port: ss -ltnp"
             )
         });
-        d.problem("metrics", problem);
+        d.set_problem("metrics", problem);
         match bound {
             Ok(listener) => return listener,
             Err(_) => sleep(RETRY).await,

@@ -13,11 +13,11 @@ use super::{
     DiscoverError, FOLDER, Registry,
     hosts::Hosts,
     http::{self, HttpAnswer},
-    sound,
+    valid_addresses,
 };
 
 /// Consul's minimum session TTL.
-const SHORTEST: Duration = Duration::from_secs(10);
+const MIN_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct Consul {
     hosts: Hosts,
@@ -54,11 +54,11 @@ impl Consul {
     }
 
     async fn put(&self, path: &str, body: Vec<u8>) -> Result<HttpAnswer, DiscoverError> {
-        http::ask(&self.hosts, Method::PUT, path, body).await
+        http::request(&self.hosts, Method::PUT, path, body).await
     }
 
     /// Renews the current session, or creates a new one.
-    async fn session(&mut self) -> Result<String, DiscoverError> {
+    async fn ensure_session(&mut self) -> Result<String, DiscoverError> {
         if let Some(id) = self.session.take() {
             let renewed = self.put(&format!("/v1/session/renew/{id}"), Vec::new()).await?;
             match renewed.status {
@@ -68,35 +68,35 @@ impl Consul {
                 }
                 // The session expired, and its key with it.
                 404 => {}
-                _ => return Err(renewed.odd(&self.hosts.url)),
+                _ => return Err(renewed.unexpected_answer(&self.hosts.url)),
             }
         }
         // Without checks only the TTL ends the session. By default, restarting the Consul agent would too.
         let body = json!({
             "Name": "netd",
-            "TTL": format!("{}s", self.time().as_secs()),
+            "TTL": format!("{}s", self.session_ttl().as_secs()),
             "Behavior": "delete",
             "LockDelay": "0s",
             "Checks": [],
             "NodeChecks": [],
         });
-        let made = self.put("/v1/session/create", body.to_string().into_bytes()).await?;
-        let ConsulSession { id } = made.json(&self.hosts.url)?;
+        let created = self.put("/v1/session/create", body.to_string().into_bytes()).await?;
+        let ConsulSession { id } = created.json(&self.hosts.url)?;
         if id.is_empty() || !id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            return Err(made.odd(&self.hosts.url));
+            return Err(created.unexpected_answer(&self.hosts.url));
         }
         self.session = Some(id.clone());
         Ok(id)
     }
 
     /// How long a session lives.
-    fn time(&self) -> Duration {
-        self.hosts.url.ttl.max(SHORTEST)
+    fn session_ttl(&self) -> Duration {
+        self.hosts.url.ttl.max(MIN_TTL)
     }
 
-    async fn hold(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
-        let session = self.session().await?;
-        let key = format!("{}{}", self.folder(), encoded(addr));
+    async fn register(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
+        let session = self.ensure_session().await?;
+        let key = format!("{}{}", self.folder(), encode_key(addr));
         if let Some(old) = self.key.replace(key.clone()).filter(|old| *old != key) {
             self.delete(&old).await?;
         }
@@ -107,26 +107,26 @@ impl Consul {
                 .await?
                 .json::<bool>(&self.hosts.url)?
             {
-                return Ok(self.time());
+                return Ok(self.session_ttl());
             }
             // A session from this node's previous run holds the key.
             self.delete(&key).await?;
         }
-        Err(DiscoverError::Odd {
+        Err(DiscoverError::UnexpectedAnswer {
             url: self.hosts.url.to_string(),
             why: format!("another session holds {addr}"),
         })
     }
 
     async fn delete(&self, key: &str) -> Result<(), DiscoverError> {
-        let gone = http::ask(&self.hosts, Method::DELETE, key, Vec::new()).await?;
-        gone.json::<Value>(&self.hosts.url).map(|_| ())
+        let deleted = http::request(&self.hosts, Method::DELETE, key, Vec::new()).await?;
+        deleted.json::<Value>(&self.hosts.url).map(|_| ())
     }
 }
 
 /// Encodes an address for a key: Consul 1.21.5 accepts only letters, digits and `,_./-?&=`. Readers use the value, not
 /// the key.
-fn encoded(addr: &str) -> String {
+fn encode_key(addr: &str) -> String {
     let one = |c| match c {
         ':' => ',',
         '[' | ']' => '=',
@@ -136,26 +136,26 @@ fn encoded(addr: &str) -> String {
 }
 
 /// The addresses in an answer.
-pub(super) fn listed(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
+pub(super) fn parse_addresses(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
     let found: Vec<Pair> = answer.json(url)?;
     let text = |p: Pair| String::from_utf8(STANDARD.decode(p.value?).ok()?).ok();
-    Ok(sound(found.into_iter().filter_map(text)))
+    Ok(valid_addresses(found.into_iter().filter_map(text)))
 }
 
 impl Registry for Consul {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
         Box::pin(async move {
             let path = format!("{}?recurse=true", self.folder());
-            let answer = http::ask(&self.hosts, Method::GET, &path, Vec::new()).await?;
+            let answer = http::request(&self.hosts, Method::GET, &path, Vec::new()).await?;
             if answer.status == 404 {
                 return Ok(Vec::new());
             }
-            listed(&answer, &self.hosts.url)
+            parse_addresses(&answer, &self.hosts.url)
         })
     }
 
     fn announce<'a>(&'a mut self, addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>> {
-        Box::pin(self.hold(addr))
+        Box::pin(self.register(addr))
     }
 
     fn withdraw(&mut self) -> BoxFuture<'_, Result<(), DiscoverError>> {

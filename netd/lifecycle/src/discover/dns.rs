@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{DiscoverError, EACH, Registry, sound};
+use super::{DiscoverError, HOST_TIMEOUT, Registry, valid_addresses};
 
 /// UDP receive buffer, in bytes. Longer answers come over TCP.
 const MAX_UDP: usize = 4096;
@@ -33,7 +33,7 @@ impl Dns {
         Dns { url, resolv_conf }
     }
 
-    async fn look(&self) -> Result<Vec<String>, DiscoverError> {
+    async fn resolve_all(&self) -> Result<Vec<String>, DiscoverError> {
         let conf = dns_server::host_conf(&self.resolv_conf);
         let mut out = Vec::new();
         for host in &self.url.hosts {
@@ -43,7 +43,7 @@ impl Dns {
             }
             let mut failed = None;
             for name in conf.candidates(name) {
-                match self.managers(&conf, &name, port).await {
+                match self.resolve_name(&conf, &name, port).await {
                     Ok(found) if found.is_empty() => continue,
                     Ok(found) => out.extend(found),
                     Err(e) => {
@@ -58,11 +58,11 @@ impl Dns {
                 return Err(e);
             }
         }
-        Ok(sound(out))
+        Ok(valid_addresses(out))
     }
 
     /// Resolves one name: SRV records first, then addresses.
-    async fn managers(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
+    async fn resolve_name(&self, conf: &ResolvConf, name: &str, port: &str) -> Result<Vec<String>, DiscoverError> {
         // An explicit port selects address records.
         let srv = match (name.starts_with('_'), self.url.port_said) {
             (true, _) => Some(name.to_owned()),
@@ -70,7 +70,7 @@ impl Dns {
             (false, true) => None,
         };
         let found = match srv {
-            Some(srv) => self.ask(conf, &srv, SRV).await,
+            Some(srv) => self.query_servers(conf, &srv, SRV).await,
             None => Ok(Vec::new()),
         };
         // Some resolvers refuse SRV but still answer address queries.
@@ -82,7 +82,7 @@ impl Dns {
         let mut out = Vec::new();
         if !name.starts_with('_') {
             for kind in [A, AAAA] {
-                match self.ask(conf, name, kind).await {
+                match self.query_servers(conf, name, kind).await {
                     Ok(found) => out.extend(found.into_iter().map(|a| format!("{a}:{port}"))),
                     Err(e) if kind == AAAA && !out.is_empty() => tracing::debug!("{e}"),
                     Err(e) => return Err(e),
@@ -95,20 +95,20 @@ impl Dns {
         }
     }
 
-    async fn ask(&self, conf: &ResolvConf, name: &str, kind: u16) -> Result<Vec<String>, DiscoverError> {
-        let id: [u8; 2] = netd_identity::random().map_err(|e| self.odd(e.to_string()))?;
+    async fn query_servers(&self, conf: &ResolvConf, name: &str, kind: u16) -> Result<Vec<String>, DiscoverError> {
+        let id: [u8; 2] = netd_identity::random().map_err(|e| self.unexpected_answer(e.to_string()))?;
         let query = query(u16::from_be_bytes(id), name, kind)
             .ok_or_else(|| DiscoverError::Url(bad(name, "is too long for a name", "a shorter one")))?;
         let mut why = Vec::new();
         for server in &conf.servers {
-            let answer = match timeout(EACH, exchange(*server, &query)).await {
+            let answer = match timeout(HOST_TIMEOUT, exchange(*server, &query)).await {
                 Ok(Ok(a)) => a,
                 Ok(Err(e)) => {
                     why.push(format!("{server}: {e}"));
                     continue;
                 }
                 Err(_) => {
-                    why.push(format!("{server}: no answer within {} s", EACH.as_secs()));
+                    why.push(format!("{server}: no answer within {} s", HOST_TIMEOUT.as_secs()));
                     continue;
                 }
             };
@@ -118,7 +118,7 @@ impl Dns {
                     why.push(format!("{server}: response code {code}"));
                     continue;
                 }
-                None => Err(self.odd(format!("cannot parse the answer of {server}"))),
+                None => Err(self.unexpected_answer(format!("cannot parse the answer of {server}"))),
             };
         }
         Err(DiscoverError::Unreachable {
@@ -127,8 +127,8 @@ impl Dns {
         })
     }
 
-    fn odd(&self, why: String) -> DiscoverError {
-        DiscoverError::Odd {
+    fn unexpected_answer(&self, why: String) -> DiscoverError {
+        DiscoverError::UnexpectedAnswer {
             url: self.url.to_string(),
             why,
         }
@@ -137,15 +137,16 @@ impl Dns {
 
 /// Queries over UDP, then over TCP if the answer is truncated.
 async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
-    let any: SocketAddr = match server.is_ipv4() {
-        true => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        false => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    let any: SocketAddr = if server.is_ipv4() {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
     };
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
     let mut buf = vec![0; MAX_UDP];
-    let cut = loop {
+    loop {
         let n = socket.recv(&mut buf).await?;
         let answer = buf.get(..n).unwrap_or_default();
         // Ignore forged answers and keep waiting.
@@ -153,25 +154,25 @@ async fn exchange(server: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> 
             if answer.get(2).is_some_and(|f| f & 2 == 0) {
                 return Ok(answer.to_vec());
             }
-            break true;
+            break;
         }
-    };
-    debug_assert!(cut);
+    }
     let mut stream = TcpStream::connect(server).await?;
     let len = u16::try_from(query.len()).map_err(std::io::Error::other)?;
     stream.write_all(&[&len.to_be_bytes(), query].concat()).await?;
     let len = usize::from(stream.read_u16().await?);
     let mut answer = vec![0; len];
     stream.read_exact(&mut answer).await?;
-    match answer.get(..2) == query.get(..2) {
-        true => Ok(answer),
-        false => Err(std::io::Error::other("the answer does not match the query")),
+    if answer.get(..2) == query.get(..2) {
+        Ok(answer)
+    } else {
+        Err(std::io::Error::other("the answer does not match the query"))
     }
 }
 
 impl Registry for Dns {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
-        Box::pin(self.look())
+        Box::pin(self.resolve_all())
     }
 
     fn announce<'a>(&'a mut self, _addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>> {

@@ -13,13 +13,13 @@ use super::{
     DiscoverError, FOLDER, Registry,
     hosts::Hosts,
     http::{self, HttpAnswer},
-    sound,
+    valid_addresses,
 };
 
 pub(super) struct Etcd {
     hosts: Hosts,
     /// Key and lease of the current announcement.
-    held: Option<(String, String)>,
+    announcement: Option<(String, String)>,
 }
 
 #[derive(Deserialize)]
@@ -47,7 +47,7 @@ impl Etcd {
     pub(super) fn new(url: Url) -> Etcd {
         Etcd {
             hosts: Hosts::new(url),
-            held: None,
+            announcement: None,
         }
     }
 
@@ -58,48 +58,49 @@ impl Etcd {
         }
     }
 
-    async fn ask(&self, what: &str, body: Value) -> Result<HttpAnswer, DiscoverError> {
+    async fn call(&self, what: &str, body: Value) -> Result<HttpAnswer, DiscoverError> {
         let body = body.to_string().into_bytes();
-        let answer = http::ask(&self.hosts, Method::POST, &format!("/v3/{what}"), body.clone()).await?;
+        let answer = http::request(&self.hosts, Method::POST, &format!("/v3/{what}"), body.clone()).await?;
         // The gateway answers an unknown path with plain `Not Found`, and an unknown key or lease with JSON.
         let unknown =
             answer.status == 404 && serde_json::from_slice::<Value>(&answer.body).map_or(true, |v| !v.is_object());
-        match unknown {
-            true => http::ask(&self.hosts, Method::POST, &format!("/v3beta/{what}"), body).await,
-            false => Ok(answer),
+        if unknown {
+            http::request(&self.hosts, Method::POST, &format!("/v3beta/{what}"), body).await
+        } else {
+            Ok(answer)
         }
     }
 
-    async fn put(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
+    async fn register(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
         // Move the key to a new lease each time, because renewal is a streaming call in this API.
         let ttl = self.hosts.url.ttl.as_secs().to_string();
         let lease: Lease = self
-            .ask("lease/grant", json!({ "TTL": ttl }))
+            .call("lease/grant", json!({ "TTL": ttl }))
             .await?
             .json(&self.hosts.url)?;
         let key = format!("{}{addr}", self.folder());
         let body = json!({ "key": STANDARD.encode(&key), "value": STANDARD.encode(addr), "lease": lease.id });
-        let _: Value = self.ask("kv/put", body).await?.json(&self.hosts.url)?;
+        let _: Value = self.call("kv/put", body).await?.json(&self.hosts.url)?;
         let granted = lease.ttl.parse().map_or(self.hosts.url.ttl, Duration::from_secs);
-        if let Some((old, lease)) = self.held.replace((key.clone(), lease.id)) {
+        if let Some((old, lease)) = self.announcement.replace((key.clone(), lease.id)) {
             if old != key {
                 self.delete(&old).await?;
             }
             // The old lease is now unused. It does not matter if it has already expired.
-            self.ask("lease/revoke", json!({ "ID": lease })).await?;
+            self.call("lease/revoke", json!({ "ID": lease })).await?;
         }
         Ok(granted)
     }
 
     async fn delete(&self, key: &str) -> Result<(), DiscoverError> {
         let body = json!({ "key": STANDARD.encode(key) });
-        let _: Value = self.ask("kv/deleterange", body).await?.json(&self.hosts.url)?;
+        let _: Value = self.call("kv/deleterange", body).await?.json(&self.hosts.url)?;
         Ok(())
     }
 }
 
 /// The end of the key range for `prefix`: its last byte plus one, as etcd defines it.
-fn behind(prefix: &str) -> Vec<u8> {
+fn range_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     // The prefix ends with a slash, so the increment cannot overflow.
     if let Some(last) = end.last_mut() {
@@ -109,10 +110,10 @@ fn behind(prefix: &str) -> Vec<u8> {
 }
 
 /// The addresses in an answer.
-pub(super) fn listed(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
+pub(super) fn parse_addresses(answer: &HttpAnswer, url: &Url) -> Result<Vec<String>, DiscoverError> {
     let found: Range = answer.json(url)?;
     let text = |p: Pair| String::from_utf8(STANDARD.decode(p.value).ok()?).ok();
-    Ok(sound(found.kvs.into_iter().filter_map(text)))
+    Ok(valid_addresses(found.kvs.into_iter().filter_map(text)))
 }
 
 impl Registry for Etcd {
@@ -121,25 +122,25 @@ impl Registry for Etcd {
             let folder = self.folder();
             let body = json!({
                 "key": STANDARD.encode(&folder),
-                "range_end": STANDARD.encode(behind(&folder)),
+                "range_end": STANDARD.encode(range_end(&folder)),
                 "limit": MAX_ADDRESSES.to_string(),
             });
-            listed(&self.ask("kv/range", body).await?, &self.hosts.url)
+            parse_addresses(&self.call("kv/range", body).await?, &self.hosts.url)
         })
     }
 
     fn announce<'a>(&'a mut self, addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>> {
-        Box::pin(self.put(addr))
+        Box::pin(self.register(addr))
     }
 
     fn withdraw(&mut self) -> BoxFuture<'_, Result<(), DiscoverError>> {
         Box::pin(async move {
-            let Some((key, lease)) = self.held.take() else {
+            let Some((key, lease)) = self.announcement.take() else {
                 return Ok(());
             };
             self.delete(&key).await?;
             // An expired lease counts as revoked.
-            self.ask("lease/revoke", json!({ "ID": lease })).await.map(|_| ())
+            self.call("lease/revoke", json!({ "ID": lease })).await.map(|_| ())
         })
     }
 }

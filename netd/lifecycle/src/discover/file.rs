@@ -7,7 +7,7 @@ use model::text::unquoted;
 use netd_config::registry_url::{self, MAX_ADDRESSES, Url, ranges};
 use tokio::io::AsyncReadExt;
 
-use super::{DiscoverError, Registry, sound};
+use super::{DiscoverError, Registry, valid_addresses};
 
 /// In bytes.
 const MAX_FILE: u64 = 1 << 20;
@@ -19,11 +19,11 @@ pub(super) struct FileRegistry {
 }
 
 impl FileRegistry {
-    pub(super) fn given(url: Url) -> FileRegistry {
+    pub(super) fn from_url(url: Url) -> FileRegistry {
         FileRegistry { url, file: None }
     }
 
-    pub(super) fn in_file(url: Url) -> FileRegistry {
+    pub(super) fn from_file(url: Url) -> FileRegistry {
         FileRegistry {
             file: Some(PathBuf::from(&url.path)),
             url,
@@ -32,7 +32,7 @@ impl FileRegistry {
 }
 
 /// Parses addresses and ranges, separated by newlines or commas. `#` starts a comment.
-pub(super) fn lines(text: &str) -> Result<Vec<String>, DiscoverError> {
+pub(super) fn parse_lines(text: &str) -> Result<Vec<String>, DiscoverError> {
     let mut out = Vec::new();
     for line in text.lines() {
         let line = line.split('#').next().unwrap_or_default();
@@ -50,7 +50,7 @@ impl Registry for FileRegistry {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
         Box::pin(async move {
             let Some(path) = &self.file else {
-                return Ok(sound(self.url.hosts.clone()));
+                return Ok(valid_addresses(self.url.hosts.clone()));
             };
             let unreadable = |why: String| DiscoverError::Unreachable {
                 url: self.url.to_string(),
@@ -63,7 +63,7 @@ impl Registry for FileRegistry {
             };
             read.await.map_err(|e| unreadable(e.to_string()))?;
             let text = model::text::decode(&bytes).map_err(|e| unreadable(e.to_string()))?;
-            Ok(sound(lines(&text)?))
+            Ok(valid_addresses(parse_lines(&text)?))
         })
     }
 

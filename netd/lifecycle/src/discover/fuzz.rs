@@ -4,8 +4,8 @@ use netd_config::registry_url::{Url, addresses, ranges};
 
 use super::{DiscoverContext, consul, etcd, file, http::HttpAnswer, open, zk};
 
-pub fn url(octets: &[u8]) {
-    let text = String::from_utf8_lossy(octets);
+pub fn url(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
     let context = DiscoverContext {
         resolv_conf: "/dev/null".into(),
     };
@@ -16,7 +16,7 @@ pub fn url(octets: &[u8]) {
     let _ = open(&text, &context);
     let _ = addresses(&text);
     let _ = ranges(&text);
-    let _ = file::lines(&text);
+    let _ = file::parse_lines(&text);
 }
 
 pub fn url_seeds() -> Vec<Vec<u8>> {
@@ -37,8 +37,8 @@ pub fn url_seeds() -> Vec<Vec<u8>> {
 }
 
 /// The first byte selects the kind of registry.
-pub fn answer(octets: &[u8]) {
-    let Some((what, rest)) = octets.split_first() else {
+pub fn answer(bytes: &[u8]) {
+    let Some((what, rest)) = bytes.split_first() else {
         return;
     };
     let Ok(url) = "etcd://192.0.2.1/netd".parse::<Url>() else {
@@ -49,9 +49,9 @@ pub fn answer(octets: &[u8]) {
         body: rest.to_vec().into(),
     };
     match what % 4 {
-        0 => drop(consul::listed(&body, &url)),
-        1 => drop(etcd::listed(&body, &url)),
-        2 => zk::look_at(rest),
+        0 => drop(consul::parse_addresses(&body, &url)),
+        1 => drop(etcd::parse_addresses(&body, &url)),
+        2 => zk::parse_for_fuzzing(rest),
         _ => {
             for kind in [1, 28, 33] {
                 if let Some(query) = ::dns::stub::query(0x1234, "managers.example.net", kind) {
@@ -62,7 +62,7 @@ pub fn answer(octets: &[u8]) {
             }
         }
     }
-    let _ = body.odd(&url);
+    let _ = body.unexpected_answer(&url);
 }
 
 pub fn answer_seeds() -> Vec<Vec<u8>> {

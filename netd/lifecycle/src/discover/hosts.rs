@@ -8,39 +8,39 @@ use std::{
 use netd_config::registry_url::Url;
 use tokio::time::timeout;
 
-use super::{DiscoverError, EACH, PATIENCE};
+use super::{DiscoverError, HOST_TIMEOUT, OPERATION_TIMEOUT};
 
 /// Tries the host that answered last first, so that dead hosts do not delay every request.
 pub(super) struct Hosts {
     pub(super) url: Url,
-    last: AtomicUsize,
+    last_answered: AtomicUsize,
 }
 
 impl Hosts {
     pub(super) fn new(url: Url) -> Hosts {
         Hosts {
             url,
-            last: AtomicUsize::new(0),
+            last_answered: AtomicUsize::new(0),
         }
     }
 
-    /// The first answer that one of them gives.
-    pub(super) async fn first<T, F>(&self, ask: impl Fn(String) -> F) -> Result<T, DiscoverError>
+    /// Tries the hosts in turn, and returns the first answer.
+    pub(super) async fn try_each<T, F>(&self, request: impl Fn(String) -> F) -> Result<T, DiscoverError>
     where
         F: Future<Output = Result<T, String>>,
     {
         let all = &self.url.hosts;
-        let each = turn(all.len());
-        let from = self.last.load(Ordering::Relaxed);
+        let limit = host_timeout(all.len());
+        let from = self.last_answered.load(Ordering::Relaxed);
         let mut why = Vec::new();
         for (at, host) in all.iter().enumerate().cycle().skip(from).take(all.len()) {
-            match timeout(each, ask(host.clone())).await {
+            match timeout(limit, request(host.clone())).await {
                 Ok(Ok(answer)) => {
-                    self.last.store(at, Ordering::Relaxed);
+                    self.last_answered.store(at, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Ok(Err(e)) => why.push(format!("{host}: {e}")),
-                Err(_) => why.push(format!("{host}: no answer within {:.1} s", each.as_secs_f32())),
+                Err(_) => why.push(format!("{host}: no answer within {:.1} s", limit.as_secs_f32())),
             }
         }
         Err(DiscoverError::Unreachable {
@@ -50,7 +50,7 @@ impl Hosts {
     }
 }
 
-/// Timeout per host, so that all `count` hosts fit within [`PATIENCE`].
-fn turn(count: usize) -> Duration {
-    EACH.min(PATIENCE / u32::try_from(count + 1).unwrap_or(u32::MAX))
+/// Timeout per host, so that all `count` hosts fit within [`OPERATION_TIMEOUT`].
+fn host_timeout(count: usize) -> Duration {
+    HOST_TIMEOUT.min(OPERATION_TIMEOUT / u32::try_from(count + 1).unwrap_or(u32::MAX))
 }

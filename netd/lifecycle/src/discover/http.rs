@@ -20,19 +20,19 @@ pub(super) struct HttpAnswer {
 impl HttpAnswer {
     pub(super) fn json<T: DeserializeOwned>(&self, url: &Url) -> Result<T, DiscoverError> {
         if !(200..300).contains(&self.status) {
-            return Err(self.odd(url));
+            return Err(self.unexpected_answer(url));
         }
-        serde_json::from_slice(&self.body).map_err(|e| DiscoverError::Odd {
+        serde_json::from_slice(&self.body).map_err(|e| DiscoverError::UnexpectedAnswer {
             url: url.to_string(),
             why: format!("cannot parse its JSON: {e}"),
         })
     }
 
     /// An error with the status and the start of the body.
-    pub(super) fn odd(&self, url: &Url) -> DiscoverError {
+    pub(super) fn unexpected_answer(&self, url: &Url) -> DiscoverError {
         let text = String::from_utf8_lossy(&self.body);
         let text: String = text.chars().filter(|c| !c.is_control()).take(200).collect();
-        DiscoverError::Odd {
+        DiscoverError::UnexpectedAnswer {
             url: url.to_string(),
             why: format!("HTTP status {}: {text}", self.status),
         }
@@ -40,13 +40,19 @@ impl HttpAnswer {
 }
 
 /// Tries the hosts in turn until one answers. Gateway errors (502 to 504) count as no answer.
-pub(super) async fn ask(hosts: &Hosts, method: Method, path: &str, body: Vec<u8>) -> Result<HttpAnswer, DiscoverError> {
+pub(super) async fn request(
+    hosts: &Hosts,
+    method: Method,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<HttpAnswer, DiscoverError> {
     let body = Bytes::from(body);
     hosts
-        .first(|host| {
-            let (method, body) = (method.clone(), body.clone());
+        .try_each(|host| {
+            let method = method.clone();
+            let body = body.clone();
             async move {
-                match one(&host, method, path, body).await {
+                match request_host(&host, method, path, body).await {
                     Ok(a) if (502..=504).contains(&a.status) => Err(format!("HTTP status {}", a.status)),
                     Ok(a) => Ok(a),
                     Err(e) => Err(e.to_string()),
@@ -56,9 +62,9 @@ pub(super) async fn ask(hosts: &Hosts, method: Method, path: &str, body: Vec<u8>
         .await
 }
 
-type Failed = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn one(host: &str, method: Method, path: &str, body: Bytes) -> Result<HttpAnswer, Failed> {
+async fn request_host(host: &str, method: Method, path: &str, body: Bytes) -> Result<HttpAnswer, BoxError> {
     let stream = TcpStream::connect(host).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let request = Request::builder()
@@ -68,16 +74,16 @@ async fn one(host: &str, method: Method, path: &str, body: Bytes) -> Result<Http
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::CONNECTION, "close")
         .body(Full::new(body))?;
-    let talk = async {
+    let exchange = async {
         let answer = sender.send_request(request).await?;
         let status = answer.status().as_u16();
         let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await?.to_bytes();
-        Ok::<_, Failed>(HttpAnswer { status, body })
+        Ok::<_, BoxError>(HttpAnswer { status, body })
     };
-    tokio::pin!(talk, connection);
+    tokio::pin!(exchange, connection);
     tokio::select! {
-        answer = &mut talk => answer,
+        answer = &mut exchange => answer,
         // The connection may finish before the whole body has been read.
-        _ = &mut connection => talk.await,
+        _ = &mut connection => exchange.await,
     }
 }

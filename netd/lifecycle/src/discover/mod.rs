@@ -35,8 +35,8 @@ use netd_config::registry_url::{self, BadUrl, MAX_ADDRESSES, Scheme, Url};
 pub(crate) use announce::Announcer;
 
 /// Timeouts for one registry operation, and for each host within it.
-pub const PATIENCE: Duration = Duration::from_secs(10);
-const EACH: Duration = Duration::from_secs(3);
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Folder of the addresses, below the URL's path.
 const FOLDER: &str = "netd/nodes";
 
@@ -53,10 +53,10 @@ pub enum DiscoverError {
     },
     /// The registry sent an unexpected response.
     #[error("{url} sent an unexpected answer: {why}")]
-    Odd { url: String, why: String },
+    UnexpectedAnswer { url: String, why: String },
     /// The registry lists no addresses.
     #[error("{url} knows no managers")]
-    Nothing { url: String },
+    NoManagers { url: String },
     /// This scheme is read only.
     #[error("nothing can be announced in {url}: {why}")]
     ReadOnly { url: String, why: &'static str },
@@ -67,8 +67,10 @@ impl From<DiscoverError> for ApiError {
         let (code, hint) = match &e {
             DiscoverError::Url(u) => (Code::Invalid, u.hint),
             DiscoverError::Unreachable { .. } => (Code::Unavailable, "check that this host reaches the registry"),
-            DiscoverError::Odd { .. } => (Code::Unavailable, "the registry's own tools"),
-            DiscoverError::Nothing { .. } => (Code::NotFound, "give the address of a manager in place of --discover"),
+            DiscoverError::UnexpectedAnswer { .. } => (Code::Unavailable, "the registry's own tools"),
+            DiscoverError::NoManagers { .. } => {
+                (Code::NotFound, "give the address of a manager in place of --discover")
+            }
             DiscoverError::ReadOnly { .. } => (Code::Unsupported, "--announce etcd://, consul:// or zk://"),
         };
         ApiError::new(code, e.to_string(), hint)
@@ -100,8 +102,8 @@ pub struct DiscoverContext {
 pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, DiscoverError> {
     let url: Url = url.parse()?;
     Ok(match url.scheme {
-        Scheme::Nodes => Box::new(file::FileRegistry::given(url)),
-        Scheme::File => Box::new(file::FileRegistry::in_file(url)),
+        Scheme::Nodes => Box::new(file::FileRegistry::from_url(url)),
+        Scheme::File => Box::new(file::FileRegistry::from_file(url)),
         Scheme::Dns => Box::new(dns::Dns::new(url, context.resolv_conf.clone())),
         Scheme::Token => Box::new(token::TokenRegistry::new(url)?),
         Scheme::Etcd => Box::new(etcd::Etcd::new(url)),
@@ -114,22 +116,23 @@ pub fn open(url: &str, context: &DiscoverContext) -> Result<Box<dyn Registry>, D
 pub async fn find(url: &str, context: &DiscoverContext) -> Result<Vec<String>, DiscoverError> {
     let mut registry = open(url, context)?;
     let shown = url.to_owned();
-    let found = tokio::time::timeout(PATIENCE, registry.list())
+    let found = tokio::time::timeout(OPERATION_TIMEOUT, registry.list())
         .await
         .unwrap_or_else(|_| {
             Err(DiscoverError::Unreachable {
                 url: shown.clone(),
-                why: format!("no answer within {} s", PATIENCE.as_secs()),
+                why: format!("no answer within {} s", OPERATION_TIMEOUT.as_secs()),
             })
         })?;
-    match found.is_empty() {
-        true => Err(DiscoverError::Nothing { url: shown }),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(DiscoverError::NoManagers { url: shown })
+    } else {
+        Ok(found)
     }
 }
 
 /// Keeps only entries that parse as addresses, since anyone may write to a registry.
-fn sound(entries: impl IntoIterator<Item = String>) -> Vec<String> {
+fn valid_addresses(entries: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = entries
         .into_iter()
         .filter_map(|e| registry_url::address(&e).ok())

@@ -98,8 +98,8 @@ fn a_file_may_have_comments_and_ranges() {
         "a:2377",
         "b:2377",
     ];
-    assert_eq!(file::lines(text).unwrap(), want);
-    assert!(file::lines("10.0.0.1\nno good line").is_err());
+    assert_eq!(file::parse_lines(text).unwrap(), want);
+    assert!(file::parse_lines("10.0.0.1\nno good line").is_err());
 }
 
 proptest! {
@@ -167,27 +167,27 @@ fn srv_records_are_read_through_pointers() {
 
 /// A mock of Consul's documented HTTP API: sessions with `Behavior: delete`, key acquisition and `recurse`.
 #[derive(Default)]
-struct Played {
+struct MockConsul {
     sessions: BTreeMap<String, Value>,
     keys: BTreeMap<String, (Vec<u8>, Option<String>)>,
     next: u32,
 }
 
-type Shared = Arc<Mutex<Played>>;
+type SharedMock = Arc<Mutex<MockConsul>>;
 
-async fn consul() -> (String, Shared) {
-    let played = Shared::default();
+async fn consul() -> (String, SharedMock) {
+    let mock = SharedMock::default();
     let router = Router::new()
         .route("/v1/session/create", put(create))
         .route("/v1/session/renew/{id}", put(renew))
         .route("/v1/session/destroy/{id}", put(destroy))
         .route("/v1/kv/{*key}", get(list).put(acquire).delete(delete))
         .layer(axum::middleware::from_fn(key_names))
-        .with_state(played.clone());
+        .with_state(mock.clone());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move { axum::serve(listener, router).await });
-    (addr, played)
+    (addr, mock)
 }
 
 /// Consul 1.21.5 takes keys of `^[a-zA-Z0-9,_./\\-?&=]+$` alone.
@@ -202,7 +202,7 @@ async fn key_names(request: axum::extract::Request, next: axum::middleware::Next
     }
 }
 
-async fn create(State(p): State<Shared>, body: Bytes) -> Result<Json<Value>, StatusCode> {
+async fn create(State(p): State<SharedMock>, body: Bytes) -> Result<Json<Value>, StatusCode> {
     let asked: Value = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
     let mut p = p.lock().unwrap();
     p.next += 1;
@@ -211,24 +211,24 @@ async fn create(State(p): State<Shared>, body: Bytes) -> Result<Json<Value>, Sta
     Ok(Json(json!({ "ID": id })))
 }
 
-async fn renew(State(p): State<Shared>, Path(id): Path<String>) -> Result<Json<Value>, StatusCode> {
+async fn renew(State(p): State<SharedMock>, Path(id): Path<String>) -> Result<Json<Value>, StatusCode> {
     let p = p.lock().unwrap();
     let session = p.sessions.get(&id).ok_or(StatusCode::NOT_FOUND)?;
     Ok(Json(json!([{ "ID": id, "TTL": session["TTL"] }])))
 }
 
-fn end(p: &mut Played, id: &str) {
+fn end_session(p: &mut MockConsul, id: &str) {
     p.sessions.remove(id);
     p.keys.retain(|_, (_, holder)| holder.as_deref() != Some(id));
 }
 
-async fn destroy(State(p): State<Shared>, Path(id): Path<String>) -> Json<bool> {
-    end(&mut p.lock().unwrap(), &id);
+async fn destroy(State(p): State<SharedMock>, Path(id): Path<String>) -> Json<bool> {
+    end_session(&mut p.lock().unwrap(), &id);
     Json(true)
 }
 
 async fn acquire(
-    State(p): State<Shared>,
+    State(p): State<SharedMock>,
     Path(key): Path<String>,
     Query(q): Query<BTreeMap<String, String>>,
     body: Bytes,
@@ -243,12 +243,12 @@ async fn acquire(
     Json(good)
 }
 
-async fn delete(State(p): State<Shared>, Path(key): Path<String>) -> Json<bool> {
+async fn delete(State(p): State<SharedMock>, Path(key): Path<String>) -> Json<bool> {
     p.lock().unwrap().keys.remove(&key);
     Json(true)
 }
 
-async fn list(State(p): State<Shared>, Path(prefix): Path<String>) -> Result<Json<Value>, StatusCode> {
+async fn list(State(p): State<SharedMock>, Path(prefix): Path<String>) -> Result<Json<Value>, StatusCode> {
     let p = p.lock().unwrap();
     let found: Vec<Value> = p
         .keys
@@ -256,9 +256,10 @@ async fn list(State(p): State<Shared>, Path(prefix): Path<String>) -> Result<Jso
         .filter(|(k, _)| k.starts_with(&prefix))
         .map(|(k, (v, s))| json!({ "Key": k, "Value": STANDARD.encode(v), "Session": s, "Flags": 0 }))
         .collect();
-    match found.is_empty() {
-        true => Err(StatusCode::NOT_FOUND),
-        false => Ok(Json(found.into())),
+    if found.is_empty() {
+        Err(StatusCode::NOT_FOUND)
+    } else {
+        Ok(Json(found.into()))
     }
 }
 
@@ -270,11 +271,11 @@ fn context() -> DiscoverContext {
 
 #[tokio::test]
 async fn consul_holds_an_address_as_long_as_its_session() {
-    let (addr, played) = consul().await;
+    let (addr, mock) = consul().await;
     let url = format!("consul://{addr}/production?ttl=30s");
     assert!(matches!(
         find(&url, &context()).await,
-        Err(DiscoverError::Nothing { .. })
+        Err(DiscoverError::NoManagers { .. })
     ));
     let mut a = open(&url, &context()).unwrap();
     let mut b = open(&url, &context()).unwrap();
@@ -283,7 +284,7 @@ async fn consul_holds_an_address_as_long_as_its_session() {
     let both = ["198.51.100.1:2377", "[2001:db8::1]:2377"];
     assert_eq!(find(&url, &context()).await.unwrap(), both);
     {
-        let p = played.lock().unwrap();
+        let p = mock.lock().unwrap();
         assert!(
             p.keys.contains_key("production/netd/nodes/198.51.100.1,2377"),
             "{:?}",
@@ -299,9 +300,9 @@ async fn consul_holds_an_address_as_long_as_its_session() {
     }
     // Renews the existing session.
     a.announce("198.51.100.1:2377").await.unwrap();
-    assert_eq!(played.lock().unwrap().next, 2);
+    assert_eq!(mock.lock().unwrap().next, 2);
     // An expired session deletes its key; the next announcement recreates both.
-    end(&mut played.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
+    end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
     assert_eq!(find(&url, &context()).await.unwrap(), both[1..]);
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(find(&url, &context()).await.unwrap(), both);
@@ -314,14 +315,14 @@ async fn consul_holds_an_address_as_long_as_its_session() {
     assert_eq!(find(&url, &context()).await.unwrap(), ["198.51.100.9:2377", both[1]]);
     a.withdraw().await.unwrap();
     b.withdraw().await.unwrap();
-    assert!(played.lock().unwrap().keys.is_empty());
+    assert!(mock.lock().unwrap().keys.is_empty());
 }
 
 #[tokio::test]
-async fn who_does_not_answer_is_named() {
+async fn the_error_names_each_host_that_did_not_answer() {
     // A closed port, and one that gives no valid answer.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let odd = silent.local_addr().unwrap();
+    let garbled = silent.local_addr().unwrap();
     tokio::spawn(async move {
         loop {
             let Ok((mut s, _)) = silent.accept().await else { return };
@@ -332,13 +333,13 @@ async fn who_does_not_answer_is_named() {
     let closed = free.local_addr().unwrap();
     drop(free);
     for scheme in ["etcd", "consul", "zk"] {
-        let e = find(&format!("{scheme}://{closed},{odd}"), &context())
+        let e = find(&format!("{scheme}://{closed},{garbled}"), &context())
             .await
             .unwrap_err();
         let text = e.to_string();
         assert!(matches!(e, DiscoverError::Unreachable { .. }), "{text}");
         assert!(
-            text.contains(&format!("{closed}: ")) && text.contains(&format!("{odd}: ")),
+            text.contains(&format!("{closed}: ")) && text.contains(&format!("{garbled}: ")),
             "{text}"
         );
     }
@@ -355,15 +356,15 @@ async fn who_does_not_answer_is_named() {
 
 #[tokio::test]
 async fn an_announcer_keeps_an_address_and_takes_it_away() {
-    let (addr, played) = consul().await;
+    let (addr, mock) = consul().await;
     let url = format!("consul://{addr}?ttl=3s");
     let a = Announcer::start(&url, &context()).unwrap();
-    a.say(Some("198.51.100.1:2377".into()));
-    let there = |want: bool| {
-        let played = played.clone();
+    a.set_address(Some("198.51.100.1:2377".into()));
+    let wait_until_listed = |want: bool| {
+        let mock = mock.clone();
         async move {
             for _ in 0..500 {
-                if played.lock().unwrap().keys.is_empty() != want {
+                if mock.lock().unwrap().keys.is_empty() != want {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -371,24 +372,24 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
             panic!("wanted: {want}");
         }
     };
-    there(true).await;
+    wait_until_listed(true).await;
     // A lost entry is restored within a third of its TTL.
-    end(&mut played.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
-    there(true).await;
+    end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
+    wait_until_listed(true).await;
     assert_eq!(a.problem(), None);
-    a.say(None);
-    there(false).await;
-    a.say(Some("198.51.100.1:2377".into()));
-    there(true).await;
-    a.end().await;
-    assert!(played.lock().unwrap().keys.is_empty());
+    a.set_address(None);
+    wait_until_listed(false).await;
+    a.set_address(Some("198.51.100.1:2377".into()));
+    wait_until_listed(true).await;
+    a.stop().await;
+    assert!(mock.lock().unwrap().keys.is_empty());
     // An unreachable registry is reported as a problem.
     let a = Announcer::start("zk://127.0.0.1:1", &context()).unwrap();
-    a.say(Some("198.51.100.1:2377".into()));
-    let mut told = a.problem.clone();
-    let told = told.wait_for(Option::is_some).await.unwrap().clone();
+    a.set_address(Some("198.51.100.1:2377".into()));
+    let mut problem = a.problem.clone();
+    let problem = problem.wait_for(Option::is_some).await.unwrap().clone();
     assert!(
-        told.unwrap().contains("zk://127.0.0.1:1 cannot be asked"),
+        problem.unwrap().contains("zk://127.0.0.1:1 cannot be asked"),
         "{:?}",
         a.problem()
     );
@@ -414,7 +415,7 @@ async fn silent_and_broken_hosts_in_front_of_a_list_cost_time_once() {
     let url = format!("consul://{quiet},{quiet_too},{gateway},{good}/a");
     let mut registry = open(&url, &context()).unwrap();
     // This takes several requests, which must not each wait for both silent hosts.
-    let announced = tokio::time::timeout(PATIENCE, registry.announce("a:1")).await;
+    let announced = tokio::time::timeout(OPERATION_TIMEOUT, registry.announce("a:1")).await;
     announced.expect("in time").unwrap();
     let start = std::time::Instant::now();
     assert_eq!(registry.list().await.unwrap(), ["a:1"]);
@@ -422,12 +423,12 @@ async fn silent_and_broken_hosts_in_front_of_a_list_cost_time_once() {
 }
 
 /// A registry whose connection is cut whenever the test says so.
-struct Cut {
+struct FlakyRegistry {
     announced: tokio::sync::mpsc::UnboundedSender<String>,
     cut: Arc<tokio::sync::Notify>,
 }
 
-impl Registry for Cut {
+impl Registry for FlakyRegistry {
     fn list(&mut self) -> futures_util::future::BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
@@ -450,16 +451,19 @@ impl Registry for Cut {
 async fn what_a_registry_loses_is_announced_again_at_once() {
     let (announced, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let cut = Arc::new(tokio::sync::Notify::new());
-    let registry = Cut {
+    let registry = FlakyRegistry {
         announced,
         cut: cut.clone(),
     };
-    let (addr, problem) = (
-        tokio::sync::watch::Sender::new(Some("a:1".to_owned())),
-        tokio::sync::watch::Sender::new(None),
-    );
+    let addr = tokio::sync::watch::Sender::new(Some("a:1".to_owned()));
+    let problem = tokio::sync::watch::Sender::new(None);
     let day = Duration::from_secs(86_400);
-    tokio::spawn(announce::keep(Box::new(registry), day, addr.subscribe(), problem));
+    tokio::spawn(announce::keep_announced(
+        Box::new(registry),
+        day,
+        addr.subscribe(),
+        problem,
+    ));
     for _ in 0..3 {
         let again = tokio::time::timeout(Duration::from_secs(5), seen.recv()).await;
         assert_eq!(again.expect("within moments").as_deref(), Some("a:1"));
@@ -472,7 +476,8 @@ async fn refuses_srv(socket: tokio::net::UdpSocket, known: &'static [u8]) {
     let mut buf = [0; 512];
     while let Ok((n, from)) = socket.recv_from(&mut buf).await {
         let query = &buf[..n];
-        let (name, kind) = (&query[12..n - 4], query[n - 3]);
+        let name = &query[12..n - 4];
+        let kind = query[n - 3];
         let (code, found) = match kind {
             33 => (4, false),
             _ if name != known => (3, false),

@@ -11,7 +11,7 @@ use netd_config::registry_url::{Url, bad};
 use netd_identity::JoinToken;
 use tokio::net::lookup_host;
 
-use super::{DiscoverError, Registry, sound};
+use super::{DiscoverError, Registry, valid_addresses};
 
 pub(super) struct TokenRegistry {
     url: Url,
@@ -29,7 +29,7 @@ impl TokenRegistry {
         Ok(TokenRegistry { url, token })
     }
 
-    async fn ask(&self) -> Result<Vec<String>, DiscoverError> {
+    async fn list_managers(&self) -> Result<Vec<String>, DiscoverError> {
         let mut why = Vec::new();
         for host in &self.url.hosts {
             let addrs = match lookup_host(host).await {
@@ -41,7 +41,7 @@ impl TokenRegistry {
             };
             for addr in addrs {
                 match join_client::managers(&self.token, addr).await {
-                    Ok(found) => return Ok(sound(found)),
+                    Ok(found) => return Ok(valid_addresses(found)),
                     Err(e) => why.push(e.to_string()),
                 }
             }
@@ -55,7 +55,7 @@ impl TokenRegistry {
 
 impl Registry for TokenRegistry {
     fn list(&mut self) -> BoxFuture<'_, Result<Vec<String>, DiscoverError>> {
-        Box::pin(self.ask())
+        Box::pin(self.list_managers())
     }
 
     fn announce<'a>(&'a mut self, _addr: &'a str) -> BoxFuture<'a, Result<Duration, DiscoverError>> {

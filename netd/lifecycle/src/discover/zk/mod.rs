@@ -21,23 +21,23 @@ use tokio::{
     time::{interval, timeout},
 };
 
-use super::{DiscoverError, EACH, FOLDER, Registry, hosts::Hosts, sound};
+use super::{DiscoverError, FOLDER, HOST_TIMEOUT, Registry, hosts::Hosts, valid_addresses};
 
 /// In bytes; ZooKeeper's `jute.maxbuffer`.
 const MAX_MESSAGE: usize = 1 << 20;
 /// Session timeout for a lookup.
-const LOOK: Duration = Duration::from_secs(10);
+const LOOKUP_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Zk {
     hosts: Hosts,
-    held: Option<ZkAnnouncement>,
+    announcement: Option<ZkAnnouncement>,
 }
 
 /// An announcement: the task keeps its session alive.
 struct ZkAnnouncement {
     addr: String,
     /// How long its session outlives its connection.
-    time: Duration,
+    session_timeout: Duration,
     end: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
@@ -46,7 +46,7 @@ impl Zk {
     pub(super) fn new(url: Url) -> Zk {
         Zk {
             hosts: Hosts::new(url),
-            held: None,
+            announcement: None,
         }
     }
 
@@ -57,27 +57,30 @@ impl Zk {
         }
     }
 
-    async fn session(&self, time: Duration) -> std::result::Result<ZkSession, DiscoverError> {
-        let open = async |host: String| ZkSession::open(&host, time).await.map_err(|e| e.to_string());
-        self.hosts.first(open).await
+    async fn open_session(&self, session_timeout: Duration) -> std::result::Result<ZkSession, DiscoverError> {
+        let open = async |host: String| ZkSession::open(&host, session_timeout).await.map_err(|e| e.to_string());
+        self.hosts.try_each(open).await
     }
 
-    fn failed(&self, e: &Error) -> DiscoverError {
-        DiscoverError::Odd {
+    fn unexpected_answer(&self, e: &Error) -> DiscoverError {
+        DiscoverError::UnexpectedAnswer {
             url: self.hosts.url.to_string(),
             why: e.to_string(),
         }
     }
 
-    async fn hold(&mut self, addr: &str) -> std::result::Result<Duration, DiscoverError> {
-        let held = self.held.as_ref().filter(|h| h.addr == addr && !h.task.is_finished());
-        if let Some(held) = held {
-            return Ok(held.time);
+    async fn register(&mut self, addr: &str) -> std::result::Result<Duration, DiscoverError> {
+        let announcement = self
+            .announcement
+            .as_ref()
+            .filter(|h| h.addr == addr && !h.task.is_finished());
+        if let Some(announcement) = announcement {
+            return Ok(announcement.session_timeout);
         }
         self.release().await;
-        let mut session = self.session(self.hosts.url.ttl).await?;
+        let mut session = self.open_session(self.hosts.url.ttl).await?;
         let folder = self.folder();
-        let made = async {
+        let created = async {
             let parents = folder.match_indices('/').skip(1).map(|(i, _)| &folder[..i]);
             for parent in parents.chain([folder.as_str()]) {
                 session.create(parent, b"", jute::PERSISTENT).await?;
@@ -92,23 +95,23 @@ impl Zk {
             }
             Ok(())
         };
-        made.await.map_err(|e| self.failed(&e))?;
+        created.await.map_err(|e| self.unexpected_answer(&e))?;
         let (end, ended) = oneshot::channel();
-        let time = session.time;
-        let task = tokio::spawn(session.keep(ended));
-        self.held = Some(ZkAnnouncement {
+        let session_timeout = session.session_timeout;
+        let task = tokio::spawn(session.keep_alive(ended));
+        self.announcement = Some(ZkAnnouncement {
             addr: addr.to_owned(),
-            time,
+            session_timeout,
             end,
             task,
         });
-        Ok(time)
+        Ok(session_timeout)
     }
 
     async fn release(&mut self) {
-        if let Some(ZkAnnouncement { end, task, .. }) = self.held.take() {
+        if let Some(ZkAnnouncement { end, task, .. }) = self.announcement.take() {
             let _ = end.send(());
-            let _ = timeout(EACH, task).await;
+            let _ = timeout(HOST_TIMEOUT, task).await;
         }
     }
 }
@@ -116,24 +119,27 @@ impl Zk {
 impl Registry for Zk {
     fn list(&mut self) -> BoxFuture<'_, std::result::Result<Vec<String>, DiscoverError>> {
         Box::pin(async move {
-            let mut session = self.session(LOOK).await?;
-            let found = session.children(&self.folder()).await.map_err(|e| self.failed(&e))?;
+            let mut session = self.open_session(LOOKUP_SESSION_TIMEOUT).await?;
+            let found = session
+                .children(&self.folder())
+                .await
+                .map_err(|e| self.unexpected_answer(&e))?;
             let _ = session.close().await;
-            Ok(sound(found))
+            Ok(valid_addresses(found))
         })
     }
 
     fn announce<'a>(&'a mut self, addr: &'a str) -> BoxFuture<'a, std::result::Result<Duration, DiscoverError>> {
-        Box::pin(self.hold(addr))
+        Box::pin(self.register(addr))
     }
 
     fn lost(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            match &mut self.held {
-                Some(held) => drop((&mut held.task).await),
+            match &mut self.announcement {
+                Some(announcement) => drop((&mut announcement.task).await),
                 None => std::future::pending().await,
             }
-            self.held = None;
+            self.announcement = None;
         })
     }
 
@@ -150,58 +156,59 @@ struct ZkSession {
     stream: TcpStream,
     xid: i32,
     /// The session timeout that the server granted.
-    time: Duration,
+    session_timeout: Duration,
 }
 
 impl ZkSession {
-    async fn open(host: &str, time: Duration) -> Result<ZkSession> {
+    async fn open(host: &str, session_timeout: Duration) -> Result<ZkSession> {
         let mut stream = TcpStream::connect(host).await?;
         stream.set_nodelay(true)?;
-        let ms = i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
+        let ms = i32::try_from(session_timeout.as_millis()).unwrap_or(i32::MAX);
         stream.write_all(&jute::connect(ms)).await?;
-        let answer = read(&mut stream).await?;
-        let granted = granted(&answer).ok_or_else(odd)?;
+        let answer = read_message(&mut stream).await?;
+        let granted = granted_timeout(&answer).ok_or_else(invalid_response)?;
         if granted.is_zero() {
             return Err(Error::other("the session was refused"));
         }
         Ok(ZkSession {
             stream,
             xid: 0,
-            time: granted,
+            session_timeout: granted,
         })
     }
 
     /// Returns the response body, or the server's error code.
-    async fn ask(
+    async fn call(
         &mut self,
         op: i32,
         body: impl FnOnce(JuteWriter) -> JuteWriter,
     ) -> Result<std::result::Result<Vec<u8>, i32>> {
         self.xid = self.xid.wrapping_add(1).max(1);
         let xid = self.xid;
-        let talk = async {
+        let exchange = async {
             self.stream
                 .write_all(&body(JuteWriter::request(xid, op)).frame())
                 .await?;
             loop {
-                let message = read(&mut self.stream).await?;
+                let message = read_message(&mut self.stream).await?;
                 let mut m = JuteReader(&message);
-                let of = m.int().ok_or_else(odd)?;
-                let (_zxid, code) = (m.long().ok_or_else(odd)?, m.int().ok_or_else(odd)?);
-                match of {
-                    of if of == xid => return Ok(if code == 0 { Ok(m.0.to_vec()) } else { Err(code) }),
+                let reply_xid = m.int().ok_or_else(invalid_response)?;
+                let _zxid = m.long().ok_or_else(invalid_response)?;
+                let code = m.int().ok_or_else(invalid_response)?;
+                match reply_xid {
+                    _ if reply_xid == xid => return Ok(if code == 0 { Ok(m.0.to_vec()) } else { Err(code) }),
                     jute::PING_XID | jute::EVENT_XID => {}
-                    _ => return Err(odd()),
+                    _ => return Err(invalid_response()),
                 }
             }
         };
-        timeout(EACH, talk).await?
+        timeout(HOST_TIMEOUT, exchange).await?
     }
 
     /// Returns `false` if the node already exists.
     async fn create(&mut self, path: &str, data: &[u8], mode: i32) -> Result<bool> {
         let body = |o: JuteWriter| o.bytes(path.as_bytes()).bytes(data).open_to_all().int(mode);
-        match self.ask(jute::CREATE, body).await? {
+        match self.call(jute::CREATE, body).await? {
             Ok(_) => Ok(true),
             Err(jute::NODE_EXISTS) => Ok(false),
             Err(code) => Err(refused("create", path, code)),
@@ -209,7 +216,7 @@ impl ZkSession {
     }
 
     async fn delete(&mut self, path: &str) -> Result<()> {
-        match self.ask(jute::DELETE, |o| o.bytes(path.as_bytes()).int(-1)).await? {
+        match self.call(jute::DELETE, |o| o.bytes(path.as_bytes()).int(-1)).await? {
             Ok(_) | Err(jute::NO_NODE) => Ok(()),
             Err(code) => Err(refused("delete", path, code)),
         }
@@ -217,22 +224,22 @@ impl ZkSession {
 
     async fn children(&mut self, path: &str) -> Result<Vec<String>> {
         match self
-            .ask(jute::GET_CHILDREN, |o| o.bytes(path.as_bytes()).flag(false))
+            .call(jute::GET_CHILDREN, |o| o.bytes(path.as_bytes()).flag(false))
             .await?
         {
-            Ok(body) => JuteReader(&body).strings(MAX_ADDRESSES).ok_or_else(odd),
+            Ok(body) => JuteReader(&body).strings(MAX_ADDRESSES).ok_or_else(invalid_response),
             Err(jute::NO_NODE) => Ok(Vec::new()),
             Err(code) => Err(refused("list", path, code)),
         }
     }
 
     async fn close(mut self) -> Result<()> {
-        self.ask(jute::CLOSE, |o| o).await.map(|_| ())
+        self.call(jute::CLOSE, |o| o).await.map(|_| ())
     }
 
     /// Sends pings until `end` fires or the connection breaks.
-    async fn keep(mut self, mut end: oneshot::Receiver<()>) {
-        let mut beat = interval(self.time / 3);
+    async fn keep_alive(mut self, mut end: oneshot::Receiver<()>) {
+        let mut beat = interval(self.session_timeout / 3);
         loop {
             tokio::select! {
                 _ = &mut end => {
@@ -241,9 +248,9 @@ impl ZkSession {
                 }
                 _ = beat.tick() => {
                     let ping = JuteWriter::request(jute::PING_XID, jute::PING).frame();
-                    let pinged = timeout(EACH, async {
+                    let pinged = timeout(HOST_TIMEOUT, async {
                         self.stream.write_all(&ping).await?;
-                        read(&mut self.stream).await
+                        read_message(&mut self.stream).await
                     });
                     if !matches!(pinged.await, Ok(Ok(_))) {
                         return;
@@ -255,24 +262,25 @@ impl ZkSession {
 }
 
 /// Reads the session timeout from the connect response; 0 means refused.
-fn granted(message: &[u8]) -> Option<Duration> {
+fn granted_timeout(message: &[u8]) -> Option<Duration> {
     let mut m = JuteReader(message);
     let _protocol = m.int()?;
     let ms = u64::try_from(m.int()?).ok()?;
-    let (_session, _password) = (m.long()?, m.bytes()?);
+    let _session = m.long()?;
+    let _password = m.bytes()?;
     Some(Duration::from_millis(ms))
 }
 
 /// Parses a message as every kind of response, for the fuzzer.
-pub(super) fn look_at(message: &[u8]) {
-    let _ = granted(message);
+pub(super) fn parse_for_fuzzing(message: &[u8]) {
+    let _ = granted_timeout(message);
     let mut m = JuteReader(message);
     if let (Some(_), Some(_), Some(_)) = (m.int(), m.long(), m.int()) {
         let _ = m.strings(MAX_ADDRESSES);
     }
 }
 
-fn odd() -> Error {
+fn invalid_response() -> Error {
     Error::new(ErrorKind::InvalidData, "not a valid ZooKeeper response")
 }
 
@@ -280,6 +288,6 @@ fn refused(what: &str, path: &str, code: i32) -> Error {
     Error::other(format!("it refuses to {what} {path} (code {code})"))
 }
 
-async fn read(stream: &mut TcpStream) -> Result<Vec<u8>> {
+async fn read_message(stream: &mut TcpStream) -> Result<Vec<u8>> {
     frame::read_bytes(stream, MAX_MESSAGE).await
 }

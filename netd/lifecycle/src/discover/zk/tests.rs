@@ -5,7 +5,7 @@ use super::{
     *,
 };
 
-/// Octets as a ZooKeeper 3.8 client sends them (layout of org.apache.zookeeper.proto).
+/// Bytes as a ZooKeeper 3.8 client sends them (layout of org.apache.zookeeper.proto).
 #[test]
 fn messages_have_the_layout_of_the_protocol() {
     let first = jute::connect(10_000);
@@ -34,8 +34,8 @@ fn messages_have_the_layout_of_the_protocol() {
 #[test]
 fn answers_are_read_and_short_ones_refused() {
     let answer = JuteWriter::default().int(0).int(40_000).long(7).bytes(&[1; 16]).frame();
-    assert_eq!(granted(&answer[4..]), Some(Duration::from_secs(40)));
-    assert_eq!(granted(&answer[4..answer.len() - 1]), None);
+    assert_eq!(granted_timeout(&answer[4..]), Some(Duration::from_secs(40)));
+    assert_eq!(granted_timeout(&answer[4..answer.len() - 1]), None);
     let list = JuteWriter::default().int(2).bytes(b"a:1").bytes(b"b:2").frame();
     assert_eq!(
         JuteReader(&list[4..]).strings(10),
@@ -51,7 +51,7 @@ fn answers_are_read_and_short_ones_refused() {
 proptest! {
     #[test]
     fn garbage_is_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = granted(&bytes);
+        let _ = granted_timeout(&bytes);
         let _ = JuteReader(&bytes).strings(4);
     }
 }

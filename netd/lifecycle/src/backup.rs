@@ -1,0 +1,171 @@
+//! Creates a backup of the managers' state, and restores a cluster from one.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
+use cluster::state::{NewNode, State};
+use model::{
+    ApiError, Code, Intent,
+    api::{AloneAnswer, BackupAnswer, Restore},
+    intent::Role,
+};
+use netd_agent::address::AddressFlags;
+use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, Tls};
+use netd_manager::{
+    Manager,
+    backup::{self, BackupContent},
+    store::Store,
+};
+use tokio::{net::TcpStream, time::timeout};
+
+use crate::{Daemon, log_dir, recover::other_managers};
+
+/// How long a manager of a backup's cluster has to answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Creates an encrypted backup of the managers' state.
+pub async fn backup(m: &Manager, secret: &str) -> Result<BackupAnswer, ApiError> {
+    let secret = decode_base64(secret, "the passphrase")?;
+    let (index, cluster, state) = m.store.with(|s| (s.applied(), s.intent().cluster.clone(), s.encode()));
+    let content = BackupContent {
+        cluster: cluster.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        state: state.map_err(|e| ApiError::internal("the state", e))?,
+    };
+    let sealed = tokio::task::spawn_blocking(move || backup::seal(&content, &secret));
+    let file = sealed.await.map_err(|e| ApiError::internal("the backup", e))??;
+    Ok(BackupAnswer {
+        cluster,
+        index,
+        file: BASE64.encode(file),
+    })
+}
+
+fn decode_base64(text: &str, what: &str) -> Result<Vec<u8>, ApiError> {
+    BASE64
+        .decode(text)
+        .map_err(|e| ApiError::new(Code::Invalid, format!("{what} is not valid base64: {e}"), ""))
+}
+
+impl Daemon {
+    /// Restores a backup, with this node as the only manager.
+    pub async fn restore(self: &Arc<Self>, req: Restore) -> Result<AloneAnswer, ApiError> {
+        let _guard = self.membership_lock.lock().await;
+        if let Some(c) = self.cluster_now() {
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!(
+                    "this node is in cluster {}, as {}: a backup can be restored only on a node that is in no cluster",
+                    c.intent().cluster,
+                    c.me
+                ),
+                "netctl cluster leave",
+            )
+            .because("exists")
+            .about("cluster", "self"));
+        }
+        let file = decode_base64(&req.file, "the file")?;
+        let secret = decode_base64(&req.secret, "the passphrase")?;
+        let opened = tokio::task::spawn_blocking(move || backup::open(&file, &secret));
+        let content = opened.await.map_err(|e| ApiError::internal("the backup", e))??;
+        let mut state = State::decode(&content.state).map_err(|e| ApiError::internal("the backup's state", e))?;
+        let flags = AddressFlags {
+            advertise: req.advertise_addr.as_deref(),
+            ..AddressFlags::default()
+        };
+        let (addressing, now) = self.choose_addresses(flags).await?;
+        let rpc = now.rpc;
+        let key = NodeKey::load_or_create(&self.vault)?;
+        let before = state.intent();
+        let former = other_managers(&before, None);
+        let me = NewNode {
+            hostname: self.hostname.clone(),
+            role: Role::Manager,
+            key: key.public().to_vec(),
+            rpc: Some(rpc.to_string()),
+        };
+        let (node, raft) = state.alone(&me)?;
+        let secrets = ClusterSecrets::from_map(|name| state.secret(name))?;
+        let csr = Csr::parse(&key.csr(&self.hostname)?)?;
+        let subject = Subject {
+            cluster: before.cluster.clone(),
+            node,
+            role: Role::Manager,
+        };
+        let lifetime = Duration::from_millis(before.settings.cert_expiry_ms);
+        let issued = secrets.ca.sign(&csr, &subject, lifetime)?;
+        let credentials = Credentials {
+            cluster: before.cluster.clone(),
+            node,
+            role: Role::Manager,
+            certificate: issued.certificate,
+            ca: issued.ca,
+            issuer: issued.issuer,
+            gossip: secrets.gossip.keys().to_vec(),
+            managers: before.nodes.values().filter_map(|n| n.rpc.clone()).collect(),
+        };
+        if !req.force {
+            self.ensure_cluster_is_down(&before, &Tls::new(&credentials, &key)?, rpc)
+                .await?;
+        }
+        self.wipe_log()?;
+        let dir = self.config.log_dir();
+        let log_key = log_dir::log_key(&self.vault)?;
+        let entered = async {
+            addressing.save(&self.config)?;
+            let restored = tokio::task::spawn_blocking(move || Store::restore(&dir, log_key, raft, &state));
+            restored
+                .await
+                .map_err(|e| ApiError::internal("the log", e))?
+                .map_err(|e| ApiError::internal("the log", e))?;
+            let c = self.start_member(credentials.clone(), None, None).await?;
+            self.save_credentials(&credentials)?;
+            Ok::<_, ApiError>(c)
+        };
+        let c = match entered.await {
+            Ok(c) => c,
+            Err(e) => {
+                self.roll_back_entry().await;
+                return Err(e);
+            }
+        };
+        Ok(AloneAnswer {
+            cluster: c.intent().cluster.clone(),
+            node: c.me,
+            revision: c.intent().revision,
+            former,
+        })
+    }
+
+    /// Refuses to restore if an authenticated manager of that cluster answers, because the cluster would exist twice.
+    async fn ensure_cluster_is_down(&self, intent: &Intent, tls: &Tls, own_addr: SocketAddr) -> Result<(), ApiError> {
+        let managers = intent.nodes.values().filter(|n| n.role == Role::Manager);
+        let addrs: Vec<SocketAddr> = managers.filter_map(|n| n.rpc.as_ref()?.parse().ok()).collect();
+        let probes = addrs.into_iter().filter(|a| *a != own_addr).map(|addr| async move {
+            let answered = timeout(PROBE_TIMEOUT, async {
+                tls.connect(TcpStream::connect(addr).await?).await
+            })
+            .await;
+            matches!(answered, Ok(Ok(_))).then_some(addr)
+        });
+        let alive: Vec<String> = futures_util::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .map(|a| a.to_string())
+            .collect();
+        if alive.is_empty() {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Code::Conflict,
+            format!(
+                "the cluster of this backup lives: managers answer at {}",
+                alive.join(", ")
+            ),
+            "netctl cluster join TOKEN ADDR\nor stop them for good, then repeat this with --force",
+        )
+        .because("wrong_state")
+        .about("cluster", "self"))
+    }
+}

@@ -1,0 +1,76 @@
+//! The steps that init, join and restore share: the checks before entering a cluster, the commit and the rollback.
+
+use std::net::SocketAddr;
+
+use model::{ApiError, Code};
+use netd_agent::address::{self, AddressFlags, NodeAddress, PortUse};
+use netd_config::Config;
+use netd_identity::Credentials;
+use netd_rpc::NodeAddresses;
+
+use crate::Daemon;
+
+impl Daemon {
+    /// Chooses this node's addresses from the flags and the configuration.
+    pub(crate) async fn choose_addresses(
+        &self,
+        flags: AddressFlags<'_>,
+    ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+        let mut addressing = NodeAddress::asked(flags, &self.config).await?;
+        let now = addressing.look(&addressing.effective(&self.config)).await?;
+        addressing.settle(&now);
+        Ok((addressing, now))
+    }
+
+    /// Fails if a port that this node needs is in use, and names the holder.
+    pub(crate) async fn ensure_ports_free(
+        &self,
+        rpc: Option<SocketAddr>,
+        config: &Config,
+        vxlan: impl Into<Option<u16>>,
+    ) -> Result<(), ApiError> {
+        let ports = PortUse {
+            rpc,
+            gossip: config.cluster.gossip_port,
+            vxlan: vxlan.into(),
+            sandboxes: config.netns_dir(),
+        };
+        tokio::task::spawn_blocking(move || address::refuse_taken(&ports))
+            .await
+            .map_err(|e| ApiError::internal("listing the ports in use", e))?
+    }
+
+    pub(crate) fn ensure_no_cluster(&self) -> Result<(), ApiError> {
+        match self.cluster_now() {
+            Some(c) => Err(ApiError::new(
+                Code::Conflict,
+                format!("this node is in cluster {} already, as {}", c.intent().cluster, c.me),
+                "netctl status\nnetctl cluster leave",
+            )
+            .because("exists")
+            .about("cluster", "self")),
+            None if self.vault.locked().is_some() => Err(self.no_cluster_error()),
+            None => Ok(()),
+        }
+    }
+
+    /// Saves the credentials, which makes this node a member. Keeps any that were renewed meanwhile.
+    pub(crate) fn save_credentials(&self, credentials: &Credentials) -> Result<(), ApiError> {
+        match Credentials::load(&self.vault)? {
+            Some(newer) if newer.cluster == credentials.cluster => Ok(()),
+            _ => Ok(credentials.save(&self.vault)?),
+        }
+    }
+
+    /// Rolls back a failed init or join, leaving this node in no cluster.
+    pub(crate) async fn roll_back_entry(&self) {
+        if let Some(c) = self.cluster.send_replace(None)
+            && let Err(e) = c.stop_and_unload().await
+        {
+            tracing::warn!("undoing: {e}");
+        }
+        if let Err(e) = self.wipe_state() {
+            tracing::warn!("undoing: {}", e.message);
+        }
+    }
+}
