@@ -43,7 +43,8 @@ fn unused(package: &Package) -> Vec<String> {
         for dependency in package.dependencies.iter().filter(|d| d.kind.as_deref() == section) {
             let name = dependency.rename.as_ref().unwrap_or(&dependency.name);
             // A package depends on itself only to turn on a feature for its tests.
-            if *name != package.name && !is_only_for_features(package, name) && !roots.contains(&name.replace('-', "_")) {
+            if *name != package.name && !is_only_for_features(package, name) && !roots.contains(&name.replace('-', "_"))
+            {
                 unused.push(format!("{}: {name} in [{prefix}dependencies]", package.name));
             }
         }
