@@ -15,7 +15,7 @@ use anyhow::{Result, ensure};
 use lab::Engine;
 use tests::in_lab;
 
-use super::{
+use self::{
     replay::{Row, Verdict},
     script::Script,
 };
