@@ -171,7 +171,7 @@ async fn node(
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tls: Arc::new(Tls::new(&credentials, &key)?),
-        first: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+        seed_managers: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
         local: watch::channel(None).1,
         intent: known,
     });

@@ -12,7 +12,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("netd::daemon::follow", "netd_lifecycle::address_watch"),
     ("netd::daemon::identity", "netd_lifecycle::unlock"),
     ("netd::daemon::kept", "netd_lifecycle::log_dir"),
-    ("netd::daemon::rows", "netd_agent::own_rows"),
+    ("netd::daemon::rows", "netd_agent::row_publisher"),
     ("netd::discover", "netd_lifecycle::discover"),
     ("netd::dns", "netd_agent::dns_server"),
     ("netd::gossip", "netd_agent::gossip"),

@@ -44,7 +44,7 @@ impl AssignmentWatch {
     }
 
     /// Call before sending this intent's assignments to a runner.
-    pub fn note(&self, intent: &Intent) {
+    pub fn record_sent(&self, intent: &Intent) {
         let now = LatestAssignments {
             cluster: intent.cluster.clone(),
             revision: intent.revision,
@@ -79,7 +79,7 @@ mod tests {
         let first = AssignmentWatch::open(&dir);
         assert!(!first.allows(&at("", 0)), "nothing is known yet");
         assert!(first.allows(&at("a", 7)));
-        first.note(&at("a", 7));
+        first.record_sent(&at("a", 7));
         let again = AssignmentWatch::open(&dir);
         let allowed = |revision| again.allows(&at("a", revision));
         assert_eq!([6, 7, 8].map(allowed), [false, true, true]);

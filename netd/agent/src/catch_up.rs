@@ -10,14 +10,14 @@ use tokio::sync::watch;
 use crate::{dispatcher_client::DispatcherClient, gossip::Gossip};
 
 /// Longest wait for another node when this one starts.
-const MEET: Duration = Duration::from_millis(1500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Longest wait between a manager's greeting and its first increment.
-const GREETING: Duration = Duration::from_millis(200);
+const DELTA_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Syncs with the last known peers before the first reconciler pass. The view on disk may lack the last second, and the
 /// pass would withdraw whatever is missing. One answer suffices; with none, the saved view is used.
-pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
+pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
     let known = facts
         .rows
         .keys()
@@ -25,7 +25,7 @@ pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[So
         .filter_map(|id| view::node_row(facts, *id))
         .map(|r| r.gossip);
     let all: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();
-    let mut asked: FuturesUnordered<_> = all
+    let mut attempts: FuturesUnordered<_> = all
         .iter()
         .map(|addr| {
             let gossip = gossip.clone();
@@ -33,31 +33,34 @@ pub(crate) async fn meet(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[So
             async move { gossip.join(&[addr]).await }
         })
         .collect();
-    let one = async {
-        while let Some(met) = asked.next().await {
-            if met {
+    let any_answers = async {
+        while let Some(answered) = attempts.next().await {
+            if answered {
                 return true;
             }
         }
         all.is_empty()
     };
-    if !tokio::time::timeout(MEET, one).await.unwrap_or(false) {
+    if !tokio::time::timeout(CATCH_UP_TIMEOUT, any_answers)
+        .await
+        .unwrap_or(false)
+    {
         tracing::info!("no other node answers yet: continuing from the last view");
     }
 }
 
 /// Waits briefly for the current intent, because the saved one may assign slots that have since moved. Without
 /// managers, the saved one is used.
-pub(crate) async fn newest_intent(to_manager: &DispatcherClient, mut intent: watch::Receiver<Arc<Intent>>) {
+pub(crate) async fn wait_for_current_intent(to_manager: &DispatcherClient, mut intent: watch::Receiver<Arc<Intent>>) {
     intent.mark_unchanged();
     let mut connected = to_manager.connected();
-    let news = async {
+    let current = async {
         if connected.wait_for(|c| *c).await.is_ok() {
             // An increment comes right behind the greeting, or not at all.
-            let _ = tokio::time::timeout(GREETING, intent.changed()).await;
+            let _ = tokio::time::timeout(DELTA_TIMEOUT, intent.changed()).await;
         }
     };
-    if tokio::time::timeout(MEET, news).await.is_err() {
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, current).await.is_err() {
         tracing::info!("no manager answers yet: continuing from the last intent");
     }
 }

@@ -97,12 +97,12 @@ pub struct ChosenDatapath {
 
 /// Makes the kernel match what this node knows. The program plugs it in.
 pub trait Reconcile: Send + Sync {
-    /// Reads all objects in the kernel anew and writes what differs.
-    fn look(&self);
+    /// Reads all objects in the kernel again, and writes what differs.
+    fn resync(&self);
     /// Facts or this node's endpoints have changed.
-    fn heard(&self);
+    fn facts_changed(&self);
     /// The intent has changed.
-    fn decided(&self);
+    fn intent_changed(&self);
     fn chosen(&self) -> &ChosenDatapath;
     fn status(&self) -> watch::Receiver<Arc<Reconciled>>;
     /// Counters of the kernel, read now.

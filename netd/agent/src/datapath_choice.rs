@@ -32,17 +32,17 @@ impl ChosenDatapath {
     /// Chooses from the settings and the kernel's capabilities. If IPVS is required but unsupported, the error names
     /// what the kernel lacks.
     pub fn new(mode: Mode, before: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        Self::of(mode, before, offers)
+        Self::choose(mode, before, probe_ipvs)
     }
 
-    fn of(
+    fn choose(
         mode: Mode,
         before: DatapathLeftovers,
-        ask: impl Fn() -> Result<Abilities, String>,
+        probe: impl Fn() -> Result<Abilities, String>,
     ) -> Result<(ChosenDatapath, DatapathSupport), String> {
-        let (chosen, offers) = Self::asked(mode, before, &ask)?;
+        let (chosen, support) = Self::for_mode(mode, before, &probe)?;
         if !before.only_add || chosen.datapath == before.last {
-            return Ok((chosen, offers));
+            return Ok((chosen, support));
         }
         let why = format!(
             "this manager is locked and changes nothing ({}); try: netctl cluster unlock",
@@ -51,20 +51,20 @@ impl ChosenDatapath {
         match before.last {
             Datapath::Ebpf => Ok(Self::ebpf(why)),
             // The kernel may have changed since then.
-            Datapath::Ipvs => Ok(ask().map_or((chosen, offers), |has| Self::ipvs(why, has))),
+            Datapath::Ipvs => Ok(probe().map_or((chosen, support), |has| Self::ipvs(why, has))),
         }
     }
 
-    fn asked(
+    fn for_mode(
         mode: Mode,
         before: DatapathLeftovers,
-        ask: impl Fn() -> Result<Abilities, String>,
+        probe: impl Fn() -> Result<Abilities, String>,
     ) -> Result<(ChosenDatapath, DatapathSupport), String> {
         let said = |mode: &str, has: &Abilities| format!("datapath.mode is {mode}, and the kernel has {has}");
         match mode {
             Mode::Ebpf => Ok(Self::ebpf("datapath.mode is ebpf".to_owned())),
-            Mode::Ipvs => ask().map(|has| Self::ipvs(said("ipvs", &has), has)),
-            Mode::Auto => Ok(match ask() {
+            Mode::Ipvs => probe().map(|has| Self::ipvs(said("ipvs", &has), has)),
+            Mode::Auto => Ok(match probe() {
                 // Do not cut running connections just because an upgrade or a new module enabled IPVS.
                 Ok(has) if before.last == Datapath::Ebpf && before.endpoints > 0 => Self::ebpf(format!(
                     "datapath.mode is auto, and this node used eBPF when its {} endpoints came, so it stays with it although the kernel has {has}; hint: restart netd when no task is left: netctl node drain NODE",
@@ -88,9 +88,9 @@ impl ChosenDatapath {
 }
 
 /// Checks early, without writing, that the kernel supports the configured mode. Fails with [`KernelError::NoIpvs`].
-pub fn possible(mode: Mode) -> Result<(), String> {
+pub fn check_mode(mode: Mode) -> Result<(), String> {
     match mode {
-        Mode::Ipvs => offers().map(drop),
+        Mode::Ipvs => probe_ipvs().map(drop),
         Mode::Auto | Mode::Ebpf => Ok(()),
     }
 }
@@ -109,8 +109,8 @@ impl LastDatapath {
         let file = state_dir.join("datapath");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
         let mut words = text.split_whitespace();
-        let last = words.next().and_then(parse).unwrap_or(Datapath::Ebpf);
-        let leaving = words.nth(1).and_then(parse).filter(|old| *old != last);
+        let last = words.next().and_then(parse_name).unwrap_or(Datapath::Ebpf);
+        let leaving = words.nth(1).and_then(parse_name).filter(|old| *old != last);
         LastDatapath { file, last, leaving }
     }
 
@@ -124,7 +124,7 @@ impl LastDatapath {
     }
 
     /// Call before creating anything in the kernel.
-    pub fn begin(&mut self, now: Datapath) -> Result<(), LastDatapathError> {
+    pub fn begin_switch(&mut self, now: Datapath) -> Result<(), LastDatapathError> {
         if now == self.last {
             return Ok(());
         }
@@ -132,40 +132,43 @@ impl LastDatapath {
     }
 
     /// Records that the previous data path is fully removed.
-    pub fn left(&mut self) -> Result<(), LastDatapathError> {
+    pub fn finish_switch(&mut self) -> Result<(), LastDatapathError> {
         self.write(self.last, None)
     }
 
     fn write(&mut self, now: Datapath, leaving: Option<Datapath>) -> Result<(), LastDatapathError> {
         let text = match leaving {
-            None => format!("{}\n", word(now)),
-            Some(old) => format!("{} after {}\n", word(now), word(old)),
+            None => format!("{}\n", config_name(now)),
+            Some(old) => format!("{} after {}\n", config_name(now), config_name(old)),
         };
         netd_config::write_atomic(&self.file, text.as_bytes(), 0o600)
             .map_err(|e| LastDatapathError(self.file.clone(), e))?;
-        (self.last, self.leaving) = (now, leaving);
+        self.last = now;
+        self.leaving = leaving;
         Ok(())
     }
 }
 
 /// The spelling used in the configuration.
-pub fn word(datapath: Datapath) -> &'static str {
+pub fn config_name(datapath: Datapath) -> &'static str {
     match datapath {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
     }
 }
 
-fn parse(text: &str) -> Option<Datapath> {
-    [Datapath::Ebpf, Datapath::Ipvs].into_iter().find(|d| word(*d) == text)
+fn parse_name(text: &str) -> Option<Datapath> {
+    [Datapath::Ebpf, Datapath::Ipvs]
+        .into_iter()
+        .find(|d| config_name(*d) == text)
 }
 
 /// Probes the kernel's IPVS capabilities. The error says why this data path is unavailable.
-fn offers() -> Result<Abilities, String> {
-    let offers = ipvs::probe().map_err(|e| chain(&e))?;
+fn probe_ipvs() -> Result<Abilities, String> {
+    let support = ipvs::probe().map_err(|e| chain(&e))?;
     let lacks = fabric::routed_lacks().map_err(|e| chain(&e))?;
     match lacks.first() {
-        None => Ok(offers),
+        None => Ok(support),
         Some(lack) => Err(format!(
             "this kernel lacks {}; try: modprobe {} (it is built with {})",
             lack.what, lack.module, lack.option
@@ -181,7 +184,7 @@ pub struct LastDatapathError(PathBuf, #[source] std::io::Error);
 mod tests {
     use super::*;
 
-    fn offers() -> Abilities {
+    fn abilities() -> Abilities {
         Abilities {
             version: (1, 2, 1),
             table_rows: 4096,
@@ -205,23 +208,23 @@ mod tests {
     #[test]
     fn the_mode_and_the_kernel_decide() {
         let fresh = before(Datapath::Ebpf, 0);
-        let (chosen, _) = ChosenDatapath::of(Mode::Ebpf, fresh, || panic!("nobody asks")).unwrap();
+        let (chosen, _) = ChosenDatapath::choose(Mode::Ebpf, fresh, || panic!("nobody asks")).unwrap();
         assert_eq!(chosen.datapath, Datapath::Ebpf);
         for (mode, word) in [(Mode::Ipvs, "ipvs"), (Mode::Auto, "auto")] {
-            let (chosen, _) = ChosenDatapath::of(mode, fresh, || Ok(offers())).unwrap();
+            let (chosen, _) = ChosenDatapath::choose(mode, fresh, || Ok(abilities())).unwrap();
             assert_eq!(chosen.datapath, Datapath::Ipvs);
             let said = chosen.why.contains(&format!("mode is {word}")) && chosen.why.contains("mh");
             assert!(said, "{}", chosen.why);
         }
-        assert!(ChosenDatapath::of(Mode::Ipvs, fresh, none).is_err_and(|e| e.contains("modprobe")));
-        let (chosen, _) = ChosenDatapath::of(Mode::Auto, fresh, none).unwrap();
+        assert!(ChosenDatapath::choose(Mode::Ipvs, fresh, none).is_err_and(|e| e.contains("modprobe")));
+        let (chosen, _) = ChosenDatapath::choose(Mode::Auto, fresh, none).unwrap();
         assert_eq!(chosen.datapath, Datapath::Ebpf);
         assert!(chosen.why.contains("this kernel has no IPVS"), "{}", chosen.why);
     }
 
     #[test]
     fn nobody_is_cut_who_did_not_ask_for_it() {
-        let of = |mode, before| ChosenDatapath::of(mode, before, || Ok(offers())).unwrap().0;
+        let of = |mode, before| ChosenDatapath::choose(mode, before, || Ok(abilities())).unwrap().0;
         let chosen = of(Mode::Auto, before(Datapath::Ebpf, 3));
         assert_eq!(chosen.datapath, Datapath::Ebpf);
         assert!(
@@ -234,7 +237,7 @@ mod tests {
         assert_eq!(of(Mode::Ipvs, before(Datapath::Ebpf, 3)).datapath, Datapath::Ipvs);
         assert_eq!(of(Mode::Ebpf, before(Datapath::Ipvs, 3)).datapath, Datapath::Ebpf);
         // The kernel has no IPVS any more: there is no choice.
-        let (chosen, _) = ChosenDatapath::of(Mode::Auto, before(Datapath::Ipvs, 3), none).unwrap();
+        let (chosen, _) = ChosenDatapath::choose(Mode::Auto, before(Datapath::Ipvs, 3), none).unwrap();
         assert_eq!(chosen.datapath, Datapath::Ebpf);
     }
 
@@ -246,7 +249,7 @@ mod tests {
                 endpoints: 0,
                 only_add: true,
             };
-            let (chosen, _) = ChosenDatapath::of(mode, locked, || Ok(offers())).unwrap();
+            let (chosen, _) = ChosenDatapath::choose(mode, locked, || Ok(abilities())).unwrap();
             assert_eq!(chosen.datapath, last);
             assert!(chosen.why.contains("cluster unlock"), "{}", chosen.why);
         }
@@ -257,25 +260,25 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("netd-datapath-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let seen = || {
-            let memory = LastDatapath::open(&dir);
-            (memory.last(), memory.leaving())
+            let record = LastDatapath::open(&dir);
+            (record.last(), record.leaving())
         };
-        let mut memory = LastDatapath::open(&dir);
+        let mut record = LastDatapath::open(&dir);
         assert_eq!(
             seen(),
             (Datapath::Ebpf, None),
             "what every node had before there was a choice"
         );
-        memory.begin(Datapath::Ebpf).unwrap();
+        record.begin_switch(Datapath::Ebpf).unwrap();
         assert_eq!(seen(), (Datapath::Ebpf, None));
-        memory.begin(Datapath::Ipvs).unwrap();
+        record.begin_switch(Datapath::Ipvs).unwrap();
         // If netd is killed here, the next start finishes the switch or reverts it.
         assert_eq!(seen(), (Datapath::Ipvs, Some(Datapath::Ebpf)));
-        memory.begin(Datapath::Ipvs).unwrap();
+        record.begin_switch(Datapath::Ipvs).unwrap();
         assert_eq!(seen(), (Datapath::Ipvs, Some(Datapath::Ebpf)));
-        memory.begin(Datapath::Ebpf).unwrap();
+        record.begin_switch(Datapath::Ebpf).unwrap();
         assert_eq!(seen(), (Datapath::Ebpf, Some(Datapath::Ipvs)));
-        memory.left().unwrap();
+        record.finish_switch().unwrap();
         assert_eq!(seen(), (Datapath::Ebpf, None));
         std::fs::remove_dir_all(&dir).unwrap();
     }

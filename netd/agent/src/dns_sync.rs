@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use crate::{
     Agent,
-    name_table::{self, NodeNames},
+    name_table::{self, NameTableUpdater},
 };
 
 /// Retry interval for a namespace whose DNS port is taken. No event signals when it becomes free.
@@ -19,7 +19,7 @@ impl Agent {
         let _ = self.has_name_table.subscribe().wait_for(|has| *has).await;
         // Keep an older snapshot from being applied after a newer one.
         let _turn = self.naming.lock().await;
-        let wanted = name_table::views(self.endpoints().all(), self.config.dns.address);
+        let wanted = name_table::served_namespaces(self.endpoints().all(), self.config.dns.address);
         // Failures appear in the status of the endpoint and of the node.
         let _ = self.names.sync(wanted).await;
     }
@@ -64,10 +64,10 @@ impl Agent {
         if self.reconcile_changes().wait_for(|s| s.writes.runs > 0).await.is_err() {
             return;
         }
-        self.endpoints().follow(&self.intent());
+        self.endpoints().apply_intent(&self.intent());
         self.publish_all();
         self.gossip.flush_facts();
-        let mut names = NodeNames::new(self.intent(), self.facts());
+        let mut names = NameTableUpdater::new(self.intent(), self.facts());
         self.name_table.send_replace(names.table());
         self.names.serve_host(&self.config).await;
         self.has_name_table.send_replace(true);
@@ -80,7 +80,7 @@ impl Agent {
                 return;
             }
             let (decided, heard) = (intent.borrow_and_update().clone(), facts.borrow_and_update().clone());
-            names.follow(decided, heard);
+            names.update(decided, heard);
             let now = names.table();
             self.name_table
                 .send_if_modified(|table| !Arc::ptr_eq(&std::mem::replace(table, now), table));

@@ -14,21 +14,21 @@ use model::{
 use crate::{Agent, endpoints::Endpoint};
 
 /// Drain timeout if no service sets one.
-const DRAIN: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Upper limit of any drain timeout.
-const LONGEST_DRAIN: Duration = Duration::from_secs(24 * 3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Poll interval for a draining endpoint's connections.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Counts inbound connections to these ports. Returns 0 if the namespace cannot be read.
-async fn connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
-    let looked = tokio::task::spawn_blocking(move || {
+async fn count_connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> usize {
+    let counted = tokio::task::spawn_blocking(move || {
         let netns = Netns::open(&netns).ok()?;
         netns::run_in(&netns, || sockdiag::connections(&ports)).ok()?.ok()
     });
-    looked.await.ok().flatten().unwrap_or(0)
+    counted.await.ok().flatten().unwrap_or(0)
 }
 
 impl Agent {
@@ -36,7 +36,7 @@ impl Agent {
     /// TCP and SCTP connections, up to the drain timeout; UDP has no visible end. See docs/design/contracts.md,
     /// "Draining".
     pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
-        let e = self.primary(id)?;
+        let e = self.require_primary(id)?;
         let mut changes = self.endpoint_changes();
         let is_cancelled = || {
             self.endpoints()
@@ -58,8 +58,8 @@ impl Agent {
 
     /// Takes a drain back, unless the log no longer wants the endpoint.
     pub fn undrain(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
-        let (e, intent) = (self.primary(id)?, self.intent());
-        self.may_join(&intent, &e.network, e.service.as_ref(), e.slot)?;
+        let (e, intent) = (self.require_primary(id)?, self.intent());
+        self.check_membership(&intent, &e.network, e.service.as_ref(), e.slot)?;
         if e.draining && e.is_outdated(&intent) {
             let message = format!("endpoint {id} must go on draining: an update is replacing its task");
             let refusal = ApiError::new(Code::Conflict, message, "netctl task ls");
@@ -84,11 +84,11 @@ impl Agent {
             let spec = e.service.as_ref().and_then(|s| intent.services.get(s));
             let spec = spec.map(|s| e.slot.map_or(&s.spec, |slot| s.template(slot).0));
             let limit = req.timeout_ms.or(spec.map(|s| s.drain_timeout_ms));
-            let limit = limit.map_or(DRAIN, |ms| Duration::from_millis(ms).min(LONGEST_DRAIN));
+            let limit = limit.map_or(DEFAULT_TIMEOUT, |ms| Duration::from_millis(ms).min(MAX_TIMEOUT));
             // The VIP forwards to every listening port.
-            let asked = spec.map(|s| s.publish.iter().map(|p| (p.proto, p.target)).collect());
-            let asked: Vec<(Proto, u16)> = asked.unwrap_or_default();
-            let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&asked).copied().collect();
+            let targets = spec.map(|s| s.publish.iter().map(|p| (p.proto, p.target)).collect());
+            let targets: Vec<(Proto, u16)> = targets.unwrap_or_default();
+            let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&targets).copied().collect();
             let netns = e.netns.clone();
             table
                 .put(group.clone())
@@ -98,7 +98,7 @@ impl Agent {
         let version = group.keys().map(|id| self.publish_row(id)).max().unwrap_or(0);
         self.endpoints_changed();
         let acknowledged = self
-            .held_everywhere(version, self.intent().settings.drain_ack_timeout())
+            .wait_for_ack(version, self.intent().settings.drain_ack_timeout())
             .await;
         let end = tokio::time::Instant::now() + limit;
         let cut = loop {
@@ -106,11 +106,11 @@ impl Agent {
             if self.endpoints().get(id).is_none_or(|e| !e.draining) {
                 break 0;
             }
-            let left = connections(netns.clone(), ports.clone()).await;
+            let left = count_connections(netns.clone(), ports.clone()).await;
             if left == 0 || tokio::time::Instant::now() >= end {
                 break left;
             }
-            tokio::time::sleep_until(end.min(tokio::time::Instant::now() + LOOK)).await;
+            tokio::time::sleep_until(end.min(tokio::time::Instant::now() + POLL_INTERVAL)).await;
         };
         Ok(EndpointDrained { acknowledged, cut })
     }

@@ -13,7 +13,7 @@ use std::{
 use model::{EndpointId, Intent, NodeId, api::TaskStatus, intent::JobProgress};
 use serde::{Deserialize, Serialize};
 
-use crate::local_tasks::here;
+use crate::local_tasks::is_placed_on;
 
 /// In the state folder.
 pub const FILE: &str = "ended-jobs.json";
@@ -73,7 +73,7 @@ impl EndedJobs {
         stored
             .tasks
             .retain(|id, status| status.generation > intent.revision || is_final(intent, id, status));
-        let logged = stored.tasks.iter().filter(|(id, _)| !here(intent, me, id));
+        let logged = stored.tasks.iter().filter(|(id, _)| !is_placed_on(intent, me, id));
         let mut logged: Vec<_> = logged.map(|(id, status)| (status.at, id.clone())).collect();
         logged.sort_unstable();
         for (_, oldest) in logged.iter().rev().skip(JobProgress::LISTED as usize) {

@@ -47,7 +47,7 @@ impl Agent {
                 .mtu
                 .min(network.and_then(|n| n.mtu).unwrap_or(u16::MAX)),
             service: e.service.clone(),
-            part_of: e.of.clone(),
+            part_of: e.primary.clone(),
             state: e.state(&intent),
             resolv_conf: self.names.resolv_conf(self.config.dns.address),
             problem: e.problem.clone().or_else(|| self.no_names(&e.netns)),
@@ -65,9 +65,9 @@ impl Agent {
     }
 
     /// Looks an endpoint up. Refuses a secondary endpoint.
-    pub(crate) fn by_itself(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
+    pub(crate) fn find_primary(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
         let found = self.endpoints().get(id).cloned();
-        match found.as_ref().and_then(|e| e.of.as_ref()) {
+        match found.as_ref().and_then(|e| e.primary.as_ref()) {
             Some(first) => Err(ApiError::new(
                 Code::Conflict,
                 format!("endpoint {id} belongs to {first}: the two are one task on several networks"),
@@ -79,9 +79,9 @@ impl Agent {
         }
     }
 
-    /// Like [`Agent::by_itself`], for an endpoint that must exist.
-    pub(crate) fn primary(&self, id: &EndpointId) -> Result<Endpoint, ApiError> {
-        self.by_itself(id)?.ok_or_else(|| not_found(id))
+    /// Like [`Agent::find_primary`], for an endpoint that must exist.
+    pub(crate) fn require_primary(&self, id: &EndpointId) -> Result<Endpoint, ApiError> {
+        self.find_primary(id)?.ok_or_else(|| not_found(id))
     }
 
     pub fn set_health(&self, id: &EndpointId, healthy: bool) -> Result<EndpointView, ApiError> {
@@ -89,14 +89,14 @@ impl Agent {
     }
 
     pub fn set_weight(&self, id: &EndpointId, weight: Weight) -> Result<EndpointView, ApiError> {
-        if self.primary(id)?.extras.weight != weight {
+        if self.require_primary(id)?.extras.weight != weight {
             self.check_weight(weight)?;
         }
         self.change_endpoint(id, |e| e.extras.weight = weight)
     }
 
     pub fn set_aliases(&self, id: &EndpointId, aliases: &Aliases) -> Result<EndpointView, ApiError> {
-        if self.primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
+        if self.require_primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
             known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
         }
         self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())
@@ -116,7 +116,7 @@ impl Agent {
         id: &EndpointId,
         change: impl Fn(&mut Endpoint),
     ) -> Result<EndpointView, ApiError> {
-        self.primary(id)?;
+        self.require_primary(id)?;
         let mut table = self.endpoints();
         let mut group = table.group(id);
         group.values_mut().for_each(change);
@@ -131,7 +131,7 @@ impl Agent {
         if differs {
             self.publish_now(id);
             // The row may be the same, while the mesh also reads the endpoint itself.
-            self.reconciler.heard();
+            self.reconciler.facts_changed();
         }
         view.ok_or_else(|| not_found(id))
     }

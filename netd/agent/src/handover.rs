@@ -12,7 +12,7 @@ use model::{EndpointId, Intent};
 
 use crate::{
     Agent,
-    runner_presence::{RunnerName, advice, display},
+    runner_presence::{RunnerName, missing_runner_hint, runner_label},
 };
 
 /// Interval of checks whether a former runner has gone missing.
@@ -68,10 +68,13 @@ impl Agent {
     pub(crate) fn waits_for_runner(&self, intent: &Intent, id: &EndpointId, now: Instant) -> Option<String> {
         let desired = desired_runner(intent, id);
         let acting = self.slot_holder(id).unwrap_or_else(|| desired.clone());
-        let name = display(&acting);
+        let name = runner_label(&acting);
         match (acting == desired, self.runners.is_missing(&acting, now)) {
             (true, false) => None,
-            (true, true) => Some(format!("{name} does not run on this node; {}", advice(&acting))),
+            (true, true) => Some(format!(
+                "{name} does not run on this node; {}",
+                missing_runner_hint(&acting)
+            )),
             (false, false) => Some(format!("waits for {name} to remove its endpoint and report its end")),
             (false, true) => Some(format!(
                 "{name} must stop this task, but does not run on this node; hint: start it, or end the task and run there: netctl endpoint rm {id}"

@@ -11,13 +11,13 @@ use kernel::rtnl::{Address, Link, PolicyRule, Route, Rtnl, RtnlError};
 
 /// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
 /// anything.
-pub(crate) const ANYWHERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+pub(crate) const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
 /// The same for IPv6 (RFC 3849).
-pub(crate) const ANYWHERE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+pub(crate) const PROBE_ADDRESS6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// Names of devices that netd makes on the host's side.
-fn ours(name: &str) -> bool {
+fn is_netd_device(name: &str) -> bool {
     name == overlay::names::VXLAN || name.starts_with("nv")
 }
 
@@ -32,11 +32,11 @@ pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let links = rtnl.links()?;
     let all = rtnl.addresses()?;
-    let good = addresses(&links, &all);
+    let usable = addresses(&links, &all);
     let name = |index| links.iter().find(|l| l.index == index).map(|l| l.name.clone());
     Ok(all
         .iter()
-        .filter(|a| !a.tentative && !a.net.addr().is_loopback() && good.contains(&a.net.addr()))
+        .filter(|a| !a.tentative && !a.net.addr().is_loopback() && usable.contains(&a.net.addr()))
         .filter_map(|a| {
             Some(LocalAddress {
                 interface: name(a.index)?,
@@ -48,8 +48,8 @@ pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
 
 /// Address of this host that the kernel would choose to speak to `to`; nothing is sent.
 pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
-    let way = Rtnl::open().and_then(|mut r| r.way_to(to)).ok()?;
-    way.source.filter(|s| !s.is_loopback())
+    let route = Rtnl::open().and_then(|mut r| r.way_to(to)).ok()?;
+    route.source.filter(|s| !s.is_loopback())
 }
 
 /// All local addresses, including 127.0.0.1. Omits tentative ones (RFC 4862 5.4); the kernel sends an event when they
@@ -61,14 +61,14 @@ fn addresses(links: &[Link], all: &[Address]) -> BTreeSet<IpAddr> {
 /// [`addresses`] by device.
 fn devices(links: &[Link], all: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
-    let good = |a: &IpAddr| match a {
+    let usable = |a: &IpAddr| match a {
         IpAddr::V4(a) => !a.is_link_local() && (!a.is_loopback() || *a == Ipv4Addr::LOCALHOST),
         IpAddr::V6(a) => !a.is_loopback() && !a.is_unicast_link_local() && !a.is_multicast(),
     };
     let mut out: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
     for a in all.iter().filter(|a| !a.tentative) {
-        let device = by_index.get(&a.index).filter(|l| !ours(&l.name));
-        if let Some(l) = device.filter(|_| good(&a.net.addr())) {
+        let device = by_index.get(&a.index).filter(|l| !is_netd_device(&l.name));
+        if let Some(l) = device.filter(|_| usable(&a.net.addr())) {
             out.entry(l.name.clone()).or_default().insert(a.net.addr());
         }
     }
@@ -86,8 +86,8 @@ pub struct Host {
     pub underlay: Option<(String, u32)>,
     /// Devices of default routes, and the underlay's.
     pub uplinks: BTreeSet<String>,
-    /// Devices that packets for tasks may come by, see [`ways`].
-    pub ways: BTreeSet<String>,
+    /// Devices that packets for tasks may come by, see [`ingress_devices`].
+    pub ingress_devices: BTreeSet<String>,
     /// Index of every device that can receive for a local address, but loopback and ours.
     pub netdevs: BTreeSet<u32>,
     /// Index of every device that is up and has no Ethernet headers, such as tun and WireGuard.
@@ -96,21 +96,23 @@ pub struct Host {
 
 /// Devices on which packets for tasks may arrive: all with an address or a route, except loopback and ours. Replies may
 /// arrive on a device without a default route, and an unnumbered one (as for BGP) has only routes.
-fn ways(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
-    let inner: BTreeSet<&str> = links.iter().filter(|l| l.loopback).map(|l| l.name.as_str()).collect();
+fn ingress_devices(links: &[Link], all: &[Address], routes: &[Route]) -> BTreeSet<String> {
+    let loopbacks: BTreeSet<&str> = links.iter().filter(|l| l.loopback).map(|l| l.name.as_str()).collect();
     let mut out: BTreeSet<String> = devices(links, all).into_keys().collect();
-    let leads = |r: &&Route| match r.to {
+    let is_unicast = |r: &&Route| match r.to {
         IpNet::V4(to) => !to.network().is_link_local() && !to.network().is_multicast(),
         IpNet::V6(to) => !to.network().is_unicast_link_local() && !to.network().is_multicast(),
     };
-    let routed: BTreeSet<u32> = routes.iter().filter(leads).map(|r| r.index).collect();
-    let of_routes = links.iter().filter(|l| routed.contains(&l.index) && !ours(&l.name));
+    let routed: BTreeSet<u32> = routes.iter().filter(is_unicast).map(|r| r.index).collect();
+    let of_routes = links
+        .iter()
+        .filter(|l| routed.contains(&l.index) && !is_netd_device(&l.name));
     out.extend(of_routes.map(|l| l.name.clone()));
-    out.retain(|name| !inner.contains(name.as_str()));
+    out.retain(|name| !loopbacks.contains(name.as_str()));
     out
 }
 
-pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
+pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     let links = rtnl.links()?;
     let all = rtnl.addresses()?;
     let by_index: BTreeMap<u32, &Link> = links.iter().map(|l| (l.index, l)).collect();
@@ -127,14 +129,14 @@ pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     let with_address: BTreeSet<u32> = all.iter().map(|a| a.index).collect();
     let netdevs = links
         .iter()
-        .filter(|l| !l.loopback && !ours(&l.name) && l.up && with_address.contains(&l.index))
+        .filter(|l| !l.loopback && !is_netd_device(&l.name) && l.up && with_address.contains(&l.index))
         .map(|l| l.index)
         .collect();
     Ok(Host {
         addresses: addresses(&links, &all),
         devices: devices(&links, &all),
         underlay: holder.map(|l| (l.name.clone(), l.mtu)),
-        ways: ways(&links, &all, &routes),
+        ingress_devices: ingress_devices(&links, &all, &routes),
         uplinks,
         netdevs,
         l3_devices: links
@@ -147,15 +149,19 @@ pub fn look(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
 
 /// Local addresses that policy rules route through a table other than `main`, with that table. Found by a route lookup
 /// for a destination that only default routes match.
-pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap<IpAddr, u32>, RtnlError> {
+pub fn source_route_tables(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap<IpAddr, u32>, RtnlError> {
     let by_source = |r: &PolicyRule| r.from.prefix_len() > 0 && r.protocol != kernel::rtnl::PROTOCOL;
     if !rtnl.rules()?.iter().any(by_source) {
         return Ok(BTreeMap::new());
     }
     let mut table = |a: &IpAddr| {
-        let to = if a.is_ipv4() { ANYWHERE.into() } else { ANYWHERE6.into() };
+        let to = if a.is_ipv4() {
+            PROBE_ADDRESS.into()
+        } else {
+            PROBE_ADDRESS6.into()
+        };
         // Without a route from that address, no reply leaves anyway.
-        rtnl.way_from(Some(*a), to).ok().map(|way| way.table)
+        rtnl.way_from(Some(*a), to).ok().map(|route| route.table)
     };
     let of = addresses.iter().filter(|a| !a.is_loopback());
     let all = of.filter_map(|a| Some((*a, table(a)?)));
@@ -167,7 +173,11 @@ pub fn answers(rtnl: &mut Rtnl, addresses: &BTreeSet<IpAddr>) -> Result<BTreeMap
 pub fn routed_subnets() -> Result<BTreeSet<IpNet>, RtnlError> {
     let mut rtnl = Rtnl::open()?;
     let links: BTreeMap<u32, Link> = rtnl.links()?.into_iter().map(|l| (l.index, l)).collect();
-    let foreign = |index: u32| links.get(&index).is_none_or(|l| !ours(&l.name) && !l.loopback);
+    let foreign = |index: u32| {
+        links
+            .get(&index)
+            .is_none_or(|l| !is_netd_device(&l.name) && !l.loopback)
+    };
     let own = addresses(&rtnl.links()?, &rtnl.addresses()?);
     let own = own.into_iter().filter(|a| !a.is_loopback()).map(IpNet::from);
     let routes = rtnl.routes()?;
@@ -239,7 +249,7 @@ mod tests {
         ];
         // Excludes our own devices, and a bridge port that has only what every device has.
         assert_eq!(
-            ways(&links, &all, &to.map(route)),
+            ingress_devices(&links, &all, &to.map(route)),
             ["eth0", "eth1", "eth2"].map(str::to_owned).into()
         );
     }

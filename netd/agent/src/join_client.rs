@@ -21,7 +21,7 @@ use tokio::{net::TcpStream, sync::watch, time::timeout};
 use crate::dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 
 /// Timeout for admission by the log, and for the first snapshot.
-const ANSWER: Duration = Duration::from_secs(15);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -83,9 +83,9 @@ pub async fn join(
     key: &NodeKey,
     offer: &JoinOffer<'_>,
 ) -> Result<Joined, JoinError> {
-    let (mut credentials, seen, gossip) = prove_anew(token, addr, key, offer).await?;
+    let (mut credentials, seen, gossip) = request_certificate(token, addr, key, offer).await?;
     let tls = Tls::new(&credentials, key)?;
-    let (keys, intent) = timeout(ANSWER, first(&tls, addr))
+    let (keys, intent) = timeout(ANSWER_TIMEOUT, fetch_keys_and_intent(&tls, addr))
         .await
         .map_err(|_| JoinError::Answer("the gossip keys did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?;
@@ -99,18 +99,18 @@ pub async fn join(
 }
 
 /// Exchanges a token for a certificate, the first half of a join. A known key keeps its node id.
-pub async fn prove_anew(
+pub async fn request_certificate(
     token: &JoinToken,
     addr: SocketAddr,
     key: &NodeKey,
     offer: &JoinOffer<'_>,
 ) -> Result<(Credentials, IpAddr, Vec<SocketAddr>), JoinError> {
     let connect = |why: String| JoinError::Connect { addr, why };
-    let late = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
+    let timed_out = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
     let (mut stream, manager) = timeout(HANDSHAKE, connect_pinned(addr, token.pin))
         .await
-        .map_err(late)?
-        .map_err(|e| not_connected(addr, e))?;
+        .map_err(timed_out)?
+        .map_err(|e| connect_error(addr, e))?;
     let request = Opening::Join(JoinRequest {
         secret: token.secret.to_vec(),
         csr: key.csr(offer.hostname)?,
@@ -119,16 +119,16 @@ pub async fn prove_anew(
         availability: offer.availability,
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
     });
-    let talk = async {
+    let exchange = async {
         frame::write(&mut stream, &request).await?;
         frame::read::<Result<JoinAnswer, ApiError>>(&mut stream, MAX_JOIN).await
     };
-    let answer = timeout(ANSWER, talk)
+    let answer = timeout(ANSWER_TIMEOUT, exchange)
         .await
         .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?
         .map_err(JoinError::Refused)?;
-    if answer.cluster != manager.cluster || !pinned(&answer.issued.ca, token) {
+    if answer.cluster != manager.cluster || !matches_pin(&answer.issued.ca, token) {
         return Err(JoinError::Answer("it is for another cluster".into()));
     }
     let (seen, gossip) = (answer.seen, answer.gossip.clone());
@@ -136,42 +136,42 @@ pub async fn prove_anew(
 }
 
 /// Asks the manager at `addr` for all managers' addresses. Read-only.
-pub async fn managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>, JoinError> {
+pub async fn list_managers(token: &JoinToken, addr: SocketAddr) -> Result<Vec<String>, JoinError> {
     let connect = |why: String| JoinError::Connect { addr, why };
-    let late = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
+    let timed_out = |_| connect(format!("no answer within {} s", HANDSHAKE.as_secs()));
     let (mut stream, manager) = timeout(HANDSHAKE, connect_pinned(addr, token.pin))
         .await
-        .map_err(late)?
-        .map_err(|e| not_connected(addr, e))?;
-    let talk = async {
+        .map_err(timed_out)?
+        .map_err(|e| connect_error(addr, e))?;
+    let exchange = async {
         frame::write(&mut stream, &Opening::List(token.secret.to_vec())).await?;
         frame::read::<Result<ListAnswer, ApiError>>(&mut stream, MAX_JOIN).await
     };
-    let answer = timeout(ANSWER, talk)
+    let answer = timeout(ANSWER_TIMEOUT, exchange)
         .await
         .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
         .map_err(|e| JoinError::Answer(e.to_string()))?
         .map_err(JoinError::Refused)?;
-    match answer.cluster == manager.cluster {
-        true => Ok(with(answer.managers, addr)),
-        false => Err(JoinError::Answer("it is for another cluster".into())),
+    if answer.cluster != manager.cluster {
+        return Err(JoinError::Answer("it is for another cluster".into()));
     }
+    Ok(with(answer.managers, addr))
 }
 
 /// Undoes a join, when a later check shows that this node cannot stay.
 pub async fn leave(credentials: &Credentials, key: &NodeKey) -> Result<(), ApiError> {
-    let (to_manager, _asked) = DispatcherClient::start(DispatcherClientConfig {
+    let (to_manager, _queries) = DispatcherClient::start(DispatcherClientConfig {
         me: credentials.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         tls: Arc::new(Tls::new(credentials, key)?),
-        first: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+        seed_managers: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
         local: watch::channel(None).1,
         intent: IntentWatch::new(Arc::default()),
     });
     to_manager.leave().await
 }
 
-fn not_connected(addr: SocketAddr, e: std::io::Error) -> JoinError {
+fn connect_error(addr: SocketAddr, e: std::io::Error) -> JoinError {
     match e.downcast::<IdentityError>() {
         // A wrong clock is not cured by another token.
         Ok(clock @ IdentityError::Clock { .. }) => JoinError::Identity(clock),
@@ -186,7 +186,7 @@ fn not_connected(addr: SocketAddr, e: std::io::Error) -> JoinError {
     }
 }
 
-fn pinned(ca: &str, token: &JoinToken) -> bool {
+fn matches_pin(ca: &str, token: &JoinToken) -> bool {
     use ring::digest::{SHA256, digest};
     let mut roots = rustls::pki_types::CertificateDer::pem_slice_iter(ca.as_bytes());
     // While the CA changes there are two.
@@ -194,7 +194,10 @@ fn pinned(ca: &str, token: &JoinToken) -> bool {
 }
 
 /// Opens a stream and reads the gossip keys and the full intent.
-async fn first(tls: &Tls, addr: SocketAddr) -> std::io::Result<(Vec<cluster::seal::GossipKey>, Intent)> {
+async fn fetch_keys_and_intent(
+    tls: &Tls,
+    addr: SocketAddr,
+) -> std::io::Result<(Vec<cluster::seal::GossipKey>, Intent)> {
     let tcp = TcpStream::connect(addr).await?;
     tcp.set_nodelay(true)?;
     let (mut stream, _) = tls.connect(tcp).await?;
@@ -209,9 +212,9 @@ async fn first(tls: &Tls, addr: SocketAddr) -> std::io::Result<(Vec<cluster::sea
             ToNode::Welcome { keys: k } => keys = Some(k),
             ToNode::Delta(delta) => {
                 let mut intent = Intent::default();
-                let taken = intent.apply(*delta);
+                let applied = intent.apply(*delta);
                 return match keys {
-                    Some(keys) if taken => Ok((keys, intent)),
+                    Some(keys) if applied => Ok((keys, intent)),
                     _ => Err(std::io::Error::other("the intent arrived incomplete")),
                 };
             }

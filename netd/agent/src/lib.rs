@@ -18,15 +18,16 @@ mod endpoint_settings;
 pub mod endpoints;
 pub mod gossip;
 mod handover;
+pub mod hardware;
 pub mod host;
 pub mod join_client;
+pub mod listening_ports;
 mod local_tasks;
-pub mod machine;
-mod manager_questions;
+mod manager_queries;
 pub mod name_table;
-pub mod own_rows;
 mod process_watch;
 mod reports;
+mod row_publisher;
 pub mod runner_presence;
 pub mod runner_socket;
 mod task_check;
@@ -39,8 +40,8 @@ use std::{
     time::Duration,
 };
 
-use address::everywhere;
-use catch_up::{meet, newest_intent};
+use address::wildcard;
+use catch_up::{sync_with_peers, wait_for_current_intent};
 use cluster::{
     rows::Facts,
     view::{self, Release, known_to_managers},
@@ -59,7 +60,7 @@ use netd_rpc::{
     IntentWatch, LocalManager, NodeAddresses,
     message::{NodeAnswer, NodeQuery},
 };
-use own_rows::look_who_listens;
+
 use runner_presence::Runners;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -161,7 +162,7 @@ impl Agent {
             me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             tls: tls.clone(),
-            first: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
+            seed_managers: credentials.managers.iter().filter_map(|m| m.parse().ok()).collect(),
             local: local.subscribe(),
             intent: known.clone(),
         });
@@ -172,7 +173,7 @@ impl Agent {
                 me,
                 cluster: credentials.cluster.clone(),
                 signer: key.signer(&credentials.cluster)?,
-                listen: everywhere(config.cluster.gossip_port),
+                listen: wildcard(config.cluster.gossip_port),
                 advertise: gossip_addr,
                 keys: credentials.gossip.clone(),
                 tls: tls.clone(),
@@ -200,15 +201,15 @@ impl Agent {
             .collect();
         let facts = gossip.facts();
         let last = facts.borrow().clone();
-        meet(&gossip, &last, me, &seeds).await;
+        sync_with_peers(&gossip, &last, me, &seeds).await;
 
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
-        endpoints.recall(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
+        endpoints.restore_served(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
         // Before reconciling, refresh the listening ports and fetch the newest intent.
-        look_who_listens(&endpoints).await;
+        listening_ports::refresh(&endpoints).await;
         if !has_log {
-            newest_intent(&to_manager, intent.clone()).await;
+            wait_for_current_intent(&to_manager, intent.clone()).await;
         }
         let inputs = DatapathInputs {
             me,
@@ -269,18 +270,18 @@ impl Agent {
         self.spawn(self.clone().keep_names());
         self.spawn(self.clone().release_blocks());
         let custody = cert_renewal::CredentialKeeper {
-            held: credentials,
+            credentials,
             me: self.me,
             to_manager: self.to_manager.clone(),
             vault: self.vault.clone(),
             key: self.key.clone(),
             tls: self.tls.clone(),
             intent: self.intent.clone(),
-            own: self.local.subscribe(),
+            local_manager: self.local.subscribe(),
             holding: self.holding.clone(),
-            certified: self.certified.clone(),
-            trouble: self.trouble.clone(),
-            proved: self.renewed.subscribe(),
+            certified_role: self.certified.clone(),
+            problem: self.trouble.clone(),
+            token_certificate: self.renewed.subscribe(),
         };
         self.spawn({
             let gossip = self.gossip.clone();
@@ -361,11 +362,11 @@ impl Agent {
 
     /// Counts of full and incremental intent transfers.
     pub fn taken(&self) -> model::api::IntentTransfers {
-        self.to_manager.taken()
+        self.to_manager.intent_transfers()
     }
 
-    pub(crate) async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
-        self.to_manager.need_block(vni).await
+    pub(crate) async fn request_block(&self, vni: Vni) -> Result<u32, ApiError> {
+        self.to_manager.request_block(vni).await
     }
 
     /// Returns unused address blocks to the log, until the node leaves the cluster.
@@ -399,8 +400,8 @@ impl Agent {
     }
 
     /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
-    pub(crate) async fn held_everywhere(&self, version: u64, limit: Duration) -> bool {
-        let mut held = self.to_manager.held();
+    pub(crate) async fn wait_for_ack(&self, version: u64, limit: Duration) -> bool {
+        let mut held = self.to_manager.acked_version();
         matches!(
             tokio::time::timeout(limit, held.wait_for(|v| *v >= version)).await,
             Ok(Ok(_))
@@ -416,7 +417,7 @@ impl Agent {
     }
 
     /// Waits for the first intent after joining.
-    pub async fn first_intent(&self) -> Result<(), ApiError> {
+    pub async fn wait_for_first_intent(&self) -> Result<(), ApiError> {
         let mut intent = self.intent.clone();
         match tokio::time::timeout(FIRST_INTENT, intent.wait_for(|i| i.nodes.contains_key(&self.me))).await {
             Ok(Ok(_)) => Ok(()),
@@ -429,7 +430,7 @@ impl Agent {
     }
 
     /// Tells managers that this node leaves.
-    pub async fn tell_leaving(&self) -> Result<(), String> {
+    pub async fn announce_leave(&self) -> Result<(), String> {
         self.to_manager.leave().await.map_err(|e| e.message)?;
         self.gossip.leave().await;
         Ok(())
@@ -450,7 +451,7 @@ impl Agent {
     }
 
     /// Ends every task started with [`Agent::spawn`].
-    pub async fn end_tasks(&self) {
+    pub async fn abort_background_tasks(&self) {
         let mut running = match self.running.lock() {
             Ok(mut r) => std::mem::take(&mut *r),
             Err(e) => std::mem::take(&mut *e.into_inner()),
@@ -461,17 +462,17 @@ impl Agent {
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
         let names = self.names.unload().await;
-        let ours: BTreeSet<_> = self
+        let owns_netns: BTreeSet<_> = self
             .endpoints()
             .all()
             .values()
-            .filter(|e| e.ours)
+            .filter(|e| e.owns_netns)
             .map(|e| e.netns.clone())
             .collect();
         let reconciler = self.reconciler.clone();
         let cleared = tokio::task::spawn_blocking(move || {
             let done = reconciler.unload();
-            for path in ours {
+            for path in owns_netns {
                 if let Err(e) = kernel::netns::remove(&path) {
                     tracing::warn!("{e}");
                 }
@@ -487,9 +488,9 @@ impl Agent {
         let (mut intent, mut facts, mut endpoints) = (self.intent.clone(), self.facts.clone(), self.endpoint_changes());
         loop {
             let r = tokio::select! {
-                r = intent.changed() => r.map(|()| self.reconciler.decided()),
-                r = facts.changed() => r.map(|()| self.reconciler.heard()),
-                r = endpoints.changed() => r.map(|()| self.reconciler.heard()),
+                r = intent.changed() => r.map(|()| self.reconciler.intent_changed()),
+                r = facts.changed() => r.map(|()| self.reconciler.facts_changed()),
+                r = endpoints.changed() => r.map(|()| self.reconciler.facts_changed()),
             };
             if r.is_err() {
                 return;

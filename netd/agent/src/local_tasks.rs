@@ -10,25 +10,25 @@ use model::{
 use netd_rpc::task_reports::{PastTasks, follows, unix_s};
 
 /// Maximum ended tasks in a report to the managers. The newest are sent.
-const TOLD: usize = 256;
+const MAX_REPORTED_ENDS: usize = 256;
 /// Slots of a job whose logs stay reachable.
-const LISTED: usize = JobProgress::LISTED as usize;
+const MAX_JOB_LOGS: usize = JobProgress::LISTED as usize;
 /// Maximum length of a status message, in characters.
-const MESSAGE: usize = 300;
+const MAX_MESSAGE_LENGTH: usize = 300;
 
 /// Held only in memory; the runner reports again after a restart.
 #[derive(Debug, Default)]
 pub struct LocalTasks {
-    now: BTreeMap<EndpointId, TaskStatus>,
+    current: BTreeMap<EndpointId, TaskStatus>,
     past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
-    /// The runner behind each status in `now`, unless it is netd-run.
+    /// The runner behind each status in `current`, unless it is netd-run.
     runners: BTreeMap<EndpointId, Name>,
 }
 
 impl LocalTasks {
     /// The last reported status.
     pub fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
-        self.now.get(id)
+        self.current.get(id)
     }
 
     /// The runner that reported the last status; `None` means netd-run.
@@ -39,7 +39,7 @@ impl LocalTasks {
     /// Attributes a slot's next reports to `runner`, and forgets the status that another one left.
     pub fn assign(&mut self, id: &EndpointId, runner: Option<Name>) {
         if self.runner(id) != runner.as_ref() {
-            self.now.remove(id);
+            self.current.remove(id);
             self.runners.remove(id);
             self.runners.extend(runner.map(|name| (id.clone(), name)));
         }
@@ -48,11 +48,15 @@ impl LocalTasks {
     /// The file with a task's output, also of one that has ended.
     pub fn log(&self, id: &EndpointId) -> Option<&str> {
         let past = self.past.get(id).into_iter().flatten();
-        self.now.get(id).into_iter().chain(past).find_map(|t| t.log.as_deref())
+        self.current
+            .get(id)
+            .into_iter()
+            .chain(past)
+            .find_map(|t| t.log.as_deref())
     }
 
     /// Records a runner's report, keeping `keep` ended tasks per slot. Refuses an invalid transition.
-    pub fn take(&mut self, id: &EndpointId, mut status: TaskStatus, keep: usize) -> Result<(), ApiError> {
+    pub fn record(&mut self, id: &EndpointId, mut status: TaskStatus, keep: usize) -> Result<(), ApiError> {
         if !status.state.is_told_by_nodes() {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -60,13 +64,13 @@ impl LocalTasks {
                 "accepted, preparing, ready, starting, running, complete, shutdown, failed or rejected",
             ));
         }
-        status.message = status.message.chars().take(MESSAGE).collect();
+        status.message = status.message.chars().take(MAX_MESSAGE_LENGTH).collect();
         // Prefer the runner's timestamp, which survives a restart of netd.
         status.at = match (status.at, unix_s()) {
             (0, now) => now,
-            (told, now) => told.min(now),
+            (reported, now) => reported.min(now),
         };
-        let before = self.now.get(id);
+        let before = self.current.get(id);
         if let Some(before) = before {
             if !follows(before, &status) {
                 return Err(ApiError::new(
@@ -89,7 +93,7 @@ impl LocalTasks {
             past.push_front(status.clone());
             past.truncate(keep);
         }
-        self.now.insert(id.clone(), status);
+        self.current.insert(id.clone(), status);
         Ok(())
     }
 
@@ -97,10 +101,10 @@ impl LocalTasks {
     pub fn prune(&mut self, intent: &Intent, me: NodeId) {
         let service = |id: &EndpointId| id.slot().is_some_and(|(s, _)| intent.services.contains_key(&s));
         self.past.retain(|id, _| service(id));
-        self.now
-            .retain(|id, t| service(id) && (!t.state.is_end() || here(intent, me, id)));
-        self.runners.retain(|id, _| self.now.contains_key(id));
-        if self.past.len() > LISTED + TOLD {
+        self.current
+            .retain(|id, t| service(id) && (!t.state.is_end() || is_placed_on(intent, me, id)));
+        self.runners.retain(|id, _| self.current.contains_key(id));
+        if self.past.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS {
             self.evict(intent, me);
         }
     }
@@ -108,14 +112,17 @@ impl LocalTasks {
     /// Bounds each service's histories of slots that have left. The highest stay for their logs, the newest for reports.
     fn evict(&mut self, intent: &Intent, me: NodeId) {
         let mut services = BTreeMap::<Name, Vec<_>>::new();
-        for (id, ends) in self.past.iter().filter(|(id, _)| !here(intent, me, id)) {
+        for (id, ends) in self.past.iter().filter(|(id, _)| !is_placed_on(intent, me, id)) {
             if let Some(((name, slot), end)) = id.slot().zip(ends.front()) {
                 services.entry(name).or_default().push((end.generation, slot, end.at));
             }
         }
-        for (name, mut ends) in services.into_iter().filter(|(_, ends)| ends.len() > LISTED + TOLD) {
-            let excess = ends.len() - LISTED - TOLD;
-            let (lower, _, _) = ends.select_nth_unstable(excess + TOLD);
+        for (name, mut ends) in services
+            .into_iter()
+            .filter(|(_, ends)| ends.len() > MAX_JOB_LOGS + MAX_REPORTED_ENDS)
+        {
+            let excess = ends.len() - MAX_JOB_LOGS - MAX_REPORTED_ENDS;
+            let (lower, _, _) = ends.select_nth_unstable(excess + MAX_REPORTED_ENDS);
             let (oldest, _, _) = lower.select_nth_unstable_by_key(excess, |(_, slot, at)| (*at, *slot));
             for (_, slot, _) in &*oldest {
                 self.past.remove(&EndpointId::task(&name, *slot));
@@ -129,7 +136,7 @@ impl LocalTasks {
         for (name, nodes) in intent.placements.iter().chain(&intent.leaving) {
             let slots = nodes.get(&me).into_iter().flat_map(|s| s.iter());
             for id in slots.map(|slot| EndpointId::task(name, slot)) {
-                let status = self.now.get(&id).cloned().unwrap_or_else(|| TaskStatus {
+                let status = self.current.get(&id).cloned().unwrap_or_else(|| TaskStatus {
                     message: "its runner has not taken it yet".to_owned(),
                     ..TaskStatus::of(TaskState::Accepted)
                 });
@@ -142,16 +149,16 @@ impl LocalTasks {
             .flat_map(|(id, p)| p.iter().map(move |s| (id, s)))
             .collect();
         past.sort_by_key(|(_, s)| std::cmp::Reverse(s.at));
-        let mut told = PastTasks::new();
-        for (id, status) in past.into_iter().take(TOLD) {
-            told.entry(id.clone()).or_default().push(status.clone());
+        let mut reported = PastTasks::new();
+        for (id, status) in past.into_iter().take(MAX_REPORTED_ENDS) {
+            reported.entry(id.clone()).or_default().push(status.clone());
         }
-        (now, told)
+        (now, reported)
     }
 }
 
 /// Whether a task is placed on node `me`, or is still leaving it.
-pub(crate) fn here(intent: &Intent, me: NodeId, id: &EndpointId) -> bool {
+pub(crate) fn is_placed_on(intent: &Intent, me: NodeId, id: &EndpointId) -> bool {
     let placed = |map: &Map<Name, Shared<Placed>>| {
         let (name, slot) = id.slot()?;
         map.get(&name)?.get(&me).map(|s| s.contains(slot))
@@ -176,8 +183,8 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         let id: EndpointId = "web.1".parse().unwrap();
-        let mut own = LocalTasks::default();
-        let mut take = |state, restarts| own.take(&id, status(state, restarts, ""), 5).map_err(|e| e.code);
+        let mut tasks = LocalTasks::default();
+        let mut take = |state, restarts| tasks.record(&id, status(state, restarts, ""), 5).map_err(|e| e.code);
         assert_eq!(take(Orphaned, 0), Err(Code::Invalid));
         assert_eq!(take(Assigned, 0), Err(Code::Invalid));
         for state in [Preparing, Starting, Running, Running] {
@@ -195,50 +202,50 @@ mod tests {
     #[test]
     fn a_restarted_netd_takes_the_time_that_the_runner_remembers() {
         let id: EndpointId = "web.1".parse().unwrap();
-        let at = |own: &LocalTasks| own.get(&id).unwrap().at;
-        let told = |at| TaskStatus {
+        let at = |tasks: &LocalTasks| tasks.get(&id).unwrap().at;
+        let reported = |at| TaskStatus {
             at,
             ..status(Running, 0, "")
         };
-        let mut own = LocalTasks::default();
-        own.take(&id, told(1000), 5).unwrap();
-        assert_eq!(at(&own), 1000);
-        own.take(&id, told(0), 5).unwrap();
-        assert_eq!(at(&own), 1000, "the same state");
-        let mut own = LocalTasks::default();
-        own.take(&id, told(u64::MAX), 5).unwrap();
-        assert!(at(&own) <= unix_s(), "not in the future");
+        let mut tasks = LocalTasks::default();
+        tasks.record(&id, reported(1000), 5).unwrap();
+        assert_eq!(at(&tasks), 1000);
+        tasks.record(&id, reported(0), 5).unwrap();
+        assert_eq!(at(&tasks), 1000, "the same state");
+        let mut tasks = LocalTasks::default();
+        tasks.record(&id, reported(u64::MAX), 5).unwrap();
+        assert!(at(&tasks) <= unix_s(), "not in the future");
     }
 
     #[test]
     fn ends_are_kept_as_many_as_are_wanted() {
         let id: EndpointId = "web.1".parse().unwrap();
-        let mut own = LocalTasks::default();
+        let mut tasks = LocalTasks::default();
         for n in 0..9 {
-            own.take(&id, status(Running, n, ""), 3).unwrap();
-            own.take(&id, status(Failed, n, "first"), 3).unwrap();
-            own.take(&id, status(Failed, n, "again"), 3).unwrap();
+            tasks.record(&id, status(Running, n, ""), 3).unwrap();
+            tasks.record(&id, status(Failed, n, "first"), 3).unwrap();
+            tasks.record(&id, status(Failed, n, "again"), 3).unwrap();
         }
         let mut intent = Intent::default();
-        let (now, past) = own.report(&intent, NodeId(1));
+        let (now, past) = tasks.report(&intent, NodeId(1));
         assert!(now.is_empty(), "nothing is placed here");
-        let told: Vec<(u32, &str)> = past[&id].iter().map(|s| (s.restarts, s.message.as_str())).collect();
-        assert_eq!(told, [(8, "again"), (7, "again"), (6, "again")]);
+        let reported: Vec<(u32, &str)> = past[&id].iter().map(|s| (s.restarts, s.message.as_str())).collect();
+        assert_eq!(reported, [(8, "again"), (7, "again"), (6, "again")]);
         let slots = model::intent::SlotSet::from_iter([1, 2]);
         let web: Name = "web".parse().unwrap();
         intent
             .placements
             .insert(web, BTreeMap::from([(NodeId(1), slots)]).into());
-        let (now, _) = own.report(&intent, NodeId(1));
-        let told: Vec<_> = now.values().map(|s| s.state).collect();
-        assert_eq!(told, [Failed, Accepted]);
-        own.prune(&intent, NodeId(1));
-        assert!(own.report(&intent, NodeId(1)).1.is_empty(), "its service is gone");
+        let (now, _) = tasks.report(&intent, NodeId(1));
+        let reported: Vec<_> = now.values().map(|s| s.state).collect();
+        assert_eq!(reported, [Failed, Accepted]);
+        tasks.prune(&intent, NodeId(1));
+        assert!(tasks.report(&intent, NodeId(1)).1.is_empty(), "its service is gone");
     }
 
     #[test]
     fn a_long_job_keeps_its_highest_and_newest_ends() {
-        let (mut own, mut intent) = (LocalTasks::default(), Intent::default());
+        let (mut tasks, mut intent) = (LocalTasks::default(), Intent::default());
         let job: Name = "job".parse().unwrap();
         intent.services.insert(job.clone(), model::intent::Service::default());
         for slot in 1..=3000 {
@@ -246,10 +253,10 @@ mod tests {
                 at: u64::from(4000 - slot),
                 ..TaskStatus::of(Complete)
             };
-            own.take(&EndpointId::task(&job, slot), end, 5).unwrap();
+            tasks.record(&EndpointId::task(&job, slot), end, 5).unwrap();
         }
-        own.prune(&intent, NodeId(1));
-        let kept = (1..=3000).filter(|slot| own.past.contains_key(&EndpointId::task(&job, *slot)));
+        tasks.prune(&intent, NodeId(1));
+        let kept = (1..=3000).filter(|slot| tasks.past.contains_key(&EndpointId::task(&job, *slot)));
         assert!(kept.eq((1..=256).chain(2001..=3000)));
     }
 }

@@ -14,18 +14,18 @@ use crate::{
 };
 
 /// The name table and its inputs, so that an update touches only the changed services.
-pub struct NodeNames {
+pub struct NameTableUpdater {
     intent: Arc<Intent>,
     facts: Arc<Facts>,
     index: EndpointIndex,
     table: Arc<dns::NameTable>,
 }
 
-impl NodeNames {
-    pub fn new(intent: Arc<Intent>, facts: Arc<Facts>) -> NodeNames {
-        NodeNames {
+impl NameTableUpdater {
+    pub fn new(intent: Arc<Intent>, facts: Arc<Facts>) -> NameTableUpdater {
+        NameTableUpdater {
             index: EndpointIndex::new(&facts),
-            table: Arc::new(names(&intent, &facts)),
+            table: Arc::new(build(&intent, &facts)),
             intent,
             facts,
         }
@@ -36,18 +36,19 @@ impl NodeNames {
     }
 
     /// Brings the table up to date.
-    pub fn follow(&mut self, intent: Arc<Intent>, facts: Arc<Facts>) {
-        let (was, is) = (&self.intent, &intent);
-        let same_nodes = was.nodes.keys().eq(is.nodes.keys()) && self.facts.rows.keys().eq(facts.rows.keys());
-        if !same_nodes || was.networks != is.networks || self.facts.health != facts.health {
-            *self = NodeNames::new(intent, facts);
+    pub fn update(&mut self, intent: Arc<Intent>, facts: Arc<Facts>) {
+        let old = &self.intent;
+        let new = &intent;
+        let same_nodes = old.nodes.keys().eq(new.nodes.keys()) && self.facts.rows.keys().eq(facts.rows.keys());
+        if !same_nodes || old.networks != new.networks || self.facts.health != facts.health {
+            *self = NameTableUpdater::new(intent, facts);
             return;
         }
-        let services = view::changed_services((was, &self.facts), (is, &facts));
+        let services = view::changed_services((old, &self.facts), (new, &facts));
         if !services.is_empty() {
-            let some = self.index.follow(&self.facts, &facts, services);
-            let alive = endpoints_at(&intent, &facts, &some.rows).filter(|e| forwards(&facts, e.node));
-            Arc::make_mut(&mut self.table).follow(&intent, &some.services, alive.map(|e| e.row));
+            let changed = self.index.follow(&self.facts, &facts, services);
+            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| forwards(&facts, e.node));
+            Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|e| e.row));
         }
         view::each_row(&self.facts, &facts, |node, _, before, now| {
             if !intent.nodes.contains_key(&node) || !forwards(&facts, node) {
@@ -60,7 +61,8 @@ impl NodeNames {
                 Arc::make_mut(&mut self.table).add_aliases(row);
             }
         });
-        (self.intent, self.facts) = (intent, facts);
+        self.intent = intent;
+        self.facts = facts;
     }
 }
 
@@ -72,7 +74,7 @@ fn with_aliases(row: &Row) -> Option<&EndpointRow> {
 }
 
 /// Builds the whole table. Omits endpoints of dead nodes, to avoid stale answers.
-pub fn names(intent: &Intent, facts: &Facts) -> dns::NameTable {
+pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
     dns::NameTable::new(
         intent,
         endpoints(intent, facts)
@@ -82,7 +84,10 @@ pub fn names(intent: &Intent, facts: &Facts) -> dns::NameTable {
 }
 
 /// The namespaces to serve, each with the networks of its endpoints, starting with the first interface's.
-pub fn views(endpoints: &BTreeMap<EndpointId, Endpoint>, address: Ipv4Addr) -> BTreeMap<EndpointNs, dns::View> {
+pub fn served_namespaces(
+    endpoints: &BTreeMap<EndpointId, Endpoint>,
+    address: Ipv4Addr,
+) -> BTreeMap<EndpointNs, dns::View> {
     let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached).collect();
     sorted.sort_by_key(|e| (e.interface.len(), &e.interface));
     let mut out = BTreeMap::new();

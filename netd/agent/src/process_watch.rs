@@ -45,7 +45,7 @@ impl Agent {
 
     fn endpoint_processes(&self) -> BTreeSet<Watched> {
         let table = self.endpoints();
-        let primary = table.all().iter().filter(|(_, e)| e.of.is_none());
+        let primary = table.all().iter().filter(|(_, e)| e.primary.is_none());
         primary
             .filter_map(|(id, e)| e.process.clone().map(|p| (id.clone(), p)))
             .collect()
@@ -68,7 +68,7 @@ impl Agent {
     fn mark_ended(&self, id: &EndpointId, process: &EndpointProcess) {
         let mut table = self.endpoints();
         for id in table.group(id).keys() {
-            table.note(id, |e| e.ended |= e.process.as_ref() == Some(process));
+            table.update_volatile(id, |e| e.ended |= e.process.as_ref() == Some(process));
         }
         self.endpoints_changed();
     }
@@ -76,6 +76,6 @@ impl Agent {
     async fn remove_ephemeral(&self, id: &EndpointId) -> Result<(), ApiError> {
         let _turn = self.attaching.lock().await;
         let due = self.endpoints().get(id).is_some_and(|e| e.ended && e.extras.ephemeral);
-        if due { self.forget(id).await } else { Ok(()) }
+        if due { self.remove_endpoint(id).await } else { Ok(()) }
     }
 }

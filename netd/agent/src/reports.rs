@@ -17,13 +17,13 @@ use netd_rpc::message::NodeReport;
 use crate::{
     Agent,
     handover::desired_runner,
-    local_tasks::here,
-    machine,
-    runner_presence::{RunnerName, advice, display},
+    hardware,
+    local_tasks::is_placed_on,
+    runner_presence::{RunnerName, missing_runner_hint, runner_label},
 };
 
 /// Delay before a report, to coalesce a burst of changes.
-const REPORTS_APART: Duration = Duration::from_millis(5);
+const REPORT_DELAY: Duration = Duration::from_millis(5);
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
@@ -47,15 +47,15 @@ impl Agent {
                 t.prune(&placed, self.me);
                 false
             });
-            let (mut mine, past) = tasks.borrow_and_update().report(&placed, self.me);
-            for (id, status) in &mut mine {
+            let (mut current, past) = tasks.borrow_and_update().report(&placed, self.me);
+            for (id, status) in &mut current {
                 match self.ended_jobs.get(&placed, id) {
                     Some(end) => *status = end,
                     None => self.explain_wait(&placed, id, status, time),
                 }
             }
             let mut problems = now.problems.clone();
-            problems.extend(self.missing_runners(&placed, mine.keys().cloned()));
+            problems.extend(self.missing_runners(&placed, current.keys().cloned()));
             problems.extend(runners.problems());
             problems.extend(now.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
             unnamed.mark_unchanged();
@@ -63,11 +63,11 @@ impl Agent {
             self.to_manager.report(NodeReport {
                 applied: now.applied,
                 problems,
-                tasks: mine,
+                tasks: current,
                 past,
                 held: now.held.clone(),
                 holds: holding.borrow_and_update().clone(),
-                machine: machine::look(addresses.borrow_and_update().data_path),
+                machine: hardware::describe(addresses.borrow_and_update().data_path),
                 datapath: self.reconciler.chosen().why.clone(),
                 // Tasks that run here go on without a runner.
                 idle: runners.all_missing(time) && !self.endpoints().all().values().any(|e| e.slot.is_some()),
@@ -86,7 +86,7 @@ impl Agent {
                 return;
             }
             // Coalesce a burst of changes into one report.
-            tokio::time::sleep(REPORTS_APART).await;
+            tokio::time::sleep(REPORT_DELAY).await;
         }
     }
 
@@ -134,7 +134,7 @@ impl Agent {
             needed.extend(specs.filter(|s| s.has_tasks()).map(|s| s.runner.clone()).min());
         }
         let problem = |runner| {
-            let (name, host, advice) = (display(runner), &node.hostname, advice(runner));
+            let (name, host, advice) = (runner_label(runner), &node.hostname, missing_runner_hint(runner));
             format!(
                 "{name} does not run on {host}, so none of its tasks starts there; {advice}, or netctl node pause {me}"
             )
@@ -147,18 +147,18 @@ impl Agent {
     }
 
     /// Records a runner's task report, which decides whether the task's endpoints get new connections.
-    pub fn task_reported(&self, id: EndpointId, mut status: TaskStatus) -> Result<(), ApiError> {
+    pub fn record_task_report(&self, id: EndpointId, mut status: TaskStatus) -> Result<(), ApiError> {
         self.check_known(&id)?;
         self.complete_run(&id, &mut status)?;
         let runner = self.acting_runner(&id);
         let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
-        let mut taken = Ok(());
+        let mut recorded = Ok(());
         self.tasks.send_if_modified(|t| {
             t.assign(&id, runner);
-            taken = t.take(&id, status.clone(), keep);
-            taken.is_ok()
+            recorded = t.record(&id, status.clone(), keep);
+            recorded.is_ok()
         });
-        taken?;
+        recorded?;
         let changed = self
             .endpoints()
             .record_status(&self.intent(), &id, &status)
@@ -212,7 +212,7 @@ impl Agent {
     /// Refuses an id that is not placed here, not attached, and not that of a task that is still stopping.
     fn check_known(&self, id: &EndpointId) -> Result<(), ApiError> {
         let attached = self.endpoints().get(id).is_some();
-        if attached || here(&self.intent(), self.me, id) || self.task_runs(id).is_some() {
+        if attached || is_placed_on(&self.intent(), self.me, id) || self.task_runs(id).is_some() {
             return Ok(());
         }
         let refusal = ApiError::new(

@@ -10,17 +10,17 @@ use model::{Name, ServiceSpec};
 use tokio::sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
-pub const MISSED: Duration = Duration::from_secs(10);
+pub const MISSING_AFTER: Duration = Duration::from_secs(10);
 
 /// Most problems kept for a runner, and most characters of each.
-const PROBLEMS: usize = 8;
-const PROBLEM_LENGTH: usize = 500;
+const MAX_PROBLEMS: usize = 8;
+const MAX_PROBLEM_LENGTH: usize = 500;
 
 /// As in a service's specification: `None` is netd-run.
 pub type RunnerName = Option<Name>;
 
 /// A runner as messages name it.
-pub(crate) fn display(runner: &RunnerName) -> String {
+pub(crate) fn runner_label(runner: &RunnerName) -> String {
     runner.as_ref().map_or_else(
         || ServiceSpec::DEFAULT_RUNNER.to_owned(),
         |name| format!("runner {name}"),
@@ -28,7 +28,7 @@ pub(crate) fn display(runner: &RunnerName) -> String {
 }
 
 /// The end of a message about a missing runner.
-pub(crate) fn advice(runner: &RunnerName) -> &'static str {
+pub(crate) fn missing_runner_hint(runner: &RunnerName) -> &'static str {
     match runner {
         None => "try: systemctl start netd-run",
         Some(_) => "hint: start it, or keep its services off this node with --constraint",
@@ -46,58 +46,62 @@ pub struct Runners {
 #[derive(Debug, Clone)]
 pub(crate) struct RunnerState {
     problems: Vec<String>,
-    readers: usize,
-    /// Without readers, it is missing from then on.
+    connections: usize,
+    /// Without connections, it is missing from then on.
     deadline: Instant,
 }
 
 impl RunnerState {
     fn is_missing(&self, now: Instant) -> bool {
-        self.readers == 0 && self.deadline <= now
+        self.connections == 0 && self.deadline <= now
     }
 }
 
 /// Counts as one runner until dropped.
 #[derive(Debug)]
-pub struct RunnerReader(Runners, RunnerName);
+pub struct RunnerGuard(Runners, RunnerName);
 
 impl Default for Runners {
     fn default() -> Runners {
         Runners {
             states: Arc::new(watch::Sender::new(BTreeMap::new())),
-            first_deadline: Instant::now() + MISSED,
+            first_deadline: Instant::now() + MISSING_AFTER,
         }
     }
 }
 
 impl Runners {
     /// Registers a runner.
-    pub fn enter(&self, runner: RunnerName) -> RunnerReader {
+    pub fn register(&self, runner: RunnerName) -> RunnerGuard {
         let now = Instant::now();
         self.states.send_modify(|states| {
             states.retain(|_, state| !state.is_missing(now));
             let new = RunnerState {
                 problems: Vec::new(),
-                readers: 0,
+                connections: 0,
                 deadline: now,
             };
-            states.entry(runner.clone()).or_insert(new).readers += 1;
+            states.entry(runner.clone()).or_insert(new).connections += 1;
         });
-        RunnerReader(self.clone(), runner)
+        RunnerGuard(self.clone(), runner)
     }
 
     /// Replaces a runner's own problems. Does nothing unless the runner is connected.
     pub fn set_problems(&self, runner: &RunnerName, problems: &[String]) {
-        let kept = problems.iter().take(PROBLEMS);
-        let kept: Vec<String> = kept.map(|p| p.chars().take(PROBLEM_LENGTH).collect()).collect();
+        let truncated = problems.iter().take(MAX_PROBLEMS);
+        let truncated: Vec<String> = truncated
+            .map(|p| p.chars().take(MAX_PROBLEM_LENGTH).collect())
+            .collect();
         self.states.send_if_modified(|states| {
-            let changed = states.get_mut(runner).filter(|s| s.readers > 0 && s.problems != kept);
-            changed.map(|state| state.problems = kept).is_some()
+            let changed = states
+                .get_mut(runner)
+                .filter(|s| s.connections > 0 && s.problems != truncated);
+            changed.map(|state| state.problems = truncated).is_some()
         });
     }
 
     pub fn any_connected(&self) -> bool {
-        self.states.borrow().values().any(|state| state.readers > 0)
+        self.states.borrow().values().any(|state| state.connections > 0)
     }
 
     pub(crate) fn problems(&self) -> Vec<String> {
@@ -120,18 +124,18 @@ impl Runners {
     /// The next time at which a runner may go missing.
     pub(crate) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let states = self.states.borrow();
-        let deadlines = states.values().filter(|s| s.readers == 0).map(|s| s.deadline);
+        let deadlines = states.values().filter(|s| s.connections == 0).map(|s| s.deadline);
         deadlines.chain([self.first_deadline]).filter(|at| *at > now).min()
     }
 }
 
-impl Drop for RunnerReader {
+impl Drop for RunnerGuard {
     fn drop(&mut self) {
         self.0.states.send_modify(|states| {
             if let Some(state) = states.get_mut(&self.1) {
-                state.readers = state.readers.saturating_sub(1);
+                state.connections = state.connections.saturating_sub(1);
                 state.problems.clear();
-                state.deadline = Instant::now() + MISSED;
+                state.deadline = Instant::now() + MISSING_AFTER;
             }
         });
     }
@@ -145,12 +149,12 @@ mod tests {
     fn a_runner_is_missed_by_name_after_a_while_and_not_during_a_restart() {
         let (runners, vm) = (Runners::default(), Some("vm".parse().unwrap()));
         assert!(!runners.is_missing(&vm, Instant::now()), "it may be starting");
-        let later = Instant::now() + MISSED;
+        let later = Instant::now() + MISSING_AFTER;
         assert!(runners.is_missing(&vm, later) && runners.all_missing(later));
-        let (first, second) = (runners.enter(vm.clone()), runners.enter(vm.clone()));
+        let (first, second) = (runners.register(vm.clone()), runners.register(vm.clone()));
         assert!(runners.is_missing(&None, later) && !runners.all_missing(later));
         drop(first);
-        assert!(!runners.is_missing(&vm, later + MISSED));
+        assert!(!runners.is_missing(&vm, later + MISSING_AFTER));
         drop(second);
         assert!(!runners.is_missing(&vm, later), "it may be restarting");
         assert!(runners.is_missing(&vm, runners.next_deadline(later).unwrap()));

@@ -12,7 +12,7 @@ use model::{
 };
 use netd_agent::{
     assignments::AssignmentWatch,
-    runner_presence::{RunnerName, RunnerReader, Runners},
+    runner_presence::{RunnerGuard, RunnerName, Runners},
 };
 use netd_lifecycle::ClusterMember;
 
@@ -33,7 +33,7 @@ pub(crate) struct RunnerWatch {
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
     /// A caller that may only read is no runner.
-    _presence: Option<RunnerReader>,
+    _presence: Option<RunnerGuard>,
 }
 
 impl RunnerWatch {
@@ -41,7 +41,9 @@ impl RunnerWatch {
         let plain_tasks_only = name.is_none();
         let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
         RunnerWatch {
-            _presence: caller.may(CallerRole::Operate).then(|| runners.enter(runner.clone())),
+            _presence: caller
+                .may(CallerRole::Operate)
+                .then(|| runners.register(runner.clone())),
             runner,
             plain_tasks_only,
             sent: None,
@@ -75,7 +77,7 @@ impl RunnerWatch {
             return None;
         }
         if let Some(intent) = &intent {
-            assigned.note(intent);
+            assigned.record_sent(intent);
         }
         serde_json::to_vec(self.sent.insert(now)).ok()
     }
@@ -165,7 +167,7 @@ pub(crate) async fn task_status(
     Body(status): Body<TaskStatus>,
 ) -> Result<Answer<Done>, Fail> {
     let id: EndpointId = segment(path)?;
-    d.cluster()?.task_reported(id, status)?;
+    d.cluster()?.record_task_report(id, status)?;
     Ok(Answer(Done {}))
 }
 

@@ -198,10 +198,10 @@ pub(crate) async fn quorum(State(d): State<ApiState>) -> Result<Answer<QuorumVie
 /// This manager's view of the quorum.
 pub(crate) fn quorum_of(c: &ClusterMember, m: &Manager) -> QuorumView {
     let (status, peers) = (m.store.status(), m.peers.views());
-    let heard = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
+    let is_reachable = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|p| p.reached);
     let voters = status.conf.voters.len();
     let quorum = status.conf.quorum();
-    let reachable = status.conf.voters.iter().filter(heard).count();
+    let reachable = status.conf.voters.iter().filter(is_reachable).count();
     let leader = c.leader();
     let problem = if status.disk_full {
         Some(DISK_FULL.to_owned())

@@ -42,7 +42,7 @@ const LEADER: Duration = Duration::from_secs(10);
 const READ: Duration = Duration::from_millis(1500);
 
 /// Retry delay, unless an event prompts a retry.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The node that answers a route. Every route declares one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -212,7 +212,7 @@ async fn to_leader(
         if left.is_zero() {
             return Fail(m.no_leader(&last)).into_response();
         }
-        let _ = tokio::time::timeout(left.min(AGAIN), leader.changed()).await;
+        let _ = tokio::time::timeout(left.min(RETRY_DELAY), leader.changed()).await;
     }
 }
 
@@ -275,7 +275,7 @@ async fn settle(m: &Manager) -> Result<(), String> {
         if left.is_zero() {
             return Err(why);
         }
-        let _ = tokio::time::timeout(left.min(AGAIN), status.changed()).await;
+        let _ = tokio::time::timeout(left.min(RETRY_DELAY), status.changed()).await;
     }
 }
 

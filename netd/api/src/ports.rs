@@ -32,7 +32,7 @@ use crate::{
 /// How long a task may take from its start to its first open port.
 const START_UP: Duration = Duration::from_secs(5);
 /// Poll interval while services start.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Picks tasks that may still open their first port: no endpoint of their service listens on any, and they started less
 /// than [`START_UP`] ago or are about to start.
@@ -57,7 +57,7 @@ async fn choose(c: &ClusterMember, m: &Manager, port: PortSpec) -> Result<Name, 
         if intent.services.len() < 2 || Instant::now() >= until || !waits() {
             return pick(&intent, &facts, port);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// No new attempt starts after this long.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// How long a read waits for a stream.
-const READ_PATIENCE: Duration = Duration::from_millis(1500);
+const READ_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest wait until this node's view has its own change.
 const CATCH_UP: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ static IN_FLIGHT: Semaphore = Semaphore::const_new(netd_rpc::MAX_REQUESTS / 2);
 
 /// Returns the leader's answer, or `None` if the manager runs release 0.1. `role` is the one that the route needs.
 pub(crate) async fn relay(c: &ClusterMember, role: CallerRole, req: &Repeatable) -> Result<Option<Response>, ApiError> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + RETRY_PERIOD;
     loop {
         let error = match attempt(c, role, req, until).await? {
             Ok((200, text)) => match decode_answer(&text) {
@@ -63,7 +63,7 @@ async fn attempt(
     until: Instant,
 ) -> Result<Result<(u16, String), ApiError>, ApiError> {
     let connect_by = match role {
-        CallerRole::Read => until.min(Instant::now() + READ_PATIENCE),
+        CallerRole::Read => until.min(Instant::now() + READ_CONNECT_TIMEOUT),
         _ => until,
     };
     let mut connected = c.to_manager.connected();

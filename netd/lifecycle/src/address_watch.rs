@@ -68,12 +68,12 @@ impl ClusterMember {
             addressing.ipv6_tunnels = ipv6_tunnels;
         }
         let ipv6_wanted = ipv6_tunnels.or(addressing.ipv6_tunnels).unwrap_or(false);
-        match addressing.look(&self.config).await {
+        match addressing.detect(&self.config).await {
             // The device has lost its address of the tunnels' family. A new one usually follows.
             Ok(now) if was_ipv6 == ipv6_wanted && now.data_path.is_ipv6() != was_ipv6 => {}
             Ok(now) if now != old => {
                 tracing::info!(from = %old.advertise, to = %now.advertise, tunnel = %now.data_path, "this node's address changed");
-                addressing.settle(&now);
+                addressing.record(&now);
                 if let Err(e) = addressing.save(&self.config) {
                     tracing::warn!("{}", e.message);
                 }
@@ -89,12 +89,12 @@ impl ClusterMember {
         let old = self.addresses.send_replace(now.clone());
         // Move gossip first, because it carries the announcement.
         if old.gossip != now.gossip {
-            self.gossip.moved(now.gossip);
+            self.gossip.set_address(now.gossip);
         }
         self.publish_node();
         self.update_announcement();
-        self.reconciler.look();
-        self.to_manager.anew();
+        self.reconciler.resync();
+        self.to_manager.reconnect();
         if let Some(m) = self.manager_now() {
             m.peers.reconnect();
             m.leader_client.drop_connections();
@@ -167,9 +167,9 @@ impl ClusterMember {
                 .is_some_and(|id| is_dead(&id) && !dead.contains(&id));
             dead = addresses.keys().copied().filter(is_dead).collect();
             if leader_died && dead.len() < addresses.len() && self.manager_now().is_none() {
-                self.to_manager.anew();
+                self.to_manager.reconnect();
             }
-            self.to_manager.managers_at(addresses);
+            self.to_manager.set_gossiped(addresses);
             let r = tokio::select! {
                 r = facts.changed() => r,
                 r = intent.changed() => r,
@@ -232,7 +232,7 @@ impl ClusterMember {
                             .iter()
                             .map(|a| SocketAddr::new(a.ip(), self.config.cluster.gossip_port));
                         let gossip: Vec<SocketAddr> = gossip.collect();
-                        self.to_manager.also(found);
+                        self.to_manager.set_discovered(found);
                         self.gossip.join(&gossip).await;
                     }
                     Err(e) => tracing::info!("no manager is reached, and none is found: {}", e.message),

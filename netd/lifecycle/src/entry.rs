@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use model::{ApiError, Code};
-use netd_agent::address::{self, AddressFlags, NodeAddress, PortUse};
+use netd_agent::address::{self, AddressFlags, NodeAddress, RequiredPorts};
 use netd_config::Config;
 use netd_identity::Credentials;
 use netd_rpc::NodeAddresses;
@@ -16,9 +16,9 @@ impl Daemon {
         &self,
         flags: AddressFlags<'_>,
     ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
-        let mut addressing = NodeAddress::asked(flags, &self.config).await?;
-        let now = addressing.look(&addressing.effective(&self.config)).await?;
-        addressing.settle(&now);
+        let mut addressing = NodeAddress::from_flags(flags, &self.config).await?;
+        let now = addressing.detect(&addressing.effective(&self.config)).await?;
+        addressing.record(&now);
         Ok((addressing, now))
     }
 
@@ -29,13 +29,13 @@ impl Daemon {
         config: &Config,
         vxlan: impl Into<Option<u16>>,
     ) -> Result<(), ApiError> {
-        let ports = PortUse {
+        let ports = RequiredPorts {
             rpc,
             gossip: config.cluster.gossip_port,
             vxlan: vxlan.into(),
             sandboxes: config.netns_dir(),
         };
-        tokio::task::spawn_blocking(move || address::refuse_taken(&ports))
+        tokio::task::spawn_blocking(move || address::check_ports_free(&ports))
             .await
             .map_err(|e| ApiError::internal("listing the ports in use", e))?
     }

@@ -118,7 +118,7 @@ impl Daemon {
                 return Err(e);
             }
         };
-        c.first_intent().await?;
+        c.wait_for_first_intent().await?;
         Ok(ClusterJoinAnswer {
             cluster: credentials.cluster,
             node: credentials.node,
@@ -129,7 +129,7 @@ impl Daemon {
     /// Asks the managers to remove this node again after a failed join.
     async fn deregister(&self, credentials: &Credentials, key: &NodeKey) {
         if let Some(c) = self.cluster_now() {
-            if let Err(e) = c.tell_leaving().await {
+            if let Err(e) = c.announce_leave().await {
                 tracing::warn!("cannot undo the join: {e}; hint: on a manager: netctl node rm {}", c.me);
             }
             return;

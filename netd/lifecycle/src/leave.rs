@@ -81,7 +81,7 @@ impl Daemon {
             }
             self.demote_self(c, force).await?;
         }
-        c.tell_leaving().await.map_err(|e| {
+        c.announce_leave().await.map_err(|e| {
             ApiError::new(
                 Code::Unavailable,
                 format!("no manager could be notified: {e}"),

@@ -14,8 +14,7 @@ use netd_agent::{
     dns_server::DnsServer,
     endpoints::Endpoints,
     gossip::last_facts,
-    name_table,
-    own_rows::look_who_listens,
+    listening_ports, name_table,
 };
 use netd_config::Config;
 use netd_identity::LockedNode;
@@ -45,7 +44,7 @@ impl LockedManager {
         let state = config.node.state_dir.clone();
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
-        let (_, now) = address::where_now(addressing, config).await?;
+        let (_, now) = address::startup_addresses(addressing, config).await?;
         let addresses = watch::Sender::new(now);
         let start_datapath = open_kernel(open, config, true).await?;
         let last = intent_file::read(&state).unwrap_or_default();
@@ -53,7 +52,7 @@ impl LockedManager {
         let intent = watch::Sender::new(last);
         let facts = watch::Sender::new(facts);
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
-        endpoints.recall(
+        endpoints.restore_served(
             facts
                 .borrow()
                 .rows
@@ -62,7 +61,7 @@ impl LockedManager {
                 .flat_map(|rows| rows.iter()),
         );
         let endpoints = Arc::new(Mutex::new(endpoints));
-        look_who_listens(&endpoints).await;
+        listening_ports::refresh(&endpoints).await;
         let inputs = DatapathInputs {
             me: node.node,
             config: config.clone(),
@@ -72,7 +71,7 @@ impl LockedManager {
             endpoints: endpoints.clone(),
             only_add: true,
         };
-        let table = name_table::names(&intent.borrow(), &facts.borrow());
+        let table = name_table::build(&intent.borrow(), &facts.borrow());
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let table = watch::Sender::new(Arc::new(table));
         let dns_server = Arc::new(DnsServer::start(table.subscribe(), config));
@@ -91,7 +90,7 @@ impl LockedManager {
                 loop {
                     let views = {
                         let endpoints = endpoints.lock().unwrap_or_else(|e| e.into_inner());
-                        name_table::views(endpoints.all(), address)
+                        name_table::served_namespaces(endpoints.all(), address)
                     };
                     // `sync` logs its own failures.
                     let _ = dns_server.sync(views).await;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use model::{ApiError, Intent};
 use netd_agent::{
     Agent, AgentParts,
-    address::{NodeAddress, listen, rpc_listen, where_now},
+    address::{NodeAddress, bind_rpc, rpc_listen, startup_addresses},
     cert_renewal,
     datapath::{OpenDatapath, open_kernel},
     runner_presence::Runners,
@@ -74,7 +74,7 @@ impl ClusterMember {
         let me = credentials.node;
         let addressing = NodeAddress::load(config)?;
         let config = &addressing.effective(config);
-        let (addressing, now) = where_now(addressing, config).await?;
+        let (addressing, now) = startup_addresses(addressing, config).await?;
         let seeds = addressing.seeds.clone();
         let vault = inputs.vault;
         let key = Arc::new(NodeKey::load_or_create(&vault)?);
@@ -94,13 +94,13 @@ impl ClusterMember {
         let log = open_log(config, &vault, first).await?;
         let last = inputs.known.or_else(|| intent_file::read(&state)).unwrap_or_default();
         if log.is_none() {
-            cert_renewal::revive(&mut credentials, &last, &key, &vault, &tls).await;
+            cert_renewal::replace_expired(&mut credentials, &last, &key, &vault, &tls).await;
         }
         let known = IntentWatch::new(last);
         let listener = match &log {
             Some(log) => {
                 known.offer(&log.store.intent().borrow());
-                Some(listen(rpc_listen(config, &now)).await?)
+                Some(bind_rpc(rpc_listen(config, &now)).await?)
             }
             None => None,
         };
@@ -215,7 +215,7 @@ impl ClusterMember {
     }
 
     async fn stop_subsystems(&self) {
-        self.end_tasks().await;
+        self.abort_background_tasks().await;
         if let Some(m) = self.manager.send_replace(None) {
             self.local.send_replace(None);
             m.stop().await;

@@ -26,7 +26,7 @@ impl Daemon {
             rpc: c.rpc_addr(),
             availability: Availability::default(),
         };
-        let (new, ..) = join_client::prove_anew(&token, to, &c.key, &offer).await?;
+        let (new, ..) = join_client::request_certificate(&token, to, &c.key, &offer).await?;
         c.install_credentials(new).await
     }
 }

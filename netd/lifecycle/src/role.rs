@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use model::{ApiError, Code, NodeId, intent::Role};
-use netd_agent::address::{self, listen};
+use netd_agent::address::{self, bind_rpc};
 use netd_manager::{Leader, Manager, ManagerParts};
 use netd_rpc::LocalManager;
 use tokio::net::TcpListener;
@@ -221,7 +221,7 @@ impl ClusterMember {
     async fn become_manager(self: &Arc<Self>, raft: u64) -> Result<(), ApiError> {
         self.wait_for_certificate(Role::Manager).await?;
         let id = self.to_manager.raft_id(raft).await?;
-        let listener = listen(self.rpc_listen()).await?;
+        let listener = bind_rpc(self.rpc_listen()).await?;
         let log = log_dir::create_empty_log(&self.config, &self.vault, id).await?;
         self.start_manager(log, listener);
         Ok(())
@@ -241,7 +241,7 @@ impl ClusterMember {
     pub(crate) async fn check_rpc_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
         if self.manager_now().is_none() {
             // Bind and release the port, to check it before promising it.
-            listen(self.rpc_listen()).await.map_err(|e| e.message)?;
+            bind_rpc(self.rpc_listen()).await.map_err(|e| e.message)?;
         }
         Ok(self.rpc_addr())
     }

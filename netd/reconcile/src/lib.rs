@@ -106,17 +106,17 @@ impl Reconciler {
 
 impl Reconcile for Reconciler {
     /// Requests a pass with a full resync.
-    fn look(&self) {
+    fn resync(&self) {
         self.resync.request();
     }
 
     /// Requests a pass for changed facts or endpoints, without a full resync.
-    fn heard(&self) {
+    fn facts_changed(&self) {
         let _ = self.wake.try_send(Wake::FactsChanged);
     }
 
     /// Signals a new intent.
-    fn decided(&self) {
+    fn intent_changed(&self) {
         let _ = self.wake.try_send(Wake::IntentChanged);
     }
 
@@ -170,5 +170,5 @@ pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> 
 
 /// Fails if this host cannot run the configured mode.
 pub fn check_mode(mode: Mode) -> Result<(), KernelError> {
-    datapath_choice::possible(mode).map_err(KernelError::NoIpvs)
+    datapath_choice::check_mode(mode).map_err(KernelError::NoIpvs)
 }

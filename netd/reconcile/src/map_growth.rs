@@ -27,7 +27,7 @@ pub(crate) struct MapGrowth {
 
 impl MapGrowth {
     pub(crate) fn new(config: &Config) -> MapGrowth {
-        let machine = netd_agent::machine::capacity();
+        let machine = netd_agent::hardware::capacity();
         MapGrowth {
             sizing: Sizing {
                 memory: machine.memory,

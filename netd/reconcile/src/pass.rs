@@ -84,12 +84,12 @@ impl KernelHandles {
         if leftovers.endpoints > 0 && leftovers.last != chosen.datapath {
             tracing::warn!(
                 "the data path changes from {} to {} under {} endpoints: they keep their addresses, and connections through virtual addresses and published ports are cut; hint: drain the node before the next change: netctl node drain NODE",
-                datapath_choice::word(leftovers.last),
-                datapath_choice::word(chosen.datapath),
+                datapath_choice::config_name(leftovers.last),
+                datapath_choice::config_name(chosen.datapath),
                 leftovers.endpoints
             );
         }
-        last_datapath.begin(chosen.datapath)?;
+        last_datapath.begin_switch(chosen.datapath)?;
         let dirs = DatapathDirs {
             netns: config.netns_dir(),
             bpffs: config.node.bpffs_dir.clone(),
@@ -131,10 +131,10 @@ impl KernelHandles {
             Datapath::Ipvs => Ipvs::remove_leftovers(&self.dirs.netns, &self.dirs.ipvs_pins)?,
         };
         if failures.is_empty() {
-            tracing::info!("nothing of data path {} is left", datapath_choice::word(old));
-            return Ok(self.last_datapath.left()?);
+            tracing::info!("nothing of data path {} is left", datapath_choice::config_name(old));
+            return Ok(self.last_datapath.finish_switch()?);
         }
-        let old = datapath_choice::word(old);
+        let old = datapath_choice::config_name(old);
         outcome.problems.extend(
             failures
                 .iter()
@@ -254,7 +254,7 @@ impl KernelHandles {
         let observed_host = match &self.cached_host {
             Some((address, observed_host)) if *address == vtep => observed_host.clone(),
             _ => {
-                let observed_host = host::look(&mut self.rtnl, vtep)?;
+                let observed_host = host::read_host(&mut self.rtnl, vtep)?;
                 self.cached_host = Some((vtep, observed_host.clone()));
                 observed_host
             }
@@ -285,7 +285,7 @@ impl KernelHandles {
             uplinks: observed_host.uplinks.clone(),
             ingress_devices: observed_host.ways.clone(),
             reply_tables: match self.chosen.datapath {
-                Datapath::Ipvs => host::answers(&mut self.rtnl, &observed_host.addresses)?,
+                Datapath::Ipvs => host::source_route_tables(&mut self.rtnl, &observed_host.addresses)?,
                 Datapath::Ebpf => BTreeMap::new(),
             },
             direct_tunnel: false,

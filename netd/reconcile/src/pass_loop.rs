@@ -325,7 +325,7 @@ impl PassLoop {
                 let attached = outcome.attached.contains_key(id);
                 let problem = outcome.endpoints.get(id).cloned();
                 if e.attached != attached || e.problem != problem {
-                    table.note(id, |e| {
+                    table.update_volatile(id, |e| {
                         e.attached = attached;
                         e.problem = problem;
                     });

@@ -11,78 +11,79 @@ use crate::host::LocalAddress;
 
 /// Whether this is a container engine's or hypervisor's bridge. Other hosts cannot reach its addresses, so they are
 /// used only on request.
-fn inward(interface: &str) -> bool {
+fn is_local_bridge(interface: &str) -> bool {
     const NAMES: [&str; 2] = ["docker0", "docker_gwbridge"];
     const PREFIXES: [&str; 5] = ["br-", "virbr", "cni", "podman", "lxcbr"];
     NAMES.contains(&interface) || PREFIXES.iter().any(|p| interface.starts_with(p))
 }
 
-fn listed(here: &[LocalAddress]) -> String {
-    let all: Vec<String> = here
+fn format_addresses(local: &[LocalAddress]) -> String {
+    let all: Vec<String> = local
         .iter()
         .map(|l| format!("{} ({})", l.address, l.interface))
         .collect();
-    match all.is_empty() {
-        true => "none".to_owned(),
-        false => all.join(", "),
+    if all.is_empty() {
+        "none".to_owned()
+    } else {
+        all.join(", ")
     }
 }
 
 /// The local addresses that other nodes could use.
-fn fits(here: &[LocalAddress], six: bool) -> impl Iterator<Item = &LocalAddress> {
-    let of_family = move |l: &&LocalAddress| l.address.is_ipv6() == six && !inward(&l.interface);
-    here.iter().filter(of_family)
+fn candidates(local: &[LocalAddress], ipv6: bool) -> impl Iterator<Item = &LocalAddress> {
+    let of_family = move |l: &&LocalAddress| l.address.is_ipv6() == ipv6 && !is_local_bridge(&l.interface);
+    local.iter().filter(of_family)
 }
 
 /// Whether to choose an IPv6 address automatically. A new node chooses IPv6 if its manager uses it, or if it has nothing
 /// else. An existing node keeps its family even while its address is gone: a new one usually follows, and the other
 /// family would reach no one.
-fn takes_six(addressing: &NodeAddress, here: &[LocalAddress]) -> bool {
-    if fits(here, true).next().is_none() {
+fn prefers_ipv6(addressing: &NodeAddress, local: &[LocalAddress]) -> bool {
+    if candidates(local, true).next().is_none() {
         return false;
     }
     match (addressing.advertise, addressing.toward) {
         (Some(had), _) => had.is_ipv6(),
-        _ if fits(here, false).next().is_none() => true,
+        _ if candidates(local, false).next().is_none() => true,
         (None, toward) => toward.is_some_and(|a| a.is_ipv6()),
     }
 }
 
 /// The first address of a device, IPv4 before IPv6.
-pub(super) fn of_interface(here: &[LocalAddress], name: &str) -> Result<IpAddr, ApiError> {
-    let mine = || here.iter().filter(|l| l.interface == name).map(|l| l.address);
+pub(super) fn interface_address(local: &[LocalAddress], name: &str) -> Result<IpAddr, ApiError> {
+    let mine = || local.iter().filter(|l| l.interface == name).map(|l| l.address);
     let found = mine().find(IpAddr::is_ipv4).or_else(|| mine().next());
     found.ok_or_else(|| {
         ApiError::new(
             Code::Invalid,
             format!("{name:?} is no device of this host with an address"),
-            format!("one of: {}", listed(here)),
+            format!("one of: {}", format_addresses(local)),
         )
     })
 }
 
 /// Chooses an address when none is configured.
-fn by_itself(
+fn choose_automatically(
     addressing: &NodeAddress,
-    here: &[LocalAddress],
-    way: Option<IpAddr>,
+    local: &[LocalAddress],
+    route_source: Option<IpAddr>,
     flag: &str,
-    six: bool,
+    ipv6: bool,
 ) -> Result<IpAddr, ApiError> {
-    let fit: Vec<&LocalAddress> = fits(here, six).collect();
-    let has = |a: IpAddr| fit.iter().any(|l| l.address == a);
+    let usable: Vec<&LocalAddress> = candidates(local, ipv6).collect();
+    let has = |a: IpAddr| usable.iter().any(|l| l.address == a);
     // Keep the previous address. If it is gone, prefer its interface.
     if let Some(a) = addressing.advertise.filter(|a| has(*a)) {
         return Ok(a);
     }
-    match fit.as_slice() {
+    match usable.as_slice() {
         [] => {
-            let family = if six { "IPv6" } else { "IPv4" };
+            let family = if ipv6 { "IPv6" } else { "IPv4" };
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
                     "this host has no {family} address that others could use; it has: {}",
-                    listed(here)
+                    format_addresses(local)
                 ),
                 format!("use {flag} with an address that others reach"),
             )
@@ -93,17 +94,20 @@ fn by_itself(
         _ => {}
     }
     if addressing.toward.is_some()
-        && let Some(a) = way.filter(|a| has(*a))
+        && let Some(a) = route_source.filter(|a| has(*a))
     {
         return Ok(a);
     }
-    if let Some(l) = fit.iter().find(|l| addressing.interface.as_ref() == Some(&l.interface)) {
+    if let Some(l) = usable
+        .iter()
+        .find(|l| addressing.interface.as_ref() == Some(&l.interface))
+    {
         return Ok(l.address);
     }
-    let all: Vec<LocalAddress> = fit.into_iter().cloned().collect();
+    let all: Vec<LocalAddress> = usable.into_iter().cloned().collect();
     Err(ApiError::new(
         Code::Ambiguous,
-        format!("this host has several addresses: {}", listed(&all)),
+        format!("this host has several addresses: {}", format_addresses(&all)),
         all.iter()
             .map(|l| format!("{flag} {}", l.address))
             .collect::<Vec<_>>()
@@ -111,39 +115,40 @@ fn by_itself(
     ))
 }
 
-/// Chooses this node's current addresses. `way` is the kernel's source address towards the managers.
+/// Chooses this node's current addresses. `route_source` is the kernel's source address towards the managers.
 pub(super) fn choose(
     addressing: &NodeAddress,
     config: &Config,
-    here: &[LocalAddress],
-    way: Option<IpAddr>,
+    local: &[LocalAddress],
+    route_source: Option<IpAddr>,
 ) -> Result<NodeAddresses, ApiError> {
-    let six = takes_six(addressing, here);
+    let ipv6 = prefers_ipv6(addressing, local);
     let advertise = match &config.cluster.advertise {
         Some(AddressName::Address(a)) => *a,
-        Some(AddressName::Interface(name)) => of_interface(here, name)?,
+        Some(AddressName::Interface(name)) => interface_address(local, name)?,
         // A configured data-path address doubles as the advertised one, except on join, where the route to the manager
         // decides.
         None => match config.datapath.address.as_ref().filter(|_| addressing.toward.is_none()) {
             Some(AddressName::Address(a)) => *a,
-            Some(AddressName::Interface(name)) => of_interface(here, name)?,
-            None => by_itself(addressing, here, way, "--advertise-addr", six)?,
+            Some(AddressName::Interface(name)) => interface_address(local, name)?,
+            None => choose_automatically(addressing, local, route_source, "--advertise-addr", ipv6)?,
         },
     };
-    let is_here = |a: IpAddr| here.iter().any(|l| l.address == a);
+    let is_local = |a: IpAddr| local.iter().any(|l| l.address == a);
     let data_path = match &config.datapath.address {
         Some(AddressName::Address(a)) => *a,
-        Some(AddressName::Interface(name)) => in_tunnel_family(addressing, here, of_interface(here, name)?),
-        None => in_tunnel_family(addressing, here, advertise),
+        Some(AddressName::Interface(name)) => in_tunnel_family(addressing, local, interface_address(local, name)?),
+        None => in_tunnel_family(addressing, local, advertise),
     };
-    let source = match is_here(data_path) {
-        true => data_path,
-        false => behind_nat(addressing, here, way, data_path.is_ipv6())?,
+    let source = if is_local(data_path) {
+        data_path
+    } else {
+        source_behind_nat(addressing, local, route_source, data_path.is_ipv6())?
     };
     let port = addressing.port.unwrap_or(config.cluster.listen.port());
     Ok(NodeAddresses {
         advertise,
-        interface: here
+        interface: local
             .iter()
             .find(|l| l.address == advertise)
             .map(|l| l.interface.clone()),
@@ -155,23 +160,23 @@ pub(super) fn choose(
 }
 
 /// Replaces an address that the cluster's tunnels cannot use with one of the same device, if there is one.
-fn in_tunnel_family(addressing: &NodeAddress, here: &[LocalAddress], address: IpAddr) -> IpAddr {
-    let usable = |a: IpAddr| addressing.ipv6_tunnels.is_none_or(|six| a.is_ipv6() == six);
-    let holder = here.iter().find(|l| l.address == address && !usable(address));
-    let sibling = holder.and_then(|h| here.iter().find(|l| l.interface == h.interface && usable(l.address)));
+fn in_tunnel_family(addressing: &NodeAddress, local: &[LocalAddress], address: IpAddr) -> IpAddr {
+    let usable = |a: IpAddr| addressing.ipv6_tunnels.is_none_or(|ipv6| a.is_ipv6() == ipv6);
+    let holder = local.iter().find(|l| l.address == address && !usable(address));
+    let sibling = holder.and_then(|h| local.iter().find(|l| l.interface == h.interface && usable(l.address)));
     sibling.map_or(address, |l| l.address)
 }
 
 /// Chooses the local source address when the advertised address is not on this host.
-fn behind_nat(
+fn source_behind_nat(
     addressing: &NodeAddress,
-    here: &[LocalAddress],
-    way: Option<IpAddr>,
-    six: bool,
+    local: &[LocalAddress],
+    route_source: Option<IpAddr>,
+    ipv6: bool,
 ) -> Result<IpAddr, ApiError> {
-    let mine = |a: &IpAddr| a.is_ipv6() == six && here.iter().any(|l| l.address == *a);
-    match way.filter(mine) {
+    let mine = |a: &IpAddr| a.is_ipv6() == ipv6 && local.iter().any(|l| l.address == *a);
+    match route_source.filter(mine) {
         Some(a) => Ok(a),
-        None => by_itself(addressing, here, None, "--data-path-addr", six),
+        None => choose_automatically(addressing, local, None, "--data-path-addr", ipv6),
     }
 }

@@ -3,8 +3,8 @@
 //! An address is not part of the node's identity. A configured address stays fixed, while an automatic one follows the
 //! host. `NodeAddress` records how it was chosen.
 
+mod bind;
 mod choose;
-mod listen;
 mod port_conflicts;
 #[cfg(test)]
 mod tests;
@@ -20,13 +20,13 @@ use netd_config::{AddressName, Config};
 use netd_rpc::NodeAddresses;
 use serde::{Deserialize, Serialize};
 
-use crate::host::{self, ANYWHERE, ANYWHERE6, LocalAddress};
+use crate::host::{self, LocalAddress, PROBE_ADDRESS, PROBE_ADDRESS6};
 
-pub(crate) use listen::everywhere;
+pub(crate) use bind::wildcard;
 pub(crate) use port_conflicts::auto_ports_in_use;
 
-pub use listen::{listen, rpc_listen, where_now};
-pub use port_conflicts::{PortUse, port_use, refuse_taken};
+pub use bind::{bind_rpc, rpc_listen};
+pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable};
 
 /// This node's address on disk, in the state directory.
 const FILE: &str = "node.json";
@@ -121,16 +121,16 @@ pub struct AddressFlags<'a> {
 
 impl NodeAddress {
     /// Parses the flags without choosing an address. Fails if one is malformed or names a missing interface.
-    pub async fn asked(flags: AddressFlags<'_>, config: &Config) -> Result<NodeAddress, ApiError> {
+    pub async fn from_flags(flags: AddressFlags<'_>, config: &Config) -> Result<NodeAddress, ApiError> {
         let advertise: Option<ListenAddress> = flags.advertise.map(str::parse).transpose()?;
         let listen: Option<ListenAddress> = flags.listen.map(str::parse_listen).transpose()?;
         let listen = match listen {
             None => None,
-            Some(spot) => {
-                let port = spot.port.unwrap_or(config.cluster.listen.port());
-                let ip = match spot.at {
+            Some(flag) => {
+                let port = flag.port.unwrap_or(config.cluster.listen.port());
+                let ip = match flag.at {
                     AddressName::Address(a) => a,
-                    AddressName::Interface(name) => choose::of_interface(&locals().await?, &name)?,
+                    AddressName::Interface(name) => choose::interface_address(&local_addresses().await?, &name)?,
                 };
                 Some(SocketAddr::new(ip, port))
             }
@@ -173,20 +173,20 @@ impl NodeAddress {
     }
 
     /// Determines the current addresses from the host. `config` must be the effective configuration.
-    pub async fn look(&self, config: &Config) -> Result<NodeAddresses, ApiError> {
-        let here = locals().await?;
+    pub async fn detect(&self, config: &Config) -> Result<NodeAddresses, ApiError> {
+        let local = local_addresses().await?;
         let toward = self.toward;
-        let way = tokio::task::spawn_blocking(move || match toward {
+        let route_source = tokio::task::spawn_blocking(move || match toward {
             Some(manager) => host::source_towards(manager),
-            None => host::source_towards(ANYWHERE.into()).or_else(|| host::source_towards(ANYWHERE6.into())),
+            None => host::source_towards(PROBE_ADDRESS.into()).or_else(|| host::source_towards(PROBE_ADDRESS6.into())),
         })
         .await
         .map_err(|e| ApiError::internal("the route to the manager", e))?;
-        choose(self, config, &here, way)
+        choose(self, config, &local, route_source)
     }
 
     /// The last known addresses.
-    pub fn last(&self, config: &Config) -> Option<NodeAddresses> {
+    pub fn last_known(&self, config: &Config) -> Option<NodeAddresses> {
         let advertise = self.advertise?;
         let data_path = match &config.datapath.address {
             Some(AddressName::Address(a)) => *a,
@@ -203,7 +203,7 @@ impl NodeAddress {
     }
 
     /// Records the current addresses.
-    pub fn settle(&mut self, now: &NodeAddresses) {
+    pub fn record(&mut self, now: &NodeAddresses) {
         self.advertise = Some(now.advertise);
         self.interface.clone_from(&now.interface);
     }
@@ -219,6 +219,30 @@ impl NodeAddress {
             .map_err(|e| ApiError::internal("this node's address", e))?;
         serde_json::from_slice(&bytes).map_err(|e| ApiError::internal("this node's address", e))
     }
+}
+
+/// Determines this node's addresses at startup. Falls back to the last ones if that fails (link down, DHCP late), so
+/// forwarding continues. The host's next address change triggers a retry.
+pub async fn startup_addresses(
+    mut addressing: NodeAddress,
+    config: &Config,
+) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+    let now = match (addressing.detect(config).await, addressing.last_known(config)) {
+        (Ok(now), _) => now,
+        (Err(e), Some(last)) => {
+            tracing::warn!(
+                "{}; continuing with the last address, {}; hint: {}",
+                e.message,
+                last.advertise,
+                e.hint
+            );
+            last
+        }
+        (Err(e), None) => return Err(e),
+    };
+    addressing.record(&now);
+    addressing.save(config)?;
+    Ok((addressing, now))
 }
 
 trait ParseListen {
@@ -245,7 +269,7 @@ impl ParseListen for str {
     }
 }
 
-async fn locals() -> Result<Vec<LocalAddress>, ApiError> {
+async fn local_addresses() -> Result<Vec<LocalAddress>, ApiError> {
     tokio::task::spawn_blocking(host::local_addresses)
         .await
         .map_err(|e| ApiError::internal("addresses of this host", e))?

@@ -20,7 +20,7 @@ use crate::host;
 
 /// Ports that are about to be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PortUse {
+pub struct RequiredPorts {
     /// Managers' RPC (TCP), when this node is to be a manager.
     pub rpc: Option<SocketAddr>,
     /// Gossip (TCP and UDP) on all addresses.
@@ -32,23 +32,23 @@ pub struct PortUse {
 }
 
 /// Refuses if somebody else holds one of them. Blocking.
-pub fn refuse_taken(ports: &PortUse) -> Result<(), ApiError> {
+pub fn check_ports_free(ports: &RequiredPorts) -> Result<(), ApiError> {
     let any = |port| SocketAddr::from(([0, 0, 0, 0], port));
     let mut taken = Vec::new();
     if let Some(at) = ports.rpc {
-        taken.extend(held(Proto::Tcp, at, "the managers' port", |p| {
+        taken.extend(find_conflict(Proto::Tcp, at, "the managers' port", |p| {
             format!("--listen-addr 0.0.0.0:{p}")
         })?);
     }
     for proto in [Proto::Tcp, Proto::Udp] {
         let flag = |p| format!("--gossip-port {p}");
-        taken.extend(held(proto, any(ports.gossip), "gossip's port", flag)?);
+        taken.extend(find_conflict(proto, any(ports.gossip), "gossip's port", flag)?);
     }
     if let Some(port) = ports.vxlan
         && let Some(who) = vxlan_holder(port, &ports.sandboxes)?
     {
         let what = format!("the data path's port {port}/udp is held by {who}");
-        let free = other(port);
+        let free = alternative_port(port);
         let later = format!("in a cluster that there is: netctl cluster update data-path-port={free}");
         taken.push((what, format!("--data-path-port {free}\n{later}")));
     }
@@ -63,14 +63,14 @@ pub fn refuse_taken(ports: &PortUse) -> Result<(), ApiError> {
 }
 
 /// An alternative port to suggest.
-const fn other(port: u16) -> u16 {
+const fn alternative_port(port: u16) -> u16 {
     match port.checked_add(10_000) {
         Some(p) => p,
         None => port - 10_000,
     }
 }
 
-fn held(
+fn find_conflict(
     proto: Proto,
     at: SocketAddr,
     what: &str,
@@ -84,7 +84,7 @@ fn held(
     };
     Ok(holders.iter().find(clash).map(|h| {
         let text = format!("{what} {}/{proto} is held by {h}", at.port());
-        (text, flag(other(at.port())))
+        (text, flag(alternative_port(at.port())))
     }))
 }
 
@@ -96,7 +96,7 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
         .map_err(|e| failed(e.to_string()))?;
     let at = |l: &&Link| l.vxlan.is_some_and(|v| v.port == port);
     let mut tunnels = links.iter().filter(at);
-    if tunnels.clone().any(|l| l.name == names::VXLAN) || in_sandbox(sandboxes, &at) {
+    if tunnels.clone().any(|l| l.name == names::VXLAN) || any_sandbox_tunnel(sandboxes, &at) {
         return Ok(None);
     }
     if let Some(l) = tunnels.next() {
@@ -109,9 +109,9 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
     }))
 }
 
-/// Whether any netd device in a sandbox matches `such`. An earlier membership may have left some, even if the state is
-/// gone; the first pass adopts or removes them. Skips unreadable sandboxes.
-fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
+/// Whether `matches` accepts any netd device in a sandbox. An earlier membership may have left some, even if the state
+/// is gone; the first pass adopts or removes them. Skips unreadable sandboxes.
+fn any_sandbox_tunnel(folder: &Path, matches: &dyn Fn(&&Link) -> bool) -> bool {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries
         .map(|e| e.path())
@@ -119,24 +119,24 @@ fn in_sandbox(folder: &Path, such: &dyn Fn(&&Link) -> bool) -> bool {
         .any(|(vni, ns)| {
             let links = ns.rtnl().ok().and_then(|mut r| r.links().ok()).unwrap_or_default();
             let ours = |l: &&Link| l.alias.as_deref() == Some(names::tunnel_alias(vni).as_str());
-            links.iter().filter(ours).any(|l| such(&l))
+            links.iter().filter(ours).any(|l| matches(&l))
         })
 }
 
 /// Checks whether a port can be published here, and names its holder if not. Blocking.
-pub fn port_use(port: &PortSpec) -> NodeAnswer {
-    let mine = match addresses(port.on) {
-        Ok(mine) => mine,
+pub fn check_publishable(port: &PortSpec) -> NodeAnswer {
+    let selected = match selected_addresses(port.on) {
+        Ok(selected) => selected,
         Err(why) => return NodeAnswer::Failed { why },
     };
-    if mine.as_ref().is_some_and(BTreeSet::is_empty) {
+    if selected.as_ref().is_some_and(BTreeSet::is_empty) {
         return NodeAnswer::NotHere;
     }
     if port.is_auto() {
         return NodeAnswer::Free;
     }
     match sockdiag::holders(port.proto, port.published) {
-        Ok(all) => match all.iter().find(|h| in_the_way(h.at.ip(), mine.as_ref())) {
+        Ok(all) => match all.iter().find(|h| overlaps(h.at.ip(), selected.as_ref())) {
             Some(holder) => NodeAnswer::Taken {
                 owner: holder.to_string(),
             },
@@ -146,20 +146,20 @@ pub fn port_use(port: &PortSpec) -> NodeAnswer {
     }
 }
 
-/// Whether a socket bound to `at` receives packets for one of `mine`. `None` stands for all addresses.
-fn in_the_way(at: IpAddr, mine: Option<&BTreeSet<IpAddr>>) -> bool {
+/// Whether a socket bound to `at` receives packets for one of `selected`. `None` stands for all addresses.
+fn overlaps(at: IpAddr, selected: Option<&BTreeSet<IpAddr>>) -> bool {
     let at = at.to_canonical();
-    let Some(mine) = mine else { return true };
+    let Some(selected) = selected else { return true };
     match at {
         // A wildcard IPv6 socket usually accepts IPv4 too.
         IpAddr::V6(a) if a.is_unspecified() => true,
-        IpAddr::V4(a) if a.is_unspecified() => mine.iter().any(IpAddr::is_ipv4),
-        at => mine.contains(&at),
+        IpAddr::V4(a) if a.is_unspecified() => selected.iter().any(IpAddr::is_ipv4),
+        at => selected.contains(&at),
     }
 }
 
 /// The local addresses that `on` selects; `None` stands for all.
-fn addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
+fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
     let here = || -> Result<Vec<(String, IpAddr)>, String> {
         let all = host::local_addresses().map_err(|e| e.to_string())?;
         let own = all.into_iter().map(|l| (l.interface, l.address));

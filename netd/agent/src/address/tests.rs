@@ -3,7 +3,7 @@ use std::net::Ipv4Addr;
 use proptest::prelude::*;
 
 use super::{
-    port_conflicts::{PortUse, refuse_taken},
+    port_conflicts::{RequiredPorts, check_ports_free},
     *,
 };
 
@@ -290,10 +290,10 @@ fn the_last_address_may_be_ipv6() {
         ..addressing()
     };
     let mut config = Config::default();
-    let last = was.last(&config).unwrap();
+    let last = was.last_known(&config).unwrap();
     assert_eq!(last.data_path, last.advertise);
     config.datapath.address = Some("198.51.100.1".parse().unwrap());
-    let last = was.last(&config).unwrap();
+    let last = was.last_known(&config).unwrap();
     assert_eq!(
         (last.advertise.is_ipv6(), last.data_path),
         (true, "198.51.100.1".parse().unwrap())
@@ -374,7 +374,7 @@ fn whoever_holds_a_port_is_named() {
             .unwrap();
         assert!(out.status.success(), "ip {line}: {out:?}");
     };
-    let told = || match refuse_taken(&PortUse {
+    let told = || match check_ports_free(&RequiredPorts {
         rpc: Some("198.51.100.1:2377".parse().unwrap()),
         gossip: 7946,
         vxlan: Some(4789),

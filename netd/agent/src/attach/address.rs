@@ -10,15 +10,15 @@ use crate::{
 };
 
 /// Longest wait for a manager to give a block.
-const BLOCK: Duration = Duration::from_secs(5);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Agent {
     /// Holds a free address of this node for a coming endpoint.
     pub async fn reserve(&self, name: &Name) -> Result<Reservation, ApiError> {
         let _turn = self.attaching.lock().await;
         let intent = self.intent();
-        let network = super::request::network(&intent, name)?;
-        let offset = self.offset(network.vni).await?;
+        let network = super::request::find_network(&intent, name)?;
+        let offset = self.allocate_offset(network.vni).await?;
         self.endpoints()
             .reserve(network.vni, offset)
             .map_err(|e| ApiError::internal("cannot save the reservation to disk", e))?;
@@ -31,9 +31,9 @@ impl Agent {
     }
 
     /// The offset of a requested address, if it is available.
-    pub(super) fn claim(&self, name: &Name, address: Ipv4Addr) -> Result<u32, ApiError> {
+    pub(super) fn claim_address(&self, name: &Name, address: Ipv4Addr) -> Result<u32, ApiError> {
         let intent = self.intent();
-        let network = super::request::network(&intent, name)?;
+        let network = super::request::find_network(&intent, name)?;
         let offset = address.to_bits().wrapping_sub(network.v4(0).to_bits());
         if self.endpoints().may_claim(&intent, self.me, network.vni, offset) {
             return Ok(offset);
@@ -44,7 +44,7 @@ impl Agent {
     }
 
     /// A free address, with a new block from a manager when needed.
-    pub(super) async fn offset(&self, vni: Vni) -> Result<u32, ApiError> {
+    pub(super) async fn allocate_offset(&self, vni: Vni) -> Result<u32, ApiError> {
         let mut intent = self.intent_changes();
         for _ in 0..3 {
             let now = intent.borrow_and_update().clone();
@@ -52,8 +52,8 @@ impl Agent {
                 Ok(o) => return Ok(o),
                 Err(NoAddress::NeedBlock) => {}
             }
-            let got = tokio::time::timeout(BLOCK, async {
-                self.need_block(vni).await?;
+            let got = tokio::time::timeout(BLOCK_TIMEOUT, async {
+                self.request_block(vni).await?;
                 let blocks = |i: &model::Intent| {
                     i.blocks
                         .get(&vni)

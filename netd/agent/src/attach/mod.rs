@@ -23,25 +23,25 @@ use crate::{
 use request::RequestedEndpoint;
 
 /// Longest wait for the kernel to hold a new endpoint.
-const ATTACH: Duration = Duration::from_secs(10);
+const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Agent {
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
         let _turn = self.attaching.lock().await;
-        let wanted = self.may_attach(&id, &req)?;
-        let process = request::process(&req)?;
-        self.forget_if_ended(&id).await?;
+        let wanted = self.validate_attach(&id, &req)?;
+        let process = request::identify_process(&req)?;
+        self.remove_if_ended(&id).await?;
         let known = self.endpoints().group(&id);
         if let Some(e) = known.get(&id) {
             request::check_repeated((&id, e), &known, &req, &wanted, &self.intent())?;
             if let Some(weight) = req.weight {
                 self.set_weight(&id, weight)?;
             }
-            if e.ours {
-                self.namespace(&req, &id).await?;
+            if e.owns_netns {
+                self.open_namespace(&req, &id).await?;
             }
-            return self.all_settled(&wanted).await;
+            return self.wait_until_usable(&wanted).await;
         }
         if let Some(w) = wanted.iter().find(|w| self.endpoints().get(&w.id).is_some()) {
             return Err(ApiError::new(
@@ -61,27 +61,27 @@ impl Agent {
         self.check_weight(extras.weight)?;
         let task = req.service.as_ref().zip(req.slot);
         let runner = task.and_then(|(service, slot)| self.acting_runner(&EndpointId::task(service, slot)));
-        let (path, ours) = self.namespace(&req, &id).await?;
+        let (path, owns_netns) = self.open_namespace(&req, &id).await?;
         let added = async {
             let interfaces = self
-                .interfaces(&path, if req.docker { "netd" } else { "eth" }, wanted.len())
+                .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, wanted.len())
                 .await?;
             let mut group = BTreeMap::new();
             for (w, interface) in wanted.iter().zip(interfaces) {
                 let offset = match req.address {
-                    Some(address) if w.id == id => self.claim(&w.network, address)?,
-                    _ => self.offset(w.vni).await?,
+                    Some(address) if w.id == id => self.claim_address(&w.network, address)?,
+                    _ => self.allocate_offset(w.vni).await?,
                 };
                 let endpoint = Endpoint {
                     vni: w.vni,
                     network: w.network.clone(),
                     netns: path.clone(),
-                    ours,
+                    owns_netns,
                     interface,
                     offset,
                     service: req.service.clone(),
                     slot: req.slot,
-                    of: (w.id != id).then(|| id.clone()),
+                    primary: (w.id != id).then(|| id.clone()),
                     extras: extras.clone(),
                     runner: runner.clone(),
                     process: process.clone(),
@@ -92,7 +92,7 @@ impl Agent {
                     cancelled_drains: 0,
                     healthy: None,
                     running: self.task_runs(&id),
-                    made: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
+                    origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
                     listening: Default::default(),
                     served: false,
                     attached: false,
@@ -104,7 +104,7 @@ impl Agent {
                 .put(group)
                 .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
             self.endpoints_changed();
-            let view = self.all_settled(&wanted).await?;
+            let view = self.wait_until_usable(&wanted).await?;
             self.endpoints()
                 .consume_reservation(&id)
                 .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
@@ -114,10 +114,10 @@ impl Agent {
             Ok(view) => Ok(view),
             Err(e) => {
                 // Roll back the partial attachment.
-                if let Err(undo) = self.forget(&id).await {
+                if let Err(undo) = self.remove_endpoint(&id).await {
                     tracing::warn!(endpoint = %id, "undoing an attach: {}", undo.message);
                 }
-                if ours {
+                if owns_netns {
                     self.remove_namespace(path).await;
                 }
                 Err(e)
@@ -126,8 +126,8 @@ impl Agent {
     }
 
     /// Returns the requested namespace or creates one. The flag is `true` if netd owns it.
-    async fn namespace(&self, req: &EndpointCreate, id: &EndpointId) -> Result<(PathBuf, bool), ApiError> {
-        let (path, ours) = match (&req.netns, req.pid) {
+    async fn open_namespace(&self, req: &EndpointCreate, id: &EndpointId) -> Result<(PathBuf, bool), ApiError> {
+        let (path, owns_netns) = match (&req.netns, req.pid) {
             (Some(_), Some(_)) => {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -149,7 +149,7 @@ impl Agent {
         let opened = {
             let path = path.clone();
             tokio::task::spawn_blocking(move || {
-                if ours {
+                if owns_netns {
                     netns::open_or_create(&path)
                 } else {
                     Netns::open(&path)
@@ -157,22 +157,22 @@ impl Agent {
             })
         };
         let opened = opened.await.map_err(|e| ApiError::internal("the namespace", e))?;
-        let here = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e))?;
+        let host = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e))?;
         match opened {
-            Ok(ns) if ns.id() == here.id() => Err(ApiError::new(
+            Ok(ns) if ns.id() == host.id() => Err(ApiError::new(
                 Code::Invalid,
                 format!("{} is the host's own namespace", path.display()),
                 "ip netns add NAME",
             )),
-            Ok(_) => Ok((path, ours)),
+            Ok(_) => Ok((path, owns_netns)),
             Err(e) if e.is_absent() => Err(ApiError::new(Code::NotFound, e.to_string(), "lsns -t net")),
             Err(e) => Err(ApiError::internal("the namespace", e)),
         }
     }
 
     /// The first free interface names in the namespace, such as `eth0`.
-    async fn interfaces(&self, path: &Path, prefix: &str, count: usize) -> Result<Vec<String>, ApiError> {
-        let there = {
+    async fn free_interface_names(&self, path: &Path, prefix: &str, count: usize) -> Result<Vec<String>, ApiError> {
+        let existing = {
             let path = path.to_owned();
             tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {
                 let ns = Netns::open(&path).map_err(|e| e.to_string())?;
@@ -185,7 +185,7 @@ impl Agent {
                     .collect())
             })
         };
-        let mut taken = there
+        let mut taken = existing
             .await
             .map_err(|e| ApiError::internal("the namespace", e))?
             .map_err(|e| ApiError::internal("the namespace's devices", e))?;
@@ -213,16 +213,19 @@ impl Agent {
     }
 
     /// Waits until an endpoint is programmed in the kernel.
-    async fn settled(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
-        self.reconciler.look();
+    async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
+        self.reconciler.resync();
         let mut status = self.reconcile_changes();
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
-        let seen = match tokio::time::timeout(ATTACH, wait).await {
+        let problem = match tokio::time::timeout(KERNEL_TIMEOUT, wait).await {
             Ok(Ok(s)) => s.endpoints.get(id).cloned(),
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
-            Err(_) => Some(format!("it was not set up in the kernel within {} s", ATTACH.as_secs())),
+            Err(_) => Some(format!(
+                "it was not set up in the kernel within {} s",
+                KERNEL_TIMEOUT.as_secs()
+            )),
         };
-        if let Some(why) = seen {
+        if let Some(why) = problem {
             return Err(ApiError::new(
                 Code::Internal,
                 format!("endpoint {id}: {why}"),
@@ -236,12 +239,12 @@ impl Agent {
         Ok(self.endpoint_view(id, e))
     }
 
-    /// As [`Agent::settled`], for each, and names are answered there: whoever starts in the namespace may ask at once.
-    /// Tells of the first.
-    async fn all_settled(&self, parts: &[RequestedEndpoint]) -> Result<EndpointView, ApiError> {
+    /// Waits until all endpoints are attached and their namespace has DNS, so that a task can resolve names at once.
+    /// Returns the view of the first.
+    async fn wait_until_usable(&self, parts: &[RequestedEndpoint]) -> Result<EndpointView, ApiError> {
         let mut first = None;
         for part in parts {
-            let view = self.settled(&part.id).await?;
+            let view = self.wait_until_attached(&part.id).await?;
             first.get_or_insert(view);
         }
         self.names_follow().await;
@@ -254,24 +257,24 @@ impl Agent {
     /// Detaches an endpoint and its secondary endpoints. Returns `false` if it did not exist.
     pub async fn detach(&self, id: &EndpointId) -> Result<bool, ApiError> {
         let _turn = self.attaching.lock().await;
-        let Some(e) = self.by_itself(id)? else {
+        let Some(e) = self.find_primary(id)? else {
             return Ok(false);
         };
-        self.forget(id).await?;
-        if e.ours && !self.endpoints().all().values().any(|o| o.netns == e.netns) {
+        self.remove_endpoint(id).await?;
+        if e.owns_netns && !self.endpoints().all().values().any(|o| o.netns == e.netns) {
             self.remove_namespace(e.netns).await;
         }
         Ok(true)
     }
 
     /// Frees the id of an endpoint whose process has ended, for its successor.
-    async fn forget_if_ended(&self, id: &EndpointId) -> Result<(), ApiError> {
-        let ended = |e: &Endpoint| e.of.is_none() && e.process.as_ref().is_some_and(EndpointProcess::has_ended);
+    async fn remove_if_ended(&self, id: &EndpointId) -> Result<(), ApiError> {
+        let ended = |e: &Endpoint| e.primary.is_none() && e.process.as_ref().is_some_and(EndpointProcess::has_ended);
         let due = self.endpoints().get(id).is_some_and(ended);
-        if due { self.forget(id).await } else { Ok(()) }
+        if due { self.remove_endpoint(id).await } else { Ok(()) }
     }
 
-    pub(crate) async fn forget(&self, id: &EndpointId) -> Result<(), ApiError> {
+    pub(crate) async fn remove_endpoint(&self, id: &EndpointId) -> Result<(), ApiError> {
         let removed = self
             .endpoints()
             .remove(id)
@@ -280,14 +283,14 @@ impl Agent {
             return Ok(());
         }
         self.endpoints_changed();
-        self.reconciler.look();
+        self.reconciler.resync();
         let mut status = self.reconcile_changes();
         let gone = status.wait_for(|s| {
             removed
                 .keys()
                 .all(|id| !s.attached.contains_key(id) && !s.endpoints.contains_key(id))
         });
-        let _ = tokio::time::timeout(ATTACH, gone).await;
+        let _ = tokio::time::timeout(KERNEL_TIMEOUT, gone).await;
         Ok(())
     }
 

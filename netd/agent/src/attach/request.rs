@@ -9,7 +9,7 @@ use crate::{
     endpoints::{Endpoint, EndpointProcess},
 };
 
-fn unknown(what: &str, have: Vec<String>, list: &str) -> ApiError {
+fn not_found(what: &str, have: Vec<String>, list: &str) -> ApiError {
     let have = if have.is_empty() {
         "there is none".to_owned()
     } else {
@@ -26,7 +26,11 @@ pub(super) struct RequestedEndpoint {
 
 impl Agent {
     /// Validates a request and returns its endpoints, the primary network's first.
-    pub(super) fn may_attach(&self, id: &EndpointId, req: &EndpointCreate) -> Result<Vec<RequestedEndpoint>, ApiError> {
+    pub(super) fn validate_attach(
+        &self,
+        id: &EndpointId,
+        req: &EndpointCreate,
+    ) -> Result<Vec<RequestedEndpoint>, ApiError> {
         let intent = self.intent();
         let mut parts: Vec<RequestedEndpoint> = Vec::new();
         for network in [&req.network].into_iter().chain(&req.further) {
@@ -35,7 +39,7 @@ impl Agent {
                 // The client's id may be too long to take a suffix.
                 false => id.on(network).as_str().parse()?,
             };
-            let vni = self.may_join(&intent, network, req.service.as_ref(), req.slot)?;
+            let vni = self.check_membership(&intent, network, req.service.as_ref(), req.slot)?;
             if parts.iter().any(|p| p.vni == vni) {
                 return Err(ApiError::new(
                     Code::Invalid,
@@ -50,18 +54,18 @@ impl Agent {
     }
 
     /// Checks that the log grants such an endpoint to this node.
-    pub(crate) fn may_join(
+    pub(crate) fn check_membership(
         &self,
         intent: &Intent,
         on: &Name,
         service: Option<&Name>,
         slot: Option<u32>,
     ) -> Result<Vni, ApiError> {
-        let network = network(intent, on)?;
+        let network = find_network(intent, on)?;
         if let Some(name) = service {
             let service = intent.services.get(name).ok_or_else(|| {
                 let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
-                unknown(&format!("service {name}"), have, "netctl service ls")
+                not_found(&format!("service {name}"), have, "netctl service ls")
             })?;
             if !service.networks().any(|n| n == on) {
                 let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
@@ -97,10 +101,10 @@ impl Agent {
     }
 }
 
-pub(super) fn network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {
+pub(super) fn find_network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {
     intent.networks.get(name).ok_or_else(|| {
         let have = intent.networks.keys().map(|n| n.to_string()).take(8).collect();
-        unknown(&format!("network {name}"), have, "netctl network ls")
+        not_found(&format!("network {name}"), have, "netctl network ls")
     })
 }
 
@@ -111,7 +115,7 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
 }
 
 /// Identifies the process that a request names.
-pub(super) fn process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
+pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
     if !req.ephemeral {
         // The id of a thread names a namespace too, but has no pidfd.
         return Ok(req.pid.and_then(|pid| EndpointProcess::identify(pid).ok().flatten()));
@@ -137,19 +141,19 @@ pub(super) fn check_repeated(
     wanted: &[RequestedEndpoint],
     intent: &Intent,
 ) -> Result<(), ApiError> {
-    let primary = e.of.as_ref().unwrap_or(id);
+    let primary = e.primary.as_ref().unwrap_or(id);
     if e.draining {
         let hint = format!("netctl endpoint undrain {primary}\nnetctl endpoint rm {primary}");
         let refusal = ApiError::new(Code::Conflict, format!("endpoint {id} is draining"), hint);
         return Err(refusal.because("draining").about("endpoint", id));
     }
     let address = intent.network_by_vni(e.vni).map(|(_, n)| n.v4(e.offset));
-    let same = e.of.is_none()
+    let same = e.primary.is_none()
         && e.service == req.service
         && e.slot == req.slot
         && e.docker == req.docker
         && (req.address.is_none() || req.address == address)
-        && e.ours == (req.netns.is_none() && req.pid.is_none())
+        && e.owns_netns == (req.netns.is_none() && req.pid.is_none())
         && e.extras.ephemeral == req.ephemeral
         && e.process
             .as_ref()

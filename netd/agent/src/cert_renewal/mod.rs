@@ -4,7 +4,7 @@
 //! wrong root or role is renewed at once. Otherwise renewal happens at a random point of its life, to spread the load.
 //! A node whose certificate is rejected exchanges it.
 
-mod machine;
+mod state_machine;
 mod trade_in;
 
 use std::{
@@ -13,22 +13,22 @@ use std::{
 };
 
 use cluster::seal::GossipKey;
-use machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
 use model::{
     ids::NodeId,
     intent::{Intent, Role},
 };
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
 use netd_rpc::{LocalDispatcher, LocalManager};
+use state_machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
 use tokio::sync::watch;
 
 use crate::dispatcher_client::DispatcherClient;
 
-pub use trade_in::{revive, trade_in};
+pub use trade_in::{replace_expired, trade_in};
 
 pub struct CredentialKeeper {
     /// The credentials in use.
-    pub held: Credentials,
+    pub credentials: Credentials,
     pub me: NodeId,
     pub to_manager: DispatcherClient,
     pub vault: Arc<Vault>,
@@ -36,22 +36,22 @@ pub struct CredentialKeeper {
     pub tls: Arc<Tls>,
     pub intent: watch::Receiver<Arc<Intent>>,
     /// The local manager, if any. It can certify itself from its own log when all others are down or expired.
-    pub own: watch::Receiver<Option<LocalManager>>,
+    pub local_manager: watch::Receiver<Option<LocalManager>>,
     /// Publishes the current credentials for the node's report.
     pub holding: watch::Sender<Holding>,
     /// The role in the current certificate.
-    pub certified: watch::Sender<Role>,
+    pub certified_role: watch::Sender<Role>,
     /// Why renewal is failing, for the status.
-    pub trouble: watch::Sender<Option<String>>,
+    pub problem: watch::Sender<Option<String>>,
     /// A certificate obtained with a token.
-    pub proved: watch::Receiver<Option<Issued>>,
+    pub token_certificate: watch::Receiver<Option<Issued>>,
 }
 
 /// Summarises credentials for the node's report.
 pub(crate) fn holding(c: &Credentials, tls: &Tls) -> Holding {
     let until = tls.not_after().duration_since(SystemTime::UNIX_EPOCH);
     Holding {
-        roots: pems(&c.ca).map(|p| fingerprint(&p)).collect(),
+        roots: split_pem(&c.ca).map(|p| fingerprint(&p)).collect(),
         issuer: c.issuer.clone(),
         until: until.map_or(0, |d| d.as_secs()),
         gossip: c.gossip.iter().map(|k| k.id).collect(),
@@ -59,7 +59,7 @@ pub(crate) fn holding(c: &Credentials, tls: &Tls) -> Holding {
 }
 
 /// The certificates of a PEM one by one.
-fn pems(all: &str) -> impl Iterator<Item = String> + '_ {
+fn split_pem(all: &str) -> impl Iterator<Item = String> + '_ {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     all.split(BEGIN).skip(1).map(|p| format!("{BEGIN}{p}"))
 }
@@ -100,9 +100,9 @@ pub async fn keep_credentials(mut c: CredentialKeeper, use_keys: impl Fn(&[Gossi
                             r = c.intent.changed() => r.map(|()| None),
                             r = keys.changed() => r.map(|()| None),
                             r = connected.changed() => r.map(|()| None),
-                            r = c.proved.changed() => {
+                            r = c.token_certificate.changed() => {
                                 // The next cycle takes the certificate.
-                                c.proved.mark_changed();
+                                c.token_certificate.mark_changed();
                                 r.map(|()| None)
                             }
                         };
@@ -122,24 +122,24 @@ impl CredentialKeeper {
             time: Instant::now(),
             wall: SystemTime::now(),
             life: from..until,
-            role: self.held.role,
-            issuer: self.held.issuer.clone(),
+            role: self.credentials.role,
+            issuer: self.credentials.issuer.clone(),
             runs_manager: self.local_dispatcher().is_some(),
         }
     }
 
     fn local_dispatcher(&self) -> Option<Arc<dyn LocalDispatcher>> {
-        self.own.borrow().as_ref().map(|l| l.dispatcher.clone())
+        self.local_manager.borrow().as_ref().map(|l| l.dispatcher.clone())
     }
 
     fn issued_for_token(&mut self) -> Option<Issued> {
-        let changed = self.proved.has_changed().unwrap_or(false);
-        changed.then(|| self.proved.borrow_and_update().clone())?
+        let changed = self.token_certificate.has_changed().unwrap_or(false);
+        changed.then(|| self.token_certificate.borrow_and_update().clone())?
     }
 
     fn report_problem(&self, problem: String) {
         tracing::warn!("{problem}");
-        self.trouble.send_replace(Some(problem));
+        self.problem.send_replace(Some(problem));
     }
 
     /// Stores and uses new roots and gossip keys, which need no request.
@@ -149,7 +149,7 @@ impl CredentialKeeper {
         keys: Vec<GossipKey>,
         use_keys: &impl Fn(&[GossipKey]) -> Result<(), String>,
     ) -> Result<(), IdentityError> {
-        let mut new = self.held.clone();
+        let mut new = self.credentials.clone();
         if let Some(intent) = intent.filter(|i| !i.trust.roots.is_empty()) {
             new.ca = intent.trust.roots.concat();
         }
@@ -159,35 +159,35 @@ impl CredentialKeeper {
                 Err(e) => tracing::error!("the new gossip keys cannot be used: {e}"),
             }
         }
-        if new != self.held {
+        if new != self.credentials {
             // Save first: everything that the node reports must survive a crash.
             new.save(&self.vault)?;
-            if new.ca != self.held.ca {
+            if new.ca != self.credentials.ca {
                 self.tls.replace(&new, &self.key)?;
-                tracing::info!(roots = pems(&new.ca).count(), "the trusted roots have changed");
+                tracing::info!(roots = split_pem(&new.ca).count(), "the trusted roots have changed");
             }
-            self.held = new;
+            self.credentials = new;
         }
-        let now = holding(&self.held, &self.tls);
+        let now = holding(&self.credentials, &self.tls);
         self.holding
             .send_if_modified(|h| std::mem::replace(h, now.clone()) != now);
         Ok(())
     }
 
     fn install(&mut self, issued: Issued, reason: &str) -> anyhow::Result<()> {
-        let mut new = self.held.clone();
+        let mut new = self.credentials.clone();
         new.take(issued);
         let in_use = new.save(&self.vault).and_then(|()| self.tls.replace(&new, &self.key));
         in_use.map_err(|e| anyhow::anyhow!("the new certificate cannot be used: {e}"))?;
         tracing::info!(role = ?new.role, "the certificate was renewed: {reason}");
-        self.certified.send_replace(new.role);
-        self.held = new;
-        self.trouble.send_replace(None);
+        self.certified_role.send_replace(new.role);
+        self.credentials = new;
+        self.problem.send_replace(None);
         Ok(())
     }
 
     async fn trade_in(&mut self, intent: &Intent) -> RenewalEvent {
-        match trade_in::at_any_manager(&self.tls, &self.key, &self.held, intent).await {
+        match trade_in::at_any_manager(&self.tls, &self.key, &self.credentials, intent).await {
             Ok(issued) => {
                 if let Err(e) = self.install(issued, "exchanged for a new one") {
                     self.report_problem(e.to_string());

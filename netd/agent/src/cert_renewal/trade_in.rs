@@ -19,19 +19,19 @@ use rand::seq::SliceRandom;
 use tokio::{net::TcpStream, time::timeout};
 
 /// Longest wait for a manager while this node starts.
-const REVIVE: Duration = Duration::from_secs(3);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a manager may take; the external signer may be slow.
-const ANSWER: Duration = Duration::from_secs(15);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Exchanges an expired certificate first thing at startup, because peers will not sync with this node without one.
-pub async fn revive(held: &mut Credentials, intent: &Intent, key: &NodeKey, vault: &Vault, tls: &Tls) {
+pub async fn replace_expired(credentials: &mut Credentials, intent: &Intent, key: &NodeKey, vault: &Vault, tls: &Tls) {
     if tls.not_after() > SystemTime::now() {
         return;
     }
-    match timeout(REVIVE, at_any_manager(tls, key, held, intent)).await {
+    match timeout(STARTUP_TIMEOUT, at_any_manager(tls, key, credentials, intent)).await {
         Ok(Ok(issued)) => {
-            held.take(issued);
-            match held.save(vault).and_then(|()| tls.replace(held, key)) {
+            credentials.take(issued);
+            match credentials.save(vault).and_then(|()| tls.replace(credentials, key)) {
                 Ok(()) => tracing::info!("the certificate had expired and was traded in for a new one"),
                 Err(e) => tracing::warn!("the new certificate cannot be used: {e}"),
             }
@@ -45,21 +45,21 @@ pub async fn revive(held: &mut Credentials, intent: &Intent, key: &NodeKey, vaul
 pub(super) async fn at_any_manager(
     tls: &Tls,
     key: &NodeKey,
-    held: &Credentials,
+    credentials: &Credentials,
     intent: &Intent,
 ) -> anyhow::Result<Issued> {
     let others = intent
         .nodes
         .iter()
-        .filter(|(id, n)| n.role == Role::Manager && **id != held.node);
+        .filter(|(id, n)| n.role == Role::Manager && **id != credentials.node);
     let known = others.filter_map(|(_, n)| n.rpc.as_ref()?.parse().ok());
-    let first = held.managers.iter().filter_map(|m| m.parse().ok());
+    let first = credentials.managers.iter().filter_map(|m| m.parse().ok());
     let all: BTreeSet<SocketAddr> = known.chain(first).collect();
     let mut all: Vec<SocketAddr> = all.into_iter().collect();
     all.shuffle(&mut rand::rng());
     let mut last = anyhow::anyhow!("no other manager's address is known");
     for addr in all {
-        match trade_in(tls, addr, key, held).await {
+        match trade_in(tls, addr, key, credentials).await {
             Ok(issued) => return Ok(issued),
             Err(e) => last = e.context(addr.to_string()),
         }
@@ -83,11 +83,11 @@ pub async fn trade_in(tls: &Tls, addr: SocketAddr, key: &NodeKey, old: &Credenti
         csr: key.csr("netd")?,
         proof: key.sign(&binding(stream.get_ref().1)?)?,
     });
-    let talk = async {
+    let exchange = async {
         frame::write(&mut stream, &request).await?;
         frame::read::<Result<JoinAnswer, ApiError>>(&mut stream, MAX_JOIN).await
     };
-    let answer = timeout(ANSWER, talk).await??;
+    let answer = timeout(ANSWER_TIMEOUT, exchange).await??;
     let answer = answer.map_err(|e| anyhow::anyhow!(model::hint::inline(&e.message, &e.hint)))?;
     if (&answer.cluster, answer.node) != (&old.cluster, old.node) {
         anyhow::bail!(IdentityError::NotOurs("its reply names another node or cluster"));

@@ -25,7 +25,7 @@ pub(super) struct ManagerStream {
 }
 
 /// Returns the first manager that answers, or the last error.
-pub(super) async fn any(
+pub(super) async fn dial_any(
     tls: &Tls,
     intent: &Intent,
     addresses: Vec<SocketAddr>,
@@ -35,7 +35,7 @@ pub(super) async fn any(
         .zip(addresses)
         .map(|(i, addr)| async move {
             sleep(STAGGER * i).await;
-            (addr, one(tls, intent, addr, trust_roles).await)
+            (addr, dial_one(tls, intent, addr, trust_roles).await)
         })
         .collect();
     let mut last = Error::new(ErrorKind::NotFound, "no manager's address is known");
@@ -49,7 +49,7 @@ pub(super) async fn any(
 }
 
 /// With `trust_roles`, the peer must be a manager in `intent` as well as in its certificate.
-pub(super) async fn one(tls: &Tls, intent: &Intent, addr: SocketAddr, trust_roles: bool) -> Result<ManagerStream> {
+pub(super) async fn dial_one(tls: &Tls, intent: &Intent, addr: SocketAddr, trust_roles: bool) -> Result<ManagerStream> {
     let attempt = async {
         let tcp = TcpStream::connect(addr).await?;
         tcp.set_nodelay(true)?;

@@ -29,10 +29,10 @@ use tokio::{
 };
 
 use super::{
-    ClientRequest, DispatcherClientConfig, MAX_ASKS,
+    DispatcherClientConfig, MAX_QUERIES, ManagerQuery,
     dial::{self, ManagerStream},
-    machine::{ClientAction, ClientEvent, ClientMachine, ClientNow, RemoteManager},
     pending::{PendingRequest, PendingRequests},
+    state_machine::{ClientAction, ClientEvent, ClientMachine, ClientNow, RemoteManager},
 };
 
 /// Written by the handles.
@@ -47,7 +47,7 @@ pub(super) struct ClientInputs {
 
 /// Read by the handles.
 pub(super) struct ClientOutputs {
-    pub(super) queries: mpsc::Sender<ClientRequest>,
+    pub(super) queries: mpsc::Sender<ManagerQuery>,
     pub(super) connected: watch::Sender<bool>,
     pub(super) acked: watch::Sender<u64>,
     pub(super) transfers: watch::Sender<IntentTransfers>,
@@ -108,7 +108,7 @@ pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, ou
 
 impl ClientDriver {
     fn connect_event(&mut self) -> ClientEvent {
-        let mut addresses = self.config.first.clone();
+        let mut addresses = self.config.seed_managers.clone();
         addresses.extend(self.inputs.gossiped.borrow().values());
         addresses.extend(self.inputs.discovered.borrow().iter());
         let leads = leads(&mut self.config.local);
@@ -181,12 +181,13 @@ impl ClientDriver {
     async fn perform(&mut self, action: ClientAction) -> Result<Option<ClientEvent>> {
         match action {
             ClientAction::Dial { addresses, trust_roles } => {
-                let manager = dial::any(&self.config.tls, &self.config.intent.now(), addresses, trust_roles).await?;
+                let manager =
+                    dial::dial_any(&self.config.tls, &self.config.intent.now(), addresses, trust_roles).await?;
                 return Ok(Some(self.attach_remote(manager)));
             }
             ClientAction::DialLeader { addr, trust_roles } => {
                 let (tls, intent) = (self.config.tls.clone(), self.config.intent.now());
-                let task = tokio::spawn(async move { dial::one(&tls, &intent, addr, trust_roles).await });
+                let task = tokio::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
                 if let Some(earlier) = self.stream()?.leader_dial.replace(task) {
                     earlier.abort();
                 }
@@ -239,7 +240,7 @@ impl ClientDriver {
 
     fn attach(&mut self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         let (reader, writer) = tokio::io::split(stream);
-        let (answer_sender, answers) = mpsc::channel(MAX_ASKS);
+        let (answer_sender, answers) = mpsc::channel(MAX_QUERIES);
         self.inputs.preferred.mark_unchanged();
         self.stream = Some(StreamIo {
             writer: Box::new(writer),

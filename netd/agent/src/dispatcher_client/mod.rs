@@ -2,8 +2,8 @@
 
 mod dial;
 mod driver;
-mod machine;
 mod pending;
+mod state_machine;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,9 +31,9 @@ use tokio::{
 };
 
 /// How long a request may wait for its answer, connecting included.
-const REQUEST: Duration = Duration::from_secs(10);
-/// Questions of a manager under way at once.
-const MAX_ASKS: usize = 16;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most queries from a manager that may be in flight.
+const MAX_QUERIES: usize = 16;
 
 #[derive(Debug)]
 pub struct DispatcherClientConfig {
@@ -42,14 +42,14 @@ pub struct DispatcherClientConfig {
     pub version: String,
     pub tls: Arc<Tls>,
     /// Managers known when the node joined; newer ones are in the intent.
-    pub first: Vec<SocketAddr>,
+    pub seed_managers: Vec<SocketAddr>,
     /// The local manager, if any.
     pub local: watch::Receiver<Option<LocalManager>>,
     /// Receives the increments.
     pub intent: IntentWatch,
 }
 
-type ClientRequest = (NodeQuery, oneshot::Sender<NodeAnswer>);
+type ManagerQuery = (NodeQuery, oneshot::Sender<NodeAnswer>);
 
 /// A shared handle to the stream, which ends when the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -57,8 +57,8 @@ pub struct DispatcherClient {
     report: watch::Sender<Option<NodeReport>>,
     requests: mpsc::Sender<PendingRequest>,
     connected: watch::Receiver<bool>,
-    held: watch::Receiver<u64>,
-    taken: watch::Receiver<IntentTransfers>,
+    acked_version: watch::Receiver<u64>,
+    intent_transfers: watch::Receiver<IntentTransfers>,
     keys: watch::Receiver<Vec<GossipKey>>,
     prefer: watch::Sender<Option<SocketAddr>>,
     leader: watch::Receiver<Option<NodeId>>,
@@ -69,13 +69,13 @@ pub struct DispatcherClient {
 
 impl DispatcherClient {
     /// Starts the client. The receiver yields the managers' queries.
-    pub fn start(config: DispatcherClientConfig) -> (DispatcherClient, mpsc::Receiver<ClientRequest>) {
-        let (asks, asked) = mpsc::channel(MAX_ASKS);
+    pub fn start(config: DispatcherClientConfig) -> (DispatcherClient, mpsc::Receiver<ManagerQuery>) {
+        let (query_sender, queries) = mpsc::channel(MAX_QUERIES);
         let (requests, waiting) = mpsc::channel(MAX_REQUESTS);
         let report = watch::Sender::new(None);
         let connected = watch::Sender::new(false);
-        let held = watch::Sender::new(0);
-        let taken = watch::Sender::new(IntentTransfers::default());
+        let acked_version = watch::Sender::new(0);
+        let intent_transfers = watch::Sender::new(IntentTransfers::default());
         let keys = watch::Sender::new(Vec::new());
         let prefer = watch::Sender::new(None);
         let leader = watch::Sender::new(None);
@@ -83,8 +83,8 @@ impl DispatcherClient {
             report: report.clone(),
             requests,
             connected: connected.subscribe(),
-            held: held.subscribe(),
-            taken: taken.subscribe(),
+            acked_version: acked_version.subscribe(),
+            intent_transfers: intent_transfers.subscribe(),
             keys: keys.subscribe(),
             prefer: prefer.clone(),
             leader: leader.subscribe(),
@@ -101,15 +101,15 @@ impl DispatcherClient {
             address_changed: handle.address_changed.clone(),
         };
         let outputs = ClientOutputs {
-            queries: asks,
+            queries: query_sender,
             connected,
-            acked: held,
-            transfers: taken,
+            acked: acked_version,
+            transfers: intent_transfers,
             keys,
             leader,
         };
         tokio::spawn(driver::run(config, inputs, outputs));
-        (handle, asked)
+        (handle, queries)
     }
 
     /// Sends this node's report. The last one is resent after each reconnect.
@@ -122,7 +122,7 @@ impl DispatcherClient {
     }
 
     /// Requests another address block and returns its number. The updated intent arrives separately.
-    pub async fn need_block(&self, vni: Vni) -> Result<u32, ApiError> {
+    pub async fn request_block(&self, vni: Vni) -> Result<u32, ApiError> {
         match self.request(ManagerRequest::NeedBlock { vni }).await? {
             ManagerReply::Block { number } => Ok(number),
             _ => Err(wrong_reply()),
@@ -178,7 +178,7 @@ impl DispatcherClient {
 
     /// Sets the managers' addresses from gossip, which learns of a move before the log does. Reconnects if the current
     /// manager has moved.
-    pub fn managers_at(&self, gossiped: BTreeMap<NodeId, SocketAddr>) {
+    pub fn set_gossiped(&self, gossiped: BTreeMap<NodeId, SocketAddr>) {
         self.gossiped.send_if_modified(|old| {
             let new = *old != gossiped;
             *old = gossiped;
@@ -187,12 +187,12 @@ impl DispatcherClient {
     }
 
     /// Adds candidate manager addresses.
-    pub fn also(&self, found: Vec<SocketAddr>) {
+    pub fn set_discovered(&self, found: Vec<SocketAddr>) {
         self.discovered.send_replace(found);
     }
 
     /// Reconnects after this node's address changed or its manager died, instead of waiting for the stream to time out.
-    pub fn anew(&self) {
+    pub fn reconnect(&self) {
         self.address_changed.notify_one();
     }
 
@@ -211,13 +211,13 @@ impl DispatcherClient {
     }
 
     /// The version up to which all living nodes hold this node's rows.
-    pub fn held(&self) -> watch::Receiver<u64> {
-        self.held.clone()
+    pub fn acked_version(&self) -> watch::Receiver<u64> {
+        self.acked_version.clone()
     }
 
     /// Counts of full and incremental intent transfers.
-    pub fn taken(&self) -> IntentTransfers {
-        *self.taken.borrow()
+    pub fn intent_transfers(&self) -> IntentTransfers {
+        *self.intent_transfers.borrow()
     }
 
     /// The gossip keys; the first one encrypts. Empty until a manager sends them.
@@ -226,22 +226,22 @@ impl DispatcherClient {
     }
 
     async fn request(&self, request: ManagerRequest) -> Result<ManagerReply, ApiError> {
-        let away = |what: &str| {
+        let unavailable = |what: &str| {
             ApiError::new(
                 Code::Unavailable,
                 format!("no manager answers: {what}"),
                 "netctl status\nlook at the managers' netd too",
             )
         };
-        let talk = async {
+        let exchange = async {
             let (tx, rx) = oneshot::channel();
             let sent = self.requests.send((request, tx)).await;
-            sent.map_err(|_| away("the stream has ended"))?;
-            rx.await.map_err(|_| away("the connection broke"))?
+            sent.map_err(|_| unavailable("the stream has ended"))?;
+            rx.await.map_err(|_| unavailable("the connection broke"))?
         };
-        timeout(REQUEST, talk)
+        timeout(REQUEST_TIMEOUT, exchange)
             .await
-            .unwrap_or_else(|_| Err(away("none within 10 s")))
+            .unwrap_or_else(|_| Err(unavailable("none within 10 s")))
     }
 }
 

@@ -9,57 +9,57 @@ use std::{
 
 #[derive(Debug)]
 pub(super) struct Cache {
-    kept: BTreeMap<UpstreamKey, CachedAnswer>,
-    by_end: BTreeSet<(Instant, UpstreamKey)>,
-    octets: usize,
+    entries: BTreeMap<UpstreamKey, CachedAnswer>,
+    by_expiry: BTreeSet<(Instant, UpstreamKey)>,
+    bytes: usize,
     max_entries: usize,
-    max_octets: usize,
+    max_bytes: usize,
 }
 
 #[derive(Debug)]
 struct CachedAnswer {
     answer: Arc<UpstreamAnswer>,
-    since: Instant,
-    end: Instant,
+    stored_at: Instant,
+    expires_at: Instant,
 }
 
 impl Cache {
-    pub(super) fn new(max_entries: usize, max_octets: usize) -> Self {
+    pub(super) fn new(max_entries: usize, max_bytes: usize) -> Self {
         Cache {
-            kept: BTreeMap::new(),
-            by_end: BTreeSet::new(),
-            octets: 0,
+            entries: BTreeMap::new(),
+            by_expiry: BTreeSet::new(),
+            bytes: 0,
             max_entries,
-            max_octets,
+            max_bytes,
         }
     }
 
     /// Returns an unexpired answer and its age in seconds.
     pub(super) fn get(&self, key: &UpstreamKey, now: Instant) -> Option<(Arc<UpstreamAnswer>, u32)> {
-        let kept = self.kept.get(key).filter(|k| now < k.end)?;
-        let age = now.saturating_duration_since(kept.since).as_secs();
-        Some((kept.answer.clone(), u32::try_from(age).unwrap_or(u32::MAX)))
+        let entry = self.entries.get(key).filter(|k| now < k.expires_at)?;
+        let age = now.saturating_duration_since(entry.stored_at).as_secs();
+        Some((entry.answer.clone(), u32::try_from(age).unwrap_or(u32::MAX)))
     }
 
     /// Stores an answer. When full, evicts those that expire first.
     pub(super) fn put(&mut self, key: UpstreamKey, answer: Arc<UpstreamAnswer>, now: Instant) {
-        if answer.ttl() == 0 || answer.size() > self.max_octets || self.max_entries == 0 {
+        if answer.ttl() == 0 || answer.size() > self.max_bytes || self.max_entries == 0 {
             return;
         }
         self.remove(&key);
-        self.octets += answer.size();
-        let end = now + Duration::from_secs(answer.ttl().into());
-        self.by_end.insert((end, key.clone()));
-        self.kept.insert(
+        self.bytes += answer.size();
+        let expires_at = now + Duration::from_secs(answer.ttl().into());
+        self.by_expiry.insert((expires_at, key.clone()));
+        self.entries.insert(
             key,
             CachedAnswer {
                 answer,
-                since: now,
-                end,
+                stored_at: now,
+                expires_at,
             },
         );
-        while self.kept.len() > self.max_entries || self.octets > self.max_octets {
-            let Some((_, first)) = self.by_end.first().cloned() else {
+        while self.entries.len() > self.max_entries || self.bytes > self.max_bytes {
+            let Some((_, first)) = self.by_expiry.first().cloned() else {
                 return;
             };
             self.remove(&first);
@@ -67,9 +67,9 @@ impl Cache {
     }
 
     fn remove(&mut self, key: &UpstreamKey) {
-        if let Some(old) = self.kept.remove(key) {
-            self.octets -= old.answer.size();
-            self.by_end.remove(&(old.end, key.clone()));
+        if let Some(old) = self.entries.remove(key) {
+            self.bytes -= old.answer.size();
+            self.by_expiry.remove(&(old.expires_at, key.clone()));
         }
     }
 }
@@ -120,11 +120,11 @@ mod tests {
         }
         let kept = |c: &Cache, l| c.get(&sample(l, 1).0, t0).is_some();
         assert_eq!([b'a', b'b', b'c'].map(|l| kept(&cache, l)), [true, false, true]);
-        assert_eq!(cache.by_end.len(), 2);
-        assert_eq!(cache.octets, 2 * sample(b'a', 1).1.size());
+        assert_eq!(cache.by_expiry.len(), 2);
+        assert_eq!(cache.bytes, 2 * sample(b'a', 1).1.size());
         let mut tiny = Cache::new(10, 10);
         let (key, answer) = sample(b'a', 50);
         tiny.put(key, answer, t0);
-        assert!(tiny.kept.is_empty());
+        assert!(tiny.entries.is_empty());
     }
 }

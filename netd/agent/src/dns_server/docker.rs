@@ -68,7 +68,7 @@ impl DockerResolver {
     }
 
     async fn ask_udp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = self.inside(|| std::net::UdpSocket::bind((RELAY, 0))).await?;
+        let socket = self.open_in_namespace(|| std::net::UdpSocket::bind((RELAY, 0))).await?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         socket.connect(self.address).await?;
@@ -80,14 +80,14 @@ impl DockerResolver {
     }
 
     async fn ask_tcp(&self, query: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = self.inside(TcpSocket::new_v4).await?;
+        let socket = self.open_in_namespace(TcpSocket::new_v4).await?;
         socket.bind((RELAY, 0).into())?;
         let mut stream = socket.connect(self.address).await?;
         write(&mut stream, query).await?;
         read(&mut stream).await
     }
 
-    async fn inside<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
+    async fn open_in_namespace<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
         let netns = self.netns.clone();
         tokio::task::spawn_blocking(move || run_in(&netns, open).map_err(io::Error::other)?).await?
     }

@@ -26,7 +26,8 @@ use tokio::{
 use super::{
     cache::Cache,
     framing::{read, write},
-    resolvers::{ResolvConf, Resolvers},
+    resolv_conf::ResolvConf,
+    resolvers::Resolvers,
     stats::Counters,
 };
 
@@ -35,43 +36,43 @@ pub(super) struct ForwardConfig {
     /// Where the host's resolvers are named; read again within a second after a change. Default `/etc/resolv.conf`.
     pub(super) resolv_conf: PathBuf,
     /// Timeout of every attempt but the last, which gets the full timeout of resolv.conf(5). Default 2 s.
-    pub(super) soon: Duration,
+    pub(super) retry_timeout: Duration,
     /// Maximum upstream queries in flight on this node; further ones get SERVFAIL. Default 1,024.
-    pub(super) under_way: usize,
+    pub(super) max_in_flight: usize,
     /// Default 8,192.
     pub(super) cache_entries: usize,
     /// Cache size in bytes. Default 8 MiB.
-    pub(super) cache_octets: usize,
+    pub(super) cache_bytes: usize,
 }
 
 impl Default for ForwardConfig {
     fn default() -> Self {
         ForwardConfig {
             resolv_conf: "/etc/resolv.conf".into(),
-            soon: Duration::from_secs(2),
-            under_way: 1024,
+            retry_timeout: Duration::from_secs(2),
+            max_in_flight: 1024,
             cache_entries: 8192,
-            cache_octets: 8 << 20,
+            cache_bytes: 8 << 20,
         }
     }
 }
 
 /// Timeout of the top-level domain check. Short, since it only produces a warning.
-const TOP_LEVEL: Duration = Duration::from_secs(1);
+const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// UDP receive buffer in bytes; larger than the size we advertise.
 const MESSAGE_MAX: usize = 4096;
 
 /// An upstream query in flight, shared by all clients that asked the same question.
-type UpstreamQuestion = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
+type SharedQuery = Arc<OnceCell<Option<Arc<UpstreamAnswer>>>>;
 
 /// Queries in flight, each with its number of waiters.
-type Pending = Mutex<BTreeMap<UpstreamKey, (UpstreamQuestion, usize)>>;
+type Pending = Mutex<BTreeMap<UpstreamKey, (SharedQuery, usize)>>;
 
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
-    soon: Duration,
+    retry_timeout: Duration,
     /// Selects the resolver to ask first (`options rotate`).
-    turn: AtomicUsize,
+    rotation: AtomicUsize,
     permits: Semaphore,
     cache: Mutex<Cache>,
     /// Merges identical queries, because duplicates in flight make forgery easier (RFC 5452 5).
@@ -94,18 +95,18 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// One client's wait for a shared query. The query is removed once it is answered or its last waiter is gone, even by
 /// cancellation.
-struct Waiting<'f> {
+struct Waiter<'f> {
     pending: &'f Pending,
     key: &'f UpstreamKey,
-    question: UpstreamQuestion,
+    question: SharedQuery,
 }
 
-impl<'f> Waiting<'f> {
+impl<'f> Waiter<'f> {
     fn new(pending: &'f Pending, key: &'f UpstreamKey) -> Self {
         let mut all = lock(pending);
         let (question, waiting) = all.entry(key.clone()).or_default();
         *waiting += 1;
-        Waiting {
+        Waiter {
             pending,
             key,
             question: question.clone(),
@@ -113,7 +114,7 @@ impl<'f> Waiting<'f> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut all = lock(self.pending);
         // After an answer the key may already stand for a new question.
@@ -131,17 +132,17 @@ impl DnsForwarder {
     pub(super) fn new(config: ForwardConfig) -> Self {
         DnsForwarder {
             resolvers: Resolvers::new(config.resolv_conf),
-            soon: config.soon,
-            turn: AtomicUsize::new(0),
-            permits: Semaphore::new(config.under_way.min(Semaphore::MAX_PERMITS)),
-            cache: Mutex::new(Cache::new(config.cache_entries, config.cache_octets)),
+            retry_timeout: config.retry_timeout,
+            rotation: AtomicUsize::new(0),
+            permits: Semaphore::new(config.max_in_flight.min(Semaphore::MAX_PERMITS)),
+            cache: Mutex::new(Cache::new(config.cache_entries, config.cache_bytes)),
             pending: Mutex::default(),
             random: SystemRandom::new(),
         }
     }
 
     /// The host's current resolv.conf(5).
-    pub(super) fn host(&self) -> Arc<ResolvConf> {
+    pub(super) fn resolv_conf(&self) -> Arc<ResolvConf> {
         self.resolvers.get(Instant::now())
     }
 
@@ -150,7 +151,7 @@ impl DnsForwarder {
         let Some(query) = UpstreamQuery::top_level(name) else {
             return false;
         };
-        let answer = timeout(TOP_LEVEL, self.ask_once(&query, &[], stats)).await;
+        let answer = timeout(TOP_LEVEL_TIMEOUT, self.ask_shared(&query, &[], stats)).await;
         answer.ok().flatten().is_some_and(|a| a.has_ns())
     }
 
@@ -170,7 +171,7 @@ impl DnsForwarder {
             Counters::add(&stats.cached);
             return query.reply(&answer, age, out);
         }
-        match self.ask_once(&query, servers, stats).await {
+        match self.ask_shared(&query, servers, stats).await {
             Some(answer) => query.reply(&answer, 0, out),
             None => {
                 Counters::add(&stats.failed);
@@ -179,14 +180,14 @@ impl DnsForwarder {
         }
     }
 
-    async fn ask_once(
+    async fn ask_shared(
         &self,
         query: &UpstreamQuery,
         servers: &[IpAddr],
         stats: &Counters,
     ) -> Option<Arc<UpstreamAnswer>> {
         let _permit = self.permits.try_acquire().ok()?;
-        let waiting = Waiting::new(&self.pending, query.key());
+        let waiting = Waiter::new(&self.pending, query.key());
         let answer = waiting.question.get_or_init(|| async {
             let answer = Arc::new(self.ask(query, servers, stats).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
@@ -202,25 +203,25 @@ impl DnsForwarder {
             [] => conf.servers.clone(),
             own => own.iter().map(|ip| SocketAddr::new(*ip, 53)).collect(),
         };
-        if conf.has("rotate") && !servers.is_empty() {
-            let turn = self.turn.fetch_add(1, Relaxed) % servers.len();
-            servers.rotate_left(turn);
+        if conf.has_option("rotate") && !servers.is_empty() {
+            let rotation = self.rotation.fetch_add(1, Relaxed) % servers.len();
+            servers.rotate_left(rotation);
         }
         for left in (0..conf.attempts()).rev() {
-            let again = left + 1 < conf.attempts();
-            let way = QueryMode {
-                tcp: conf.has("use-vc"),
+            let is_retry = left + 1 < conf.attempts();
+            let mode = QueryMode {
+                tcp: conf.has_option("use-vc"),
                 // Silence may mean that something on the way drops EDNS.
-                plain: again && !query.asks_for_dnssec(),
+                plain: is_retry && !query.asks_for_dnssec(),
                 // The client uses the same resolv.conf timeout, so retry a lost datagram well before it.
                 limit: match left {
                     0 => conf.timeout(),
-                    _ => conf.timeout().min(self.soon),
+                    _ => conf.timeout().min(self.retry_timeout),
                 },
             };
             let mut silent = Vec::new();
             for server in servers {
-                match self.ask_server(query, server, way, stats).await {
+                match self.ask_server(query, server, mode, stats).await {
                     Ok(Some(answer)) => return Some(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
                     Err(e) if e.kind() == io::ErrorKind::TimedOut => {
@@ -240,21 +241,21 @@ impl DnsForwarder {
         &self,
         query: &UpstreamQuery,
         server: SocketAddr,
-        way: QueryMode,
+        mode: QueryMode,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
-        let by_tcp = || async { timeout(way.limit, self.ask_tcp(query, server, way.plain)).await? };
-        if way.tcp {
+        let by_tcp = || async { timeout(mode.limit, self.ask_tcp(query, server, mode.plain)).await? };
+        if mode.tcp {
             return by_tcp().await;
         }
-        match timeout(way.limit, self.ask_udp(query, server, way.plain, stats)).await?? {
+        match timeout(mode.limit, self.ask_udp(query, server, mode.plain, stats)).await?? {
             // If TCP fails, pass the truncated answer on.
             Some(part) if part.truncated() => Ok(Some(by_tcp().await.ok().flatten().unwrap_or(part))),
             answer => Ok(answer),
         }
     }
 
-    fn id(&self) -> io::Result<u16> {
+    fn random_id(&self) -> io::Result<u16> {
         let mut id = [0; 2];
         self.random
             .fill(&mut id)
@@ -278,16 +279,16 @@ impl DnsForwarder {
         };
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(server).await?;
-        let mut id = self.id()?;
-        socket.send(&question(query, id, plain)).await?;
+        let mut id = self.random_id()?;
+        socket.send(&encode_query(query, id, plain)).await?;
         let mut message = vec![0; MESSAGE_MAX];
         loop {
             let n = socket.recv(&mut message).await?;
             match query.judge(id, message.get(..n).unwrap_or_default()) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
                 UpstreamReply::AskPlain if !plain => {
-                    (id, plain) = (self.id()?, true);
-                    socket.send(&question(query, id, plain)).await?;
+                    (id, plain) = (self.random_id()?, true);
+                    socket.send(&encode_query(query, id, plain)).await?;
                 }
                 UpstreamReply::AskPlain | UpstreamReply::NextServer => return Ok(None),
                 UpstreamReply::Ignore => Counters::add(&stats.forged),
@@ -304,8 +305,8 @@ impl DnsForwarder {
         loop {
             // Reconnect each time: a server may close the connection after a query that it cannot parse.
             let mut stream = TcpStream::connect(server).await?;
-            let id = self.id()?;
-            write(&mut stream, &question(query, id, plain)).await?;
+            let id = self.random_id()?;
+            write(&mut stream, &encode_query(query, id, plain)).await?;
             match query.judge(id, &read(&mut stream).await?) {
                 UpstreamReply::Answer(answer) => return Ok(Some(answer)),
                 UpstreamReply::AskPlain if !plain => plain = true,
@@ -315,9 +316,6 @@ impl DnsForwarder {
     }
 }
 
-fn question(query: &UpstreamQuery, id: u16, plain: bool) -> Vec<u8> {
-    match plain {
-        true => query.ask_plain(id),
-        false => query.ask(id),
-    }
+fn encode_query(query: &UpstreamQuery, id: u16, plain: bool) -> Vec<u8> {
+    if plain { query.ask_plain(id) } else { query.ask(id) }
 }

@@ -4,7 +4,7 @@ use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use super::serve::{Context, Serving, Sockets, Upstreams};
+use super::serve::{Context, Listener, Sockets, Upstreams};
 
 /// No event signals that the port has become free.
 const RETRY: Duration = Duration::from_secs(5);
@@ -15,7 +15,7 @@ pub(super) type HostListener = Option<Result<SocketAddrV4, String>>;
 pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: watch::Sender<HostListener>) {
     loop {
         let sockets = Sockets::open(address, false);
-        match sockets.and_then(|sockets| Serving::start(context.clone(), None, sockets, Upstreams::default())) {
+        match sockets.and_then(|sockets| Listener::start(context.clone(), None, sockets, Upstreams::default())) {
             Ok(_serving) => {
                 state.send_replace(Some(Ok(address)));
                 return std::future::pending().await;

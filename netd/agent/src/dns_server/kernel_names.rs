@@ -161,7 +161,7 @@ impl KernelNames {
     }
 
     /// The networks of the namespaces without the program.
-    pub(super) fn networks_left_out(&self) -> BTreeSet<Vni> {
+    pub(super) fn networks_without_program(&self) -> BTreeSet<Vni> {
         match &self.state {
             State::Loaded(loaded) => networks_of(loaded.refused.keys().filter_map(|inode| self.namespaces.get(inode))),
             _ => networks_of(self.namespaces.values()),
@@ -192,7 +192,7 @@ impl KernelNames {
         }
         let mut program = match NameProgram::open(&self.pins) {
             Ok(program) => program,
-            Err(e) => return self.not_loaded(&e),
+            Err(e) => return self.load_failed(&e),
         };
         let written = self.wanted_table();
         if let Err(e) = program.replace(written.changes_since(&KernelTable::default())) {
@@ -231,7 +231,7 @@ impl KernelNames {
         self.record_refresh();
     }
 
-    fn not_loaded(&mut self, error: &BpfError) {
+    fn load_failed(&mut self, error: &BpfError) {
         if !matches!(self.state, State::Unavailable(_)) {
             tracing::info!("netd answers all names itself: {error}");
         }

@@ -6,9 +6,10 @@ mod docker;
 mod forward;
 mod framing;
 mod host_listener;
-mod kernel_keeper;
+mod kernel_driver;
 mod kernel_names;
 mod prepared_table;
+mod resolv_conf;
 mod resolvers;
 mod serve;
 mod stats;
@@ -32,21 +33,21 @@ use kernel::{
     bpf::names::NamespaceView,
     netns::{Netns, NetnsError, NetnsId, loopback_up, run_in},
 };
-use kernel_keeper::KernelKeeper;
+use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
-use serve::{Context, Serving, Sockets, Upstreams};
+use serve::{Context, Listener, Sockets, Upstreams};
 use stats::Stats;
 use tokio::{
     sync::{Mutex, watch},
     task::JoinSet,
 };
 
-pub use resolvers::ResolvConf;
+pub use resolv_conf::ResolvConf;
 
 /// Reads a resolv.conf(5).
-pub fn host_conf(file: &Path) -> Arc<ResolvConf> {
+pub fn read_resolv_conf(file: &Path) -> Arc<ResolvConf> {
     resolvers::Resolvers::new(file.to_owned()).get(std::time::Instant::now())
 }
 
@@ -105,13 +106,13 @@ pub enum DnsProblem {
     Stopping,
 }
 
-type Listeners = BTreeMap<(NetnsId, Ipv4Addr), (Serving, Namespace)>;
+type Listeners = BTreeMap<(NetnsId, Ipv4Addr), (Listener, Namespace)>;
 
 /// Serves names in any number of namespaces. Dropping it closes all sockets.
 pub struct DnsServer {
     context: Arc<Context>,
     serving: Mutex<Listeners>,
-    kernel: Option<KernelKeeper>,
+    kernel: Option<KernelNamesDriver>,
     host_listener: watch::Sender<HostListener>,
     tasks: Mutex<JoinSet<()>>,
     /// Namespaces that cannot be served, with the reason.
@@ -126,7 +127,7 @@ impl DnsServer {
             ..ForwardConfig::default()
         };
         let mut server = DnsServer::new(table.clone(), forward);
-        let kernel = server.kernel.insert(KernelKeeper::new(config, table.clone()));
+        let kernel = server.kernel.insert(KernelNamesDriver::new(config, table.clone()));
         server.tasks.get_mut().spawn(kernel.clone().run(table));
         server
     }
@@ -166,18 +167,18 @@ impl DnsServer {
         let mut problems = Vec::new();
         let mut serving = self.serving.lock().await;
 
-        let Some(found) = blocking(move || identify(wanted)).await else {
+        let Some(found) = blocking(move || open_namespaces(wanted)).await else {
             return vec![(PathBuf::new(), DnsProblem::Stopping)];
         };
         let mut targets: BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace> = BTreeMap::new();
         for (endpoint_ns, view, netns) in found {
             match netns {
-                Ok(netns) => merge(&mut targets, endpoint_ns, view, netns),
+                Ok(netns) => merge_target(&mut targets, endpoint_ns, view, netns),
                 Err(e) => problems.push((endpoint_ns.path, e.into())),
             }
         }
 
-        let fits = |s: &Serving, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
+        let fits = |s: &Listener, t: &ServedNamespace| s.forwards_to(&t.wanted.servers, t.wanted.docker);
         let gone: Vec<_> = serving
             .extract_if(.., |key, (s, _)| {
                 !targets.get(key).is_some_and(|t| fits(s, t)) || s.is_dead()
@@ -189,7 +190,7 @@ impl DnsServer {
         for (key, target) in targets {
             if let Some((s, namespace)) = serving.get_mut(&key) {
                 namespace.view.networks.clone_from(&target.view.networks);
-                s.see(target.view);
+                s.set_view(target.view);
                 continue;
             }
             let path = target.wanted.path.clone();
@@ -203,12 +204,12 @@ impl DnsServer {
             Some(kernel) => kernel.serve(namespaces).await,
             None => networks_of(namespaces.values()),
         });
-        self.context.stats.namespaces(serving.len());
-        self.tell(&problems);
+        self.context.stats.set_namespaces(serving.len());
+        self.publish_problems(&problems);
         problems
     }
 
-    async fn listen(&self, target: ServedNamespace) -> Result<(Serving, Namespace), DnsProblem> {
+    async fn listen(&self, target: ServedNamespace) -> Result<(Listener, Namespace), DnsProblem> {
         let ServedNamespace { wanted, netns, view } = target;
         let (path, address, netns) = (wanted.path.clone(), wanted.address, Arc::new(netns));
         let namespace = Namespace {
@@ -220,10 +221,10 @@ impl DnsServer {
                 networks: view.networks.clone(),
             },
         };
-        let (sockets, upstreams) = blocking(move || open(netns, wanted))
+        let (sockets, upstreams) = blocking(move || open_sockets(netns, wanted))
             .await
             .ok_or(DnsProblem::Stopping)??;
-        let serving = Serving::start(self.context.clone(), Some(view), sockets, upstreams);
+        let serving = Listener::start(self.context.clone(), Some(view), sockets, upstreams);
         Ok((
             serving.map_err(|why| DnsProblem::Listen { address, path, why })?,
             namespace,
@@ -261,13 +262,13 @@ impl DnsServer {
         self.kernel.as_ref()?.with(f).await
     }
 
-    fn tell(&self, problems: &[(PathBuf, DnsProblem)]) {
+    fn publish_problems(&self, problems: &[(PathBuf, DnsProblem)]) {
         // A missing namespace is reported as the endpoint's problem, not as a DNS problem.
         let gone = |e: &DnsProblem| {
             matches!(e, DnsProblem::Stopping) || matches!(e, DnsProblem::Namespace(e) if e.is_absent())
         };
-        let here = problems.iter().filter(|(_, e)| !gone(e));
-        let now: BTreeMap<PathBuf, String> = here.map(|(path, e)| (path.clone(), e.to_string())).collect();
+        let reported = problems.iter().filter(|(_, e)| !gone(e));
+        let now: BTreeMap<PathBuf, String> = reported.map(|(path, e)| (path.clone(), e.to_string())).collect();
         self.problems.send_if_modified(|old| {
             for (path, why) in now.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
                 tracing::warn!(netns = %path.display(), "cannot serve DNS: {why}");
@@ -285,7 +286,7 @@ impl DnsServer {
 
     /// The resolv.conf(5) text for tasks that query `address`.
     pub fn resolv_conf(&self, address: Ipv4Addr) -> String {
-        self.context.forwarder().host().for_tasks(address)
+        self.context.forwarder().resolv_conf().text_for_tasks(address)
     }
 
     /// Whether this is the name of a top-level domain, as the host's resolvers know it.
@@ -313,7 +314,7 @@ struct ServedNamespace {
 
 type OpenedNamespace = (EndpointNs, View, Result<Netns, NetnsError>);
 
-fn identify(wanted: BTreeMap<EndpointNs, View>) -> Vec<OpenedNamespace> {
+fn open_namespaces(wanted: BTreeMap<EndpointNs, View>) -> Vec<OpenedNamespace> {
     let open = |(endpoint_ns, view): (EndpointNs, View)| {
         let netns = Netns::open(&endpoint_ns.path);
         (endpoint_ns, view, netns)
@@ -321,7 +322,7 @@ fn identify(wanted: BTreeMap<EndpointNs, View>) -> Vec<OpenedNamespace> {
     wanted.into_iter().map(open).collect()
 }
 
-fn merge(
+fn merge_target(
     targets: &mut BTreeMap<(NetnsId, Ipv4Addr), ServedNamespace>,
     endpoint_ns: EndpointNs,
     view: View,
@@ -348,7 +349,7 @@ fn merge(
     }
 }
 
-fn open(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
+fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstreams), DnsProblem> {
     let EndpointNs {
         path,
         address,

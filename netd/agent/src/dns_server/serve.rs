@@ -31,13 +31,13 @@ use super::{
 };
 
 /// Forwarded UDP queries in flight per namespace. Further ones get SERVFAIL, so that one task cannot starve the others.
-const FOREIGN_MAX: usize = 64;
+const FORWARDED_MAX: usize = 64;
 /// TCP connections that one namespace may have open; more are closed at once.
 const CONNECTIONS_MAX: usize = 32;
 /// How long a TCP connection may be idle, and how long one message may take (RFC 7766 6.2.3: seconds).
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an unexpected socket error, to avoid a busy loop.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Wait for Docker's resolver if only another container can have the name. Docker knows those at once.
 const DOCKER_LOCAL: Duration = Duration::from_secs(1);
 /// The same for a foreign name. Docker gives its first server 4 s, and clients wait 5 s.
@@ -117,7 +117,7 @@ impl Context {
             None => dns::answer_host(table, query, transport, spin, out),
         };
         match verdict {
-            QueryAction::Reply => self.stats.reply(out),
+            QueryAction::Reply => self.stats.count_reply(out),
             QueryAction::Forward => Counters::add(&self.stats.foreign),
             QueryAction::Drop => Counters::add(&self.stats.dropped),
         }
@@ -136,7 +136,7 @@ impl Context {
             self.forwarder.resolve(query, &servers, &self.stats, out).await;
         }
         if foreign {
-            self.stats.reply(out);
+            self.stats.count_reply(out);
         }
     }
 }
@@ -164,7 +164,7 @@ impl Sockets {
 }
 
 /// A namespace being served; its sockets are closed when this is dropped.
-pub(super) struct Serving {
+pub(super) struct Listener {
     view: SharedView,
     udp: Registration,
     tcp: JoinHandle<()>,
@@ -172,7 +172,7 @@ pub(super) struct Serving {
     _bypass: Option<NatBypass>,
 }
 
-impl Serving {
+impl Listener {
     pub(super) fn start(
         context: Arc<Context>,
         view: Option<View>,
@@ -193,8 +193,8 @@ impl Serving {
         };
         let handler = Box::new(move |socket: &UdpSocket, buffers: &mut DatagramBatch| udp.serve_batch(socket, buffers));
         let udp = context.udp_thread.serve(socket, handler)?;
-        let tcp = tokio::spawn(connections(context, view.clone(), upstreams.clone(), tcp));
-        Ok(Serving {
+        let tcp = tokio::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
+        Ok(Listener {
             view,
             udp,
             tcp,
@@ -208,7 +208,7 @@ impl Serving {
     }
 
     /// Sets the view for subsequent queries.
-    pub(super) fn see(&self, view: View) {
+    pub(super) fn set_view(&self, view: View) {
         if self.view.load().as_deref() != Some(&view) {
             self.view.store(Some(Arc::new(view)));
         }
@@ -226,7 +226,7 @@ impl Serving {
     }
 }
 
-impl Drop for Serving {
+impl Drop for Listener {
     fn drop(&mut self) {
         self.tcp.abort();
     }
@@ -253,7 +253,7 @@ impl UdpServer {
             if let Some((prepared, view)) = &prepared
                 && prepared.names.answer(view, query, self.spin, reply)
             {
-                return context.stats.reply(reply);
+                return context.stats.count_reply(reply);
             }
             let verdict = context.answer(&table, view, query, Transport::Udp, reply);
             if let Some(lookup) = self.upstreams.lookup((*from.ip()).into(), verdict, reply) {
@@ -265,7 +265,7 @@ impl UdpServer {
     /// Empties `reply`, unless the query fails at once.
     fn forward(&mut self, lookup: Lookup, query: &[u8], from: SocketAddrV4, reply: &mut Vec<u8>) {
         while self.forwarded.try_join_next().is_some() {}
-        if self.forwarded.len() < FOREIGN_MAX {
+        if self.forwarded.len() < FORWARDED_MAX {
             let (context, socket) = (self.context.clone(), self.socket.clone());
             let (query, mut reply) = (query.to_vec(), reply.split_off(0));
             let lookup = async move {
@@ -277,34 +277,39 @@ impl UdpServer {
         } else if let Some(foreign) = UpstreamQuery::parse(query, Transport::Udp) {
             Counters::add(&self.context.stats.failed);
             foreign.fail(rcode::SERVFAIL, reply);
-            self.context.stats.reply(reply);
+            self.context.stats.count_reply(reply);
         }
     }
 }
 
-async fn connections(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, listener: TcpListener) {
+async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, listener: TcpListener) {
     let mut open = JoinSet::new();
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(e) => {
                 tracing::debug!(error = %e, "accepting a connection");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         while open.try_join_next().is_some() {}
         if open.len() < CONNECTIONS_MAX {
-            open.spawn(connection(context.clone(), view.clone(), upstreams.clone(), stream));
+            open.spawn(serve_connection(
+                context.clone(),
+                view.clone(),
+                upstreams.clone(),
+                stream,
+            ));
         }
     }
 }
 
 /// Serves length-prefixed messages (RFC 1035 4.2.2), one at a time.
-async fn connection(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
+async fn serve_connection(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
     let Ok(from) = stream.peer_addr() else { return };
     let mut reply = Vec::new();
-    while let Ok(Ok(query)) = timeout(IDLE, read(&mut stream)).await {
+    while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
         Counters::add(&context.stats.tcp);
         let verdict = context.answer(
             &context.table(),
@@ -318,7 +323,7 @@ async fn connection(context: Arc<Context>, view: SharedView, upstreams: Arc<Upst
             None if verdict == QueryAction::Drop => return,
             None => {}
         }
-        if !matches!(timeout(IDLE, write(&mut stream, &reply)).await, Ok(Ok(()))) {
+        if !matches!(timeout(IDLE_TIMEOUT, write(&mut stream, &reply)).await, Ok(Ok(()))) {
             return;
         }
     }

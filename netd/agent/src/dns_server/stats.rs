@@ -65,11 +65,11 @@ impl Counters {
     pub(super) fn add(counter: &AtomicU64) {
         counter.fetch_add(1, Relaxed);
     }
-    pub(super) fn namespaces(&self, n: usize) {
+    pub(super) fn set_namespaces(&self, n: usize) {
         self.namespaces.store(n as u64, Relaxed);
     }
     /// Counts a reply by the code in its header.
-    pub(super) fn reply(&self, message: &[u8]) {
+    pub(super) fn count_reply(&self, message: &[u8]) {
         let code = message.get(3).map_or(0, |o| o & 0x0f);
         if let Some(counter) = self.replies.get(usize::from(code)) {
             Self::add(counter);

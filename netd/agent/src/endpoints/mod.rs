@@ -39,7 +39,8 @@ pub struct Endpoint {
     pub network: Name,
     pub netns: PathBuf,
     /// Whether netd created the namespace, and so deletes it on detach.
-    pub ours: bool,
+    #[serde(rename = "ours")]
+    pub owns_netns: bool,
     /// Interface in the namespace.
     pub interface: String,
     /// Host offset in the network's subnets.
@@ -47,8 +48,8 @@ pub struct Endpoint {
     pub service: Option<Name>,
     pub slot: Option<u32>,
     /// The primary endpoint, if this one is on a task's additional network. Both are attached and detached together.
-    #[serde(default)]
-    pub of: Option<EndpointId>,
+    #[serde(default, rename = "of")]
+    pub primary: Option<EndpointId>,
     /// As set by requests about the endpoint itself.
     #[serde(default, skip_serializing_if = "EndpointExtras::is_empty")]
     pub extras: EndpointExtras,
@@ -64,7 +65,7 @@ pub struct Endpoint {
     /// Its task's servers for foreign names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
-    /// Whether `process` has ended. Checked anew when the table is opened.
+    /// Whether `process` has ended. Checked again when the table is opened.
     #[serde(skip)]
     pub ended: bool,
     pub draining: bool,
@@ -79,7 +80,7 @@ pub struct Endpoint {
     pub running: Option<bool>,
     /// The spec that its task was started with. Not persisted: after a restart, netd assumes what the log prescribes.
     #[serde(skip)]
-    pub made: Option<TaskOrigin>,
+    pub origin: Option<TaskOrigin>,
     /// The last observed listening ports. Not persisted.
     #[serde(skip)]
     pub listening: BTreeSet<(Proto, u16)>,
@@ -102,7 +103,7 @@ pub struct TaskOrigin {
     generation: u64,
     publish: Vec<PortSpec>,
     /// Whether the task has a health check.
-    checked: bool,
+    has_health_check: bool,
 }
 
 impl TaskOrigin {
@@ -112,7 +113,7 @@ impl TaskOrigin {
         Some(TaskOrigin {
             generation,
             publish: spec.publish.clone(),
-            checked: spec.health.is_some(),
+            has_health_check: spec.health.is_some(),
         })
     }
 }
@@ -140,8 +141,9 @@ pub enum NoAddress {
 struct EndpointsFile {
     endpoints: BTreeMap<EndpointId, Endpoint>,
     /// Quarantined addresses: network, offset, and end time in seconds since 1970.
-    resting: Vec<(Vni, u32, u64)>,
-    /// The entries of `resting` that are held for a coming endpoint.
+    #[serde(rename = "resting")]
+    quarantined: Vec<(Vni, u32, u64)>,
+    /// The entries of `quarantined` that are held for a coming endpoint.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     reserved: BTreeSet<(Vni, u32, u64)>,
     /// Blocks being returned to the log. No addresses are allocated from them.
@@ -156,7 +158,7 @@ struct EndpointsFile {
 #[derive(Debug)]
 pub struct Endpoints {
     file: PathBuf,
-    kept: EndpointsFile,
+    stored: EndpointsFile,
     extras_log: ExtrasLog,
 }
 
@@ -171,7 +173,7 @@ impl Endpoints {
     /// A missing file is an empty table. A damaged one is an error, because its addresses must not be allocated twice.
     pub fn open(state_dir: &Path) -> std::io::Result<Endpoints> {
         let file = state_dir.join("endpoints.json");
-        let mut kept: EndpointsFile = match std::fs::read(&file) {
+        let mut stored: EndpointsFile = match std::fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| {
                 std::io::Error::other(format!(
                     "{}: {e}; hint: remove it when no endpoint is attached",
@@ -181,57 +183,65 @@ impl Endpoints {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => EndpointsFile::default(),
             Err(e) => return Err(e),
         };
-        for e in kept.endpoints.values_mut() {
+        for e in stored.endpoints.values_mut() {
             e.ended = e.process.as_ref().is_some_and(EndpointProcess::has_ended);
         }
-        let (extras_log, changes) = ExtrasLog::open(state_dir, kept.epoch)?;
+        let (extras_log, changes) = ExtrasLog::open(state_dir, stored.epoch)?;
         for (id, extras) in changes.into_iter().flatten() {
-            kept.endpoints.entry(id).and_modify(|e| e.extras = extras);
+            stored.endpoints.entry(id).and_modify(|e| e.extras = extras);
         }
-        Ok(Endpoints { file, kept, extras_log })
+        Ok(Endpoints {
+            file,
+            stored,
+            extras_log,
+        })
     }
 
     pub fn all(&self) -> &BTreeMap<EndpointId, Endpoint> {
-        &self.kept.endpoints
+        &self.stored.endpoints
     }
 
     pub fn get(&self, id: &EndpointId) -> Option<&Endpoint> {
-        self.kept.endpoints.get(id)
+        self.stored.endpoints.get(id)
     }
 
     /// Changes fields that are not persisted.
-    pub fn note(&mut self, id: &EndpointId, change: impl FnOnce(&mut Endpoint)) {
-        if let Some(e) = self.kept.endpoints.get_mut(id) {
+    pub fn update_volatile(&mut self, id: &EndpointId, change: impl FnOnce(&mut Endpoint)) {
+        if let Some(e) = self.stored.endpoints.get_mut(id) {
             change(e);
         }
     }
 
     /// Applies a newer intent. Ports published without replacing a task become part of its origin.
-    pub fn follow(&mut self, intent: &Intent) {
-        for e in self.kept.endpoints.values_mut() {
+    pub fn apply_intent(&mut self, intent: &Intent) {
+        for e in self.stored.endpoints.values_mut() {
             let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
-            let same = |now: &TaskOrigin| e.made.as_ref().is_none_or(|made| made.generation == now.generation);
+            let same = |now: &TaskOrigin| {
+                e.origin
+                    .as_ref()
+                    .is_none_or(|origin| origin.generation == now.generation)
+            };
             if let Some(mut now) = now.filter(same) {
                 // A new health check applies only once the runner knows it.
-                now.checked &= e.made.as_ref().is_none_or(|made| made.checked);
-                e.made = Some(now);
+                now.has_health_check &= e.origin.as_ref().is_none_or(|origin| origin.has_health_check);
+                e.origin = Some(now);
             }
         }
     }
 
     /// Updates `served` after [`Endpoint::listening`] was refreshed.
-    pub fn remember(&mut self, intent: &Intent) {
-        for e in self.kept.endpoints.values_mut() {
+    pub fn update_served(&mut self, intent: &Intent) {
+        for e in self.stored.endpoints.values_mut() {
             let ended = e.listening.is_empty() || e.running == Some(false);
             e.served = !ended && (e.served || e.state(intent) == EndpointState::Ready);
         }
     }
 
     /// Restores `served` from this node's last rows after a restart.
-    pub fn recall<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a Row)>) {
+    pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a Row)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
-                self.note(id, |e| e.served = row.state == EndpointState::Ready);
+                self.update_volatile(id, |e| e.served = row.state == EndpointState::Ready);
             }
         }
     }
@@ -240,14 +250,14 @@ impl Endpoints {
     pub fn free_offset(&self, intent: &Intent, me: NodeId, vni: Vni) -> Result<u32, NoAddress> {
         let now = now_s();
         let taken: BTreeSet<u32> = self
-            .kept
+            .stored
             .endpoints
             .values()
             .filter(|e| e.vni == vni)
             .map(|e| e.offset)
             .chain(
-                self.kept
-                    .resting
+                self.stored
+                    .quarantined
                     .iter()
                     .filter(|(v, _, until)| *v == vni && *until > now)
                     .map(|(_, o, _)| *o),
@@ -261,7 +271,7 @@ impl Endpoints {
             .flatten()
             .filter(|(_, owner)| **owner == me);
         blocks
-            .filter(|(k, _)| !self.kept.released.contains(&(vni, **k)))
+            .filter(|(k, _)| !self.stored.released.contains(&(vni, **k)))
             .flat_map(|(k, _)| k * BLOCK..(k + 1) * BLOCK)
             // The last address of a subnet is its broadcast address.
             .find(|o| !taken.contains(o) && *o + 1 < size)
@@ -269,7 +279,7 @@ impl Endpoints {
     }
 
     /// Addresses left in this node's blocks of a network.
-    pub fn room(&self, intent: &Intent, me: NodeId, vni: Vni) -> u32 {
+    pub fn free_count(&self, intent: &Intent, me: NodeId, vni: Vni) -> u32 {
         let blocks = intent
             .blocks
             .get(&vni)
@@ -277,14 +287,14 @@ impl Endpoints {
             .flatten()
             .filter(|(_, owner)| **owner == me)
             .count() as u32;
-        let used = self.kept.endpoints.values().filter(|e| e.vni == vni).count() as u32;
+        let used = self.stored.endpoints.values().filter(|e| e.vni == vni).count() as u32;
         (blocks * BLOCK).saturating_sub(used)
     }
 
     /// An endpoint, followed by its secondary endpoints.
     pub fn group(&self, id: &EndpointId) -> BTreeMap<EndpointId, Endpoint> {
-        let all = self.kept.endpoints.iter();
-        all.filter(|(other, e)| *other == id || e.of.as_ref() == Some(id))
+        let all = self.stored.endpoints.iter();
+        all.filter(|(other, e)| *other == id || e.primary.as_ref() == Some(id))
             .map(|(id, e)| (id.clone(), e.clone()))
             .collect()
     }
@@ -294,19 +304,19 @@ impl Endpoints {
         if let Some(change) = self.extras_change(&group)
             && self.extras_log.append(&change)
         {
-            self.kept.endpoints.extend(group);
+            self.stored.endpoints.extend(group);
             return Ok(());
         }
         let mut before = Vec::new();
         for (id, e) in group {
-            before.push((id.clone(), self.kept.endpoints.insert(id, e)));
+            before.push((id.clone(), self.stored.endpoints.insert(id, e)));
         }
         self.save().inspect_err(|_| {
             // Roll memory back to match the disk.
             for (id, e) in before {
                 match e {
-                    Some(e) => self.kept.endpoints.insert(id, e),
-                    None => self.kept.endpoints.remove(&id),
+                    Some(e) => self.stored.endpoints.insert(id, e),
+                    None => self.stored.endpoints.remove(&id),
                 };
             }
         })
@@ -327,24 +337,26 @@ impl Endpoints {
         let (running, healthy) = (status.state == TaskState::Running, status.health);
         let task = id.slot();
         let of_task = |(key, e): &(&EndpointId, &mut Endpoint)| {
-            let here = e.service.as_ref().zip(e.slot);
+            let placement = e.service.as_ref().zip(e.slot);
             *key == id
-                || e.of.as_ref() == Some(id)
-                || task.as_ref().is_some_and(|(name, slot)| here == Some((name, *slot)))
+                || e.primary.as_ref() == Some(id)
+                || task
+                    .as_ref()
+                    .is_some_and(|(name, slot)| placement == Some((name, *slot)))
         };
-        let (mut changed, mut keep) = (false, false);
-        for (_, e) in self.kept.endpoints.iter_mut().filter(of_task) {
+        let (mut changed, mut must_save) = (false, false);
+        for (_, e) in self.stored.endpoints.iter_mut().filter(of_task) {
             changed |= (e.running, e.healthy) != (Some(running), healthy);
-            keep |= e.healthy != healthy;
+            must_save |= e.healthy != healthy;
             (e.running, e.healthy) = (Some(running), healthy);
             // The task may have adopted the slot's current spec without a restart.
             let now = TaskOrigin::now(intent, e.service.as_ref(), e.slot);
-            if let Some(now) = now.filter(|now| now.generation == status.generation && e.made.as_ref() != Some(now)) {
-                e.made = Some(now);
+            if let Some(now) = now.filter(|now| now.generation == status.generation && e.origin.as_ref() != Some(now)) {
+                e.origin = Some(now);
                 changed = true;
             }
         }
-        if keep {
+        if must_save {
             self.save()?;
         }
         Ok(changed)
@@ -357,10 +369,12 @@ impl Endpoints {
         if group.is_empty() {
             return Ok(group);
         }
-        self.kept.resting.retain(|(_, _, until)| *until > now);
+        self.stored.quarantined.retain(|(_, _, until)| *until > now);
         for (id, e) in &group {
-            self.kept.endpoints.remove(id);
-            self.kept.resting.push((e.vni, e.offset, now + QUARANTINE.as_secs()));
+            self.stored.endpoints.remove(id);
+            self.stored
+                .quarantined
+                .push((e.vni, e.offset, now + QUARANTINE.as_secs()));
         }
         self.save()?;
         Ok(group)
@@ -368,10 +382,10 @@ impl Endpoints {
 
     fn save(&mut self) -> std::io::Result<()> {
         self.extras_log.reset(None);
-        self.kept.epoch = Some(rand::random());
-        let bytes = serde_json::to_vec_pretty(&self.kept).map_err(std::io::Error::other)?;
+        self.stored.epoch = Some(rand::random());
+        let bytes = serde_json::to_vec_pretty(&self.stored).map_err(std::io::Error::other)?;
         netd_config::write_atomic(&self.file, &bytes, 0o600)?;
-        self.extras_log.reset(self.kept.epoch);
+        self.extras_log.reset(self.stored.epoch);
         Ok(())
     }
 }
@@ -382,7 +396,7 @@ impl Endpoint {
         if self.draining {
             return EndpointState::Draining;
         }
-        if self.ended || !self.attached || !self.is_fit(intent) || !self.serves(intent) {
+        if self.ended || !self.attached || !self.is_healthy(intent) || !self.serves(intent) {
             EndpointState::Starting
         } else {
             EndpointState::Ready
@@ -392,8 +406,8 @@ impl Endpoint {
     /// Whether its slot should run another generation by now.
     pub fn is_outdated(&self, intent: &Intent) -> bool {
         let now = TaskOrigin::now(intent, self.service.as_ref(), self.slot);
-        now.zip(self.made.as_ref())
-            .is_some_and(|(now, made)| now.generation != made.generation)
+        now.zip(self.origin.as_ref())
+            .is_some_and(|(now, origin)| now.generation != origin.generation)
     }
 
     /// Joins the health set for the endpoint with that of its task. Either can take it out of use.
@@ -403,14 +417,14 @@ impl Endpoint {
 
     /// Whether the runner's reports allow traffic. If the service has a health check, one must have passed. A manually
     /// attached endpoint is checked by its owner, if at all.
-    pub fn is_fit(&self, intent: &Intent) -> bool {
+    pub fn is_healthy(&self, intent: &Intent) -> bool {
         let service = self.service.as_ref().and_then(|s| intent.services.get(s));
-        let asks = service.is_some_and(|s| match (&self.made, self.slot) {
-            (Some(made), _) => made.checked,
+        let needs_check = service.is_some_and(|s| match (&self.origin, self.slot) {
+            (Some(origin), _) => origin.has_health_check,
             (None, Some(slot)) => s.template(slot).0.health.is_some(),
             (None, None) => s.spec.health.is_some(),
         });
-        self.running != Some(false) && self.health().unwrap_or(!asks || self.slot.is_none())
+        self.running != Some(false) && self.health().unwrap_or(!needs_check || self.slot.is_none())
     }
 
     /// Whether it listens on at least one published port, if its service requires that. Each other port waits for its
@@ -425,7 +439,7 @@ impl Endpoint {
     }
 
     /// Whether it listens nowhere, or not on all published ports of its service.
-    pub fn is_silent(&self, intent: &Intent) -> bool {
+    pub fn lacks_listener(&self, intent: &Intent) -> bool {
         self.listening.is_empty() || !self.published(intent).is_subset(&self.listening)
     }
 
@@ -440,8 +454,8 @@ impl Endpoint {
 
     /// The target of one published port on this endpoint ([`Service::target`]).
     pub fn target(&self, service: &Service, port: &PublishedPort) -> Option<u16> {
-        match &self.made {
-            Some(made) => service.target_of(made.generation, &made.publish, port),
+        match &self.origin {
+            Some(origin) => service.target_of(origin.generation, &origin.publish, port),
             None => service.target(self.slot, port),
         }
     }

@@ -14,11 +14,11 @@ pub(crate) const RESERVATION: Duration = Duration::from_secs(120);
 impl Endpoints {
     pub(crate) fn reserve(&mut self, vni: Vni, offset: u32) -> std::io::Result<()> {
         let now = now_s();
-        self.kept.resting.retain(|(_, _, until)| *until > now);
-        self.kept.reserved.retain(|(_, _, until)| *until > now);
+        self.stored.quarantined.retain(|(_, _, until)| *until > now);
+        self.stored.reserved.retain(|(_, _, until)| *until > now);
         let entry = (vni, offset, now + RESERVATION.as_secs());
-        self.kept.resting.push(entry);
-        self.kept.reserved.insert(entry);
+        self.stored.quarantined.push(entry);
+        self.stored.reserved.insert(entry);
         self.save()
     }
 
@@ -26,23 +26,25 @@ impl Endpoints {
     pub(crate) fn consume_reservation(&mut self, id: &EndpointId) -> std::io::Result<()> {
         let address = self.get(id).map(|e| (e.vni, e.offset));
         let other = |(vni, offset, _): &(Vni, u32, u64)| Some((*vni, *offset)) != address;
-        if self.kept.reserved.iter().all(other) {
+        if self.stored.reserved.iter().all(other) {
             return Ok(());
         }
-        self.kept.reserved.retain(other);
-        self.kept.resting.retain(other);
+        self.stored.reserved.retain(other);
+        self.stored.quarantined.retain(other);
         self.save()
     }
 
     /// Whether a new endpoint may take this address. After its reservation has expired, it must be free.
     pub(crate) fn may_claim(&self, intent: &Intent, me: NodeId, vni: Vni, offset: u32) -> bool {
-        let (now, block, kept) = (now_s(), offset / BLOCK, &self.kept);
+        let now = now_s();
+        let block = offset / BLOCK;
+        let stored = &self.stored;
         let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
         intent.blocks.get(&vni).and_then(|blocks| blocks.get(&block)) == Some(&me)
             && intent.network_by_vni(vni).is_some_and(|(_, n)| offset < n.size() - 1)
-            && !kept.released.contains(&(vni, block))
-            && !kept.endpoints.values().any(|e| (e.vni, e.offset) == (vni, offset))
-            && (kept.reserved.iter().any(holds) || !kept.resting.iter().any(holds))
+            && !stored.released.contains(&(vni, block))
+            && !stored.endpoints.values().any(|e| (e.vni, e.offset) == (vni, offset))
+            && (stored.reserved.iter().any(holds) || !stored.quarantined.iter().any(holds))
     }
 }
 

@@ -21,16 +21,16 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         vni,
         network: "app".parse().unwrap(),
         netns: "/proc/1/ns/net".into(),
-        ours: false,
+        owns_netns: false,
         interface: "eth0".into(),
         offset,
         service: None,
         slot: None,
-        of: None,
+        primary: None,
         draining: false,
         healthy: None,
         running: None,
-        made: None,
+        origin: None,
         listening: BTreeSet::new(),
         served: false,
         attached: true,
@@ -80,7 +80,7 @@ fn a_tasks_endpoints_end_together() {
     let id = |t: &str| t.parse::<EndpointId>().unwrap();
     let mut t = Endpoints::open(&dir).unwrap();
     let part = |o| Endpoint {
-        of: Some(id("web.1")),
+        primary: Some(id("web.1")),
         ..endpoint(vni, o)
     };
     let task = [(id("web.1"), endpoint(vni, 32)), (id("web.1.db"), part(33))];
@@ -138,7 +138,7 @@ fn a_task_is_ready_on_the_ports_that_it_was_made_for() {
             listening,
             ..endpoint(vni, 32)
         };
-        e.is_silent(&intent)
+        e.lacks_listener(&intent)
     };
     assert!(
         !silent(Some(1), &[8080]) && silent(Some(1), &[9090, 443]),
@@ -159,15 +159,15 @@ fn a_task_is_ready_on_the_ports_that_it_was_made_for() {
         ..endpoint(vni, 32)
     };
     t.put([(id.clone(), task)].into()).unwrap();
-    let ready = |t: &Endpoints, i: &Intent| t.get(&id).map(|e| !e.is_silent(i));
-    t.follow(&intent);
+    let ready = |t: &Endpoints, i: &Intent| t.get(&id).map(|e| !e.lacks_listener(i));
+    t.apply_intent(&intent);
     assert_eq!(ready(&t, &intent), Some(true));
     if let Some(s) = intent.services.get_mut(&web) {
         s.rollout = None;
     }
-    t.follow(&intent);
+    t.apply_intent(&intent);
     assert_eq!(ready(&t, &intent), Some(true), "its endpoint ends with it");
-    t.note(&id, |e| e.made = None);
+    t.update_volatile(&id, |e| e.origin = None);
     assert_eq!(ready(&t, &intent), Some(false));
     std::fs::remove_dir_all(&dir).unwrap();
 }
@@ -197,26 +197,26 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     };
     let mut t = Endpoints::open(&dir).unwrap();
     t.put([(id.clone(), task)].into()).unwrap();
-    let look = |t: &mut Endpoints, intent: &Intent, on: &[(Proto, u16)]| {
-        t.note(&id, |e| e.listening = on.iter().copied().collect());
-        t.remember(intent);
+    let poll = |t: &mut Endpoints, intent: &Intent, on: &[(Proto, u16)]| {
+        t.update_volatile(&id, |e| e.listening = on.iter().copied().collect());
+        t.update_served(intent);
         t.get(&id).unwrap().state(intent)
     };
     use EndpointState::{Ready, Starting};
     use Proto::{Tcp, Udp};
-    assert_eq!(look(&mut t, &intent, &[]), Ready, "nothing is published");
+    assert_eq!(poll(&mut t, &intent, &[]), Ready, "nothing is published");
     publish(&mut intent, "8090:80");
     publish(&mut intent, "8443:443");
     publish(&mut intent, "53/udp");
-    assert_eq!(look(&mut t, &intent, &[]), Starting, "it listens nowhere yet");
-    assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Starting, "nobody asks there");
-    assert_eq!(look(&mut t, &intent, &[(Tcp, 80), (Tcp, 9000)]), Ready);
-    assert_eq!(look(&mut t, &intent, &[(Udp, 53)]), Ready);
+    assert_eq!(poll(&mut t, &intent, &[]), Starting, "it listens nowhere yet");
+    assert_eq!(poll(&mut t, &intent, &[(Tcp, 9000)]), Starting, "nobody asks there");
+    assert_eq!(poll(&mut t, &intent, &[(Tcp, 80), (Tcp, 9000)]), Ready);
+    assert_eq!(poll(&mut t, &intent, &[(Udp, 53)]), Ready);
     // Once it serves, publishing another port does not make it unready, even after netd restarts.
     let ports = std::mem::take(&mut intent.services.get_mut(&shop).unwrap().ports);
-    assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Ready);
+    assert_eq!(poll(&mut t, &intent, &[(Tcp, 9000)]), Ready);
     intent.services.get_mut(&shop).unwrap().ports = ports;
-    assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Ready);
+    assert_eq!(poll(&mut t, &intent, &[(Tcp, 9000)]), Ready);
     let row = |state| {
         let row = model::EndpointRow {
             vni,
@@ -238,17 +238,17 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     };
     for (before, after) in [(Ready, Ready), (Starting, Starting)] {
         let (mut again, row) = (Endpoints::open(&dir).unwrap(), row(before));
-        again.note(&id, |e| e.attached = true);
-        again.recall([(&row.key, &row)]);
-        assert_eq!(look(&mut again, &intent, &[(Tcp, 9000)]), after);
+        again.update_volatile(&id, |e| e.attached = true);
+        again.restore_served([(&row.key, &row)]);
+        assert_eq!(poll(&mut again, &intent, &[(Tcp, 9000)]), after);
     }
     // A restarted process must become ready again.
     t.record_status(&intent, &id, &TaskStatus::of(TaskState::Failed))
         .unwrap();
-    t.remember(&intent);
+    t.update_served(&intent);
     t.record_status(&intent, &id, &TaskStatus::of(TaskState::Running))
         .unwrap();
-    assert_eq!(look(&mut t, &intent, &[(Tcp, 9000)]), Starting);
+    assert_eq!(poll(&mut t, &intent, &[(Tcp, 9000)]), Starting);
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
@@ -302,7 +302,7 @@ fn a_task_that_is_checked_is_ready_when_it_was_found_healthy_also_after_a_restar
     assert_eq!(states(&t, &intent), [Ready, Ready, Ready]);
     let mut again = Endpoints::open(&dir).unwrap();
     for id in ["web.1", "web.1.db", "web.2"] {
-        again.note(&id.parse().unwrap(), |e| e.attached = true);
+        again.update_volatile(&id.parse().unwrap(), |e| e.attached = true);
     }
     assert_eq!(states(&again, &intent), [Ready, Ready, Ready], "after a restart");
     record_status(&mut t, &intent, true, Some(false));
@@ -339,7 +339,7 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
         health,
         ..TaskStatus::of(TaskState::Running)
     };
-    t.follow(&intent);
+    t.apply_intent(&intent);
     t.record_status(&intent, &id, &says(1, None)).unwrap();
     assert_eq!(state(&t, &intent), Some(EndpointState::Ready));
 
@@ -359,14 +359,14 @@ fn a_new_health_check_takes_no_running_task_out_before_it_has_judged_it() {
             message: String::new(),
         });
         intent.services.insert(web.clone(), service.clone());
-        t.follow(&intent);
+        t.apply_intent(&intent);
         assert_eq!(state(&t, &intent), Some(EndpointState::Ready), "{generation}");
     }
     // The runner has started checking, and netd restarts meanwhile.
     t.record_status(&intent, &id, &says(1, Some(true))).unwrap();
     let mut again = Endpoints::open(&dir).unwrap();
-    again.note(&id, |e| e.attached = true);
-    again.follow(&intent);
+    again.update_volatile(&id, |e| e.attached = true);
+    again.apply_intent(&intent);
     assert_eq!(state(&again, &intent), Some(EndpointState::Ready));
     // It has passed, so the check counts from now on.
     t.record_status(&intent, &id, &says(2, Some(true))).unwrap();

@@ -13,9 +13,9 @@ use model::{Intent, NodeId, Vni, intent::BLOCK};
 use super::{Endpoints, now_s};
 
 /// Idle time before a block is returned; longer than replacing a task takes.
-const UNUSED: Duration = Duration::from_secs(10 * 60);
+const RELEASE_AFTER: Duration = Duration::from_secs(10 * 60);
 /// How long the intent must show a block as gone before its mark is cleared. The view on disk lags by about a second.
-const SURE: Duration = Duration::from_secs(60);
+const UNMARK_AFTER: Duration = Duration::from_secs(60);
 
 /// A block: network and number.
 type Block = (Vni, u32);
@@ -27,23 +27,23 @@ pub struct UnusedBlocks {
     gone: BTreeMap<Block, Instant>,
 }
 
-/// The blocks that have been in a set for `long`.
-fn lasting(
+/// The blocks that have been in a set for `duration`.
+fn in_set_for(
     since: &mut BTreeMap<Block, Instant>,
     set: &BTreeSet<Block>,
     now: Instant,
-    long: Duration,
+    duration: Duration,
 ) -> BTreeSet<Block> {
     since.retain(|block, _| set.contains(block));
     for block in set {
         since.entry(*block).or_insert(now);
     }
-    let is_due = |(_, then): &(&Block, &Instant)| now.duration_since(**then) >= long;
+    let is_due = |(_, then): &(&Block, &Instant)| now.duration_since(**then) >= duration;
     since.iter().filter(is_due).map(|(block, _)| *block).collect()
 }
 
 impl Endpoints {
-    /// Marks blocks unused for [`UNUSED`] as released, and forgets those already returned. Returns the released blocks
+    /// Marks blocks unused for [`RELEASE_AFTER`] as released, and forgets those already returned. Returns the released blocks
     /// that the intent still lists, to report to a manager. Changes nothing if the disk write fails.
     pub fn release(
         &mut self,
@@ -55,32 +55,32 @@ impl Endpoints {
         let blocks = intent
             .blocks
             .iter()
-            .flat_map(|(vni, all)| all.iter().map(|(k, of)| (*vni, *k, *of)));
+            .flat_map(|(vni, all)| all.iter().map(|(k, owner)| (*vni, *k, *owner)));
         let mine: BTreeSet<Block> = blocks
-            .filter(|(_, _, of)| *of == me)
+            .filter(|(_, _, owner)| *owner == me)
             .map(|(vni, k, _)| (vni, k))
             .collect();
         let at = now_s();
-        let resting = self.kept.resting.iter().filter(|(_, _, until)| *until > at);
-        let used = self.kept.endpoints.values().map(|e| (e.vni, e.offset));
-        let used = used.chain(resting.map(|(vni, offset, _)| (*vni, *offset)));
+        let quarantined = self.stored.quarantined.iter().filter(|(_, _, until)| *until > at);
+        let used = self.stored.endpoints.values().map(|e| (e.vni, e.offset));
+        let used = used.chain(quarantined.map(|(vni, offset, _)| (*vni, *offset)));
         let used: BTreeSet<Block> = used.map(|(vni, offset)| (vni, offset / BLOCK)).collect();
         let idle = mine.difference(&used).copied().collect();
-        let gone = self.kept.released.difference(&mine).copied().collect();
-        let before = self.kept.released.clone();
-        self.kept
+        let gone = self.stored.released.difference(&mine).copied().collect();
+        let before = self.stored.released.clone();
+        self.stored
             .released
-            .extend(lasting(&mut unused.unused, &idle, now, UNUSED));
-        let sure = lasting(&mut unused.gone, &gone, now, SURE);
-        self.kept.released.retain(|block| !sure.contains(block));
-        if self.kept.released != before
+            .extend(in_set_for(&mut unused.unused, &idle, now, RELEASE_AFTER));
+        let confirmed = in_set_for(&mut unused.gone, &gone, now, UNMARK_AFTER);
+        self.stored.released.retain(|block| !confirmed.contains(block));
+        if self.stored.released != before
             && let Err(e) = self.save()
         {
-            self.kept.released = before;
+            self.stored.released = before;
             return Err(e);
         }
         let mut out: BTreeMap<Vni, BTreeSet<u32>> = BTreeMap::new();
-        for (vni, k) in self.kept.released.intersection(&mine) {
+        for (vni, k) in self.stored.released.intersection(&mine) {
             out.entry(*vni).or_default().insert(*k);
         }
         Ok(out)
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(t.release(&mut unused, &intent, me, at(9)).unwrap(), none);
         t.remove(&"b".parse().unwrap()).unwrap();
         assert_eq!(t.release(&mut unused, &intent, me, at(10)).unwrap(), none);
-        t.kept.resting.clear();
+        t.stored.quarantined.clear();
         assert_eq!(t.release(&mut unused, &intent, me, at(11)).unwrap(), none);
         let due = BTreeMap::from([(vni, BTreeSet::from([15]))]);
         assert_eq!(t.release(&mut unused, &intent, me, at(21)).unwrap(), due);

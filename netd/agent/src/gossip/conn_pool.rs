@@ -10,9 +10,9 @@ use model::{ids::NodeId, intent::Intent};
 use netd_identity::{PeerId, admit_node};
 
 /// Idle timeout. The accepting side waits longer, so that this side closes first.
-const IDLE: Duration = Duration::from_secs(60);
-/// None lives longer: in a cluster of more than [`POOL_SIZE`] nodes the partners change by that.
-const LIFE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Closing old connections rotates the partners in a cluster of more than [`POOL_SIZE`] nodes.
+const MAX_AGE: Duration = Duration::from_secs(300);
 
 /// A connection to a node.
 #[derive(Debug)]
@@ -20,10 +20,10 @@ pub(super) struct Conn<S> {
     pub(super) stream: S,
     pub(super) peer: PeerId,
     pub(super) addr: SocketAddr,
-    /// When it was made.
-    pub(super) made: Duration,
+
+    pub(super) opened_at: Duration,
     /// The generation of this node's certificate at the handshake (`Tls::replaced`).
-    pub(super) with: u64,
+    pub(super) cert_generation: u64,
 }
 
 /// The current state against which pooled connections are validated.
@@ -32,12 +32,14 @@ pub(super) struct PoolContext<'a> {
     pub(super) time: Duration,
     pub(super) intent: &'a Intent,
     /// The generation of this node's certificate.
-    pub(super) with: u64,
+    pub(super) cert_generation: u64,
 }
 
 impl PoolContext<'_> {
-    fn fits<S>(&self, c: &Conn<S>) -> bool {
-        c.with == self.with && self.time.saturating_sub(c.made) < LIFE && admit_node(self.intent, &c.peer).is_ok()
+    fn is_valid<S>(&self, c: &Conn<S>) -> bool {
+        c.cert_generation == self.cert_generation
+            && self.time.saturating_sub(c.opened_at) < MAX_AGE
+            && admit_node(self.intent, &c.peer).is_ok()
     }
 }
 
@@ -63,7 +65,7 @@ impl<S> ConnPool<S> {
     pub(super) fn put(&mut self, now: PoolContext<'_>, c: Conn<S>) {
         self.sweep(now);
         let room = self.0.len() < POOL_SIZE || self.0.contains_key(&c.peer.node);
-        if room && now.fits(&c) {
+        if room && now.is_valid(&c) {
             self.0.insert(c.peer.node, (now.time, c));
         }
     }
@@ -71,7 +73,7 @@ impl<S> ConnPool<S> {
     /// Closes invalid connections.
     pub(super) fn sweep(&mut self, now: PoolContext<'_>) {
         self.0
-            .retain(|_, (used, c)| now.time.saturating_sub(*used) < IDLE && now.fits(c));
+            .retain(|_, (used, c)| now.time.saturating_sub(*used) < IDLE_TIMEOUT && now.is_valid(c));
     }
 
     /// The nodes with a pooled connection.
@@ -127,7 +129,7 @@ mod tests {
     }
 
     /// A fake connection. The stream's reference count shows whether it is open.
-    fn conn(i: u64, made: Duration, stream: &Rc<()>) -> Conn<Rc<()>> {
+    fn conn(i: u64, opened_at: Duration, stream: &Rc<()>) -> Conn<Rc<()>> {
         Conn {
             stream: stream.clone(),
             peer: PeerId {
@@ -138,55 +140,59 @@ mod tests {
                 until: SystemTime::now() + S * 3600,
             },
             addr: addr(i),
-            made,
-            with: 0,
+            opened_at,
+            cert_generation: 0,
         }
     }
 
     fn at(time: Duration, intent: &Intent) -> PoolContext<'_> {
-        PoolContext { time, intent, with: 0 }
+        PoolContext {
+            time,
+            intent,
+            cert_generation: 0,
+        }
     }
 
     /// Two kept connections, to nodes 1 and 2, and how many are open.
     fn two() -> (ConnPool<Rc<()>>, impl Fn() -> usize) {
         let open = Rc::new(());
-        let (mut kept, all) = (ConnPool::default(), intent(1..=2));
+        let (mut pool, all) = (ConnPool::default(), intent(1..=2));
         for i in 1..=2 {
-            kept.put(at(S, &all), conn(i, S, &open));
+            pool.put(at(S, &all), conn(i, S, &open));
         }
         let count = move || Rc::strong_count(&open) - 1;
         assert_eq!(count(), 2);
-        (kept, count)
+        (pool, count)
     }
 
     #[test]
     fn what_is_put_back_is_taken_again() {
-        let (mut kept, open) = two();
+        let (mut pool, open) = two();
         let all = intent(1..=2);
-        let c = kept.take(at(S * 2, &all), NodeId(1), addr(1)).unwrap();
-        assert!(kept.take(at(S * 2, &all), NodeId(1), addr(1)).is_none(), "it is in use");
-        kept.put(at(S * 2, &all), c);
-        assert_eq!((kept.nodes(), open()), (vec![NodeId(1), NodeId(2)], 2));
+        let c = pool.take(at(S * 2, &all), NodeId(1), addr(1)).unwrap();
+        assert!(pool.take(at(S * 2, &all), NodeId(1), addr(1)).is_none(), "it is in use");
+        pool.put(at(S * 2, &all), c);
+        assert_eq!((pool.nodes(), open()), (vec![NodeId(1), NodeId(2)], 2));
         // The node has moved, so the connection to its old address is closed.
-        assert!(kept.take(at(S * 2, &all), NodeId(1), addr(9)).is_none());
+        assert!(pool.take(at(S * 2, &all), NodeId(1), addr(9)).is_none());
         assert_eq!(open(), 1);
     }
 
     #[test]
     fn they_are_bounded() {
         let open = Rc::new(());
-        let (mut kept, all) = (ConnPool::default(), intent(1..=100));
+        let (mut pool, all) = (ConnPool::default(), intent(1..=100));
         for i in 1..=100 {
-            kept.put(at(S, &all), conn(i, S, &open));
+            pool.put(at(S, &all), conn(i, S, &open));
         }
         assert_eq!(
-            (kept.nodes().len(), Rc::strong_count(&open) - 1),
+            (pool.nodes().len(), Rc::strong_count(&open) - 1),
             (POOL_SIZE, POOL_SIZE)
         );
         // A second one to the same node takes the place of the first.
-        kept.put(at(S, &all), conn(1, S, &open));
+        pool.put(at(S, &all), conn(1, S, &open));
         assert_eq!(
-            (kept.nodes().len(), Rc::strong_count(&open) - 1),
+            (pool.nodes().len(), Rc::strong_count(&open) - 1),
             (POOL_SIZE, POOL_SIZE)
         );
     }
@@ -194,56 +200,56 @@ mod tests {
     #[test]
     fn the_log_closes_them() {
         // Node 2 was removed.
-        let (mut kept, open) = two();
-        kept.sweep(at(S * 2, &intent(1..=1)));
-        assert_eq!((kept.nodes(), open()), (vec![NodeId(1)], 1));
+        let (mut pool, open) = two();
+        pool.sweep(at(S * 2, &intent(1..=1)));
+        assert_eq!((pool.nodes(), open()), (vec![NodeId(1)], 1));
         // Removed while it is in use: it is not put back.
-        let (mut kept, open) = two();
-        let c = kept.take(at(S * 2, &intent(1..=2)), NodeId(2), addr(2)).unwrap();
-        kept.put(at(S * 2, &intent(1..=1)), c);
-        assert_eq!((kept.nodes(), open()), (vec![NodeId(1)], 1));
+        let (mut pool, open) = two();
+        let c = pool.take(at(S * 2, &intent(1..=2)), NodeId(2), addr(2)).unwrap();
+        pool.put(at(S * 2, &intent(1..=1)), c);
+        assert_eq!((pool.nodes(), open()), (vec![NodeId(1)], 1));
         // `take` checks too, even without a sweep.
-        let (mut kept, open) = two();
-        assert!(kept.take(at(S * 2, &intent(1..=1)), NodeId(2), addr(2)).is_none());
+        let (mut pool, open) = two();
+        assert!(pool.take(at(S * 2, &intent(1..=1)), NodeId(2), addr(2)).is_none());
         assert_eq!(open(), 1);
         // Another node under the same number, with another key.
-        let (mut kept, open) = two();
+        let (mut pool, open) = two();
         let mut other = intent(1..=2);
         other.nodes.get_mut(&NodeId(2)).unwrap().key = key(7);
-        kept.sweep(at(S * 2, &other));
-        assert_eq!((kept.nodes(), open()), (vec![NodeId(1)], 1));
+        pool.sweep(at(S * 2, &other));
+        assert_eq!((pool.nodes(), open()), (vec![NodeId(1)], 1));
     }
 
     #[test]
     fn certificates_close_them() {
         // This node has a new certificate.
-        let (mut kept, open) = two();
+        let (mut pool, open) = two();
         let all = intent(1..=2);
-        kept.sweep(PoolContext {
-            with: 1,
+        pool.sweep(PoolContext {
+            cert_generation: 1,
             ..at(S * 2, &all)
         });
         assert_eq!(open(), 0);
         // The peer's certificate has expired.
         let mut old = conn(1, S, &Rc::new(()));
         old.peer.until = UNIX_EPOCH;
-        kept.put(at(S * 2, &all), old);
-        assert_eq!(kept.nodes(), []);
+        pool.put(at(S * 2, &all), old);
+        assert_eq!(pool.nodes(), []);
     }
 
     #[test]
     fn time_closes_them() {
-        let (mut kept, open) = two();
+        let (mut pool, open) = two();
         let all = intent(1..=2);
         let mut now = S;
         // Even a connection in constant use expires.
-        while now + IDLE / 2 < S + LIFE {
-            now += IDLE / 2;
-            let c = kept.take(at(now, &all), NodeId(1), addr(1)).unwrap();
-            kept.put(at(now, &all), c);
+        while now + IDLE_TIMEOUT / 2 < S + MAX_AGE {
+            now += IDLE_TIMEOUT / 2;
+            let c = pool.take(at(now, &all), NodeId(1), addr(1)).unwrap();
+            pool.put(at(now, &all), c);
         }
-        assert_eq!((kept.nodes(), open()), (vec![NodeId(1)], 1), "node 2's was not used");
-        assert!(kept.take(at(S + LIFE, &all), NodeId(1), addr(1)).is_none());
+        assert_eq!((pool.nodes(), open()), (vec![NodeId(1)], 1), "node 2's was not used");
+        assert!(pool.take(at(S + MAX_AGE, &all), NodeId(1), addr(1)).is_none());
         assert_eq!(open(), 0);
     }
 }

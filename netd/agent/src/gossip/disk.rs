@@ -22,7 +22,7 @@ pub(super) struct GossipDisk {
     dir: PathBuf,
 }
 
-fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<> {
+fn disk_error(path: &Path) -> impl FnOnce(std::io::Error) -> GossipError + use<> {
     let path = path.to_owned();
     move |source| GossipError::Disk { path, source }
 }
@@ -31,7 +31,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
     match fs::read(path) {
         Ok(b) => Ok(Some(b)),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(failed(path)(e)),
+        Err(e) => Err(disk_error(path)(e)),
     }
 }
 
@@ -39,21 +39,21 @@ impl GossipDisk {
     /// Opens the directory, starts a new generation and reads the last view. An unreadable view counts as empty.
     pub(super) fn open(state_dir: &Path) -> Result<(GossipDisk, Reservation, SavedView), GossipError> {
         let dir = state_dir.join(FOLDER);
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-        made.map_err(failed(&dir))?;
-        let spoilt =
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+        created.map_err(disk_error(&dir))?;
+        let warn_corrupt =
             |what: &str| tracing::warn!(dir = %dir.display(), "cannot parse gossip's {what}; ignoring the file");
         let counters = match read(&dir.join(COUNTERS))? {
             None => Counters::default(),
             Some(b) => serde_json::from_slice(&b).unwrap_or_else(|_| {
-                spoilt("counters");
+                warn_corrupt("counters");
                 Counters::default()
             }),
         };
         let view = match read(&dir.join(VIEW))? {
             None => SavedView::default(),
             Some(b) => postcard::from_bytes(&b).unwrap_or_else(|_| {
-                spoilt("last view");
+                warn_corrupt("last view");
                 SavedView::default()
             }),
         };
@@ -68,18 +68,18 @@ impl GossipDisk {
     pub(super) fn save_counters(&self, counters: Counters) -> Result<(), GossipError> {
         let path = self.dir.join(COUNTERS);
         let json = serde_json::to_vec(&counters).unwrap_or_default();
-        write_atomic(&path, &json, 0o600).map_err(failed(&path))
+        write_atomic(&path, &json, 0o600).map_err(disk_error(&path))
     }
 
     /// Starts writing at once, on another thread. Dropping the future does not cancel the write.
     pub(super) fn save_view(&self, view: SavedView) -> impl Future<Output = Result<(), GossipError>> + use<> {
         let path = self.dir.join(VIEW);
-        let failed = failed(&path);
+        let disk_error = disk_error(&path);
         let writing = tokio::task::spawn_blocking(move || {
             let bytes = postcard::to_allocvec(&view).map_err(std::io::Error::other)?;
             write_atomic(&path, &bytes, 0o600)
         });
-        async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(failed) }
+        async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(disk_error) }
     }
 
     /// Deletes the view, because this node is giving up its identity.

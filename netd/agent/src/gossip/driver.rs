@@ -26,7 +26,7 @@ const READ_BURST: usize = 256;
 /// Runs until it is aborted.
 pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
     let mut intent = shared.intent.clone();
-    let mut certified = shared.tls.replaced();
+    let mut cert_replaced = shared.tls.replaced();
     // One extra byte, to detect oversized datagrams.
     let mut buf = vec![0; MAX_PACKET + 1];
     let mut driver = Driver {
@@ -46,9 +46,9 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
             Ok(()) = intent.changed() => {
                 let new = intent.borrow_and_update().clone();
                 shared.handle(GossipEvent::Intent(new));
-                shared.with_kept(|kept, now| kept.sweep(now));
+                shared.with_pool(|pool, now| pool.sweep(now));
             }
-            Ok(()) = certified.changed() => shared.with_kept(|kept, now| kept.sweep(now)),
+            Ok(()) = cert_replaced.changed() => shared.with_pool(|pool, now| pool.sweep(now)),
             Some(Ok((node, outcome))) = driver.pings.join_next() => {
                 tracing::debug!(%node, ?outcome, "direct ping");
                 shared.handle(GossipEvent::Pinged { node, outcome });
@@ -114,9 +114,9 @@ impl Driver {
     fn start_comparison(&mut self) {
         while self.comparisons.try_join_next().is_some() {}
         let busy = self.comparisons.len();
-        let idle = self.shared.with_kept(|kept, now| {
-            kept.sweep(now);
-            kept.nodes()
+        let idle = self.shared.with_pool(|pool, now| {
+            pool.sweep(now);
+            pool.nodes()
         });
         for action in self.shared.handle(GossipEvent::Connections { idle: &idle, busy }) {
             if let GossipAction::Compare { node, addr } = action {
@@ -183,7 +183,7 @@ fn receive(shared: &GossipShared, packet: &[u8]) {
 }
 
 /// A dual-stack socket needs IPv4 addresses in mapped form (RFC 4291 2.5.5.2).
-fn reach(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
+fn destination_for(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (listen, to.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(a)) => SocketAddr::new(a.to_ipv6_mapped().into(), to.port()),
         _ => to,
@@ -198,7 +198,7 @@ async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<(SocketAddr, Vec<
         match sealed {
             Some(Ok(packet)) => {
                 // Treat this as packet loss. Probes detect an unreachable peer.
-                if let Err(e) = udp.send_to(&packet, reach(shared.listen, addr)).await {
+                if let Err(e) = udp.send_to(&packet, destination_for(shared.listen, addr)).await {
                     tracing::trace!(%addr, error = %e, "a datagram was not sent");
                 }
             }

@@ -17,7 +17,7 @@ use model::{
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
-fn pair(n: u8) -> Option<Ed25519KeyPair> {
+fn key_pair(n: u8) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&[n; 32]).ok()
 }
 
@@ -32,8 +32,8 @@ fn member(n: u8) -> Member {
 fn intent() -> Intent {
     let mut intent = testing::example_intent();
     for n in [1, 2] {
-        if let (Some(node), Some(pair)) = (intent.nodes.get_mut(&NodeId(u64::from(n))), pair(n)) {
-            node.key = pair.public_key().as_ref().to_vec();
+        if let (Some(node), Some(key_pair)) = (intent.nodes.get_mut(&NodeId(u64::from(n))), key_pair(n)) {
+            node.key = key_pair.public_key().as_ref().to_vec();
         }
     }
     intent
@@ -45,7 +45,7 @@ fn core(n: u8, last: SavedView) -> Option<GossipNode> {
     let options = GossipOptions {
         me,
         addr,
-        signer: RowSigner::new("c1", pair(n)?),
+        signer: RowSigner::new("c1", key_pair(n)?),
         seed: 1,
         limits: GossipLimits::default(),
     };
@@ -65,7 +65,7 @@ fn core(n: u8, last: SavedView) -> Option<GossipNode> {
 }
 
 /// Runs timers, packets and publishing for a while.
-fn live(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
+fn run_tick(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
     *now += Duration::from_millis(150);
     let sent = |action| match action {
         GossipAction::Send { plain, .. } => Some(plain),
@@ -78,21 +78,21 @@ fn live(core: &mut GossipNode, now: &mut Duration) -> Vec<Vec<u8>> {
 }
 
 /// The input is packet plaintexts, each with a two-byte length prefix.
-pub fn packets(mut octets: &[u8]) {
+pub fn packets(mut bytes: &[u8]) {
     let Some(mut core) = core(1, SavedView::default()) else {
         return;
     };
     let mut now = Duration::ZERO;
-    while let Some((len, rest)) = octets.split_first_chunk::<2>() {
+    while let Some((len, rest)) = bytes.split_first_chunk::<2>() {
         let (piece, rest) = rest.split_at(usize::from(u16::from_be_bytes(*len)).min(rest.len()));
         let _ = core.handle(now, GossipEvent::Datagram(piece));
-        live(&mut core, &mut now);
-        octets = rest;
+        run_tick(&mut core, &mut now);
+        bytes = rest;
     }
 }
 
 /// The packets in which node 2 announces itself.
-fn said() -> Vec<Vec<u8>> {
+fn announcement_packets() -> Vec<Vec<u8>> {
     let Some(mut other) = core(2, SavedView::default()) else {
         return Vec::new();
     };
@@ -100,7 +100,7 @@ fn said() -> Vec<Vec<u8>> {
     let mut out = Vec::new();
     let _ = other.put(now, key(), RowBody::Tombstone);
     for _ in 0..12 {
-        out.extend(live(&mut other, &mut now));
+        out.extend(run_tick(&mut other, &mut now));
     }
     out
 }
@@ -111,18 +111,15 @@ fn key() -> RowKey {
 
 pub fn packet_seeds() -> Vec<Vec<u8>> {
     let framed = |p: &Vec<u8>| [&u16::try_from(p.len()).unwrap_or(0).to_be_bytes(), p.as_slice()].concat();
-    let all: Vec<Vec<u8>> = said().iter().map(framed).collect();
+    let all: Vec<Vec<u8>> = announcement_packets().iter().map(framed).collect();
     let mut out = vec![all.concat()];
     out.extend(all);
     out
 }
 
 /// Handles a TCP message at any step of the conversation.
-pub fn stream(octets: &[u8]) {
-    let (Ok(m), Some(mut core)) = (
-        postcard::from_bytes::<TcpMessage>(octets),
-        core(1, SavedView::default()),
-    ) else {
+pub fn stream(bytes: &[u8]) {
+    let (Ok(m), Some(mut core)) = (postcard::from_bytes::<TcpMessage>(bytes), core(1, SavedView::default())) else {
         return;
     };
     let mut now = Duration::from_secs(1);
@@ -138,7 +135,7 @@ pub fn stream(octets: &[u8]) {
     ] {
         let _ = core.compare(now, &mut state, NodeId(2), m.clone());
     }
-    live(&mut core, &mut now);
+    run_tick(&mut core, &mut now);
 }
 
 pub fn stream_seeds() -> Vec<Vec<u8>> {
@@ -180,13 +177,13 @@ pub fn stream_seeds() -> Vec<Vec<u8>> {
 }
 
 /// The last view on disk.
-pub fn last_view(octets: &[u8]) {
-    if let Ok(view) = postcard::from_bytes::<SavedView>(octets)
+pub fn last_view(bytes: &[u8]) {
+    if let Ok(view) = postcard::from_bytes::<SavedView>(bytes)
         && let Some(mut core) = core(1, view)
     {
         let mut now = Duration::ZERO;
         for _ in 0..3 {
-            live(&mut core, &mut now);
+            run_tick(&mut core, &mut now);
         }
     }
 }
@@ -207,7 +204,7 @@ pub fn view_seeds() -> Vec<Vec<u8>> {
         version: 4,
         body: RowBody::Tombstone,
     };
-    if let Some(signed) = pair(2).and_then(|p| RowSigner::new("c1", p).sign(row).ok()) {
+    if let Some(signed) = key_pair(2).and_then(|p| RowSigner::new("c1", p).sign(row).ok()) {
         signed.encode(&mut view.rows);
     }
     vec![postcard::to_allocvec(&view).unwrap_or_default()]

@@ -1,6 +1,6 @@
 //! Gossip: who is alive, and every node's rows.
 //!
-//! Datagrams (sealed with the cluster's key, at most 1,400 octets) carry SWIM and news; TCP with mutual TLS on the same
+//! Datagrams (sealed with the cluster's key, at most 1,400 bytes) carry SWIM and news; TCP with mutual TLS on the same
 //! port carries what datagrams may lose: every second or two a node compares members and rows with another one
 //! (anti-entropy), and a death that SWIM reports is confirmed by a direct ping before it counts.
 //!
@@ -46,7 +46,7 @@ use tokio_rustls::client::TlsStream;
 pub use streams::IncomingStream;
 
 /// How long leaving may take.
-const LEAVE: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct GossipConfig {
@@ -83,7 +83,7 @@ type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 struct GossipShared {
     core: Mutex<GossipNode>,
     disk: GossipDisk,
-    kept: Mutex<Connections>,
+    pool: Mutex<Connections>,
     streams: ArcSwapOption<mpsc::Sender<IncomingStream>>,
     keys: ArcSwap<Keyring>,
     tls: Arc<Tls>,
@@ -110,7 +110,7 @@ impl GossipShared {
 struct Tasks(Mutex<Vec<JoinHandle<()>>>);
 
 impl Tasks {
-    fn end(&self) -> Vec<JoinHandle<()>> {
+    fn abort_all(&self) -> Vec<JoinHandle<()>> {
         let all = std::mem::take(&mut *self.0.lock().unwrap_or_else(|e| e.into_inner()));
         for t in &all {
             t.abort();
@@ -121,22 +121,22 @@ impl Tasks {
 
 impl Drop for Tasks {
     fn drop(&mut self) {
-        self.end();
+        self.abort_all();
     }
 }
 
 /// Reads the last facts from disk, for a node that cannot gossip now.
 pub fn last_facts(
     state_dir: &std::path::Path,
-    about: &LockedNode,
+    node: &LockedNode,
     intent: Arc<Intent>,
 ) -> Result<Arc<Facts>, GossipError> {
     let (_, reservation, last) = GossipDisk::open(state_dir)?;
     let options = GossipOptions {
-        me: about.node,
+        me: node.node,
         addr: SocketAddr::from(([0, 0, 0, 0], 0)),
         // Nothing is sent, so nothing is signed: any key will do.
-        signer: NodeKey::generate()?.signer(&about.cluster)?,
+        signer: NodeKey::generate()?.signer(&node.cluster)?,
         seed: 0,
         limits: GossipLimits::default(),
     };
@@ -183,7 +183,7 @@ impl Gossip {
         let shared = Arc::new(GossipShared {
             core: Mutex::new(core),
             disk,
-            kept: Mutex::default(),
+            pool: Mutex::default(),
             streams: ArcSwapOption::empty(),
             keys: ArcSwap::from_pointee(keys),
             tls: config.tls,
@@ -229,7 +229,7 @@ impl Gossip {
     }
 
     /// Keys of this node's rows, including those from before a restart. The caller removes stale ones.
-    pub fn own(&self) -> Vec<RowKey> {
+    pub fn own_keys(&self) -> Vec<RowKey> {
         self.shared.lock().own_keys()
     }
 
@@ -252,22 +252,22 @@ impl Gossip {
     /// Contacts the seeds, and keeps retrying them while no peer is known. Returns whether one answered now.
     pub async fn join(&self, seeds: &[SocketAddr]) -> bool {
         self.shared.handle(GossipEvent::Seeds(seeds));
-        let mut met = false;
+        let mut answered = false;
         for seed in seeds.iter().filter(|s| **s != self.shared.listen) {
             match tcp::sync(&self.shared, *seed, None).await {
                 Ok(()) => {
-                    met = true;
+                    answered = true;
                     // The caller reads the facts next.
                     self.shared.handle(GossipEvent::PublishNow);
                 }
                 Err(e) => tracing::debug!(%seed, error = %e, "cannot reach a gossip seed"),
             }
         }
-        met
+        answered
     }
 
     /// Changes this node's advertised address.
-    pub fn moved(&self, addr: SocketAddr) {
+    pub fn set_address(&self, addr: SocketAddr) {
         self.shared.handle(GossipEvent::Moved(addr));
         self.shared.wake.notify_one();
     }
@@ -278,7 +278,7 @@ impl Gossip {
         self.shared.wake.notify_one();
         // Best effort: the log decides membership.
         let mut left = self.shared.left.subscribe();
-        let _ = tokio::time::timeout(LEAVE, left.wait_for(|l| *l)).await;
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, left.wait_for(|l| *l)).await;
     }
 
     /// Saves the view now, without waiting for the periodic save.
@@ -294,11 +294,11 @@ impl Gossip {
     /// Saves the view and closes the port, for all handles. Peers see a dead daemon and leave the data path unchanged.
     /// To leave permanently, call [`Gossip::leave`] first.
     pub async fn stop(&self) -> Result<(), GossipError> {
-        for t in self.tasks.end() {
+        for t in self.tasks.abort_all() {
             // An aborted task returns an error.
             let _ = t.await;
         }
-        self.shared.with_kept(|kept, _| kept.clear());
+        self.shared.with_pool(|pool, _| pool.clear());
         self.flush().await
     }
 

@@ -33,17 +33,17 @@ use super::{
 };
 
 /// The longest message, in bytes. It fits the members of a large cluster, or a full batch of rows or pages.
-const MAX: usize = 4 << 20;
+const MAX_MESSAGE: usize = 4 << 20;
 /// Maximum concurrent inbound connections.
 const MAX_CONNECTIONS: usize = 256;
 /// Maximum idle inbound connections. The rest stay free for pings, because a rejected ping makes this daemon look dead.
-const MAX_WAITING: usize = 64;
+const MAX_IDLE: usize = 64;
 /// Timeout for each step of a conversation.
-const STEP: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout of an inbound connection; longer than the dialling side's.
-const PATIENCE: Duration = Duration::from_secs(90);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Ping timeout once connected. The host is then alive, and only its daemon is in doubt.
-const PONG: Duration = Duration::from_secs(1);
+const PONG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed accept, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -52,20 +52,20 @@ fn decode(bytes: &[u8]) -> Result<TcpMessage> {
 }
 
 async fn read(from: &mut (impl AsyncRead + Unpin)) -> Result<TcpMessage> {
-    decode(&timeout(STEP, frame::read_bytes(from, MAX)).await??)
+    decode(&timeout(STEP_TIMEOUT, frame::read_bytes(from, MAX_MESSAGE)).await??)
 }
 
 async fn write(to: &mut (impl AsyncWrite + Unpin), m: &TcpMessage) -> Result<()> {
     let bytes = postcard::to_allocvec(m).map_err(Error::other)?;
     let frame = frame::encode_bytes(&bytes)?;
-    timeout(STEP, async {
+    timeout(STEP_TIMEOUT, async {
         to.write_all(&frame).await?;
         to.flush().await
     })
     .await?
 }
 
-fn odd() -> Error {
+fn unexpected_message() -> Error {
     Error::new(ErrorKind::InvalidData, "the peer sent an unexpected gossip message")
 }
 
@@ -83,13 +83,13 @@ struct Conversation<'a, S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
-    async fn hear(&mut self) -> Result<TcpMessage> {
+    async fn receive(&mut self) -> Result<TcpMessage> {
         let m = read(self.stream).await?;
         admit(self.shared, self.peer)?;
         Ok(m)
     }
 
-    async fn say(&mut self, m: &TcpMessage) -> Result<()> {
+    async fn send(&mut self, m: &TcpMessage) -> Result<()> {
         admit(self.shared, self.peer)?;
         write(self.stream, m).await
     }
@@ -115,23 +115,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
     async fn finish(&mut self, mut state: Comparison, mut message: TcpMessage) -> Result<()> {
         loop {
             if let Some(reply) = self.step(&mut state, message)? {
-                self.say(&reply).await?;
+                self.send(&reply).await?;
             }
             if state == Comparison::Finished {
                 return Ok(());
             }
-            message = self.hear().await?;
+            message = self.receive().await?;
         }
     }
 }
 
 /// Accepts connections until aborted, which closes them all.
 pub(super) async fn serve(shared: Arc<GossipShared>, tcp: TcpListener) {
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let waiting = Arc::new(Semaphore::new(MAX_WAITING));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let idle_permits = Arc::new(Semaphore::new(MAX_IDLE));
     let mut open = JoinSet::new();
     loop {
-        let Ok(permit) = room.clone().acquire_owned().await else {
+        let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
         let (stream, from) = match tcp.accept().await {
@@ -143,19 +143,20 @@ pub(super) async fn serve(shared: Arc<GossipShared>, tcp: TcpListener) {
             }
         };
         while open.try_join_next().is_some() {}
-        let (shared, waiting) = (shared.clone(), waiting.clone());
+        let shared = shared.clone();
+        let idle_permits = idle_permits.clone();
         open.spawn(async move {
             let _permit = permit;
-            if let Err(e) = answer(&shared, stream, &waiting).await {
+            if let Err(e) = serve_connection(&shared, stream, &idle_permits).await {
                 tracing::debug!(%from, error = %e, "gossip: a connection ended");
             }
         });
     }
 }
 
-async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>) -> Result<()> {
+async fn serve_connection(shared: &GossipShared, tcp: TcpStream, idle_permits: &Arc<Semaphore>) -> Result<()> {
     tcp.set_nodelay(true)?;
-    let stranger = |e: Error| {
+    let count_refusal = |e: Error| {
         shared.handle(GossipEvent::ConnectionRefused);
         e
     };
@@ -163,14 +164,20 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
     let mut replaced = shared.tls.replaced();
     let mut intent = shared.intent.clone();
     let acceptor = shared.tls.acceptor();
-    let mut s = timeout(STEP, acceptor.accept(tcp)).await?.map_err(stranger)?;
+    let mut s = timeout(STEP_TIMEOUT, acceptor.accept(tcp))
+        .await?
+        .map_err(count_refusal)?;
     let peer = PeerId::of(s.get_ref().1).map_err(Error::other)?;
-    admit(shared, &peer).map_err(stranger)?;
+    admit(shared, &peer).map_err(count_refusal)?;
     let mut conn_permit: Option<OwnedSemaphorePermit> = None;
     loop {
         let next = {
-            let mut read = pin!(frame::read_bytes(&mut s, MAX));
-            let mut over = pin!(sleep(if conn_permit.is_some() { PATIENCE } else { STEP }));
+            let mut read = pin!(frame::read_bytes(&mut s, MAX_MESSAGE));
+            let mut deadline = pin!(sleep(if conn_permit.is_some() {
+                IDLE_TIMEOUT
+            } else {
+                STEP_TIMEOUT
+            }));
             loop {
                 tokio::select! {
                     got = &mut read => break Some(got),
@@ -181,7 +188,7 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
                     }
                     // Trust may have changed. The peer reconnects and is checked again.
                     _ = replaced.changed() => break None,
-                    () = &mut over => break None,
+                    () = &mut deadline => break None,
                 }
             }
         };
@@ -207,17 +214,17 @@ async fn answer(shared: &GossipShared, tcp: TcpStream, waiting: &Arc<Semaphore>)
                 return s.shutdown().await;
             }
             offer @ TcpMessage::Offer { .. } => {
-                let mut talk = Conversation {
+                let mut conversation = Conversation {
                     shared,
                     peer: &peer,
                     stream: &mut s,
                 };
-                talk.finish(Comparison::AwaitOffer, offer).await?;
+                conversation.finish(Comparison::AwaitOffer, offer).await?;
             }
-            _ => return Err(odd()),
+            _ => return Err(unexpected_message()),
         }
         if conn_permit.is_none() {
-            match waiting.clone().try_acquire_owned() {
+            match idle_permits.clone().try_acquire_owned() {
                 Ok(p) => conn_permit = Some(p),
                 Err(_) => return s.shutdown().await,
             }
@@ -236,8 +243,8 @@ pub(super) async fn sync(shared: &GossipShared, addr: SocketAddr, node: Option<N
 }
 
 async fn compare(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<()> {
-    let before = node.and_then(|node| shared.with_kept(|kept, now| kept.take(now, node, addr)));
-    if let Some(conn) = before {
+    let pooled = node.and_then(|node| shared.with_pool(|pool, now| pool.take(now, node, addr)));
+    if let Some(conn) = pooled {
         match compare_on(shared, conn).await {
             // Do not retry after a timeout.
             Err(e) if e.kind() != ErrorKind::TimedOut => {
@@ -246,32 +253,32 @@ async fn compare(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) 
             done => return done,
         }
     }
-    compare_on(shared, open(shared, addr, node).await?).await
+    compare_on(shared, dial(shared, addr, node).await?).await
 }
 
 /// One comparison; the connection is kept if it went well.
 async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>) -> Result<()> {
-    let mut talk = Conversation {
+    let mut conversation = Conversation {
         shared,
         peer: &conn.peer,
         stream: &mut conn.stream,
     };
     let (state, offer) = shared.lock().offer();
-    talk.say(&offer).await?;
-    let answer = talk.hear().await?;
-    talk.finish(state, answer).await?;
-    shared.with_kept(|kept, now| kept.put(now, conn));
+    conversation.send(&offer).await?;
+    let answer = conversation.receive().await?;
+    conversation.finish(state, answer).await?;
+    shared.with_pool(|pool, now| pool.put(now, conn));
     Ok(())
 }
 
-async fn open(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<Conn<TlsStream<TcpStream>>> {
-    let with = *shared.tls.replaced().borrow();
+async fn dial(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<Conn<TlsStream<TcpStream>>> {
+    let cert_generation = *shared.tls.replaced().borrow();
     let connect = async {
         let tcp = TcpStream::connect(addr).await?;
         tcp.set_nodelay(true)?;
         shared.tls.connect(tcp).await
     };
-    let (stream, peer) = timeout(STEP, connect).await??;
+    let (stream, peer) = timeout(STEP_TIMEOUT, connect).await??;
     if let Some(want) = node.filter(|n| *n != peer.node) {
         let got = peer.node;
         return Err(Error::other(IdentityError::Other { want, got }));
@@ -281,22 +288,22 @@ async fn open(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> 
         stream,
         peer,
         addr,
-        made: shared.now(),
-        with,
+        opened_at: shared.now(),
+        cert_generation,
     })
 }
 
 impl GossipShared {
     /// Runs `f` on the pool, with the current validation context.
-    pub(super) fn with_kept<T>(&self, f: impl FnOnce(&mut Connections, PoolContext<'_>) -> T) -> T {
+    pub(super) fn with_pool<T>(&self, f: impl FnOnce(&mut Connections, PoolContext<'_>) -> T) -> T {
         let intent = self.intent.borrow().clone();
         let now = PoolContext {
             time: self.now(),
             intent: &intent,
-            with: *self.tls.replaced().borrow(),
+            cert_generation: *self.tls.replaced().borrow(),
         };
         // A panic under the lock would leave the map consistent.
-        f(&mut self.kept.lock().unwrap_or_else(|e| e.into_inner()), now)
+        f(&mut self.pool.lock().unwrap_or_else(|e| e.into_inner()), now)
     }
 }
 
@@ -306,7 +313,7 @@ pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutco
         match timeout(PROBE_TIMEOUT, TcpStream::connect(addr)).await {
             // The host accepted the connection, so it is alive.
             Ok(Ok(tcp)) => {
-                return match timeout(PONG, pong(tls, tcp)).await {
+                return match timeout(PONG_TIMEOUT, exchange_ping(tls, tcp)).await {
                     Ok(Ok(who)) if who == node => PingOutcome::Pong,
                     // Another node has this address now.
                     Ok(Ok(_)) => PingOutcome::Silent,
@@ -324,13 +331,13 @@ pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutco
     PingOutcome::Silent
 }
 
-async fn pong(tls: &Tls, tcp: TcpStream) -> Result<NodeId> {
+async fn exchange_ping(tls: &Tls, tcp: TcpStream) -> Result<NodeId> {
     tcp.set_nodelay(true)?;
     let (mut s, peer) = tls.connect(tcp).await?;
     write(&mut s, &TcpMessage::Ping).await?;
     match read(&mut s).await? {
         TcpMessage::Pong => Ok(peer.node),
-        _ => Err(odd()),
+        _ => Err(unexpected_message()),
     }
 }
 
@@ -388,14 +395,14 @@ mod tests {
         let (_, offer) = one.shared.lock().offer();
         let mut all = Vec::new();
         let mut closed = 0;
-        for _ in 0..MAX_WAITING + 5 {
+        for _ in 0..MAX_IDLE + 5 {
             let tcp = TcpStream::connect(one.listen()).await.unwrap();
             let (mut s, _) = tls.connect(tcp).await.unwrap();
             write(&mut s, &offer).await.unwrap();
             assert!(matches!(read(&mut s).await, Ok(TcpMessage::Answer { .. })));
             all.push(s);
         }
-        for s in &mut all[MAX_WAITING..] {
+        for s in &mut all[MAX_IDLE..] {
             closed += usize::from(read(s).await.is_err());
         }
         assert_eq!(closed, 5);

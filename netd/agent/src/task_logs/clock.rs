@@ -15,7 +15,7 @@ pub(super) struct LineClock {
 
 impl LineClock {
     /// Reads a file's timestamps. Call this after reading its content. An unreadable file yields no times.
-    pub(super) fn of(file: &Path, cut: u64) -> LineClock {
+    pub(super) fn open(file: &Path, cut: u64) -> LineClock {
         let times = stamps::path(file).and_then(|path| Times::open(&path, cut).ok().flatten());
         let now = fs::metadata(file).ok();
         LineClock {
@@ -31,7 +31,7 @@ impl LineClock {
     }
 
     /// The number of bytes written before `since_ms`.
-    pub(super) fn older(&self, since_ms: u64) -> u64 {
+    pub(super) fn bytes_before(&self, since_ms: u64) -> u64 {
         match &self.times {
             Some(times) => times.before(since_ms).unwrap_or(0).min(self.length),
             None if self.written_ms < since_ms => self.length,
@@ -40,11 +40,11 @@ impl LineClock {
     }
 
     /// Timestamps each line by its end offset. The first line starts at `from`.
-    pub(super) fn tell(&self, from: u64, lines: Vec<(u64, String)>) -> Vec<ReadLine> {
+    pub(super) fn stamp_lines(&self, from: u64, lines: Vec<(u64, String)>) -> Vec<ReadLine> {
         let to = lines.last().map_or(from, |l| l.0);
         let stamps = self.times.as_ref().and_then(|t| t.between(from, to).ok());
         let mut stamps = stamps.map(|s| s.into_iter().peekable());
-        let told = lines.into_iter().map(|(end, text)| {
+        let stamped = lines.into_iter().map(|(end, text)| {
             let at_ms = stamps.as_mut().and_then(|stamps| {
                 while stamps.next_if(|s| s.length < end).is_some() {}
                 // Lines without a stamp yet get the time of the last write.
@@ -53,6 +53,6 @@ impl LineClock {
             });
             ReadLine { at_ms, text }
         });
-        told.collect()
+        stamped.collect()
     }
 }

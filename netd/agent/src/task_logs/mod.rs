@@ -21,7 +21,7 @@ use model::{
 use netd_rpc::task_reports::{LogFrom, LogPart, ReadLine};
 
 /// Longer lines are split. In bytes.
-const LINE: usize = 16 << 10;
+const MAX_LINE: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadLimits {
@@ -35,7 +35,7 @@ pub(crate) struct ReadLimits {
 }
 
 /// Reads up to `max` bytes at `at`, and returns whether that reached the end. A missing file is empty.
-fn piece(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
+fn read_chunk(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
     let mut file = match File::open(path) {
         Ok(f) => f,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), true)),
@@ -58,14 +58,14 @@ struct Lines {
 
 impl Lines {
     /// Splits `bytes`, read at offset `at`, into lines. `all` includes an unterminated last line.
-    fn of(bytes: &[u8], at: u64, all: bool) -> Lines {
+    fn split(bytes: &[u8], at: u64, all: bool) -> Lines {
         let mut out = Lines { all: Vec::new(), at };
         let mut taken = 0;
         while let Some(rest) = bytes.get(taken..).filter(|r| !r.is_empty()) {
-            let end = rest.iter().take(LINE).position(|b| *b == b'\n');
+            let end = rest.iter().take(MAX_LINE).position(|b| *b == b'\n');
             let (line, used) = match end {
                 Some(end) => (rest.get(..end), end + 1),
-                None if rest.len() >= LINE => (rest.get(..LINE), LINE),
+                None if rest.len() >= MAX_LINE => (rest.get(..MAX_LINE), MAX_LINE),
                 None if all => (Some(rest), rest.len()),
                 None => break,
             };
@@ -82,7 +82,7 @@ impl Lines {
 pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result<LogPart> {
     let aside = aside(path);
     let cut = cut_of(path)?;
-    let max = limits.max.max(2 * LINE);
+    let max = limits.max.max(2 * MAX_LINE);
     let mut position = match (from, limits.since_ms) {
         (LogFrom::Tail(n), _) => return tail(path, n, ReadLimits { max, ..limits }),
         // This matches no rotation, so reading starts with the whole rotated file.
@@ -93,10 +93,10 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
     let mut part = LogPart::default();
     let mut room = max;
     if position.cut != cut {
-        let (bytes, all) = piece(&aside, position.at, max)?;
-        let lines = Lines::of(&bytes, position.at, all);
+        let (bytes, all) = read_chunk(&aside, position.at, max)?;
+        let lines = Lines::split(&bytes, position.at, all);
         let next = lines.at;
-        part.lines = LineClock::of(&aside, cut).tell(position.at, lines.all);
+        part.lines = LineClock::open(&aside, cut).stamp_lines(position.at, lines.all);
         if !all {
             position.at = next;
             return Ok(LogPart {
@@ -106,12 +106,13 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
             });
         }
         position = LogPosition { cut, at: 0 };
-        room = max.saturating_sub(bytes.len()).max(2 * LINE);
+        room = max.saturating_sub(bytes.len()).max(2 * MAX_LINE);
     }
-    let (bytes, all) = piece(path, position.at, room)?;
-    let lines = Lines::of(&bytes, position.at, all && !limits.follow);
+    let (bytes, all) = read_chunk(path, position.at, room)?;
+    let lines = Lines::split(&bytes, position.at, all && !limits.follow);
     let next = lines.at;
-    part.lines.extend(LineClock::of(path, cut).tell(position.at, lines.all));
+    part.lines
+        .extend(LineClock::open(path, cut).stamp_lines(position.at, lines.all));
     position.at = next;
     Ok(LogPart {
         position,
@@ -123,20 +124,20 @@ pub(crate) fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result
 /// The position of the first line written at or after `since_ms`.
 fn first_since(path: &Path, cut: u64, since_ms: u64) -> io::Result<LogPosition> {
     let aside = aside(path);
-    let former = LineClock::of(&aside, cut);
-    let older = former.older(since_ms);
-    if older < former.length() {
-        let at = line_at(&aside, older)?;
+    let rotated = LineClock::open(&aside, cut);
+    let older = rotated.bytes_before(since_ms);
+    if older < rotated.length() {
+        let at = line_start(&aside, older)?;
         return Ok(LogPosition { cut: u64::MAX, at });
     }
-    let at = line_at(path, LineClock::of(path, cut).older(since_ms))?;
+    let at = line_start(path, LineClock::open(path, cut).bytes_before(since_ms))?;
     Ok(LogPosition { cut, at })
 }
 
 /// The start of the line that contains offset `at`, or `at` itself for an overlong line.
-fn line_at(path: &Path, at: u64) -> io::Result<u64> {
-    let begin = at.saturating_sub(u64::try_from(LINE).unwrap_or(0));
-    let (bytes, _) = piece(path, begin, usize::try_from(at - begin).unwrap_or(0))?;
+fn line_start(path: &Path, at: u64) -> io::Result<u64> {
+    let begin = at.saturating_sub(u64::try_from(MAX_LINE).unwrap_or(0));
+    let (bytes, _) = read_chunk(path, begin, usize::try_from(at - begin).unwrap_or(0))?;
     let end = bytes.iter().rposition(|b| *b == b'\n').map(|p| p + 1);
     Ok(match end {
         Some(end) => begin + u64::try_from(end).unwrap_or(0),
@@ -151,30 +152,30 @@ fn tail(path: &Path, n: u64, limits: ReadLimits) -> io::Result<LogPart> {
     let wanted = usize::try_from(n).unwrap_or(usize::MAX);
     // Returns a file's last lines, the offset after them, and whether earlier lines may exist.
     let last = |path: &Path, all: bool| -> io::Result<(Vec<ReadLine>, u64, bool)> {
-        let length = LineClock::of(path, cut).length();
+        let length = LineClock::open(path, cut).length();
         let begin = length.saturating_sub(u64::try_from(limits.max).unwrap_or(u64::MAX));
-        let (bytes, _) = piece(path, begin, limits.max)?;
+        let (bytes, _) = read_chunk(path, begin, limits.max)?;
         let skip = match begin {
             0 => 0,
             _ => bytes.iter().position(|b| *b == b'\n').map_or(0, |p| p + 1),
         };
         let at = begin + u64::try_from(skip).unwrap_or(0);
-        let mut lines = Lines::of(bytes.get(skip..).unwrap_or_default(), at, all);
-        let clock = LineClock::of(path, cut);
-        let older = limits.since_ms.map_or(0, |since_ms| clock.older(since_ms));
+        let mut lines = Lines::split(bytes.get(skip..).unwrap_or_default(), at, all);
+        let clock = LineClock::open(path, cut);
+        let older = limits.since_ms.map_or(0, |since_ms| clock.bytes_before(since_ms));
         lines.all.retain(|(end, _)| *end > older);
         let whole = begin == 0 && older == 0;
-        Ok((clock.tell(at, lines.all), lines.at, whole))
+        Ok((clock.stamp_lines(at, lines.all), lines.at, whole))
     };
-    let (mut here, at, whole) = last(path, !limits.follow)?;
-    if whole && here.len() < wanted {
+    let (mut lines, at, whole) = last(path, !limits.follow)?;
+    if whole && lines.len() < wanted {
         let (mut before, _, _) = last(&aside, true)?;
-        before.append(&mut here);
-        here = before;
+        before.append(&mut lines);
+        lines = before;
     }
-    here.drain(..here.len().saturating_sub(wanted));
+    lines.drain(..lines.len().saturating_sub(wanted));
     Ok(LogPart {
-        lines: here,
+        lines,
         position: LogPosition { cut, at },
         more: false,
     })

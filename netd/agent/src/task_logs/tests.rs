@@ -156,7 +156,7 @@ fn a_long_log_comes_in_pieces_and_endless_lines_are_broken_up() {
         f.add(&format!("line {n}\n"));
     }
     f.cut();
-    f.add(&"x".repeat(3 * LINE));
+    f.add(&"x".repeat(3 * MAX_LINE));
     f.add("\nend \u{fffd}\n");
     let (mut from, mut all, mut pieces) = (LogFrom::Start, Vec::new(), 0);
     loop {
@@ -178,7 +178,7 @@ fn a_long_log_comes_in_pieces_and_endless_lines_are_broken_up() {
     assert!(pieces > 3);
     assert_eq!(all[..2], ["line 0", "line 1"]);
     assert_eq!(all[19_999], "line 19999");
-    assert_eq!(all[20_000..20_003].concat(), "x".repeat(3 * LINE));
+    assert_eq!(all[20_000..20_003].concat(), "x".repeat(3 * MAX_LINE));
     assert_eq!(all.last().unwrap(), "end \u{fffd}");
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use kernel::sockdiag;
 use model::{ApiError, Code, Proto, PublishMode, api::Finding, intent::Availability};
 use netd_agent::{
-    address::{PortUse, port_use, refuse_taken},
-    dns_server::host_conf,
+    address::{RequiredPorts, check_ports_free, check_publishable},
+    dns_server::read_resolv_conf,
     host::local_addresses,
 };
 use netd_doctor::{
@@ -32,7 +32,7 @@ pub(super) async fn examine(d: ApiState) -> Result<Vec<Finding>, ApiError> {
             Err(why) => alone(&d, why),
         };
         let file = &d.config.dns.resolv_conf;
-        findings.push(resolvers::examine(file, &host_conf(file).servers));
+        findings.push(resolvers::examine(file, &read_resolv_conf(file).servers));
         assign(findings, &d.hostname, cluster.ok().map(|c| c.me))
     })
     .await
@@ -45,13 +45,13 @@ fn alone(d: &Daemon, why: &ApiError) -> Vec<Finding> {
         Code::NoCluster => Check::NETD.ok("netd answers, and is in no cluster"),
         _ => Check::NETD.failed(&why.message, &why.hint),
     });
-    let ports = PortUse {
+    let ports = RequiredPorts {
         rpc: Some(config.cluster.listen),
         gossip: config.cluster.gossip_port,
         vxlan: Some(config.datapath.port),
         sandboxes: config.netns_dir(),
     };
-    findings.extend((why.code == Code::NoCluster).then(|| match refuse_taken(&ports) {
+    findings.extend((why.code == Code::NoCluster).then(|| match check_ports_free(&ports) {
         Ok(()) => listeners::free(),
         Err(e) => Check::LISTENERS.failed(
             e.message.replace('\n', "; "),
@@ -151,7 +151,7 @@ fn published_ports(c: &ClusterMember) -> Vec<Finding> {
     });
     let findings = contested
         .take(MAX_CONFLICTS)
-        .filter_map(|(name, port)| match port_use(port) {
+        .filter_map(|(name, port)| match check_publishable(port) {
             NodeAnswer::Taken { owner } => Some(Check::LISTENERS.failed(
                 format!(
                     "service {name} publishes {}/{}, so {owner} gets no new connections",

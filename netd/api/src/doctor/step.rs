@@ -99,7 +99,7 @@ pub(crate) async fn answer(State(d): State<ApiState>, body: Bytes) -> Result<Res
 }
 
 fn listen(c: &ClusterMember, run: u64) -> Result<Listening, ApiError> {
-    let host = Rtnl::open().and_then(|mut rtnl| netd_agent::host::look(&mut rtnl, c.addresses().source));
+    let host = Rtnl::open().and_then(|mut rtnl| netd_agent::host::read_host(&mut rtnl, c.addresses().source));
     let host = host.map_err(|e| ApiError::internal("cannot read the host's devices", e))?;
     let (device, device_mtu) = host.underlay.unwrap_or_default();
     receiver::start(run)?;

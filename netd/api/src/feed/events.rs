@@ -56,7 +56,7 @@ fn encode(event: Event, labels: &Labels) -> Change {
 }
 
 /// Events of everything but tasks.
-pub(super) fn between(before: &Sources, now: &Sources) -> Vec<Change> {
+pub(super) fn changes(before: &Sources, now: &Sources) -> Vec<Change> {
     [nodes, networks, files, services, endpoints]
         .into_iter()
         .flat_map(|of| of(before, now))

@@ -104,7 +104,7 @@ impl Resource {
             Self::Configs => objects::files(FileKind::Config, before, now),
             // The objects that exist when netd starts are no news.
             Self::Events if before.intent.revision == 0 => Vec::new(),
-            Self::Events => events::between(before, now),
+            Self::Events => events::changes(before, now),
         }
     }
 

@@ -91,7 +91,7 @@ fn name_counters(c: &ClusterMember, mut counters: FlowCounters) -> Rows {
 fn local_backends(c: &ClusterMember) -> BTreeMap<PathBuf, FlowKey> {
     let mut out = BTreeMap::new();
     for (id, e) in c.endpoints().all() {
-        if e.service.is_some() && e.of.is_none() && !e.ended {
+        if e.service.is_some() && e.primary.is_none() && !e.ended {
             out.entry(e.netns.clone()).or_insert_with(|| FlowKey {
                 service: e.service.clone(),
                 backend: Some(id.clone()),

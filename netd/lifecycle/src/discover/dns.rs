@@ -34,7 +34,7 @@ impl Dns {
     }
 
     async fn resolve_all(&self) -> Result<Vec<String>, DiscoverError> {
-        let conf = dns_server::host_conf(&self.resolv_conf);
+        let conf = dns_server::read_resolv_conf(&self.resolv_conf);
         let mut out = Vec::new();
         for host in &self.url.hosts {
             let (name, port) = host.rsplit_once(':').unwrap_or((host, ""));

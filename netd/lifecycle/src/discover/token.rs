@@ -40,7 +40,7 @@ impl TokenRegistry {
                 }
             };
             for addr in addrs {
-                match join_client::managers(&self.token, addr).await {
+                match join_client::list_managers(&self.token, addr).await {
                     Ok(found) => return Ok(valid_addresses(found)),
                     Err(e) => why.push(e.to_string()),
                 }

@@ -59,7 +59,7 @@ fn upstream(agent: &Agent, task: &EndpointId) -> Vec<String> {
         .unwrap_or_default();
     if servers.is_empty() {
         servers.extend(
-            dns_server::host_conf(&agent.config.dns.resolv_conf)
+            dns_server::read_resolv_conf(&agent.config.dns.resolv_conf)
                 .servers
                 .iter()
                 .map(SocketAddr::ip),

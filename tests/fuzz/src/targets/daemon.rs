@@ -203,7 +203,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         ifindex: Default::default(),
     };
     let none = Default::default();
-    let _ = name_table::names(intent, &facts);
+    let _ = name_table::build(intent, &facts);
     let _ = desired::desired_overlay(intent, &facts, &here, &none);
     let _ = desired::desired_mesh(intent, &facts, &here, &none);
 }

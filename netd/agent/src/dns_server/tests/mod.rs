@@ -230,7 +230,7 @@ fn server(resolv_conf: PathBuf) -> (DnsServer, watch::Sender<Arc<NameTable>>) {
     let (send, receive) = watch::channel(table(2));
     let config = ForwardConfig {
         resolv_conf,
-        soon: Duration::from_secs(1),
+        retry_timeout: Duration::from_secs(1),
         ..ForwardConfig::default()
     };
     (DnsServer::new(receive, config), send)

@@ -30,14 +30,14 @@ async fn comparisons_go_over_kept_connections() {
 async fn a_new_certificate_closes_what_was_kept() {
     let w = World::new(2);
     let g = w.all().await;
-    let kept = |g: &Gossip| g.shared.with_kept(|kept, _| kept.nodes());
+    let pool = |g: &Gossip| g.shared.with_pool(|pool, _| pool.nodes());
     for (from, to, id) in [(&g[0], &g[1], 2), (&g[1], &g[0], 1)] {
         tcp::sync(&from.shared, to.listen(), Some(NodeId(id))).await.unwrap();
     }
     // Node 2's connection to node 1 is made with the certificate that node 1 had at that time.
     let mut conn = soon(|| {
         g[1].shared
-            .with_kept(|kept, now| kept.take(now, NodeId(1), g[0].listen()))
+            .with_pool(|pool, now| pool.take(now, NodeId(1), g[0].listen()))
     })
     .await;
     let (key1, c) = &w.nodes[&1];
@@ -46,7 +46,7 @@ async fn a_new_certificate_closes_what_was_kept() {
     assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
     // Node 1's outgoing connection closes too, and the next comparison opens a new one.
     let opened = g[0].stats().opened;
-    soon(|| (g[0].stats().opened > opened && kept(&g[0]) == [NodeId(2)]).then_some(())).await;
+    soon(|| (g[0].stats().opened > opened && pool(&g[0]) == [NodeId(2)]).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,17 +60,17 @@ async fn a_removed_node_loses_its_connections_at_once() {
     assert!(one.join(&[two.listen()]).await);
     let mut conn = soon(|| {
         two.shared
-            .with_kept(|kept, now| kept.take(now, NodeId(1), one.listen()))
+            .with_pool(|pool, now| pool.take(now, NodeId(1), one.listen()))
     })
     .await;
-    soon(|| (!one.shared.with_kept(|kept, _| kept.nodes()).is_empty()).then_some(())).await;
+    soon(|| (!one.shared.with_pool(|pool, _| pool.nodes()).is_empty()).then_some(())).await;
     w.change(|i| {
         i.nodes.remove(&NodeId(2));
     });
     // It closes without any message being sent.
     let closed = timeout(Duration::from_secs(5), conn.stream.read(&mut [0; 1])).await;
     assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");
-    soon(|| one.shared.with_kept(|kept, _| kept.nodes()).is_empty().then_some(())).await;
+    soon(|| one.shared.with_pool(|pool, _| pool.nodes()).is_empty().then_some(())).await;
     assert!(tcp::sync(&two.shared, one.listen(), Some(NodeId(1))).await.is_err());
 }
 

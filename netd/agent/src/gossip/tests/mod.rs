@@ -248,7 +248,7 @@ async fn rows_spread_and_go() {
     for g in &g {
         until(g, |f| !has(f, 1, "a")).await;
     }
-    assert_eq!(g[0].own(), [RowKey::Node]);
+    assert_eq!(g[0].own_keys(), [RowKey::Node]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -397,7 +397,7 @@ async fn a_restart_withdraws_nothing() {
     let now = again.facts().borrow().clone();
     assert_eq!(now.rows, f.rows);
     assert_eq!(now.health, f.health);
-    assert_eq!(again.own().len(), 2);
+    assert_eq!(again.own_keys().len(), 2);
     // An unchanged row keeps its version; a changed one exceeds all earlier versions.
     assert_eq!(again.put(key("b"), endpoint(514, EndpointState::Ready)).unwrap(), mine);
     assert!(again.put(key("b"), endpoint(514, EndpointState::Draining)).unwrap() > mine);

@@ -237,7 +237,7 @@ async fn worker(m: &TestManager) -> Worker {
         me: joined.credentials.node,
         version: "0.1.0".into(),
         tls: Arc::new(Tls::new(&joined.credentials, &key).unwrap()),
-        first: vec![m.addr],
+        seed_managers: vec![m.addr],
         local: watch::channel(None).1,
         intent,
     });
@@ -285,7 +285,7 @@ async fn requests_are_answered() {
     let m = manager().await;
     let mut w = worker(&m).await;
     let vni = Vni::try_from(4100).unwrap();
-    assert_eq!(w.to_manager.need_block(vni).await, Ok(20));
+    assert_eq!(w.to_manager.request_block(vni).await, Ok(20));
     let id = w.id;
     soon(w.intent.wait_for(|i| i.blocks.get(&vni).is_some_and(|b| b[&20] == id)))
         .await
@@ -305,7 +305,7 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
         me: c.node,
         version: String::new(),
         tls: Arc::new(Tls::new(&c, &key).unwrap()),
-        first: vec![m.addr],
+        seed_managers: vec![m.addr],
         local: watch::channel(None).1,
         intent: IntentWatch::new(Arc::default()),
     });
@@ -407,9 +407,9 @@ async fn a_draining_owner_hears_when_all_living_nodes_hold_its_rows() {
     };
     a.to_manager.report(held(7));
     b.to_manager.report(held(6));
-    soon(a.to_manager.held().wait_for(|v| *v == 6)).await.unwrap();
+    soon(a.to_manager.acked_version().wait_for(|v| *v == 6)).await.unwrap();
     b.to_manager.report(held(8));
-    soon(a.to_manager.held().wait_for(|v| *v == 7)).await.unwrap();
+    soon(a.to_manager.acked_version().wait_for(|v| *v == 7)).await.unwrap();
 }
 
 #[tokio::test]
@@ -485,7 +485,7 @@ async fn the_managers_own_node_needs_no_socket() {
         me: NodeId(1),
         version: "0.1.0".into(),
         tls: m.tls.clone(),
-        first: Vec::new(),
+        seed_managers: Vec::new(),
         local: local.subscribe(),
         intent,
     });

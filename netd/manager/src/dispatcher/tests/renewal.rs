@@ -40,7 +40,7 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
         me: joined.credentials.node,
         version: String::new(),
         tls: tls.clone(),
-        first: vec![m.addr],
+        seed_managers: vec![m.addr],
         local: watch::channel(None).1,
         intent: sink,
     });
@@ -48,17 +48,17 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
     let proved = watch::Sender::new(None);
     let custody = CredentialKeeper {
         me: joined.credentials.node,
-        held: joined.credentials,
+        credentials: joined.credentials,
         to_manager: to_manager.clone(),
         vault: vault.clone(),
         key,
         tls: tls.clone(),
         intent,
-        own: watch::channel(None).1,
-        certified: watch::Sender::new(Role::Worker),
+        local_manager: watch::channel(None).1,
+        certified_role: watch::Sender::new(Role::Worker),
         holding: holding.clone(),
-        trouble: trouble.clone(),
-        proved: proved.subscribe(),
+        problem: trouble.clone(),
+        token_certificate: proved.subscribe(),
     };
     Node {
         to_manager,

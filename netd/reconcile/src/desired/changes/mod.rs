@@ -93,7 +93,7 @@ fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId,
         cancelled_drains: 0,
         healthy: None,
         running: None,
-        made: None,
+        origin: None,
         listening: BTreeSet::new(),
         served: false,
         ..e.clone()

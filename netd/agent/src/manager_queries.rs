@@ -24,16 +24,16 @@ impl Agent {
     /// Answers requests from managers.
     pub async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
         self: Arc<Self>,
-        mut asked: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
+        mut queries: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
         manager_address: impl Fn() -> F,
     ) {
-        while let Some((ask, tell)) = asked.recv().await {
-            if ask == NodeQuery::ManagerAddress {
+        while let Some((query, reply)) = queries.recv().await {
+            if query == NodeQuery::ManagerAddress {
                 let answer = match manager_address().await {
                     Ok(addr) => NodeAnswer::Address { addr },
                     Err(why) => NodeAnswer::Failed { why },
                 };
-                let _ = tell.send(answer);
+                let _ = reply.send(answer);
                 continue;
             }
             if let NodeQuery::Logs {
@@ -41,26 +41,26 @@ impl Agent {
                 since_ms,
                 max,
                 follow,
-            } = ask
+            } = query
             {
                 let limits = ReadLimits { since_ms, max, follow };
                 // Reading logs may be slow and must not block the next request.
-                tokio::spawn(read_logs(self.log_paths(from), limits, tell));
+                tokio::spawn(read_logs(self.log_paths(from), limits, reply));
                 continue;
             }
-            if let NodeQuery::CanRun(task) = ask {
-                tokio::spawn(task_check::answer(self.clone(), task, tell));
+            if let NodeQuery::CanRun(task) = query {
+                tokio::spawn(task_check::answer(self.clone(), task, reply));
                 continue;
             }
-            let found = tokio::task::spawn_blocking(move || match ask {
-                NodeQuery::PortFree(port) => address::port_use(&port),
+            let found = tokio::task::spawn_blocking(move || match query {
+                NodeQuery::PortFree(port) => address::check_publishable(&port),
                 NodeQuery::PortsInUse => address::auto_ports_in_use(),
                 NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
                 NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
                     why: "another handler answers this query".into(),
                 },
             });
-            let _ = tell.send(
+            let _ = reply.send(
                 found
                     .await
                     .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
@@ -85,7 +85,7 @@ impl Agent {
 async fn read_logs(
     wanted: Vec<(EndpointId, LogFrom, Option<PathBuf>)>,
     limits: ReadLimits,
-    tell: oneshot::Sender<NodeAnswer>,
+    reply: oneshot::Sender<NodeAnswer>,
 ) {
     let each = ReadLimits {
         max: limits.max / wanted.len().max(1),
@@ -105,7 +105,7 @@ async fn read_logs(
         }
         NodeAnswer::Logs { parts, problems }
     });
-    let _ = tell.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
+    let _ = reply.send(read.await.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }
 
 /// Wraps subnets in a `NodeAnswer`.

@@ -30,15 +30,15 @@ pub(super) struct KernelReport {
 }
 
 #[derive(Clone)]
-pub(super) struct KernelKeeper {
+pub(super) struct KernelNamesDriver {
     names: Arc<Mutex<KernelNames>>,
     has_namespaces: watch::Sender<bool>,
     report: watch::Sender<KernelReport>,
 }
 
-impl KernelKeeper {
+impl KernelNamesDriver {
     pub(super) fn new(config: &Config, table: watch::Receiver<Arc<NameTable>>) -> Self {
-        KernelKeeper {
+        KernelNamesDriver {
             names: Arc::new(Mutex::new(KernelNames::new(config, table))),
             has_namespaces: watch::Sender::new(false),
             report: watch::Sender::default(),
@@ -75,7 +75,7 @@ impl KernelKeeper {
         self.has_namespaces.send_replace(!namespaces.is_empty());
         let serve = |names: &mut KernelNames| {
             names.serve(namespaces);
-            (names.status().kernel_answers, names.networks_left_out())
+            (names.status().kernel_answers, names.networks_without_program())
         };
         let (counter, left_out) = self.with(serve).await.unzip();
         self.report

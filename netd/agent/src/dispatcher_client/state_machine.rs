@@ -137,7 +137,7 @@ pub(super) struct ClientMachine {
     backoff: Duration,
     /// Streams start from revision 0 until a snapshot has arrived.
     needs_snapshot: bool,
-    last_heard: Option<Instant>,
+    last_message_at: Option<Instant>,
     announced_leader: Option<SocketAddr>,
     actions: Vec<ClientAction>,
 }
@@ -150,7 +150,7 @@ impl ClientMachine {
             phase: ClientPhase::Connecting,
             backoff: BACKOFF_MIN,
             needs_snapshot: false,
-            last_heard: None,
+            last_message_at: None,
             announced_leader: None,
             actions: Vec::new(),
         }
@@ -253,7 +253,7 @@ impl ClientMachine {
     }
 
     fn trusts_roles(&self, now: &ClientNow) -> bool {
-        self.last_heard.is_some_and(|at| now.time < at + TRUST_ROLES)
+        self.last_message_at.is_some_and(|at| now.time < at + TRUST_ROLES)
     }
 
     pub(super) fn require_snapshot(&mut self) {
@@ -284,7 +284,7 @@ impl ClientMachine {
 
     fn receive(&mut self, now: &ClientNow, message: ToNode) {
         self.backoff = BACKOFF_MIN;
-        self.last_heard = Some(now.time);
+        self.last_message_at = Some(now.time);
         match message {
             ToNode::Welcome { keys } => self.actions.push(ClientAction::PublishKeys(keys)),
             ToNode::Delta(delta) => self.apply(now, *delta),

@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::OnceLock};
 use model::{intent::Machine, spec::Resources};
 
 /// `address` is the current data-path address.
-pub(crate) fn look(address: IpAddr) -> Machine {
+pub(crate) fn describe(address: IpAddr) -> Machine {
     Machine {
         os: std::env::consts::OS.into(),
         arch: std::env::consts::ARCH.into(),
@@ -16,16 +16,16 @@ pub(crate) fn look(address: IpAddr) -> Machine {
 
 /// Reads the hardware only once.
 pub fn capacity() -> Resources {
-    static SEEN: OnceLock<Resources> = OnceLock::new();
-    *SEEN.get_or_init(|| Resources {
+    static CAPACITY: OnceLock<Resources> = OnceLock::new();
+    *CAPACITY.get_or_init(|| Resources {
         // Count only the CPUs that this process may use; its tasks get no others.
         cpu_milli: std::thread::available_parallelism().map_or(0, |n| n.get() as u64 * 1000),
-        memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| memory(&text)),
+        memory: std::fs::read_to_string("/proc/meminfo").map_or(0, |text| total_memory(&text)),
     })
 }
 
 /// Total memory in bytes, or 0 if unknown.
-fn memory(meminfo: &str) -> u64 {
+fn total_memory(meminfo: &str) -> u64 {
     let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"));
     let kib = line.and_then(|l| l.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
     kib.unwrap_or(0).saturating_mul(1024)
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told() {
-        assert_eq!(memory("MemTotal:        2048 kB\nMemFree:  1 kB\n"), 2 << 20);
-        assert_eq!(memory("MemFree:  1 kB\n") + memory("MemTotal: lots"), 0);
-        let m = look("198.51.100.1".parse().unwrap());
+    fn the_description_has_os_architecture_and_capacity() {
+        assert_eq!(total_memory("MemTotal:        2048 kB\nMemFree:  1 kB\n"), 2 << 20);
+        assert_eq!(total_memory("MemFree:  1 kB\n") + total_memory("MemTotal: lots"), 0);
+        let m = describe("198.51.100.1".parse().unwrap());
         assert!(m.os == "linux" && !m.arch.is_empty() && m.capacity.cpu_milli >= 1000 && m.capacity.memory > 1 << 20);
     }
 }

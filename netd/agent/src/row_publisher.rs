@@ -2,31 +2,27 @@
 
 use std::{
     cell::OnceCell,
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    sync::{Arc, Mutex},
+    collections::BTreeSet,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use cluster::view::{Release, known_to_all, some_run_older};
-use kernel::{
-    netns::{self, Netns},
-    sockdiag,
-};
-use model::{EndpointId, EndpointRow, EndpointState, NodeRow, Proto, RowBody, RowKey, row::EndpointExtras};
+use model::{EndpointId, EndpointRow, EndpointState, NodeRow, RowBody, RowKey, row::EndpointExtras};
 
 use crate::{
     Agent,
-    endpoints::{Endpoint, Endpoints, endpoint_mac, node_mac},
+    endpoints::{Endpoint, endpoint_mac, node_mac},
     host::has_ipv6,
+    listening_ports,
 };
 
 /// Poll interval for listening ports while an endpoint is starting.
-const SOON: Duration = Duration::from_millis(100);
+const POLL_STARTING: Duration = Duration::from_millis(100);
 /// Poll interval otherwise. A closed port may get new connections for this long.
-const CALM: Duration = Duration::from_millis(500);
+const POLL_STEADY: Duration = Duration::from_millis(500);
 /// For this long after endpoints change, one that is not listening counts as starting.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
 /// Whether a row may keep its extras, or get its first. Each answer reads all nodes, so the rows of a pass share them.
 #[derive(Default)]
@@ -67,7 +63,7 @@ impl Agent {
         }
         let group = {
             let mut table = self.endpoints();
-            table.remember(&self.intent());
+            table.update_served(&self.intent());
             table.group(id)
         };
         let gate = ExtrasGate::default();
@@ -155,18 +151,19 @@ impl Agent {
             // Mark the intent as seen first, so that a change during the poll triggers another.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
-            self.endpoints().follow(&now);
-            self.look_who_listens().await;
-            self.endpoints().remember(&now);
+            self.endpoints().apply_intent(&now);
+            listening_ports::refresh(&self.endpoints).await;
+            self.endpoints().update_served(&now);
             self.publish_all();
-            let again = {
-                let here = self.endpoints();
-                let waits = changed.elapsed() < STARTS_WITHIN && here.all().values().any(|e| e.is_silent(&now));
+            let poll_interval = {
+                let table = self.endpoints();
+                let starting =
+                    changed.elapsed() < STARTUP_PERIOD && table.all().values().any(|e| e.lacks_listener(&now));
                 // Without endpoints there is nothing to poll.
-                (!here.all().is_empty()).then_some(if waits { SOON } else { CALM })
+                (!table.all().is_empty()).then_some(if starting { POLL_STARTING } else { POLL_STEADY })
             };
             tokio::select! {
-                () = tokio::time::sleep(again.unwrap_or_default()), if again.is_some() => {}
+                () = tokio::time::sleep(poll_interval.unwrap_or_default()), if poll_interval.is_some() => {}
                 r = intent.changed() => if r.is_err() { return },
                 r = endpoints.changed() => match r {
                     Ok(()) => changed = Instant::now(),
@@ -183,41 +180,10 @@ impl Agent {
         for id in &ids {
             self.publish_gated(id, &gate);
         }
-        for key in self.gossip.own() {
+        for key in self.gossip.own_keys() {
             if matches!(&key, RowKey::Endpoint(id) if !ids.contains(id)) {
                 self.gossip.remove(key);
             }
-        }
-    }
-
-    async fn look_who_listens(&self) {
-        look_who_listens(&self.endpoints).await;
-    }
-}
-
-/// Reads the listening ports of every namespace.
-pub async fn look_who_listens(endpoints: &Mutex<Endpoints>) {
-    let table = || endpoints.lock().unwrap_or_else(|e| e.into_inner());
-    let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();
-    for (id, e) in table().all().iter().filter(|(_, e)| !e.ended) {
-        by_path.entry(e.netns.clone()).or_default().push(id.clone());
-    }
-    let looked = tokio::task::spawn_blocking(move || {
-        let see = |path: &PathBuf| {
-            netns::run_in(&Netns::open(path).ok()?, sockdiag::listening_ports)
-                .ok()?
-                .ok()
-        };
-        by_path
-            .into_iter()
-            .filter_map(|(path, ids)| Some((ids, see(&path)?)))
-            .collect::<Vec<(Vec<EndpointId>, BTreeSet<(Proto, u16)>)>>()
-    });
-    let Ok(looked) = looked.await else { return };
-    let mut table = table();
-    for (ids, ports) in looked {
-        for id in ids {
-            table.note(&id, |e| e.listening = ports.clone());
         }
     }
 }

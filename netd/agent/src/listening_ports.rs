@@ -1,0 +1,42 @@
+//! Finds the ports on which this node's tasks listen, by asking the kernel in each task's namespace.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+use kernel::{
+    netns::{self, Netns},
+    sockdiag,
+};
+use model::{EndpointId, Proto};
+
+use crate::endpoints::Endpoints;
+
+/// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
+pub async fn refresh(endpoints: &Mutex<Endpoints>) {
+    let table = || endpoints.lock().unwrap_or_else(|e| e.into_inner());
+    let mut by_path: BTreeMap<PathBuf, Vec<EndpointId>> = BTreeMap::new();
+    for (id, e) in table().all().iter().filter(|(_, e)| !e.ended) {
+        by_path.entry(e.netns.clone()).or_default().push(id.clone());
+    }
+    let scan = tokio::task::spawn_blocking(move || {
+        by_path
+            .into_iter()
+            .filter_map(|(path, ids)| Some((ids, read_namespace(&path)?)))
+            .collect::<Vec<_>>()
+    });
+    let Ok(found) = scan.await else { return };
+    let mut table = table();
+    for (ids, ports) in found {
+        for id in ids {
+            table.update_volatile(&id, |e| e.listening = ports.clone());
+        }
+    }
+}
+
+fn read_namespace(path: &Path) -> Option<BTreeSet<(Proto, u16)>> {
+    let netns = Netns::open(path).ok()?;
+    netns::run_in(&netns, sockdiag::listening_ports).ok()?.ok()
+}
