@@ -20,7 +20,7 @@ use crate::{
     caller::Caller,
     leader_route::{Access, AnsweredBy},
     limits::{self, Admission, BodyTimer},
-    relay_wire::Relayed,
+    worker_access,
 };
 
 pub(crate) async fn guard<F: Future<Output = Response>>(
@@ -42,7 +42,8 @@ pub(crate) async fn guard<F: Future<Output = Response>>(
             let id = req.headers().get(REQUEST_HEADER).and_then(|id| id.to_str().ok());
             caller.request_id = id.map(str::to_owned);
         }
-        let file = if above_cap(d, access, &req) {
+        // A worker may claim any role for its caller. That must not let it push real changes out of the audit log.
+        let file = if worker_access::is_relayed_above_cap(d, access.role, &req) {
             AuditFile::Denied
         } else {
             file
@@ -67,12 +68,6 @@ fn identify(d: &ApiState, req: &Request) -> Caller {
     });
     caller.node = caller.node.or_else(|| Some(d.cluster_now()?.me));
     caller
-}
-
-/// A worker may claim any role for its caller. That must not let it push real changes out of the audit log.
-fn above_cap(d: &ApiState, access: Access, req: &Request) -> bool {
-    let cap = || Some(d.cluster_now()?.manager_now()?.worker_access());
-    req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| access.role > cap)
 }
 
 /// The id links this node's entry in the audit log to those of other nodes.

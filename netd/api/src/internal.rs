@@ -33,10 +33,6 @@ pub(crate) async fn settled(State(d): State<ApiState>) -> Result<Answer<u64>, Fa
     Ok(Answer(m.store.settle().await.map_err(ApiError::from)?))
 }
 
-pub(crate) async fn worker_access(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
-    Ok(Answer(d.cluster()?.manager()?.worker_access()))
-}
-
 pub(crate) async fn stuck(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
     Ok(Answer(d.cluster()?.manager()?.stuck()))
 }

@@ -33,6 +33,7 @@ use crate::{
     relay_wire::{AnsweredAt, Relayed},
     repeatable::Repeatable,
     stream_query::{self, FromStream},
+    worker_access,
 };
 
 /// Longest wait for a leader.
@@ -222,9 +223,8 @@ async fn for_worker(c: &ClusterMember, m: &Manager, access: Access, req: Request
     if !m.leads() || (access.role == CallerRole::Administer && m.settle().await.is_err()) {
         return not_leader();
     }
-    let cap = m.worker_access();
-    if access.role > cap {
-        return Fail(relay::above_cap(&c.intent(), access.role, cap)).into_response();
+    if let Err(e) = worker_access::check(&c.intent(), access.role, m.worker_access()) {
+        return Fail(e).into_response();
     }
     let mut answer = match Repeatable::read(req).await {
         Ok(req) => to_leader(c, m, access, Origin::Relay, &req, next).await,

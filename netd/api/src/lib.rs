@@ -58,6 +58,7 @@ mod trace;
 mod upgrade;
 mod version;
 mod watch;
+mod worker_access;
 
 use std::sync::Arc;
 

@@ -11,7 +11,6 @@ use cluster::{
 use model::{
     ApiError, Code, Intent, Name, PortSpec,
     api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
-    intent::Role,
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Manager};
@@ -25,8 +24,7 @@ use crate::{
     change::{commit, note_lost},
     condition::IfMatch,
     parameters::Query,
-    relay::above_cap,
-    services,
+    services, worker_access,
 };
 
 /// How long a task may take from its start to its first open port.
@@ -103,17 +101,13 @@ pub(crate) struct PublishQuery {
 }
 
 /// A taken port may be that of sshd or netd, on a node where `operate` can start no task.
-fn may_take_ports(intent: &Intent, caller: &Caller, worker_access: CallerRole) -> Result<(), ApiError> {
+fn may_take_ports(intent: &Intent, caller: &Caller, cap: CallerRole) -> Result<(), ApiError> {
     let needs = CallerRole::Administer;
     if !caller.may(needs) {
         let message = "take_from needs the role administer";
         return Err(ApiError::new(Code::Forbidden, message, "the same as root on a manager").because("role"));
     }
-    let node = caller.node.and_then(|id| intent.nodes.get(&id));
-    if worker_access < needs && node.is_none_or(|node| node.role != Role::Manager) {
-        return Err(above_cap(intent, needs, worker_access));
-    }
-    Ok(())
+    worker_access::check_caller(intent, caller, needs, cap)
 }
 
 pub(crate) async fn publish(

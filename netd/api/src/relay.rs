@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use axum::{http::HeaderValue, response::Response};
 use model::{
-    ApiError, Code, Intent,
+    ApiError, Code,
     api::{CallerRole, NodeHealth, STALE_HEADER},
-    intent::Role,
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::leader_client::NOT_LEADER;
@@ -104,20 +103,4 @@ pub(crate) fn mark_if_stale(c: &ClusterMember, mut answer: Response) -> Response
         answer.headers_mut().insert(STALE_HEADER, why);
     }
     answer
-}
-
-/// The leader's refusal of a request that needs more than `worker-access` allows.
-pub(crate) fn above_cap(intent: &Intent, needs: CallerRole, cap: CallerRole) -> ApiError {
-    let managers = intent.nodes.values().filter(|node| node.role == Role::Manager);
-    let managers: Vec<&str> = managers.map(|node| node.hostname.as_str()).collect();
-    let (needs, cap) = (needs.name(), cap.name());
-    ApiError::new(
-        Code::NotManager,
-        format!("this node is a worker: the request needs the role {needs}, and worker-access is {cap}"),
-        format!(
-            "the same command on {}\non a manager: netctl cluster update worker-access={needs}",
-            managers.join(" or ")
-        ),
-    )
-    .because("worker_access")
 }

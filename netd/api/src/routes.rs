@@ -30,8 +30,8 @@ use crate::{
     signature::Signature,
     status,
     steps::{self, Steps},
-    stream_query::{STUCK, TROUBLE, WORKER_ACCESS},
-    streams, task_files, tasks, trace, version, watch,
+    stream_query::{STUCK, TROUBLE},
+    streams, task_files, tasks, trace, version, watch, worker_access,
 };
 
 /// What `/v1/version` announces. docs/api.md lists each. Never remove one.
@@ -169,7 +169,7 @@ fn between_nodes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> {
         ),
         (SETTLED_PATH, Leader, get(internal::settled)),
         (task_files::PATH, AnyManager, get(task_files::for_node)),
-        (WORKER_ACCESS, AnyManager, get(internal::worker_access)),
+        (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
         (doctor::step::PATH, Here, post(doctor::step::answer)),
         (STUCK.1, Reports, get(internal::stuck)),
@@ -240,7 +240,7 @@ mod tests {
                 "/v1/tasks/{id}",
                 "/v1/tasks/{id}/logs",
                 task_files::PATH,
-                WORKER_ACCESS,
+                worker_access::PATH,
                 feed::TASK_CHANGES,
                 STUCK.1,
                 TROUBLE.1

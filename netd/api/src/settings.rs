@@ -1,17 +1,15 @@
 //! `/v1/cluster` and `/v1/cluster/update`: settings of the cluster.
 
-use std::time::Duration;
-
 use axum::extract::State;
 use cluster::state::{Applied, Command, etag};
 use model::{
     Code,
-    api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access},
+    api::{ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
     intent::{ObjectKey, Role},
     settings::Change,
 };
-use netd_lifecycle::ClusterMember;
-use netd_manager::{Changed, Condition};
+
+use netd_manager::Changed;
 
 use crate::{
     ApiState,
@@ -19,25 +17,12 @@ use crate::{
     body::Body,
     change::commit,
     condition::{IfMatch, Tagged},
-    stream_query::{WORKER_ACCESS, from_manager},
+    worker_access,
 };
-
-/// How long a worker waits for the one setting that only managers hold.
-const ASK_MANAGER: Duration = Duration::from_millis(1500);
-
-async fn read_worker_access(c: &ClusterMember) -> Option<CallerRole> {
-    match c.manager_now() {
-        Some(m) => Some(m.worker_access()),
-        None => tokio::time::timeout(ASK_MANAGER, from_manager(c, WORKER_ACCESS))
-            .await
-            .ok()?
-            .ok(),
-    }
-}
 
 pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterView>, Fail> {
     let c = d.cluster()?;
-    let access = read_worker_access(&c).await;
+    let access = worker_access::read(&c).await;
     let intent = c.intent();
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let table = intent.settings.list().into_iter().map(|(key, value)| SettingView {
@@ -64,7 +49,7 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
             revision: intent.revision,
             managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
             nodes: count(intent.nodes.len()),
-            table: table.chain(access.map(worker_access::view)).collect(),
+            table: table.chain(access.map(cap_setting::view)).collect(),
             settings: intent.settings.clone(),
         },
     ))
@@ -83,18 +68,7 @@ pub(crate) async fn update(
             "netctl cluster update KEY=VALUE",
         ));
     }
-    let access = req
-        .set
-        .remove(worker_access::KEY)
-        .map(|value| worker_access::parse(&value));
-    let access = access.transpose().map_err(model::ApiError::from)?;
-    if access.is_some() && matches!(condition, Condition::Tags(_)) {
-        return Err(Fail::new(
-            Code::Invalid,
-            "the cluster's ETag does not cover worker-access",
-            "set it in a request without If-Match",
-        ));
-    }
+    let access = worker_access::take_update(&mut req, &condition)?;
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
     let mut set: Vec<String> = changes.iter().map(Change::show).collect();
@@ -105,7 +79,7 @@ pub(crate) async fn update(
     // The log may refuse the other settings but never this one, so it comes last.
     if let Some(role) = access {
         changed |= c.manager()?.set_worker_access(role).await?;
-        set.push(format!("{}={}", worker_access::KEY, role.name()));
+        set.push(format!("{}={}", cap_setting::KEY, role.name()));
     }
     let mut message = if changed { set.join(" ") } else { "unchanged".to_owned() };
     let intent = c.intent();

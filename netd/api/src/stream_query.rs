@@ -28,8 +28,6 @@ use crate::{
 pub(crate) const STUCK: (&str, &str) = ("stuck", "/internal/stuck");
 /// The query and the route for the failing and completed tasks of each service.
 pub(crate) const TROUBLE: (&str, &str) = ("told", "/internal/task-trouble");
-/// The query and the route for the setting `worker-access`.
-pub(crate) const WORKER_ACCESS: &str = "/internal/worker-access";
 
 /// Marks a request that came as a query.
 #[derive(Clone, Copy)]

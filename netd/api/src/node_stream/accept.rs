@@ -1,6 +1,6 @@
 //! Authorises, audits and serves the streams that other nodes open.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::http::StatusCode;
 use model::{ApiError, Code, api::CallerRole};
@@ -11,15 +11,13 @@ use netd_rpc::{
     frame,
     node_stream::{LocalSocket, StreamAnswer},
 };
-use tokio::{task::JoinSet, time::timeout};
+use tokio::task::JoinSet;
 
 use super::{NodeStream, StreamRequest, check_role, is_live_member};
-use crate::{ApiState, audit::AuditEntry, relay::above_cap};
+use crate::{ApiState, audit::AuditEntry, worker_access};
 
 /// Open streams and those that wait for their answer. netd closes any more.
 const MAX_CONNECTIONS: usize = 1024;
-/// Longest wait until this manager's `worker-access` is known to be current.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the streams of every cluster that this node enters. Runs until it is dropped.
 pub async fn serve_streams(d: ApiState) {
@@ -81,11 +79,14 @@ async fn open_audited(
     request.caller.node = Some(request.from);
     // Every value of `worker-access` allows reads, so they need no majority.
     let reads = matches!(request.socket, LocalSocket::Api(CallerRole::Read));
-    let settled = if from_worker && !reads { settle(c).await } else { Ok(()) };
+    let settled = if from_worker && !reads {
+        worker_access::confirm(c).await
+    } else {
+        Ok(())
+    };
     let to_program = matches!(request.socket, LocalSocket::Program(_));
     if to_program && (from_worker || request.to != c.me) {
-        let cap = c.manager_now().map(|manager| manager.worker_access());
-        request.caller.role = request.caller.role.min(cap);
+        request.caller.role = request.caller.role.min(worker_access::local_cap(c));
     }
     let (file, opened) = match settled.and_then(|()| authorise(c, peer, &request)) {
         // The route's guard audits a call on its last node.
@@ -105,13 +106,6 @@ async fn open_audited(
     Ok((request, opened?))
 }
 
-/// A manager that is cut off must not grant what the others have revoked.
-async fn settle(c: &ClusterMember) -> Result<(), ApiError> {
-    let manager = c.manager()?;
-    let settled = timeout(SETTLE_TIMEOUT, manager.settle()).await;
-    Ok(settled.map_err(|_| manager.no_leader("no majority confirms worker-access"))??)
-}
-
 fn authorise(c: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Result<(), ApiError> {
     let intent = c.intent();
     admit_node(&intent, peer)?;
@@ -121,10 +115,7 @@ fn authorise(c: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Resul
             // The last node may have relied on this role.
             needs = needs.max(granted);
         }
-        let cap = c.manager()?.worker_access();
-        if cap < needs {
-            return Err(above_cap(&intent, needs, cap));
-        }
+        worker_access::check(&intent, needs, c.manager()?.worker_access())?;
     }
     check_role(&intent, request)
 }

@@ -1,0 +1,120 @@
+//! The setting `worker-access`: the cap on the role of a request or stream that comes through a worker.
+//!
+//! Only managers hold the value. They check relayed requests in `leader_route`, streams in `node_stream::accept`, and
+//! `take_from` in `ports`.
+
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use model::{
+    ApiError, Code, Intent,
+    api::{
+        CallerRole, ClusterUpdate,
+        worker_access::{KEY, parse},
+    },
+    intent::Role,
+};
+use netd_lifecycle::ClusterMember;
+use netd_manager::Condition;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::{
+    ApiState,
+    answer::{Answer, Fail},
+    caller::Caller,
+    relay_wire::Relayed,
+    stream_query::from_manager,
+};
+
+/// The query and the route by which a worker reads the cap.
+pub(crate) const PATH: &str = "/internal/worker-access";
+
+/// How long a worker waits for a manager's answer.
+const READ_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Longest wait until this manager's value is known to be current.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Refuses a role above the cap.
+pub(crate) fn check(intent: &Intent, needs: CallerRole, cap: CallerRole) -> Result<(), ApiError> {
+    if needs > cap {
+        return Err(refusal(intent, needs, cap));
+    }
+    Ok(())
+}
+
+/// Like [`check`], but the cap does not apply to a caller on a manager's socket.
+pub(crate) fn check_caller(
+    intent: &Intent,
+    caller: &Caller,
+    needs: CallerRole,
+    cap: CallerRole,
+) -> Result<(), ApiError> {
+    let node = caller.node.and_then(|id| intent.nodes.get(&id));
+    if node.is_some_and(|node| node.role == Role::Manager) {
+        return Ok(());
+    }
+    check(intent, needs, cap)
+}
+
+/// Whether a worker relayed this request, and this node cannot grant it the role `needs`.
+pub(crate) fn is_relayed_above_cap(d: &ApiState, needs: CallerRole, req: &Request) -> bool {
+    let cap = || local_cap(&*d.cluster_now()?);
+    req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| needs > cap)
+}
+
+/// The value in this node's log; `None` on a worker.
+pub(crate) fn local_cap(c: &ClusterMember) -> Option<CallerRole> {
+    c.manager_now().map(|manager| manager.worker_access())
+}
+
+/// Waits until this manager's value is current.
+/// A manager that is cut off must not grant what the others have revoked.
+pub(crate) async fn confirm(c: &ClusterMember) -> Result<(), ApiError> {
+    let manager = c.manager()?;
+    let settled = timeout(SETTLE_TIMEOUT, manager.settle()).await;
+    Ok(settled.map_err(|_| manager.no_leader("no majority confirms worker-access"))??)
+}
+
+/// The cap, on any node. Returns `None` on a worker that gets no answer.
+pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
+    match local_cap(c) {
+        Some(cap) => Some(cap),
+        None => timeout(READ_TIMEOUT, from_manager(c, PATH)).await.ok()?.ok(),
+    }
+}
+
+/// The handler of [`PATH`].
+pub(crate) async fn get(State(d): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    Ok(Answer(d.cluster()?.manager()?.worker_access()))
+}
+
+/// Takes the new cap out of an update, because the log stores it apart from the other settings.
+pub(crate) fn take_update(update: &mut ClusterUpdate, condition: &Condition) -> Result<Option<CallerRole>, Fail> {
+    let cap = update.set.remove(KEY).map(|value| parse(&value));
+    let cap = cap.transpose().map_err(ApiError::from)?;
+    if cap.is_some() && matches!(condition, Condition::Tags(_)) {
+        return Err(Fail::new(
+            Code::Invalid,
+            "the cluster's ETag does not cover worker-access",
+            "set it in a request without If-Match",
+        ));
+    }
+    Ok(cap)
+}
+
+/// The leader's refusal of a request that needs more than `worker-access` allows.
+fn refusal(intent: &Intent, needs: CallerRole, cap: CallerRole) -> ApiError {
+    let managers = intent.nodes.values().filter(|node| node.role == Role::Manager);
+    let managers: Vec<&str> = managers.map(|node| node.hostname.as_str()).collect();
+    let (needs, cap) = (needs.name(), cap.name());
+    ApiError::new(
+        Code::NotManager,
+        format!("this node is a worker: the request needs the role {needs}, and worker-access is {cap}"),
+        format!(
+            "the same command on {}\non a manager: netctl cluster update worker-access={needs}",
+            managers.join(" or ")
+        ),
+    )
+    .because("worker_access")
+}
