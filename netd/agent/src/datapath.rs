@@ -55,30 +55,6 @@ pub struct Reconciled {
     pub locations: RuleLocations,
 }
 
-/// Watches [`Reconciled::attached`] alone. Most passes leave it as it is.
-pub(crate) struct AttachmentChanges {
-    status: watch::Receiver<Arc<Reconciled>>,
-    seen: Arc<Reconciled>,
-}
-
-impl AttachmentChanges {
-    pub(crate) fn new(status: watch::Receiver<Arc<Reconciled>>) -> Self {
-        let seen = status.borrow().clone();
-        AttachmentChanges { status, seen }
-    }
-
-    /// Waits for a change since the last call. Cancel safe.
-    pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
-        let now = self
-            .status
-            .wait_for(|now| now.attached != self.seen.attached)
-            .await?
-            .clone();
-        self.seen = now;
-        Ok(())
-    }
-}
-
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleLocations {
     /// In the host's namespace; none: nothing is there yet.

@@ -11,7 +11,7 @@ use model::{
     api::{EndpointDrain, EndpointDrained, EndpointView},
 };
 
-use crate::{Agent, endpoints::Endpoint};
+use crate::{Agent, attach::check_membership, endpoints::Endpoint};
 
 /// Drain timeout if no service sets one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +36,8 @@ impl Agent {
     /// TCP and SCTP connections, up to the drain timeout; UDP has no visible end. See docs/design/contracts.md,
     /// "Draining".
     pub async fn drain(&self, id: &EndpointId, req: &EndpointDrain) -> Result<EndpointDrained, ApiError> {
-        let e = self.require_primary(id)?;
-        let mut changes = self.endpoint_changes();
+        let e = self.endpoints.require_primary(id)?;
+        let mut changes = self.endpoints.changes();
         let is_cancelled = || {
             self.endpoints()
                 .get(id)
@@ -58,15 +58,16 @@ impl Agent {
 
     /// Takes a drain back, unless the log no longer wants the endpoint.
     pub fn undrain(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
-        let (e, intent) = (self.require_primary(id)?, self.intent());
-        self.check_membership(&intent, &e.network, e.service.as_ref(), e.slot)?;
+        let e = self.endpoints.require_primary(id)?;
+        let intent = self.intent();
+        check_membership(&intent, self.me, &e.network, e.service.as_ref(), e.slot)?;
         if e.draining && e.is_outdated(&intent) {
             let message = format!("endpoint {id} must go on draining: an update is replacing its task");
             let refusal = ApiError::new(Code::Conflict, message, "netctl task ls");
             return Err(refusal.because("wrong_state").about("endpoint", id));
         }
         let view = self.change_endpoint(id, |e| e.cancelled_drains += u64::from(std::mem::take(&mut e.draining)))?;
-        self.endpoints_changed();
+        self.endpoints.notify_changed();
         Ok(view)
     }
 
@@ -95,9 +96,10 @@ impl Agent {
                 .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
             (group, netns, ports, limit)
         };
-        let version = group.keys().map(|id| self.publish_row(id)).max().unwrap_or(0);
-        self.endpoints_changed();
+        let version = group.keys().map(|id| self.rows().publish_row(id)).max().unwrap_or(0);
+        self.endpoints.notify_changed();
         let acknowledged = self
+            .to_manager
             .wait_for_ack(version, self.intent().settings.drain_ack_timeout())
             .await;
         let end = tokio::time::Instant::now() + limit;

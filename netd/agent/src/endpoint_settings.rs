@@ -1,27 +1,16 @@
 //! Shows attached endpoints, and changes their health, weight and aliases.
 
-use std::path::Path;
-
 use cluster::view::{Release, known_to_all};
 use model::{
-    ApiError, Code, EndpointId,
+    ApiError, EndpointId,
     api::EndpointView,
     row::{Aliases, EndpointExtras, Weight},
 };
 
 use crate::{
     Agent,
-    endpoints::{Endpoint, endpoint_mac},
+    endpoints::{Endpoint, endpoint_mac, not_found},
 };
-
-fn not_found(id: &EndpointId) -> ApiError {
-    ApiError::new(
-        Code::NotFound,
-        format!("no endpoint {id} on this node"),
-        "netctl endpoint ls",
-    )
-    .about("endpoint", id)
-}
 
 impl Agent {
     pub fn endpoint_views(&self) -> Vec<EndpointView> {
@@ -49,8 +38,8 @@ impl Agent {
             service: e.service.clone(),
             part_of: e.primary.clone(),
             state: e.state(&intent),
-            resolv_conf: self.names.resolv_conf(self.config.dns.address),
-            problem: e.problem.clone().or_else(|| self.no_names(&e.netns)),
+            resolv_conf: self.names.resolv_conf(),
+            problem: e.problem.clone().or_else(|| self.names.namespace_problem(&e.netns)),
             extras: EndpointExtras {
                 healthy: e.health(),
                 ..e.extras.clone()
@@ -58,45 +47,19 @@ impl Agent {
         }
     }
 
-    pub(crate) fn no_names(&self, netns: &Path) -> Option<String> {
-        let unnamed = self.names.problems();
-        let why = unnamed.borrow().get(netns).cloned();
-        why.map(|why| format!("DNS is unavailable: {why}"))
-    }
-
-    /// Looks an endpoint up. Refuses a secondary endpoint.
-    pub(crate) fn find_primary(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
-        let found = self.endpoints().get(id).cloned();
-        match found.as_ref().and_then(|e| e.primary.as_ref()) {
-            Some(first) => Err(ApiError::new(
-                Code::Conflict,
-                format!("endpoint {id} belongs to {first}: the two are one task on several networks"),
-                format!("netctl endpoint rm {first}"),
-            )
-            .because("secondary")
-            .about("endpoint", first)),
-            None => Ok(found),
-        }
-    }
-
-    /// Like [`Agent::find_primary`], for an endpoint that must exist.
-    pub(crate) fn require_primary(&self, id: &EndpointId) -> Result<Endpoint, ApiError> {
-        self.find_primary(id)?.ok_or_else(|| not_found(id))
-    }
-
     pub fn set_health(&self, id: &EndpointId, healthy: bool) -> Result<EndpointView, ApiError> {
         self.change_endpoint(id, |e| e.extras.healthy = Some(healthy))
     }
 
     pub fn set_weight(&self, id: &EndpointId, weight: Weight) -> Result<EndpointView, ApiError> {
-        if self.require_primary(id)?.extras.weight != weight {
+        if self.endpoints.require_primary(id)?.extras.weight != weight {
             self.check_weight(weight)?;
         }
         self.change_endpoint(id, |e| e.extras.weight = weight)
     }
 
     pub fn set_aliases(&self, id: &EndpointId, aliases: &Aliases) -> Result<EndpointView, ApiError> {
-        if self.require_primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
+        if self.endpoints.require_primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
             known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
         }
         self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())
@@ -116,7 +79,7 @@ impl Agent {
         id: &EndpointId,
         change: impl Fn(&mut Endpoint),
     ) -> Result<EndpointView, ApiError> {
-        self.require_primary(id)?;
+        self.endpoints.require_primary(id)?;
         let mut table = self.endpoints();
         let mut group = table.group(id);
         group.values_mut().for_each(change);
@@ -129,9 +92,9 @@ impl Agent {
         let view = table.get(id).map(|e| self.endpoint_view(id, e));
         drop(table);
         if differs {
-            self.publish_now(id);
+            self.rows().publish_now(id);
             // The row may be the same, while the mesh also reads the endpoint itself.
-            self.reconciler.facts_changed();
+            self.datapath.facts_changed();
         }
         view.ok_or_else(|| not_found(id))
     }

@@ -5,73 +5,72 @@
 pub mod address;
 pub mod assignments;
 mod attach;
+mod background_tasks;
 mod catch_up;
 pub mod cert_renewal;
 pub mod datapath;
 pub mod datapath_choice;
+pub mod datapath_handle;
 pub mod dispatcher_client;
 pub mod dns_server;
-mod dns_sync;
 mod drain;
 pub mod ended_jobs;
 mod endpoint_settings;
 pub mod endpoints;
 pub mod gossip;
-mod handover;
 pub mod hardware;
 pub mod host;
 pub mod join_client;
 pub mod listening_ports;
 mod local_tasks;
+mod local_view;
 mod manager_queries;
+pub mod name_service;
 pub mod name_table;
+pub mod node_credentials;
+mod node_report;
 mod process_watch;
-mod reports;
 mod row_publisher;
 pub mod runner_presence;
 pub mod runner_socket;
 mod task_check;
 mod task_logs;
+pub mod task_tracker;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use address::wildcard;
+use background_tasks::BackgroundTasks;
 use catch_up::{sync_with_peers, wait_for_current_intent};
-use cluster::{
-    rows::Facts,
-    view::{self, Release, known_to_managers},
-};
-use datapath::{AttachmentChanges, DatapathInputs, Reconcile, Reconciled, StartDatapath};
+use cluster::rows::Facts;
+use datapath::{DatapathInputs, Reconciled, StartDatapath};
+use datapath_handle::DatapathHandle;
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
-use dns_server::DnsServer;
 use ended_jobs::EndedJobs;
-use endpoints::{Endpoints, UnusedBlocks};
+use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks};
 use gossip::{Gossip, GossipConfig};
-use local_tasks::LocalTasks;
-use model::{ApiError, Code, Intent, NodeId, NodeRow, Vni, intent::Role};
+use local_view::LocalView;
+use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus};
+use name_service::NameService;
 use netd_config::Config;
-use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
+use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_rpc::{
     IntentWatch, LocalManager, NodeAddresses,
     message::{NodeAnswer, NodeQuery},
 };
-
+use node_credentials::NodeCredentials;
+use row_publisher::RowPublisher;
 use runner_presence::Runners;
-use tokio::{
-    sync::{mpsc, oneshot, watch},
-    task::JoinSet,
-};
+use task_tracker::TaskTracker;
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Longest wait for the first intent after joining.
-const FIRST_INTENT: Duration = Duration::from_secs(15);
-
-/// Interval between checks for unused address blocks.
-const RELEASE: Duration = Duration::from_secs(60);
+const FIRST_INTENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The values that an agent starts from.
 pub struct AgentParts {
@@ -89,48 +88,29 @@ pub struct AgentParts {
     pub start_datapath: StartDatapath,
 }
 
-/// Questions from a manager, each with the channel for its answer.
-pub(crate) type Questions = mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>;
+/// Queries from a manager, each with the channel for its answer.
+pub(crate) type ManagerQueries = mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>;
 
 /// The parts that run on every node of a cluster, whatever its role.
+///
+/// Each part owns its state. `Agent` starts and joins them. Its other methods change endpoints, which involves most
+/// parts: see `attach`, `drain` and `endpoint_settings`. The fields are dropped in this order.
 pub struct Agent {
     pub me: NodeId,
     pub config: Config,
-    pub known: IntentWatch,
-    pub tls: Arc<Tls>,
-    pub key: Arc<NodeKey>,
-    pub local: watch::Sender<Option<LocalManager>>,
-    pub runners: Runners,
     pub hostname: String,
-    pub addresses: watch::Sender<NodeAddresses>,
+    intent_source: IntentWatch,
+    local_manager: watch::Sender<Option<LocalManager>>,
+    addresses: watch::Sender<NodeAddresses>,
     pub gossip: Gossip,
-    pub reconciler: Arc<dyn Reconcile>,
-    /// Serialises attach and detach.
-    pub(crate) attaching: tokio::sync::Mutex<()>,
-    /// Serialises updates of the DNS server's namespaces.
-    pub(crate) naming: tokio::sync::Mutex<()>,
+    datapath: DatapathHandle,
     pub to_manager: DispatcherClient,
-    pub(crate) intent: watch::Receiver<Arc<Intent>>,
-    pub facts: watch::Receiver<Arc<Facts>>,
-    pub reconciled: watch::Receiver<Arc<Reconciled>>,
-    pub(crate) endpoints: Arc<Mutex<Endpoints>>,
-    endpoints_version: watch::Sender<u64>,
-    pub tasks: watch::Sender<LocalTasks>,
-    pub ended_jobs: EndedJobs,
-    pub names: DnsServer,
-    name_table: watch::Sender<Arc<dns::NameTable>>,
-    /// The table is empty until the first reconciler pass has ended.
-    has_name_table: watch::Sender<bool>,
-    /// The certificates and keys that this node holds.
-    pub holding: watch::Sender<Holding>,
-    /// The role in this node's certificate.
-    pub certified: watch::Sender<Role>,
-    /// Why certificate renewal is failing.
-    trouble: watch::Sender<Option<String>>,
-    /// A certificate obtained with a token, waiting to be installed.
-    pub renewed: watch::Sender<Option<Issued>>,
-    pub vault: Arc<Vault>,
-    running: Mutex<JoinSet<()>>,
+    view: LocalView,
+    endpoints: Arc<LocalEndpoints>,
+    tasks: TaskTracker,
+    names: NameService,
+    credentials: NodeCredentials,
+    background: BackgroundTasks,
 }
 
 impl Agent {
@@ -141,7 +121,7 @@ impl Agent {
         config: &Config,
         credentials: &Credentials,
         parts: AgentParts,
-    ) -> Result<(Arc<Agent>, Questions), ApiError> {
+    ) -> Result<(Arc<Agent>, ManagerQueries), ApiError> {
         let AgentParts {
             hostname,
             now,
@@ -154,11 +134,12 @@ impl Agent {
             runners,
             start_datapath,
         } = parts;
-        let (me, state) = (credentials.node, config.node.state_dir.clone());
+        let me = credentials.node;
+        let state = config.node.state_dir.clone();
         let addresses = watch::Sender::new(now.clone());
         let intent = known.watch();
         let local = watch::Sender::new(None);
-        let (to_manager, asked) = DispatcherClient::start(DispatcherClientConfig {
+        let (to_manager, queries) = DispatcherClient::start(DispatcherClientConfig {
             me,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             tls: tls.clone(),
@@ -221,205 +202,178 @@ impl Agent {
             only_add: false,
         };
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
-        let name_table = watch::Sender::default();
-        let names = DnsServer::start(name_table.subscribe(), config);
+        let names = NameService::start(config);
+        let view = LocalView::new(me, intent, facts);
+        let endpoints = Arc::new(LocalEndpoints::new(endpoints));
+        let datapath = DatapathHandle::new(reconciler);
+        let ended_jobs = EndedJobs::open(&state, &credentials.cluster);
+        let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs);
         let agent = Arc::new(Agent {
             me,
             config: config.clone(),
-            known,
-            tls: tls.clone(),
-            key,
-            local,
-            runners,
             hostname,
+            intent_source: known,
+            local_manager: local,
             addresses,
             gossip,
-            reconciled: reconciler.status(),
-            reconciler,
-            attaching: tokio::sync::Mutex::new(()),
-            naming: tokio::sync::Mutex::new(()),
+            datapath,
             to_manager,
-            intent,
-            facts,
+            view,
             endpoints,
-            endpoints_version: watch::Sender::new(0),
-            tasks: watch::Sender::new(LocalTasks::default()),
-            ended_jobs: EndedJobs::open(&state, &credentials.cluster),
+            tasks,
             names,
-            name_table,
-            has_name_table: watch::Sender::new(false),
-            holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
-            certified: watch::Sender::new(credentials.role),
-            trouble: watch::Sender::new(None),
-            renewed: watch::Sender::new(None),
-            vault,
-            running: Mutex::default(),
+            credentials: NodeCredentials::new(credentials, tls, key, vault),
+            background: BackgroundTasks::default(),
         });
-        Ok((agent, asked))
+        Ok((agent, queries))
     }
 
     /// Publishes this node's row and spawns the tasks that keep rows, reports, names and credentials current.
     pub fn run(self: &Arc<Self>, credentials: Credentials) {
         self.publish_node();
-        self.spawn(self.clone().follow_settings());
-        self.spawn(self.clone().keep_rows());
-        self.spawn(self.clone().watch_processes());
-        self.spawn(self.clone().wake_reconciler());
-        self.spawn(self.clone().report());
-        self.spawn(self.clone().keep_table());
-        self.spawn(self.clone().keep_names());
-        self.spawn(self.clone().release_blocks());
-        let custody = cert_renewal::CredentialKeeper {
+        self.spawn_with(|a| async move { a.rows().keep_node_row().await });
+        self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
+        self.spawn_with(process_watch::watch_processes);
+        self.spawn_with(|a| async move { a.datapath.wake_on_changes(&a.view, &a.endpoints).await });
+        self.spawn_with(|a| async move { node_report::send_reports(&a).await });
+        self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });
+        self.spawn_with(|a| async move { a.names.keep_namespaces(&a.endpoints, &a.datapath).await });
+        self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
+        let keeper = self.credentials.keeper(
             credentials,
-            me: self.me,
-            to_manager: self.to_manager.clone(),
-            vault: self.vault.clone(),
-            key: self.key.clone(),
-            tls: self.tls.clone(),
-            intent: self.intent.clone(),
-            local_manager: self.local.subscribe(),
-            holding: self.holding.clone(),
-            certified_role: self.certified.clone(),
-            problem: self.trouble.clone(),
-            token_certificate: self.renewed.subscribe(),
-        };
-        self.spawn({
-            let gossip = self.gossip.clone();
-            cert_renewal::keep_credentials(custody, move |keys| gossip.set_keys(keys).map_err(|e| e.to_string()))
-        });
+            &self.view,
+            self.to_manager.clone(),
+            self.local_manager.subscribe(),
+        );
+        let gossip = self.gossip.clone();
+        self.spawn(cert_renewal::keep_credentials(keeper, move |keys| {
+            gossip.set_keys(keys).map_err(|e| e.to_string())
+        }));
     }
 
-    pub fn spawn(&self, f: impl Future<Output = ()> + Send + 'static) {
-        if let Ok(mut r) = self.running.lock() {
-            while r.try_join_next().is_some() {}
-            r.spawn(f);
+    /// Answers the managers' queries until their channel closes.
+    pub async fn answer_queries<F: Future<Output = Result<SocketAddr, String>>>(
+        self: Arc<Self>,
+        queries: ManagerQueries,
+        manager_address: impl Fn() -> F,
+    ) {
+        manager_queries::answer(&self.config, &self.tasks, queries, manager_address).await;
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.background.spawn(task);
+    }
+
+    fn spawn_with<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, task: impl FnOnce(Arc<Agent>) -> F) {
+        self.spawn(task(self.clone()));
+    }
+
+    /// Ends every task started with [`Agent::spawn`].
+    pub async fn abort_background_tasks(&self) {
+        self.background.abort_all().await;
+    }
+
+    pub fn credentials(&self) -> &NodeCredentials {
+        &self.credentials
+    }
+
+    pub fn datapath(&self) -> &DatapathHandle {
+        &self.datapath
+    }
+
+    pub fn names(&self) -> &NameService {
+        &self.names
+    }
+
+    pub fn tasks(&self) -> &TaskTracker {
+        &self.tasks
+    }
+
+    /// Endpoints of this node. Never held over an await.
+    pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
+        self.endpoints.table()
+    }
+
+    fn rows(&self) -> RowPublisher<'_> {
+        RowPublisher {
+            hostname: &self.hostname,
+            addresses: &self.addresses,
+            view: &self.view,
+            gossip: &self.gossip,
+            datapath: &self.datapath,
+            endpoints: &self.endpoints,
         }
     }
 
-    /// Why certificate renewal is failing, if it is.
-    pub fn trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+    /// Takes newer intents, from a manager's stream or from the local log.
+    pub fn intent_source(&self) -> &IntentWatch {
+        &self.intent_source
+    }
+
+    /// The manager in this process. The daemon sets it while this node has that role.
+    pub fn local_manager(&self) -> &watch::Sender<Option<LocalManager>> {
+        &self.local_manager
     }
 
     pub fn addresses(&self) -> NodeAddresses {
         self.addresses.borrow().clone()
     }
 
+    pub fn address_changes(&self) -> watch::Receiver<NodeAddresses> {
+        self.addresses.subscribe()
+    }
+
+    /// Returns the previous addresses. Other nodes learn the new ones from [`Agent::publish_node`].
+    pub fn set_addresses(&self, addresses: NodeAddresses) -> NodeAddresses {
+        self.addresses.send_replace(addresses)
+    }
+
     /// The newest intent known here.
     pub fn intent(&self) -> Arc<Intent> {
-        self.intent.borrow().clone()
+        self.view.intent()
     }
 
     pub fn intent_changes(&self) -> watch::Receiver<Arc<Intent>> {
-        self.intent.clone()
+        self.view.intent_changes()
     }
 
     /// The newest facts known here.
     pub fn facts(&self) -> Arc<Facts> {
-        self.facts.borrow().clone()
+        self.view.facts()
     }
 
     pub fn facts_changes(&self) -> watch::Receiver<Arc<Facts>> {
-        self.facts.clone()
-    }
-
-    /// Why this data path was chosen.
-    pub fn datapath_why(&self) -> String {
-        self.reconciler.chosen().why.clone()
+        self.view.facts_changes()
     }
 
     /// The result of the last reconciler pass.
     pub fn reconciled(&self) -> Arc<Reconciled> {
-        self.reconciled.borrow().clone()
+        self.datapath.status()
     }
 
     pub fn reconcile_changes(&self) -> watch::Receiver<Arc<Reconciled>> {
-        self.reconciled.clone()
+        self.datapath.status_changes()
     }
 
-    pub(crate) fn attachment_changes(&self) -> AttachmentChanges {
-        AttachmentChanges::new(self.reconcile_changes())
+    /// Publishes this node's row.
+    pub fn publish_node(&self) {
+        self.rows().publish_node();
     }
 
-    /// Endpoints of this node. Never held over an await.
-    pub fn endpoints(&self) -> MutexGuard<'_, Endpoints> {
-        // A panic under the lock would leave the table consistent.
-        self.endpoints.lock().unwrap_or_else(|e| e.into_inner())
-    }
-
-    pub(crate) fn endpoints_changed(&self) {
-        self.endpoints_version.send_modify(|n| *n += 1);
-    }
-
-    pub(crate) fn endpoint_changes(&self) -> watch::Receiver<u64> {
-        self.endpoints_version.subscribe()
-    }
-
-    /// A node's own row.
-    pub fn node_row<'a>(&self, facts: &'a Facts, node: NodeId) -> Option<&'a NodeRow> {
-        view::node_row(facts, node)
-    }
-
-    /// Counts of full and incremental intent transfers.
-    pub fn taken(&self) -> model::api::IntentTransfers {
-        self.to_manager.intent_transfers()
-    }
-
-    pub(crate) async fn request_block(&self, vni: Vni) -> Result<u32, ApiError> {
-        self.to_manager.request_block(vni).await
-    }
-
-    /// Returns unused address blocks to the log, until the node leaves the cluster.
-    async fn release_blocks(self: Arc<Self>) {
-        let mut unused = UnusedBlocks::default();
-        let mut every = tokio::time::interval(RELEASE);
-        loop {
-            every.tick().await;
-            let (intent, facts) = (self.intent(), self.facts());
-            let known = known_to_managers(&intent, &facts, Release(0, 2), "releasing address blocks");
-            // Without a manager to take it back, setting a block aside would only waste it.
-            if known.is_err() || !*self.to_manager.connected().borrow() {
-                continue;
-            }
-            let due = {
-                // Do not run between an attach choosing an address and recording it.
-                let _turn = self.attaching.lock().await;
-                self.endpoints()
-                    .release(&mut unused, &intent, self.me, std::time::Instant::now())
-            };
-            let due = due.unwrap_or_else(|e| {
-                tracing::warn!("cannot release unused address blocks: {e}");
-                BTreeMap::new()
-            });
-            for (vni, blocks) in due {
-                if let Err(e) = self.to_manager.release_blocks(vni, blocks).await {
-                    tracing::debug!(%vni, "cannot release address blocks, retrying in a minute: {}", e.message);
-                }
-            }
-        }
-    }
-
-    /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
-    pub(crate) async fn wait_for_ack(&self, version: u64, limit: Duration) -> bool {
-        let mut held = self.to_manager.acked_version();
-        matches!(
-            tokio::time::timeout(limit, held.wait_for(|v| *v >= version)).await,
-            Ok(Ok(_))
-        )
-    }
-
-    /// Counters of the data path that are not 0.
-    pub async fn counters(&self) -> BTreeMap<String, u64> {
-        let reconciler = self.reconciler.clone();
-        tokio::task::spawn_blocking(move || reconciler.counters())
-            .await
-            .unwrap_or_default()
+    /// Records a runner's task report, which decides whether the task's endpoints get new connections.
+    pub fn record_task_report(&self, id: EndpointId, status: TaskStatus) -> Result<(), ApiError> {
+        self.tasks.record_report(id, status, &self.rows())
     }
 
     /// Waits for the first intent after joining.
     pub async fn wait_for_first_intent(&self) -> Result<(), ApiError> {
-        let mut intent = self.intent.clone();
-        match tokio::time::timeout(FIRST_INTENT, intent.wait_for(|i| i.nodes.contains_key(&self.me))).await {
+        let mut intent = self.intent_changes();
+        match tokio::time::timeout(
+            FIRST_INTENT_TIMEOUT,
+            intent.wait_for(|i| i.nodes.contains_key(&self.me)),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::new(
                 Code::Unavailable,
@@ -429,39 +383,16 @@ impl Agent {
         }
     }
 
-    /// Tells managers that this node leaves.
+    /// Notifies the managers and peers that this node leaves.
     pub async fn announce_leave(&self) -> Result<(), String> {
         self.to_manager.leave().await.map_err(|e| e.message)?;
         self.gossip.leave().await;
         Ok(())
     }
 
-    /// Republishes this node's row when the cluster settings change.
-    pub(crate) async fn follow_settings(self: Arc<Self>) {
-        let mut intent = self.intent_changes();
-        let mut port = intent.borrow_and_update().settings.data_path_port;
-        while intent
-            .wait_for(|i| i.settings.data_path_port != port)
-            .await
-            .map(|i| port = i.settings.data_path_port)
-            .is_ok()
-        {
-            self.publish_node();
-        }
-    }
-
-    /// Ends every task started with [`Agent::spawn`].
-    pub async fn abort_background_tasks(&self) {
-        let mut running = match self.running.lock() {
-            Ok(mut r) => std::mem::take(&mut *r),
-            Err(e) => std::mem::take(&mut *e.into_inner()),
-        };
-        running.shutdown().await;
-    }
-
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
-        let names = self.names.unload().await;
+        let names = self.names.server().unload().await;
         let owns_netns: BTreeSet<_> = self
             .endpoints()
             .all()
@@ -469,7 +400,7 @@ impl Agent {
             .filter(|e| e.owns_netns)
             .map(|e| e.netns.clone())
             .collect();
-        let reconciler = self.reconciler.clone();
+        let reconciler = self.datapath.reconciler();
         let cleared = tokio::task::spawn_blocking(move || {
             let done = reconciler.unload();
             for path in owns_netns {
@@ -480,21 +411,5 @@ impl Agent {
             done
         });
         cleared.await.map_err(|e| e.to_string())?.and(names)
-    }
-}
-
-impl Agent {
-    pub(crate) async fn wake_reconciler(self: Arc<Self>) {
-        let (mut intent, mut facts, mut endpoints) = (self.intent.clone(), self.facts.clone(), self.endpoint_changes());
-        loop {
-            let r = tokio::select! {
-                r = intent.changed() => r.map(|()| self.reconciler.intent_changed()),
-                r = facts.changed() => r.map(|()| self.reconciler.facts_changed()),
-                r = endpoints.changed() => r.map(|()| self.reconciler.facts_changed()),
-            };
-            if r.is_err() {
-                return;
-            }
-        }
     }
 }

@@ -18,7 +18,7 @@ const MAX_MESSAGE_LENGTH: usize = 300;
 
 /// Held only in memory; the runner reports again after a restart.
 #[derive(Debug, Default)]
-pub struct LocalTasks {
+pub(crate) struct LocalTasks {
     current: BTreeMap<EndpointId, TaskStatus>,
     past: BTreeMap<EndpointId, VecDeque<TaskStatus>>,
     /// The runner behind each status in `current`, unless it is netd-run.
@@ -27,17 +27,17 @@ pub struct LocalTasks {
 
 impl LocalTasks {
     /// The last reported status.
-    pub fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
+    pub(crate) fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
         self.current.get(id)
     }
 
     /// The runner that reported the last status; `None` means netd-run.
-    pub fn runner(&self, id: &EndpointId) -> Option<&Name> {
+    pub(crate) fn runner(&self, id: &EndpointId) -> Option<&Name> {
         self.runners.get(id)
     }
 
     /// Attributes a slot's next reports to `runner`, and forgets the status that another one left.
-    pub fn assign(&mut self, id: &EndpointId, runner: Option<Name>) {
+    pub(crate) fn assign(&mut self, id: &EndpointId, runner: Option<Name>) {
         if self.runner(id) != runner.as_ref() {
             self.current.remove(id);
             self.runners.remove(id);
@@ -46,7 +46,7 @@ impl LocalTasks {
     }
 
     /// The file with a task's output, also of one that has ended.
-    pub fn log(&self, id: &EndpointId) -> Option<&str> {
+    pub(crate) fn log(&self, id: &EndpointId) -> Option<&str> {
         let past = self.past.get(id).into_iter().flatten();
         self.current
             .get(id)
@@ -56,7 +56,7 @@ impl LocalTasks {
     }
 
     /// Records a runner's report, keeping `keep` ended tasks per slot. Refuses an invalid transition.
-    pub fn record(&mut self, id: &EndpointId, mut status: TaskStatus, keep: usize) -> Result<(), ApiError> {
+    pub(crate) fn record(&mut self, id: &EndpointId, mut status: TaskStatus, keep: usize) -> Result<(), ApiError> {
         if !status.state.is_told_by_nodes() {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -98,7 +98,7 @@ impl LocalTasks {
     }
 
     /// Forgets removed services, and the current status of slots that have moved away.
-    pub fn prune(&mut self, intent: &Intent, me: NodeId) {
+    pub(crate) fn prune(&mut self, intent: &Intent, me: NodeId) {
         let service = |id: &EndpointId| id.slot().is_some_and(|(s, _)| intent.services.contains_key(&s));
         self.past.retain(|id, _| service(id));
         self.current
@@ -131,7 +131,7 @@ impl LocalTasks {
     }
 
     /// The report for the managers: all tasks placed here, even those that no runner has started, and the ended ones.
-    pub fn report(&self, intent: &Intent, me: NodeId) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
+    pub(crate) fn report(&self, intent: &Intent, me: NodeId) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
         let mut now = BTreeMap::new();
         for (name, nodes) in intent.placements.iter().chain(&intent.leaving) {
             let slots = nodes.get(&me).into_iter().flat_map(|s| s.iter());

@@ -1,84 +1,71 @@
-//! Answers managers' questions about this node: ports, routes, logs.
+//! Answers managers' queries about this node: ports, routes, logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
-    sync::Arc,
 };
 
 use ipnet::IpNet;
 use model::EndpointId;
+use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
     task_reports::LogFrom,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use crate::{
-    Agent, address, host, task_check,
+    ManagerQueries, address, host, task_check,
     task_logs::{self, ReadLimits},
+    task_tracker::TaskTracker,
 };
 
-impl Agent {
-    /// Answers requests from managers.
-    pub async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
-        self: Arc<Self>,
-        mut queries: mpsc::Receiver<(NodeQuery, oneshot::Sender<NodeAnswer>)>,
-        manager_address: impl Fn() -> F,
-    ) {
-        while let Some((query, reply)) = queries.recv().await {
-            if query == NodeQuery::ManagerAddress {
-                let answer = match manager_address().await {
-                    Ok(addr) => NodeAnswer::Address { addr },
-                    Err(why) => NodeAnswer::Failed { why },
-                };
-                let _ = reply.send(answer);
-                continue;
-            }
-            if let NodeQuery::Logs {
-                from,
-                since_ms,
-                max,
-                follow,
-            } = query
-            {
-                let limits = ReadLimits { since_ms, max, follow };
-                // Reading logs may be slow and must not block the next request.
-                tokio::spawn(read_logs(self.log_paths(from), limits, reply));
-                continue;
-            }
-            if let NodeQuery::CanRun(task) = query {
-                tokio::spawn(task_check::answer(self.clone(), task, reply));
-                continue;
-            }
-            let found = tokio::task::spawn_blocking(move || match query {
-                NodeQuery::PortFree(port) => address::check_publishable(&port),
-                NodeQuery::PortsInUse => address::auto_ports_in_use(),
-                NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
-                NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
-                    why: "another handler answers this query".into(),
-                },
-            });
-            let _ = reply.send(
-                found
-                    .await
-                    .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
-            );
+/// Answers requests from managers.
+pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
+    config: &Config,
+    tasks: &TaskTracker,
+    mut queries: ManagerQueries,
+    manager_address: impl Fn() -> F,
+) {
+    while let Some((query, reply)) = queries.recv().await {
+        if query == NodeQuery::ManagerAddress {
+            let answer = match manager_address().await {
+                Ok(addr) => NodeAnswer::Address { addr },
+                Err(why) => NodeAnswer::Failed { why },
+            };
+            let _ = reply.send(answer);
+            continue;
         }
-    }
-
-    /// The log paths that the runner reported for these tasks.
-    fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
-        let tasks = self.tasks.borrow();
-        let of_job = |id: &EndpointId| self.ended_jobs.get(&self.intent(), id)?.log.map(PathBuf::from);
-        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from).or_else(|| of_job(id));
-        from.into_iter()
-            .map(|(id, from)| {
-                let path = path(&id);
-                (id, from, path)
-            })
-            .collect()
+        if let NodeQuery::Logs {
+            from,
+            since_ms,
+            max,
+            follow,
+        } = query
+        {
+            let limits = ReadLimits { since_ms, max, follow };
+            // Reading logs may be slow and must not block the next request.
+            tokio::spawn(read_logs(tasks.log_paths(from), limits, reply));
+            continue;
+        }
+        if let NodeQuery::CanRun(task) = query {
+            tokio::spawn(task_check::answer(config.clone(), task, reply));
+            continue;
+        }
+        let found = tokio::task::spawn_blocking(move || match query {
+            NodeQuery::PortFree(port) => address::check_publishable(&port),
+            NodeQuery::PortsInUse => address::auto_ports_in_use(),
+            NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
+            NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
+                why: "another handler answers this query".into(),
+            },
+        });
+        let _ = reply.send(
+            found
+                .await
+                .unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }),
+        );
     }
 }
 
@@ -92,7 +79,8 @@ async fn read_logs(
         ..limits
     };
     let read = tokio::task::spawn_blocking(move || {
-        let (mut parts, mut problems) = (BTreeMap::new(), BTreeMap::new());
+        let mut parts = BTreeMap::new();
+        let mut problems = BTreeMap::new();
         for (id, from, path) in wanted {
             let part = match path {
                 Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),

@@ -3,18 +3,20 @@
 use std::{
     cell::OnceCell,
     collections::BTreeSet,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
 use cluster::view::{Release, known_to_all, some_run_older};
 use model::{EndpointId, EndpointRow, EndpointState, NodeRow, RowBody, RowKey, row::EndpointExtras};
+use netd_rpc::NodeAddresses;
+use tokio::sync::watch;
 
 use crate::{
-    Agent,
-    endpoints::{Endpoint, endpoint_mac, node_mac},
+    datapath_handle::DatapathHandle,
+    endpoints::{Endpoint, LocalEndpoints, endpoint_mac, node_mac},
+    gossip::Gossip,
     host::has_ipv6,
-    listening_ports,
+    local_view::LocalView,
 };
 
 /// Poll interval for listening ports while an endpoint is starting.
@@ -31,21 +33,45 @@ struct ExtrasGate {
     begin: OnceCell<bool>,
 }
 
-impl Agent {
+/// The parts of the agent that rows are made from. It has no state of its own: gossip holds the rows.
+pub(crate) struct RowPublisher<'a> {
+    pub(crate) hostname: &'a str,
+    pub(crate) addresses: &'a watch::Sender<NodeAddresses>,
+    pub(crate) view: &'a LocalView,
+    pub(crate) gossip: &'a Gossip,
+    pub(crate) datapath: &'a DatapathHandle,
+    pub(crate) endpoints: &'a LocalEndpoints,
+}
+
+impl RowPublisher<'_> {
     /// Publishes this node's row.
-    pub fn publish_node(&self) {
-        let now = self.addresses();
+    pub(crate) fn publish_node(&self) {
+        let now = self.addresses.borrow().clone();
         let row = NodeRow {
-            hostname: self.hostname.clone(),
+            hostname: self.hostname.to_owned(),
             datapath_addr: now.data_path,
-            datapath_port: self.intent().settings.data_path_port,
+            datapath_port: self.view.intent().settings.data_path_port,
             gossip: now.gossip,
-            mac: node_mac(self.me),
-            datapath: self.reconciler.chosen().datapath,
+            mac: node_mac(self.view.me()),
+            datapath: self.datapath.chosen().datapath,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         if let Err(e) = self.gossip.put(RowKey::Node, RowBody::Node(row)) {
             tracing::error!("this node's own row: {e}");
+        }
+    }
+
+    /// Republishes this node's row when the cluster settings change.
+    pub(crate) async fn keep_node_row(&self) {
+        let mut intent = self.view.intent_changes();
+        let mut port = intent.borrow_and_update().settings.data_path_port;
+        while intent
+            .wait_for(|i| i.settings.data_path_port != port)
+            .await
+            .map(|i| port = i.settings.data_path_port)
+            .is_ok()
+        {
+            self.publish_node();
         }
     }
 
@@ -57,13 +83,13 @@ impl Agent {
     /// Publishes the rows of an endpoint and its secondary endpoints with the listening ports of the last poll. Names and
     /// the reconciler see them without waiting for the next poll, or for gossip's tick.
     pub(crate) fn publish_now(&self, id: &EndpointId) {
-        // No endpoint counts as attached before the first pass. `keep_rows` publishes all after it.
-        if self.reconciled().writes.runs == 0 {
+        // No endpoint counts as attached before the first pass. `keep_endpoint_rows` publishes all after it.
+        if self.datapath.status().writes.runs == 0 {
             return;
         }
         let group = {
-            let mut table = self.endpoints();
-            table.update_served(&self.intent());
+            let mut table = self.endpoints.table();
+            table.update_served(&self.view.intent());
             table.group(id)
         };
         let gate = ExtrasGate::default();
@@ -75,7 +101,7 @@ impl Agent {
 
     fn publish_gated(&self, id: &EndpointId, gate: &ExtrasGate) -> u64 {
         // Keep the lock, or an older state could get the newer version.
-        let table = self.endpoints();
+        let table = self.endpoints.table();
         match table.get(id).and_then(|e| self.row(id, e, gate)) {
             Some(row) => match self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row)) {
                 Ok(version) => version,
@@ -89,7 +115,7 @@ impl Agent {
     }
 
     fn row(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> Option<EndpointRow> {
-        let intent = self.intent();
+        let intent = self.view.intent();
         let (_, network) = intent.network_by_vni(e.vni)?;
         let extras = self.row_extras(id, e, gate);
         let state = match e.state(&intent) {
@@ -120,10 +146,11 @@ impl Agent {
         if extras.is_empty() {
             return extras;
         }
-        let (intent, facts) = (self.intent(), self.facts());
+        let intent = self.view.intent();
+        let facts = self.view.facts();
         let last = facts
             .rows
-            .get(&self.me)
+            .get(&self.view.me())
             .and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
         let readable = match last.map(|row| &row.body) {
             // A joining node has no row yet. That must not reset all weights for a moment.
@@ -139,24 +166,24 @@ impl Agent {
 
     /// Maintains the rows until the node leaves. Starts after the first reconciler pass, so that a restart withdraws
     /// nothing.
-    pub(crate) async fn keep_rows(self: Arc<Self>) {
-        if self.reconcile_changes().wait_for(|s| s.writes.runs > 0).await.is_err() {
+    pub(crate) async fn keep_endpoint_rows(&self) {
+        if self.datapath.wait_for_first_pass().await.is_err() {
             return;
         }
-        let mut intent = self.intent_changes();
-        let mut endpoints = self.endpoint_changes();
-        let mut attachments = self.attachment_changes();
+        let mut intent = self.view.intent_changes();
+        let mut endpoints = self.endpoints.changes();
+        let mut attachments = self.datapath.attachment_changes();
         let mut changed = Instant::now();
         loop {
             // Mark the intent as seen first, so that a change during the poll triggers another.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
-            self.endpoints().apply_intent(&now);
-            listening_ports::refresh(&self.endpoints).await;
-            self.endpoints().update_served(&now);
+            self.endpoints.table().apply_intent(&now);
+            self.endpoints.refresh_listening_ports().await;
+            self.endpoints.table().update_served(&now);
             self.publish_all();
             let poll_interval = {
-                let table = self.endpoints();
+                let table = self.endpoints.table();
                 let starting =
                     changed.elapsed() < STARTUP_PERIOD && table.all().values().any(|e| e.lacks_listener(&now));
                 // Without endpoints there is nothing to poll.
@@ -174,8 +201,15 @@ impl Agent {
         }
     }
 
-    pub(crate) fn publish_all(&self) {
-        let ids: BTreeSet<EndpointId> = self.endpoints().all().keys().cloned().collect();
+    /// Publishes all rows from the newest intent, and makes the local facts include them at once.
+    pub(crate) fn publish_all_now(&self) {
+        self.endpoints.table().apply_intent(&self.view.intent());
+        self.publish_all();
+        self.gossip.flush_facts();
+    }
+
+    fn publish_all(&self) {
+        let ids: BTreeSet<EndpointId> = self.endpoints.table().all().keys().cloned().collect();
         let gate = ExtrasGate::default();
         for id in &ids {
             self.publish_gated(id, &gate);

@@ -84,7 +84,7 @@ impl RunnerWatch {
 
     /// Waits until a withheld slot is free.
     pub(crate) async fn released(&self, c: &ClusterMember) {
-        c.slot_released(&self.withheld).await;
+        c.tasks().slot_released(&self.withheld).await;
     }
 
     fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
@@ -97,10 +97,10 @@ impl RunnerWatch {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);
-            if c.ended_jobs.get(intent, &task.id).is_some() {
+            if c.tasks().job_has_ended(intent, &task.id) {
                 continue;
             }
-            match c.slot_holder(&task.id).filter(|holder| *holder != self.runner) {
+            match c.tasks().slot_holder(&task.id).filter(|holder| *holder != self.runner) {
                 Some(holder) => drop(self.withheld.insert(task.id, holder)),
                 None => tasks.push(task),
             }

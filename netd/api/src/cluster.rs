@@ -140,7 +140,7 @@ pub(crate) fn member_views(c: &ClusterMember) -> Vec<MemberView> {
             id: *id,
             hostname: n.hostname.clone(),
             role: n.role,
-            addr: c.node_row(&facts, *id).map(|r| r.gossip.to_string()),
+            addr: cluster::view::node_row(&facts, *id).map(|r| r.gossip.to_string()),
             health: if me {
                 NodeHealth::Ready
             } else {

@@ -9,7 +9,7 @@ use axum::{
 use hyper_util::rt::TokioIo;
 use model::{
     ApiError, Code, EndpointId, Name, NodeId, RowBody, RowKey,
-    api::{Done, EXEC_PROTOCOL, Exec, NodeHealth, RunnerRequest, TaskState},
+    api::{Done, EXEC_PROTOCOL, Exec, NodeHealth, RunnerRequest},
     row::EndpointState,
 };
 use netd_agent::runner_socket;
@@ -132,11 +132,7 @@ fn candidates(c: &ClusterMember, service: &Name, only: Option<u32>) -> Vec<(Node
         tasks.extend(slots.map(|slot| (*node, EndpointId::task(service, slot))));
     }
     tasks.sort_by_cached_key(|(node, task)| {
-        let runs_here = *node == c.me
-            && c.tasks
-                .borrow()
-                .get(task)
-                .is_some_and(|t| t.state == TaskState::Running);
+        let runs_here = *node == c.me && c.tasks().is_running(task) == Some(true);
         let answers = facts.health.get(node) == Some(&NodeHealth::Ready);
         let row = facts
             .rows

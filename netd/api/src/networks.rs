@@ -175,7 +175,10 @@ pub(crate) async fn create(
     let c = d.cluster()?;
     // A worker must not wait for the DNS query below.
     c.manager()?;
-    let (changed, top_level) = tokio::join!(commit(&c, &condition, creation(&c, &name, spec)), c.is_top_level(&name));
+    let (changed, top_level) = tokio::join!(
+        commit(&c, &condition, creation(&c, &name, spec)),
+        c.names().server().is_top_level(&name)
+    );
     let Changed { revision, applied, .. } = changed?;
     let mut message = match applied {
         Applied::Network { vni, subnet, subnet6 } => {
@@ -234,7 +237,7 @@ fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
     let mut out = BTreeMap::new();
     for (id, node) in &c.intent().nodes {
         let rpc = node.rpc.as_ref().and_then(|a| a.parse::<SocketAddr>().ok());
-        let row = c.node_row(&facts, *id);
+        let row = view::node_row(&facts, *id);
         let of_row = row.into_iter().flat_map(|r| [r.datapath_addr, r.gossip.ip()]);
         let all = rpc.map(|a| a.ip()).into_iter().chain(of_row);
         out.extend(all.map(|a| (a, node.hostname.clone())));

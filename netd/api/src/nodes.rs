@@ -51,7 +51,7 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
     ids.iter()
         .filter_map(|id| intent.nodes.get_key_value(id))
         .map(|(id, n)| {
-            let row = c.node_row(&facts, *id);
+            let row = cluster::view::node_row(&facts, *id);
             let told = progress.as_ref().and_then(|p| p.nodes.iter().find(|p| p.id == *id));
             let load = loads.get(id).copied().unwrap_or_default();
             let all = n.machine.capacity;
@@ -71,9 +71,10 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
                 me: *id == c.me,
                 addr: row.map(|r| r.datapath_addr.to_string()),
                 datapath: row.map(|r| r.datapath),
-                datapath_why: match *id == c.me {
-                    true => Some(c.datapath_why()),
-                    false => told.map(|p| p.datapath.clone()).filter(|why| !why.is_empty()),
+                datapath_why: if *id == c.me {
+                    Some(c.datapath().chosen().why.clone())
+                } else {
+                    told.map(|p| p.datapath.clone()).filter(|why| !why.is_empty())
                 },
                 here: (*id == c.me).then(|| c.reconciled().locations.host.clone()).flatten(),
                 version: row.map(|r| r.version.clone()),

@@ -224,7 +224,7 @@ fn require(c: &ClusterMember, feature: Feature, what: &str) -> Result<(), Fail> 
     }
     let (intent, facts) = (c.intent(), c.facts());
     for id in intent.nodes.keys().filter(|id| view::forwards(&facts, **id)) {
-        let datapath = c.node_row(&facts, *id).map(|row| row.datapath);
+        let datapath = cluster::view::node_row(&facts, *id).map(|row| row.datapath);
         if let Some(datapath) = datapath.filter(|datapath| !datapath.supported_in_0_1(feature)) {
             view::known_to_node(&facts, *id, Release(0, 2), &format!("{what} with {}", datapath.title()))?;
         }

@@ -8,7 +8,6 @@ use model::{
     intent::{ObjectKey, Role},
     settings::Change,
 };
-
 use netd_manager::Changed;
 
 use crate::{

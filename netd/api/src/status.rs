@@ -81,10 +81,10 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         nodes: nodes::views(&c).await,
         networks: networks::views(&c),
         services: services::views(&c).await,
-        taken: c.taken(),
+        taken: c.to_manager.intent_transfers(),
         writes: reconciled.writes,
-        counters: c.counters().await,
-        names: Some(c.names.status().await),
+        counters: c.datapath().read_counters().await,
+        names: Some(c.names().server().status().await),
         problems,
     }))
 }
@@ -93,8 +93,8 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
 pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     let mut problems = c.reconciled().problems.clone();
     problems.extend(d.problems());
-    problems.extend(c.trouble());
-    problems.extend(c.nameless());
+    problems.extend(c.credentials().renewal_problem());
+    problems.extend(c.names().problems());
     problems.extend(
         c.role_problem()
             .map(|why| format!("this node's role is not applied yet: {why}")),

@@ -16,7 +16,10 @@ pub(crate) fn version(d: &ApiState, features: &[&str]) -> Answer<Version> {
     let mut cluster_versions = BTreeSet::new();
     if let Some(c) = d.cluster_now() {
         let (intent, facts) = (c.intent(), c.facts());
-        let rows = intent.nodes.keys().filter_map(|id| c.node_row(&facts, *id));
+        let rows = intent
+            .nodes
+            .keys()
+            .filter_map(|id| cluster::view::node_row(&facts, *id));
         cluster_versions.extend(rows.map(|row| row.version.clone()));
     }
     Answer(Version {

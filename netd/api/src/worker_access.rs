@@ -107,7 +107,8 @@ pub(crate) fn take_update(update: &mut ClusterUpdate, condition: &Condition) -> 
 fn refusal(intent: &Intent, needs: CallerRole, cap: CallerRole) -> ApiError {
     let managers = intent.nodes.values().filter(|node| node.role == Role::Manager);
     let managers: Vec<&str> = managers.map(|node| node.hostname.as_str()).collect();
-    let (needs, cap) = (needs.name(), cap.name());
+    let needs = needs.name();
+    let cap = cap.name();
     ApiError::new(
         Code::NotManager,
         format!("this node is a worker: the request needs the role {needs}, and worker-access is {cap}"),

@@ -57,7 +57,7 @@ impl ClusterMember {
     fn ipv6_tunnels(&self) -> Option<bool> {
         let oldest = self.intent().nodes.keys().next().copied().filter(|id| *id != self.me)?;
         let facts = self.facts();
-        Some(self.node_row(&facts, oldest)?.datapath_addr.is_ipv6())
+        Some(cluster::view::node_row(&facts, oldest)?.datapath_addr.is_ipv6())
     }
 
     async fn update_addresses(&self, ipv6_tunnels: Option<bool>) {
@@ -86,14 +86,14 @@ impl ClusterMember {
     }
 
     fn publish_addresses(&self, now: NodeAddresses) {
-        let old = self.addresses.send_replace(now.clone());
+        let old = self.set_addresses(now.clone());
         // Move gossip first, because it carries the announcement.
         if old.gossip != now.gossip {
             self.gossip.set_address(now.gossip);
         }
         self.publish_node();
         self.update_announcement();
-        self.reconciler.resync();
+        self.datapath().resync();
         self.to_manager.reconnect();
         if let Some(m) = self.manager_now() {
             m.peers.reconnect();
@@ -128,7 +128,7 @@ impl ClusterMember {
     /// Passes the managers' addresses from gossip to the RPC clients. A manager that has moved must be reachable before
     /// the log can record the move.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
-        let mut facts = self.facts.clone();
+        let mut facts = self.facts_changes();
         let mut intent = self.intent_changes();
         let mut dead = Vec::new();
         loop {
@@ -141,7 +141,7 @@ impl ClusterMember {
             let addresses: BTreeMap<NodeId, SocketAddr> = managers
                 .filter_map(|(id, n)| {
                     let rpc: SocketAddr = n.rpc.as_ref()?.parse().ok()?;
-                    let row = self.node_row(&known, *id)?;
+                    let row = cluster::view::node_row(&known, *id)?;
                     Some((*id, SocketAddr::new(row.gossip.ip(), rpc.port())))
                 })
                 .collect();
@@ -183,7 +183,7 @@ impl ClusterMember {
     /// Keeps this manager's address in the log.
     pub(crate) async fn keep_address_in_log(self: Arc<Self>) {
         let mut manager = self.manager.subscribe();
-        let mut addresses = self.addresses.subscribe();
+        let mut addresses = self.address_changes();
         let mut intent = self.intent_changes();
         loop {
             self.write_address_to_log().await;

@@ -218,7 +218,7 @@ impl Daemon {
     pub fn problems(&self) -> Vec<String> {
         let problems = self.problems.lock().map(|p| p.values().cloned().collect::<Vec<_>>());
         let cluster = self.cluster_now();
-        let more = cluster.map(|c| c.announce_problem().into_iter().chain(c.runner_problems()));
+        let more = cluster.map(|c| c.announce_problem().into_iter().chain(c.tasks().runner_problems()));
         let more = more.into_iter().flatten().chain(self.audit.problem());
         problems.unwrap_or_default().into_iter().chain(more).collect()
     }

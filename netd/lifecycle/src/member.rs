@@ -121,7 +121,7 @@ impl ClusterMember {
             me,
             intent: agent.intent_changes(),
             facts: agent.facts_changes(),
-            addresses: agent.addresses.subscribe(),
+            addresses: agent.address_changes(),
             vault,
             router: inputs.router,
             query: inputs.query,
@@ -146,14 +146,14 @@ impl ClusterMember {
         c.spawn(c.clone().rediscover_managers());
         c.spawn(c.clone().keep_announced());
         c.spawn(c.clone().keep_address_in_log());
-        c.spawn(c.agent.clone().answer(asked, {
+        c.spawn(c.agent.clone().answer_queries(asked, {
             let c = c.clone();
             move || c.clone().check_rpc_listen()
         }));
         c.spawn(c.clone().follow_role());
         c.spawn(keep_intent_saved(
             config.node.state_dir.clone(),
-            c.known.watch(),
+            c.intent_source().watch(),
             c.manager.subscribe(),
         ));
         Ok(c)
@@ -205,7 +205,7 @@ impl ClusterMember {
         }
         self.stop_subsystems().await;
         let c = self.clone();
-        let _ = tokio::task::spawn_blocking(move || c.reconciler.stop()).await;
+        let _ = tokio::task::spawn_blocking(move || c.datapath().stop()).await;
     }
 
     /// Stops all subsystems and removes netd's kernel objects.
@@ -217,7 +217,7 @@ impl ClusterMember {
     async fn stop_subsystems(&self) {
         self.abort_background_tasks().await;
         if let Some(m) = self.manager.send_replace(None) {
-            self.local.send_replace(None);
+            self.local_manager().send_replace(None);
             m.stop().await;
         }
         // Free the port now, even if other tasks still hold this `ClusterMember`.

@@ -26,7 +26,7 @@ impl Daemon {
             rpc: c.rpc_addr(),
             availability: Availability::default(),
         };
-        let (new, ..) = join_client::request_certificate(&token, to, &c.key, &offer).await?;
+        let (new, ..) = join_client::request_certificate(&token, to, c.credentials().key(), &offer).await?;
         c.install_credentials(new).await
     }
 }
@@ -34,7 +34,7 @@ impl Daemon {
 impl ClusterMember {
     /// Installs newly issued credentials for this node.
     async fn install_credentials(&self, new: Credentials) -> Result<(), ApiError> {
-        let old = Credentials::load(&self.vault)?
+        let old = Credentials::load(self.credentials().vault())?
             .ok_or_else(|| ApiError::internal("this node's credentials", "they are missing"))?;
         if (&new.cluster, new.node) != (&old.cluster, old.node) {
             return Err(ApiError::new(
@@ -53,13 +53,13 @@ impl ClusterMember {
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs();
-        self.renewed.send_replace(Some(Issued {
+        self.credentials().install(Issued {
             certificate: new.certificate,
             ca: new.ca,
             issuer: new.issuer,
             role: new.role,
-        }));
-        let mut holding = self.holding.subscribe();
+        });
+        let mut holding = self.credentials().holding_changes();
         let installed = timeout(INSTALL_TIMEOUT, holding.wait_for(|h| h.until == until)).await;
         match installed {
             Ok(Ok(_)) => Ok(()),

@@ -89,14 +89,14 @@ impl ClusterMember {
             store: log.store,
             transport: log.transport,
             listener,
-            addresses: self.addresses.subscribe(),
-            tls: self.tls.clone(),
-            known: self.known.clone(),
+            addresses: self.address_changes(),
+            tls: self.credentials().tls().clone(),
+            known: self.intent_source().clone(),
             reach: self.reachable_intent.subscribe(),
         };
         let m = Manager::start(parts, self.node.clone());
         tracing::info!(raft = m.raft(), "this node is a manager");
-        let local = self.local.clone();
+        let local = self.local_manager().clone();
         let dispatcher = Arc::new(m.dispatcher.clone());
         let mut leader = m.leader();
         self.spawn(async move {
@@ -147,7 +147,7 @@ impl ClusterMember {
 
     /// Follows the role until the cluster is left.
     pub(crate) async fn follow_role(self: Arc<Self>) {
-        let mut intent = self.known.watch();
+        let mut intent = self.intent_source().watch();
         loop {
             intent.mark_unchanged();
             let done = self.apply_role().await;
@@ -202,7 +202,7 @@ impl ClusterMember {
 
     /// Waits for a certificate with this role. Renewal starts by itself when the role in the log changes.
     async fn wait_for_certificate(&self, role: Role) -> Result<(), ApiError> {
-        let mut certified = self.certified.subscribe();
+        let mut certified = self.credentials().role_changes();
         let done = tokio::time::timeout(CERTIFICATE_TIMEOUT, certified.wait_for(|r| *r == role)).await;
         match done {
             Ok(Ok(_)) => Ok(()),
@@ -211,7 +211,10 @@ impl ClusterMember {
                 format!(
                     "no certificate as a {} yet{}",
                     role_name(role),
-                    self.trouble().map(|t| format!(": {t}")).unwrap_or_default()
+                    self.credentials()
+                        .renewal_problem()
+                        .map(|t| format!(": {t}"))
+                        .unwrap_or_default()
                 ),
                 "netctl cluster members",
             )),
@@ -222,7 +225,7 @@ impl ClusterMember {
         self.wait_for_certificate(Role::Manager).await?;
         let id = self.to_manager.raft_id(raft).await?;
         let listener = bind_rpc(self.rpc_listen()).await?;
-        let log = log_dir::create_empty_log(&self.config, &self.vault, id).await?;
+        let log = log_dir::create_empty_log(&self.config, self.credentials().vault(), id).await?;
         self.start_manager(log, listener);
         Ok(())
     }
@@ -230,10 +233,10 @@ impl ClusterMember {
     /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
     async fn stop_manager(&self, m: &Arc<Manager>) -> Result<(), ApiError> {
         self.manager.send_replace(None);
-        self.local.send_replace(None);
+        self.local_manager().send_replace(None);
         m.stop().await;
         tracing::info!("this node is no manager any more");
-        log_dir::wipe_log(&self.config, &self.vault)?;
+        log_dir::wipe_log(&self.config, self.credentials().vault())?;
         self.unseal().await
     }
 

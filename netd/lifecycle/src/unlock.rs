@@ -100,7 +100,7 @@ impl ClusterMember {
 
     /// A worker holds no secrets that justify an unlock key.
     pub(crate) async fn unseal(&self) -> Result<(), ApiError> {
-        if self.vault.is_sealed() {
+        if self.credentials().vault().is_sealed() {
             self.seal(None).await
         } else {
             Ok(())

@@ -283,7 +283,7 @@ impl KernelHandles {
             vxlan_port: intent.settings.data_path_port,
             underlay_mtu,
             uplinks: observed_host.uplinks.clone(),
-            ingress_devices: observed_host.ways.clone(),
+            ingress_devices: observed_host.ingress_devices.clone(),
             reply_tables: match self.chosen.datapath {
                 Datapath::Ipvs => host::source_route_tables(&mut self.rtnl, &observed_host.addresses)?,
                 Datapath::Ebpf => BTreeMap::new(),

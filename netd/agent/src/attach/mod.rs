@@ -11,8 +11,8 @@ use std::{
 
 use kernel::netns::{self, Netns};
 use model::{
-    ApiError, Code, EndpointId,
-    api::{EndpointCreate, EndpointView},
+    ApiError, Code, EndpointId, Name,
+    api::{EndpointCreate, EndpointView, Reservation},
     row::EndpointExtras,
 };
 
@@ -22,14 +22,21 @@ use crate::{
 };
 use request::RequestedEndpoint;
 
+pub(crate) use request::check_membership;
+
 /// Longest wait for the kernel to hold a new endpoint.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Agent {
+    /// Holds a free address of this node for a coming endpoint.
+    pub async fn reserve(&self, network: &Name) -> Result<Reservation, ApiError> {
+        address::reserve(&self.endpoints, &self.view, &self.to_manager, network).await
+    }
+
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
-        let _turn = self.attaching.lock().await;
-        let wanted = self.validate_attach(&id, &req)?;
+        let _turn = self.endpoints.lock_attach().await;
+        let wanted = request::validate(&self.intent(), self.me, &id, &req)?;
         let process = request::identify_process(&req)?;
         self.remove_if_ended(&id).await?;
         let known = self.endpoints().group(&id);
@@ -60,7 +67,7 @@ impl Agent {
         };
         self.check_weight(extras.weight)?;
         let task = req.service.as_ref().zip(req.slot);
-        let runner = task.and_then(|(service, slot)| self.acting_runner(&EndpointId::task(service, slot)));
+        let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
         let (path, owns_netns) = self.open_namespace(&req, &id).await?;
         let added = async {
             let interfaces = self
@@ -69,8 +76,8 @@ impl Agent {
             let mut group = BTreeMap::new();
             for (w, interface) in wanted.iter().zip(interfaces) {
                 let offset = match req.address {
-                    Some(address) if w.id == id => self.claim_address(&w.network, address)?,
-                    _ => self.allocate_offset(w.vni).await?,
+                    Some(address) if w.id == id => address::claim(&self.endpoints, &self.view, &w.network, address)?,
+                    _ => address::allocate_offset(&self.endpoints, &self.view, &self.to_manager, w.vni).await?,
                 };
                 let endpoint = Endpoint {
                     vni: w.vni,
@@ -91,7 +98,7 @@ impl Agent {
                     draining: false,
                     cancelled_drains: 0,
                     healthy: None,
-                    running: self.task_runs(&id),
+                    running: self.tasks.is_running(&id),
                     origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
                     listening: Default::default(),
                     served: false,
@@ -103,7 +110,7 @@ impl Agent {
             self.endpoints()
                 .put(group)
                 .map_err(|e| ApiError::internal("cannot save the endpoint to disk", e))?;
-            self.endpoints_changed();
+            self.endpoints.notify_changed();
             let view = self.wait_until_usable(&wanted).await?;
             self.endpoints()
                 .consume_reservation(&id)
@@ -202,19 +209,19 @@ impl Agent {
             .filter(|n| !taken.contains(n))
             .take(count)
             .collect();
-        match free.len() == count {
-            true => Ok(free),
-            false => Err(ApiError::new(
+        if free.len() != count {
+            return Err(ApiError::new(
                 Code::Conflict,
                 "the namespace has a thousand devices",
                 "another namespace",
-            )),
+            ));
         }
+        Ok(free)
     }
 
     /// Waits until an endpoint is programmed in the kernel.
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
-        self.reconciler.resync();
+        self.datapath.resync();
         let mut status = self.reconcile_changes();
         let wait = status.wait_for(|s| s.attached.contains_key(id) || s.endpoints.contains_key(id));
         let problem = match tokio::time::timeout(KERNEL_TIMEOUT, wait).await {
@@ -247,17 +254,17 @@ impl Agent {
             let view = self.wait_until_attached(&part.id).await?;
             first.get_or_insert(view);
         }
-        self.names_follow().await;
+        self.names.sync_namespaces(&self.endpoints).await;
         if let Some(view) = first.as_mut().filter(|v| v.problem.is_none()) {
-            view.problem = self.no_names(Path::new(&view.netns));
+            view.problem = self.names.namespace_problem(Path::new(&view.netns));
         }
         first.ok_or_else(|| ApiError::internal("the endpoint", "no network was named"))
     }
 
     /// Detaches an endpoint and its secondary endpoints. Returns `false` if it did not exist.
     pub async fn detach(&self, id: &EndpointId) -> Result<bool, ApiError> {
-        let _turn = self.attaching.lock().await;
-        let Some(e) = self.find_primary(id)? else {
+        let _turn = self.endpoints.lock_attach().await;
+        let Some(e) = self.endpoints.find_primary(id)? else {
             return Ok(false);
         };
         self.remove_endpoint(id).await?;
@@ -282,8 +289,8 @@ impl Agent {
         if removed.is_empty() {
             return Ok(());
         }
-        self.endpoints_changed();
-        self.reconciler.resync();
+        self.endpoints.notify_changed();
+        self.datapath.resync();
         let mut status = self.reconcile_changes();
         let gone = status.wait_for(|s| {
             removed
@@ -296,7 +303,7 @@ impl Agent {
 
     async fn remove_namespace(&self, path: PathBuf) {
         // Close the DNS sockets first: they would keep the namespace alive.
-        self.names_follow().await;
+        self.names.sync_namespaces(&self.endpoints).await;
         let done = tokio::task::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(Err(e)) = done {
             tracing::warn!("{e}");

@@ -2,12 +2,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use model::{ApiError, Code, EndpointId, Intent, Name, Vni, api::EndpointCreate, intent::Network};
+use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, api::EndpointCreate, intent::Network};
 
-use crate::{
-    Agent,
-    endpoints::{Endpoint, EndpointProcess},
-};
+use crate::endpoints::{Endpoint, EndpointProcess};
 
 fn not_found(what: &str, have: Vec<String>, list: &str) -> ApiError {
     let have = if have.is_empty() {
@@ -24,81 +21,80 @@ pub(super) struct RequestedEndpoint {
     pub(super) vni: Vni,
 }
 
-impl Agent {
-    /// Validates a request and returns its endpoints, the primary network's first.
-    pub(super) fn validate_attach(
-        &self,
-        id: &EndpointId,
-        req: &EndpointCreate,
-    ) -> Result<Vec<RequestedEndpoint>, ApiError> {
-        let intent = self.intent();
-        let mut parts: Vec<RequestedEndpoint> = Vec::new();
-        for network in [&req.network].into_iter().chain(&req.further) {
-            let id = match parts.is_empty() {
-                true => id.clone(),
-                // The client's id may be too long to take a suffix.
-                false => id.on(network).as_str().parse()?,
-            };
-            let vni = self.check_membership(&intent, network, req.service.as_ref(), req.slot)?;
-            if parts.iter().any(|p| p.vni == vni) {
+/// Validates a request and returns its endpoints, the primary network's first.
+pub(super) fn validate(
+    intent: &Intent,
+    me: NodeId,
+    id: &EndpointId,
+    req: &EndpointCreate,
+) -> Result<Vec<RequestedEndpoint>, ApiError> {
+    let mut parts: Vec<RequestedEndpoint> = Vec::new();
+    for network in [&req.network].into_iter().chain(&req.further) {
+        let id = if parts.is_empty() {
+            id.clone()
+        } else {
+            // The client's id may be too long to take a suffix.
+            id.on(network).as_str().parse()?
+        };
+        let vni = check_membership(intent, me, network, req.service.as_ref(), req.slot)?;
+        if parts.iter().any(|p| p.vni == vni) {
+            return Err(ApiError::new(
+                Code::Invalid,
+                format!("the network {network} is named twice"),
+                format!("--network {network} once"),
+            ));
+        }
+        let network = network.clone();
+        parts.push(RequestedEndpoint { id, network, vni });
+    }
+    Ok(parts)
+}
+
+/// Checks that the log grants such an endpoint to this node.
+pub(crate) fn check_membership(
+    intent: &Intent,
+    me: NodeId,
+    on: &Name,
+    service: Option<&Name>,
+    slot: Option<u32>,
+) -> Result<Vni, ApiError> {
+    let network = find_network(intent, on)?;
+    if let Some(name) = service {
+        let service = intent.services.get(name).ok_or_else(|| {
+            let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
+            not_found(&format!("service {name}"), have, "netctl service ls")
+        })?;
+        if !service.networks().any(|n| n == on) {
+            let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
+            return Err(ApiError::new(
+                Code::Conflict,
+                format!("service {name} is not on network {on} but on {}", others.join(", ")),
+                format!("--network {}", others.first().cloned().unwrap_or_default()),
+            )
+            .because("wrong_network")
+            .about("service", name));
+        }
+        match slot {
+            None if !service.spec.attachable => {
                 return Err(ApiError::new(
-                    Code::Invalid,
-                    format!("the network {network} is named twice"),
-                    format!("--network {network} once"),
+                    Code::Forbidden,
+                    format!("service {name} does not accept endpoints attached by hand"),
+                    "--service of another, or none",
                 ));
             }
-            let network = network.clone();
-            parts.push(RequestedEndpoint { id, network, vni });
-        }
-        Ok(parts)
-    }
-
-    /// Checks that the log grants such an endpoint to this node.
-    pub(crate) fn check_membership(
-        &self,
-        intent: &Intent,
-        on: &Name,
-        service: Option<&Name>,
-        slot: Option<u32>,
-    ) -> Result<Vni, ApiError> {
-        let network = find_network(intent, on)?;
-        if let Some(name) = service {
-            let service = intent.services.get(name).ok_or_else(|| {
-                let have = intent.services.keys().map(|n| n.to_string()).take(8).collect();
-                not_found(&format!("service {name}"), have, "netctl service ls")
-            })?;
-            if !service.networks().any(|n| n == on) {
-                let others: Vec<String> = service.spec.networks.iter().map(|n| n.to_string()).collect();
+            Some(slot) if !intent.holds(name, me, slot) => {
                 return Err(ApiError::new(
                     Code::Conflict,
-                    format!("service {name} is not on network {on} but on {}", others.join(", ")),
-                    format!("--network {}", others.first().cloned().unwrap_or_default()),
+                    format!("slot {slot} of service {name} is not placed on this node"),
+                    format!("netctl service ps {name}"),
                 )
-                .because("wrong_network")
-                .about("service", name));
+                .because("not_placed_here")
+                .about("task", EndpointId::task(name, slot)));
             }
-            match slot {
-                None if !service.spec.attachable => {
-                    return Err(ApiError::new(
-                        Code::Forbidden,
-                        format!("service {name} does not accept endpoints attached by hand"),
-                        "--service of another, or none",
-                    ));
-                }
-                Some(slot) if !intent.holds(name, self.me, slot) => {
-                    return Err(ApiError::new(
-                        Code::Conflict,
-                        format!("slot {slot} of service {name} is not placed on this node"),
-                        format!("netctl service ps {name}"),
-                    )
-                    .because("not_placed_here")
-                    .about("task", EndpointId::task(name, slot)));
-                }
-                _ => {}
-            }
+            _ => {}
         }
-        Ok(network.vni)
     }
+    Ok(network.vni)
 }
 
 pub(super) fn find_network<'a>(intent: &'a Intent, name: &Name) -> Result<&'a Network, ApiError> {

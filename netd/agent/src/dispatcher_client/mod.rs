@@ -215,6 +215,12 @@ impl DispatcherClient {
         self.acked_version.clone()
     }
 
+    /// Waits until all living nodes hold this node's rows up to `version`. `false`: not within `limit`.
+    pub(crate) async fn wait_for_ack(&self, version: u64, limit: Duration) -> bool {
+        let mut acked = self.acked_version();
+        matches!(timeout(limit, acked.wait_for(|v| *v >= version)).await, Ok(Ok(_)))
+    }
+
     /// Counts of full and incremental intent transfers.
     pub fn intent_transfers(&self) -> IntentTransfers {
         *self.intent_transfers.borrow()

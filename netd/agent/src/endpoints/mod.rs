@@ -2,6 +2,7 @@
 //! as long as a block has room.
 
 mod extras_log;
+mod local_endpoints;
 mod process;
 mod reservations;
 #[cfg(test)]
@@ -24,9 +25,10 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
+pub(crate) use local_endpoints::{LocalEndpoints, not_found};
 pub use process::EndpointProcess;
 pub(crate) use reservations::RESERVATION;
-pub(crate) use unused_blocks::UnusedBlocks;
+pub(crate) use unused_blocks::release_unused_blocks;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
 pub const QUARANTINE: Duration = Duration::from_secs(60);
@@ -344,7 +346,8 @@ impl Endpoints {
                     .as_ref()
                     .is_some_and(|(name, slot)| placement == Some((name, *slot)))
         };
-        let (mut changed, mut must_save) = (false, false);
+        let mut changed = false;
+        let mut must_save = false;
         for (_, e) in self.stored.endpoints.iter_mut().filter(of_task) {
             changed |= (e.running, e.healthy) != (Some(running), healthy);
             must_save |= e.healthy != healthy;

@@ -8,9 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster::view::{Release, known_to_managers};
 use model::{Intent, NodeId, Vni, intent::BLOCK};
 
-use super::{Endpoints, now_s};
+use super::{Endpoints, LocalEndpoints, now_s};
+use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
+
+/// Interval between checks for unused blocks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Idle time before a block is returned; longer than replacing a task takes.
 const RELEASE_AFTER: Duration = Duration::from_secs(10 * 60);
@@ -22,9 +27,40 @@ type Block = (Vni, u32);
 
 /// Tracks how long each block has been unused or gone.
 #[derive(Debug, Default)]
-pub struct UnusedBlocks {
+struct UnusedBlocks {
     unused: BTreeMap<Block, Instant>,
     gone: BTreeMap<Block, Instant>,
+}
+
+/// Runs until it is dropped.
+pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &LocalView, to_manager: &DispatcherClient) {
+    let mut unused = UnusedBlocks::default();
+    let mut every = tokio::time::interval(CHECK_INTERVAL);
+    loop {
+        every.tick().await;
+        let intent = view.intent();
+        let known = known_to_managers(&intent, &view.facts(), Release(0, 2), "releasing address blocks");
+        // Without a manager to take it back, setting a block aside would only waste it.
+        if known.is_err() || !*to_manager.connected().borrow() {
+            continue;
+        }
+        let due = {
+            // Do not run between an attach choosing an address and recording it.
+            let _turn = endpoints.lock_attach().await;
+            endpoints
+                .table()
+                .release(&mut unused, &intent, view.me(), Instant::now())
+        };
+        let due = due.unwrap_or_else(|e| {
+            tracing::warn!("cannot release unused address blocks: {e}");
+            BTreeMap::new()
+        });
+        for (vni, blocks) in due {
+            if let Err(e) = to_manager.release_blocks(vni, blocks).await {
+                tracing::debug!(%vni, "cannot release address blocks, retrying in a minute: {}", e.message);
+            }
+        }
+    }
 }
 
 /// The blocks that have been in a set for `duration`.
@@ -43,9 +79,9 @@ fn in_set_for(
 }
 
 impl Endpoints {
-    /// Marks blocks unused for [`RELEASE_AFTER`] as released, and forgets those already returned. Returns the released blocks
-    /// that the intent still lists, to report to a manager. Changes nothing if the disk write fails.
-    pub fn release(
+    /// Marks blocks unused for [`RELEASE_AFTER`] as released, and forgets those already returned. Returns the released
+    /// blocks that the intent still lists, to report to a manager. Changes nothing if the disk write fails.
+    fn release(
         &mut self,
         unused: &mut UnusedBlocks,
         intent: &Intent,

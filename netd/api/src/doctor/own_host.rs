@@ -73,7 +73,7 @@ fn alone(d: &Daemon, why: &ApiError) -> Vec<Finding> {
 
 fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     let intent = c.intent();
-    let mut findings = host::examine(&c.config, Some(c.reconciler.chosen().datapath), intent.nodes.len());
+    let mut findings = host::examine(&c.config, Some(c.datapath().chosen().datapath), intent.nodes.len());
     let own = c.addresses();
     findings.extend(
         BTreeSet::from([own.advertise, own.source])
@@ -87,11 +87,11 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
         "data-path-port",
     ));
     findings.extend(published_ports(c));
-    findings.extend(c.nameless().iter().map(|text| Check::NAMES.problem(text)));
+    findings.extend(c.names().problems().iter().map(|text| Check::NAMES.problem(text)));
 
     let reconciled = c.reconciled();
     let mut problems = [reconciled.problems.clone(), d.problems(), control_problems(c)].concat();
-    let of_runners = c.runner_problems();
+    let of_runners = c.tasks().runner_problems();
     problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
     findings.extend(status(&problems));
     findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
@@ -118,7 +118,7 @@ fn control_problems(c: &ClusterMember) -> Vec<String> {
         None if *c.to_manager.connected().borrow() => None,
         None => Some("this worker reaches no manager; try: netctl node ls".to_owned()),
     };
-    [managers, c.trouble(), c.role_problem()]
+    [managers, c.credentials().renewal_problem(), c.role_problem()]
         .into_iter()
         .flatten()
         .collect()

@@ -36,7 +36,7 @@ pub(crate) async fn read(c: Arc<ClusterMember>) -> Result<NodeFlows, ApiError> {
 
 fn read_kernel(c: &ClusterMember) -> Result<NodeFlows, TrafficError> {
     let clock_ms = traffic::clock_ms();
-    let (counters, sampling) = match c.reconciler.chosen().datapath {
+    let (counters, sampling) = match c.datapath().chosen().datapath {
         Datapath::Ebpf => (FlowCounters::read(&c.config.node.bpffs_dir)?, c.config.metrics.sampling),
         Datapath::Ipvs => (traffic::of_sandboxes(&sandboxes(c))?, 1),
     };

@@ -33,7 +33,7 @@ pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
 }
 
 fn node(out: &mut Exposition, c: &ClusterMember) {
-    let datapath = match c.reconciler.chosen().datapath {
+    let datapath = match c.datapath().chosen().datapath {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
     };
@@ -41,7 +41,7 @@ fn node(out: &mut Exposition, c: &ClusterMember) {
         .sample(&[("node", &c.hostname), ("datapath", datapath)], 1);
     out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
         .flag(*c.to_manager.connected().borrow());
-    let (issued, expiry) = c.tls.life();
+    let (issued, expiry) = c.credentials().tls().life();
     let [issued, expiry] = [issued, expiry].map(|t| t.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
     out.gauge(
         "netd_certificate_issue_timestamp_seconds",
@@ -141,7 +141,7 @@ fn backend_state(backend: &BackendView) -> &'static str {
 }
 
 fn dns(out: &mut Exposition, c: &ClusterMember) {
-    let mut stats = c.names.stats();
+    let mut stats = c.names().server().stats();
     for usual in ["NOERROR", "NXDOMAIN", "SERVFAIL"] {
         stats.replies.entry(usual).or_default();
     }

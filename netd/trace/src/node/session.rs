@@ -100,7 +100,7 @@ pub(super) fn close(id: u64) {
 
 /// The sandboxes and tasks to tap.
 fn places(agent: &Agent, watch: &Watch) -> Vec<Place> {
-    let routed = agent.reconciler.chosen().datapath == Datapath::Ipvs;
+    let routed = agent.datapath().chosen().datapath == Datapath::Ipvs;
     let sandboxes = watch.networks.iter().filter(|_| routed).map(|vni| Place::Sandbox(*vni));
     let named: Vec<_> = watch
         .tasks
@@ -158,7 +158,7 @@ impl Session {
         }
         Ok(Session {
             watch,
-            counters: agent.reconciler.counters(),
+            counters: agent.datapath().counters(),
             taken: Mutex::default(),
             connection: Mutex::default(),
             taps,

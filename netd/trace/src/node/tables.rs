@@ -32,7 +32,7 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, balancer: bo
         flows: flows.into_iter().filter(|_| balancer).collect(),
         networks: &session.watch.networks,
     };
-    let forwarding = match agent.reconciler.chosen().datapath {
+    let forwarding = match agent.datapath().chosen().datapath {
         Datapath::Ebpf => tables.ebpf(report),
         Datapath::Ipvs => tables.ipvs(report),
     };
@@ -41,7 +41,7 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, balancer: bo
             .problems
             .insert(0, format!("cannot read the kernel's tables: {e}"));
     }
-    for (name, now) in agent.reconciler.counters() {
+    for (name, now) in agent.datapath().counters() {
         let before = session.counters.get(&name).copied().unwrap_or(0);
         if name.starts_with("drop_") && now > before {
             report.drops.insert(name, now - before);

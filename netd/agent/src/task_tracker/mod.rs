@@ -1,98 +1,100 @@
-//! Takes the runners' reports, and reports this node's state and that of its tasks to the managers.
+//! Takes the runners' reports, and knows the state and the runner of each task on this node.
+
+mod handover;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    path::PathBuf,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
+use handover::desired_runner;
 use model::{
     ApiError, Code, EndpointId, Intent,
     api::{TaskState, TaskStatus},
     intent::Availability,
 };
-use netd_rpc::message::NodeReport;
+use netd_rpc::task_reports::{LogFrom, PastTasks};
+use tokio::sync::watch;
 
 use crate::{
-    Agent,
-    handover::desired_runner,
-    hardware,
-    local_tasks::is_placed_on,
-    runner_presence::{RunnerName, missing_runner_hint, runner_label},
+    ended_jobs::EndedJobs,
+    endpoints::LocalEndpoints,
+    local_tasks::{LocalTasks, is_placed_on},
+    local_view::LocalView,
+    row_publisher::RowPublisher,
+    runner_presence::{RunnerName, Runners, missing_runner_hint, runner_label},
 };
 
-/// Delay before a report, to coalesce a burst of changes.
-const REPORT_DELAY: Duration = Duration::from_millis(5);
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
-impl Agent {
-    /// Reports the kernel's progress and the task states to the managers.
-    pub(crate) async fn report(self: Arc<Self>) {
-        let (mut reconciled, mut tasks, mut intent) =
-            (self.reconciled.clone(), self.tasks.subscribe(), self.intent.clone());
-        let (mut holding, mut addresses) = (self.holding.subscribe(), self.addresses.subscribe());
-        let mut unnamed = self.names.problems();
-        let runners = &self.runners;
-        let mut runner = runners.changes();
-        loop {
-            runner.mark_unchanged();
-            let time = Instant::now();
-            let deadline = runners.next_deadline(time);
-            let now = reconciled.borrow_and_update().clone();
-            let placed = intent.borrow_and_update().clone();
-            // Forget the tasks of removed services.
-            self.tasks.send_if_modified(|t| {
-                t.prune(&placed, self.me);
-                false
-            });
-            let (mut current, past) = tasks.borrow_and_update().report(&placed, self.me);
-            for (id, status) in &mut current {
-                match self.ended_jobs.get(&placed, id) {
-                    Some(end) => *status = end,
-                    None => self.explain_wait(&placed, id, status, time),
-                }
-            }
-            let mut problems = now.problems.clone();
-            problems.extend(self.missing_runners(&placed, current.keys().cloned()));
-            problems.extend(runners.problems());
-            problems.extend(now.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
-            unnamed.mark_unchanged();
-            problems.extend(self.nameless());
-            self.to_manager.report(NodeReport {
-                applied: now.applied,
-                problems,
-                tasks: current,
-                past,
-                held: now.held.clone(),
-                holds: holding.borrow_and_update().clone(),
-                machine: hardware::describe(addresses.borrow_and_update().data_path),
-                datapath: self.reconciler.chosen().why.clone(),
-                // Tasks that run here go on without a runner.
-                idle: runners.all_missing(time) && !self.endpoints().all().values().any(|e| e.slot.is_some()),
-            });
-            let r = tokio::select! {
-                () = tokio::time::sleep_until(deadline.unwrap_or(time).into()), if deadline.is_some() => Ok(()),
-                r = runner.changed() => r,
-                r = holding.changed() => r,
-                r = unnamed.changed() => r,
-                r = addresses.changed() => r,
-                r = reconciled.changed() => r,
-                r = tasks.changed() => r,
-                r = intent.changed() => r,
-            };
-            if r.is_err() {
-                return;
-            }
-            // Coalesce a burst of changes into one report.
-            tokio::time::sleep(REPORT_DELAY).await;
+/// This node's tasks and their runners.
+pub struct TaskTracker {
+    view: LocalView,
+    runners: Runners,
+    endpoints: Arc<LocalEndpoints>,
+    statuses: watch::Sender<LocalTasks>,
+    ended_jobs: EndedJobs,
+}
+
+impl TaskTracker {
+    pub(crate) fn new(
+        view: LocalView,
+        runners: Runners,
+        endpoints: Arc<LocalEndpoints>,
+        ended_jobs: EndedJobs,
+    ) -> Self {
+        TaskTracker {
+            view,
+            runners,
+            endpoints,
+            statuses: watch::Sender::new(LocalTasks::default()),
+            ended_jobs,
         }
+    }
+
+    pub(crate) fn runners(&self) -> &Runners {
+        &self.runners
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<LocalTasks> {
+        self.statuses.subscribe()
+    }
+
+    /// Whether a slot has ended here in its job's current run.
+    pub fn job_has_ended(&self, intent: &Intent, id: &EndpointId) -> bool {
+        self.ended_jobs.get(intent, id).is_some()
+    }
+
+    /// The current and the ended tasks, for the managers. Marks `changes`, from [`Self::changes`], as seen.
+    pub(crate) fn report(
+        &self,
+        changes: &mut watch::Receiver<LocalTasks>,
+        intent: &Intent,
+        now: Instant,
+    ) -> (BTreeMap<EndpointId, TaskStatus>, PastTasks) {
+        let me = self.view.me();
+        // Forget the tasks of removed services.
+        self.statuses.send_if_modified(|t| {
+            t.prune(intent, me);
+            false
+        });
+        let (mut current, past) = changes.borrow_and_update().report(intent, me);
+        for (id, status) in &mut current {
+            match self.ended_jobs.get(intent, id) {
+                Some(end) => *status = end,
+                None => self.explain_wait(intent, id, status, now),
+            }
+        }
+        (current, past)
     }
 
     /// Puts the runner that a task waits for into its status.
     fn explain_wait(&self, intent: &Intent, id: &EndpointId, status: &mut TaskStatus, now: Instant) {
-        let reporter = self.tasks.borrow().runner(id).cloned();
+        let reporter = self.statuses.borrow().runner(id).cloned();
         if status.state != TaskState::Accepted
             && reporter != desired_runner(intent, id)
             && self.slot_holder(id).is_none()
@@ -115,15 +117,16 @@ impl Agent {
 
     /// One problem for each runner that is needed here but missing, and those that the runners report.
     pub fn runner_problems(&self) -> Vec<String> {
-        let intent = self.intent();
+        let intent = self.view.intent();
         let tasks = intent
-            .tasks_on(self.me)
+            .tasks_on(self.view.me())
             .map(|(name, _, slot)| EndpointId::task(name, slot));
         [self.missing_runners(&intent, tasks), self.runners.problems()].concat()
     }
 
-    fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
-        let (me, now) = (self.me, Instant::now());
+    pub(crate) fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
+        let me = self.view.me();
+        let now = Instant::now();
         let Some(node) = intent.nodes.get(&me).filter(|n| n.availability == Availability::Active) else {
             return Vec::new();
         };
@@ -134,7 +137,9 @@ impl Agent {
             needed.extend(specs.filter(|s| s.has_tasks()).map(|s| s.runner.clone()).min());
         }
         let problem = |runner| {
-            let (name, host, advice) = (runner_label(runner), &node.hostname, missing_runner_hint(runner));
+            let name = runner_label(runner);
+            let host = &node.hostname;
+            let advice = missing_runner_hint(runner);
             format!(
                 "{name} does not run on {host}, so none of its tasks starts there; {advice}, or netctl node pause {me}"
             )
@@ -146,35 +151,41 @@ impl Agent {
             .collect()
     }
 
-    /// Records a runner's task report, which decides whether the task's endpoints get new connections.
-    pub fn record_task_report(&self, id: EndpointId, mut status: TaskStatus) -> Result<(), ApiError> {
+    /// Records a runner's report, and publishes the task's rows if it changes them.
+    pub(crate) fn record_report(
+        &self,
+        id: EndpointId,
+        mut status: TaskStatus,
+        rows: &RowPublisher<'_>,
+    ) -> Result<(), ApiError> {
         self.check_known(&id)?;
         self.complete_run(&id, &mut status)?;
         let runner = self.acting_runner(&id);
-        let keep = usize::try_from(self.intent().settings.task_history_limit).unwrap_or(usize::MAX);
+        let keep = usize::try_from(self.view.intent().settings.task_history_limit).unwrap_or(usize::MAX);
         let mut recorded = Ok(());
-        self.tasks.send_if_modified(|t| {
+        self.statuses.send_if_modified(|t| {
             t.assign(&id, runner);
             recorded = t.record(&id, status.clone(), keep);
             recorded.is_ok()
         });
         recorded?;
         let changed = self
-            .endpoints()
-            .record_status(&self.intent(), &id, &status)
+            .endpoints
+            .table()
+            .record_status(&self.view.intent(), &id, &status)
             .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
         if changed {
-            self.publish_now(&id);
-            self.endpoints_changed();
+            rows.publish_now(&id);
+            self.endpoints.notify_changed();
         }
         self.ended_jobs
-            .record(&self.intent(), self.me, &id, &status)
+            .record(&self.view.intent(), self.view.me(), &id, &status)
             .map_err(|e| ApiError::internal("storing the end of a job's task", e))
     }
 
     /// Checks a report's run, and adds the task's addresses.
     fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
-        let intent = self.intent();
+        let intent = self.view.intent();
         // A manager of 0.1 could not read the report. None exists beside a service with `run`.
         let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
         status
@@ -194,9 +205,10 @@ impl Agent {
                 "use 25 characters of a-z0-9 as its id",
             ));
         }
-        let endpoints = self.endpoints().group(id);
+        let endpoints = self.endpoints.table().group(id);
         let addresses = endpoints.into_values().filter_map(|endpoint| {
-            let (network, offset) = (intent.networks.get(&endpoint.network)?, endpoint.offset);
+            let network = intent.networks.get(&endpoint.network)?;
+            let offset = endpoint.offset;
             let both = [Some(IpAddr::V4(network.v4(offset))), network.v6(offset).map(IpAddr::V6)];
             Some((endpoint.network, both.into_iter().flatten().collect()))
         });
@@ -205,14 +217,14 @@ impl Agent {
     }
 
     /// Whether a task is running, according to its runner.
-    pub(crate) fn task_runs(&self, id: &EndpointId) -> Option<bool> {
-        self.tasks.borrow().get(id).map(|t| t.state == TaskState::Running)
+    pub fn is_running(&self, id: &EndpointId) -> Option<bool> {
+        self.statuses.borrow().get(id).map(|t| t.state == TaskState::Running)
     }
 
     /// Refuses an id that is not placed here, not attached, and not that of a task that is still stopping.
     fn check_known(&self, id: &EndpointId) -> Result<(), ApiError> {
-        let attached = self.endpoints().get(id).is_some();
-        if attached || is_placed_on(&self.intent(), self.me, id) || self.task_runs(id).is_some() {
+        let attached = self.endpoints.table().get(id).is_some();
+        if attached || is_placed_on(&self.view.intent(), self.view.me(), id) || self.is_running(id).is_some() {
             return Ok(());
         }
         let refusal = ApiError::new(
@@ -221,5 +233,18 @@ impl Agent {
             "netctl task ls",
         );
         Err(refusal.because("not_placed_here").about("task", id))
+    }
+
+    /// The log paths that the runner reported for these tasks.
+    pub(crate) fn log_paths(&self, from: BTreeMap<EndpointId, LogFrom>) -> Vec<(EndpointId, LogFrom, Option<PathBuf>)> {
+        let tasks = self.statuses.borrow();
+        let of_job = |id: &EndpointId| self.ended_jobs.get(&self.view.intent(), id)?.log.map(PathBuf::from);
+        let path = |id: &EndpointId| tasks.log(id).map(PathBuf::from).or_else(|| of_job(id));
+        from.into_iter()
+            .map(|(id, from)| {
+                let path = path(&id);
+                (id, from, path)
+            })
+            .collect()
     }
 }

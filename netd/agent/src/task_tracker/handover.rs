@@ -10,30 +10,29 @@ use std::{
 
 use model::{EndpointId, Intent};
 
-use crate::{
-    Agent,
-    runner_presence::{RunnerName, missing_runner_hint, runner_label},
-};
+use super::TaskTracker;
+use crate::runner_presence::{RunnerName, missing_runner_hint, runner_label};
 
 /// Interval of checks whether a former runner has gone missing.
 const RECHECK: Duration = Duration::from_secs(1);
 
 /// The runner that the log names for a slot.
-pub(crate) fn desired_runner(intent: &Intent, id: &EndpointId) -> RunnerName {
+pub(super) fn desired_runner(intent: &Intent, id: &EndpointId) -> RunnerName {
     let (service, slot) = id.slot()?;
     intent.services.get(&service)?.template(slot).0.runner.clone()
 }
 
-impl Agent {
+impl TaskTracker {
     /// The runner that has a slot's endpoint, or is present and has not reported the end of its task.
     pub fn slot_holder(&self, id: &EndpointId) -> Option<RunnerName> {
         let attached = self
-            .endpoints()
+            .endpoints
+            .table()
             .get(id)
             .filter(|e| e.slot.is_some())
             .map(|e| e.runner.clone());
         attached.or_else(|| {
-            let tasks = self.tasks.borrow();
+            let tasks = self.statuses.borrow();
             tasks.get(id).filter(|status| !status.state.is_end())?;
             let runner = tasks.runner(id).cloned();
             (!self.runners.is_missing(&runner, Instant::now())).then_some(runner)
@@ -43,7 +42,7 @@ impl Agent {
     /// The runner that requests about a slot come from.
     pub(crate) fn acting_runner(&self, id: &EndpointId) -> RunnerName {
         self.slot_holder(id)
-            .unwrap_or_else(|| desired_runner(&self.intent(), id))
+            .unwrap_or_else(|| desired_runner(&self.view.intent(), id))
     }
 
     /// Waits until one of these slots has left the runner that held it. Never returns if there are none.
@@ -51,7 +50,8 @@ impl Agent {
         if held.is_empty() {
             return std::future::pending().await;
         }
-        let (mut endpoints, mut tasks) = (self.endpoint_changes(), self.tasks.subscribe());
+        let mut endpoints = self.endpoints.changes();
+        let mut tasks = self.changes();
         while held
             .iter()
             .all(|(id, runner)| self.slot_holder(id).as_ref() == Some(runner))
@@ -65,7 +65,7 @@ impl Agent {
     }
 
     /// Explains which runner a slot waits for, if any.
-    pub(crate) fn waits_for_runner(&self, intent: &Intent, id: &EndpointId, now: Instant) -> Option<String> {
+    pub(super) fn waits_for_runner(&self, intent: &Intent, id: &EndpointId, now: Instant) -> Option<String> {
         let desired = desired_runner(intent, id);
         let acting = self.slot_holder(id).unwrap_or_else(|| desired.clone());
         let name = runner_label(&acting);

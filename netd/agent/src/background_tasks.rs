@@ -1,0 +1,27 @@
+//! The tokio tasks that run for as long as this node is a member.
+
+use std::sync::Mutex;
+
+use tokio::task::JoinSet;
+
+/// Dropping it aborts the tasks.
+#[derive(Default)]
+pub(crate) struct BackgroundTasks(Mutex<JoinSet<()>>);
+
+impl BackgroundTasks {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Ok(mut running) = self.0.lock() {
+            while running.try_join_next().is_some() {}
+            running.spawn(task);
+        }
+    }
+
+    /// Aborts all tasks, and waits until they have ended.
+    pub(crate) async fn abort_all(&self) {
+        let mut running = match self.0.lock() {
+            Ok(mut running) => std::mem::take(&mut *running),
+            Err(e) => std::mem::take(&mut *e.into_inner()),
+        };
+        running.shutdown().await;
+    }
+}

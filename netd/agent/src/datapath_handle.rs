@@ -1,0 +1,118 @@
+//! The agent's handle to the running reconciler: wakes it, and reads the results of its passes.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tokio::sync::watch;
+
+use crate::{
+    datapath::{ChosenDatapath, Reconcile, Reconciled},
+    endpoints::LocalEndpoints,
+    local_view::LocalView,
+};
+
+pub struct DatapathHandle {
+    reconciler: Arc<dyn Reconcile>,
+    status: watch::Receiver<Arc<Reconciled>>,
+}
+
+impl DatapathHandle {
+    pub(crate) fn new(reconciler: Arc<dyn Reconcile>) -> Self {
+        let status = reconciler.status();
+        DatapathHandle { reconciler, status }
+    }
+
+    pub fn chosen(&self) -> &ChosenDatapath {
+        self.reconciler.chosen()
+    }
+
+    /// See [`Reconcile::resync`].
+    pub fn resync(&self) {
+        self.reconciler.resync();
+    }
+
+    /// Stops the reconciler, and leaves the kernel as it is. Blocking.
+    pub fn stop(&self) {
+        self.reconciler.stop();
+    }
+
+    /// The kernel's counters that are not 0. Blocking.
+    pub fn counters(&self) -> BTreeMap<String, u64> {
+        self.reconciler.counters()
+    }
+
+    /// Reads [`Self::counters`] on a thread that may block.
+    pub async fn read_counters(&self) -> BTreeMap<String, u64> {
+        let reconciler = self.reconciler.clone();
+        tokio::task::spawn_blocking(move || reconciler.counters())
+            .await
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn facts_changed(&self) {
+        self.reconciler.facts_changed();
+    }
+
+    /// The reconciler itself, for work on another thread.
+    pub(crate) fn reconciler(&self) -> Arc<dyn Reconcile> {
+        self.reconciler.clone()
+    }
+
+    /// The result of the last pass.
+    pub(crate) fn status(&self) -> Arc<Reconciled> {
+        self.status.borrow().clone()
+    }
+
+    pub(crate) fn status_changes(&self) -> watch::Receiver<Arc<Reconciled>> {
+        self.status.clone()
+    }
+
+    pub(crate) fn attachment_changes(&self) -> AttachmentChanges {
+        AttachmentChanges::new(self.status_changes())
+    }
+
+    /// Fails if the reconciler ends before its first pass does.
+    pub(crate) async fn wait_for_first_pass(&self) -> Result<(), watch::error::RecvError> {
+        self.status_changes().wait_for(|s| s.writes.runs > 0).await.map(drop)
+    }
+
+    /// Wakes the reconciler whenever one of its inputs changes.
+    pub(crate) async fn wake_on_changes(&self, view: &LocalView, endpoints: &LocalEndpoints) {
+        let mut intent = view.intent_changes();
+        let mut facts = view.facts_changes();
+        let mut endpoints = endpoints.changes();
+        loop {
+            let r = tokio::select! {
+                r = intent.changed() => r.map(|()| self.reconciler.intent_changed()),
+                r = facts.changed() => r.map(|()| self.reconciler.facts_changed()),
+                r = endpoints.changed() => r.map(|()| self.reconciler.facts_changed()),
+            };
+            if r.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Watches [`Reconciled::attached`] alone. Most passes leave it as it is.
+pub(crate) struct AttachmentChanges {
+    status: watch::Receiver<Arc<Reconciled>>,
+    seen: Arc<Reconciled>,
+}
+
+impl AttachmentChanges {
+    fn new(status: watch::Receiver<Arc<Reconciled>>) -> Self {
+        let seen = status.borrow().clone();
+        AttachmentChanges { status, seen }
+    }
+
+    /// Waits for a change since the last call. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        let now = self
+            .status
+            .wait_for(|now| now.attached != self.seen.attached)
+            .await?
+            .clone();
+        self.seen = now;
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! Shares the table of endpoints between the agent's tasks, and notifies them of its changes.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use model::{ApiError, Code, EndpointId};
+use tokio::sync::watch;
+
+use super::{Endpoint, Endpoints};
+use crate::listening_ports;
+
+/// Lock order: [`Self::lock_attach`], then [`Self::table`].
+pub(crate) struct LocalEndpoints {
+    attach_lock: tokio::sync::Mutex<()>,
+    /// Shared with the reconciler.
+    table: Arc<Mutex<Endpoints>>,
+    version: watch::Sender<u64>,
+}
+
+impl LocalEndpoints {
+    pub(crate) fn new(table: Arc<Mutex<Endpoints>>) -> Self {
+        LocalEndpoints {
+            attach_lock: tokio::sync::Mutex::new(()),
+            table,
+            version: watch::Sender::new(0),
+        }
+    }
+
+    /// Serialises attach, detach and all else that allocates or frees addresses.
+    pub(crate) async fn lock_attach(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.attach_lock.lock().await
+    }
+
+    /// Never held over an await.
+    pub(crate) fn table(&self) -> MutexGuard<'_, Endpoints> {
+        // A panic under the lock would leave the table consistent.
+        self.table.lock().unwrap_or_else(|e| e.into_inner())
+    }
+
+    pub(crate) fn notify_changed(&self) {
+        self.version.send_modify(|n| *n += 1);
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+        self.version.subscribe()
+    }
+
+    pub(crate) async fn refresh_listening_ports(&self) {
+        listening_ports::refresh(&self.table).await;
+    }
+
+    /// Looks an endpoint up. Refuses a secondary endpoint.
+    pub(crate) fn find_primary(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
+        let found = self.table().get(id).cloned();
+        match found.as_ref().and_then(|e| e.primary.as_ref()) {
+            Some(first) => Err(ApiError::new(
+                Code::Conflict,
+                format!("endpoint {id} belongs to {first}: the two are one task on several networks"),
+                format!("netctl endpoint rm {first}"),
+            )
+            .because("secondary")
+            .about("endpoint", first)),
+            None => Ok(found),
+        }
+    }
+
+    /// Like [`Self::find_primary`], for an endpoint that must exist.
+    pub(crate) fn require_primary(&self, id: &EndpointId) -> Result<Endpoint, ApiError> {
+        self.find_primary(id)?.ok_or_else(|| not_found(id))
+    }
+}
+
+pub(crate) fn not_found(id: &EndpointId) -> ApiError {
+    ApiError::new(
+        Code::NotFound,
+        format!("no endpoint {id} on this node"),
+        "netctl endpoint ls",
+    )
+    .about("endpoint", id)
+}

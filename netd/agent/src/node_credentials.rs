@@ -1,0 +1,95 @@
+//! This node's key and certificate, and the state of their renewal.
+
+use std::sync::Arc;
+
+use model::intent::Role;
+use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
+use netd_rpc::LocalManager;
+use tokio::sync::watch;
+
+use crate::{
+    cert_renewal::{self, CredentialKeeper},
+    dispatcher_client::DispatcherClient,
+    local_view::LocalView,
+};
+
+/// The readers' side of [`CredentialKeeper`], which alone changes the credentials.
+pub struct NodeCredentials {
+    tls: Arc<Tls>,
+    key: Arc<NodeKey>,
+    holding: watch::Sender<Holding>,
+    certified_role: watch::Sender<Role>,
+    renewal_problem: watch::Sender<Option<String>>,
+    /// A certificate obtained with a token, waiting to be installed.
+    token_certificate: watch::Sender<Option<Issued>>,
+    vault: Arc<Vault>,
+}
+
+impl NodeCredentials {
+    pub(crate) fn new(credentials: &Credentials, tls: Arc<Tls>, key: Arc<NodeKey>, vault: Arc<Vault>) -> Self {
+        NodeCredentials {
+            holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
+            certified_role: watch::Sender::new(credentials.role),
+            renewal_problem: watch::Sender::new(None),
+            token_certificate: watch::Sender::new(None),
+            tls,
+            key,
+            vault,
+        }
+    }
+
+    pub fn tls(&self) -> &Arc<Tls> {
+        &self.tls
+    }
+
+    pub fn key(&self) -> &NodeKey {
+        &self.key
+    }
+
+    pub fn vault(&self) -> &Arc<Vault> {
+        &self.vault
+    }
+
+    /// The certificates and keys that this node holds.
+    pub fn holding_changes(&self) -> watch::Receiver<Holding> {
+        self.holding.subscribe()
+    }
+
+    /// The role in this node's certificate.
+    pub fn role_changes(&self) -> watch::Receiver<Role> {
+        self.certified_role.subscribe()
+    }
+
+    /// Why certificate renewal is failing, if it is.
+    pub fn renewal_problem(&self) -> Option<String> {
+        self.renewal_problem.borrow().clone()
+    }
+
+    /// Queues a certificate that was obtained with a token. [`Self::holding_changes`] shows when it is in use.
+    pub fn install(&self, issued: Issued) {
+        self.token_certificate.send_replace(Some(issued));
+    }
+
+    pub(crate) fn keeper(
+        &self,
+        credentials: Credentials,
+        view: &LocalView,
+        to_manager: DispatcherClient,
+        local_manager: watch::Receiver<Option<LocalManager>>,
+    ) -> CredentialKeeper {
+        CredentialKeeper {
+            credentials,
+            me: view.me(),
+            to_manager,
+            vault: self.vault.clone(),
+            key: self.key.clone(),
+            tls: self.tls.clone(),
+            intent: view.intent_changes(),
+            local_manager,
+            holding: self.holding.clone(),
+            certified_role: self.certified_role.clone(),
+            problem: self.renewal_problem.clone(),
+            token_certificate: self.token_certificate.subscribe(),
+        }
+    }
+}

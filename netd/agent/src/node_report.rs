@@ -1,0 +1,62 @@
+//! Reports the kernel's progress, this node's problems and the states of its tasks to the managers.
+
+use std::time::{Duration, Instant};
+
+use netd_rpc::message::NodeReport;
+
+use crate::{Agent, hardware};
+
+/// Delay before a report, to coalesce a burst of changes.
+const REPORT_DELAY: Duration = Duration::from_millis(5);
+
+/// Sends a report whenever one of its inputs changes. Every part of the agent contributes to it.
+pub(crate) async fn send_reports(agent: &Agent) {
+    let mut reconciled = agent.datapath.status_changes();
+    let mut tasks = agent.tasks.changes();
+    let mut intent = agent.view.intent_changes();
+    let mut holding = agent.credentials.holding_changes();
+    let mut addresses = agent.address_changes();
+    let mut dns_problems = agent.names.server().problems();
+    let runners = agent.tasks.runners();
+    let mut runner_changes = runners.changes();
+    loop {
+        runner_changes.mark_unchanged();
+        let now = Instant::now();
+        let deadline = runners.next_deadline(now);
+        let pass = reconciled.borrow_and_update().clone();
+        let placed = intent.borrow_and_update().clone();
+        let (current, past) = agent.tasks.report(&mut tasks, &placed, now);
+        let mut problems = pass.problems.clone();
+        problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
+        problems.extend(runners.problems());
+        problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
+        dns_problems.mark_unchanged();
+        problems.extend(agent.names.problems());
+        agent.to_manager.report(NodeReport {
+            applied: pass.applied,
+            problems,
+            tasks: current,
+            past,
+            held: pass.held.clone(),
+            holds: holding.borrow_and_update().clone(),
+            machine: hardware::describe(addresses.borrow_and_update().data_path),
+            datapath: agent.datapath.chosen().why.clone(),
+            // Tasks that run here go on without a runner.
+            idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|e| e.slot.is_some()),
+        });
+        let r = tokio::select! {
+            () = tokio::time::sleep_until(deadline.unwrap_or(now).into()), if deadline.is_some() => Ok(()),
+            r = runner_changes.changed() => r,
+            r = holding.changed() => r,
+            r = dns_problems.changed() => r,
+            r = addresses.changed() => r,
+            r = reconciled.changed() => r,
+            r = tasks.changed() => r,
+            r = intent.changed() => r,
+        };
+        if r.is_err() {
+            return;
+        }
+        tokio::time::sleep(REPORT_DELAY).await;
+    }
+}
