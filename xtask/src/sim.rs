@@ -78,11 +78,13 @@ pub(crate) fn check_beside(which: Check) -> anyhow::Result<()> {
 }
 
 pub(crate) fn check(which: Check) -> anyhow::Result<()> {
-    // One build serves all checks: a fault that is compiled in does nothing until it is planted.
     if which != Check::Long {
-        build::succeed(simulator(true)?.args(["--seeds", SHORT_SEEDS]))?;
+        // The tests have built it already. For so few seeds an optimised build costs more than it saves.
+        let unoptimised = build::programs(Profile::Debug, &["sim"])?.join("sim");
+        build::succeed(Command::new(unoptimised).args(["--seeds", SHORT_SEEDS]))?;
     }
     if which != Check::Short {
+        // One build serves all three: a fault that is compiled in does nothing until it is planted.
         build::succeed(simulator(true)?.args(["--mutants", "--seeds", MUTANTS_SEEDS]))?;
         build::succeed(cargo("test", true).args(["--test", "mutants"]))?;
         build::succeed(simulator(true)?.args(["--from", SHORT_SEEDS, "--seeds", LONG_SEEDS]))?;
