@@ -9,6 +9,7 @@ mod ports;
 mod properties;
 mod records;
 mod refill;
+mod released_bytes;
 mod services;
 mod settings;
 
