@@ -41,7 +41,7 @@ pub(crate) enum Stability {
 
 impl WatchedTasks {
     /// Records one poll of a service.
-    pub(crate) fn look(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
+    pub(crate) fn record(&mut self, now: Instant, service: &ServiceView, tasks: &[TaskView]) -> Stability {
         let spec = &service.service.spec;
         let time = spec.update.monitor(false).whole;
         let in_use = |t: &TaskView| {
@@ -134,16 +134,16 @@ mod tests {
         let ((service, mut tasks), now) = (ready(), Instant::now());
         let mut w = WatchedTasks::default();
         assert_eq!(
-            w.look(now, &service, &tasks),
+            w.record(now, &service, &tasks),
             Stability::Watching(Duration::from_secs(5))
         );
         assert_eq!(
-            w.look(after(3, now), &service, &tasks),
+            w.record(after(3, now), &service, &tasks),
             Stability::Watching(Duration::from_secs(2))
         );
-        assert_eq!(w.look(after(5, now), &service, &tasks), Stability::Stable);
+        assert_eq!(w.record(after(5, now), &service, &tasks), Stability::Stable);
         tasks.iter_mut().for_each(|t| t.since_s = 5);
-        assert_eq!(WatchedTasks::default().look(now, &service, &tasks), Stability::Stable);
+        assert_eq!(WatchedTasks::default().record(now, &service, &tasks), Stability::Stable);
     }
 
     #[test]
@@ -152,7 +152,7 @@ mod tests {
         for runs_again in [false, true] {
             let (service, mut tasks) = ready();
             let mut w = WatchedTasks::default();
-            w.look(now, &service, &tasks);
+            w.record(now, &service, &tasks);
             let mut end = tasks[0].clone();
             end.state = TaskState::Failed;
             end.message = "exit status 1, next try in 0.1 s".into();
@@ -163,7 +163,7 @@ mod tests {
             } else {
                 tasks[0] = end;
             }
-            let Stability::Crashing(why) = w.look(after(2, now), &service, &tasks) else {
+            let Stability::Crashing(why) = w.record(after(2, now), &service, &tasks) else {
                 panic!("{runs_again}");
             };
             assert!(why.contains("web.1 on alpha: exit status 1"), "{why}");
@@ -175,14 +175,14 @@ mod tests {
         let ((mut service, mut tasks), now) = (ready(), Instant::now());
         let mut w = WatchedTasks::default();
         tasks[0].state = TaskState::Failed;
-        assert!(matches!(w.look(now, &service, &tasks), Stability::Watching(_)));
+        assert!(matches!(w.record(now, &service, &tasks), Stability::Watching(_)));
         // One job succeeded; the other failed and is not retried.
         tasks[0].state = TaskState::Complete;
-        assert_eq!(w.look(after(5, now), &service, &tasks), Stability::Stable);
+        assert_eq!(w.record(after(5, now), &service, &tasks), Stability::Stable);
         service.service.spec.restart.condition = Condition::None;
         tasks[0].state = TaskState::Failed;
         assert!(matches!(
-            WatchedTasks::default().look(now, &service, &tasks),
+            WatchedTasks::default().record(now, &service, &tasks),
             Stability::Crashing(_)
         ));
     }

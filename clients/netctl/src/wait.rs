@@ -317,8 +317,8 @@ async fn ready(
 ) -> Result<ServiceProgress, ApiError> {
     let mut poller = Poller::new(args.timeout);
     loop {
-        let seen = look(cx, name).await.map(|(service, tasks)| {
-            let lasts = watched.as_mut().map(|w| w.look(Instant::now(), &service, &tasks));
+        let seen = read_service_and_tasks(cx, name).await.map(|(service, tasks)| {
+            let lasts = watched.as_mut().map(|w| w.record(Instant::now(), &service, &tasks));
             (service_progress(&service, &tasks), lasts.unwrap_or(Stability::Stable))
         });
         let late = match seen {
@@ -473,7 +473,7 @@ pub(crate) async fn rolled_out(
     }
 }
 
-async fn look(cx: &Context, name: &Name) -> Result<(ServiceView, Vec<TaskView>), ApiError> {
+async fn read_service_and_tasks(cx: &Context, name: &Name) -> Result<(ServiceView, Vec<TaskView>), ApiError> {
     let service: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
     let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
     Ok((service, tasks))

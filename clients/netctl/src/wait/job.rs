@@ -5,7 +5,7 @@ use model::{
     api::{ServiceView, TaskState, TaskView},
 };
 
-use super::{Poller, ServiceProgress, look, not_converged, task_summary};
+use super::{Poller, ServiceProgress, not_converged, read_service_and_tasks, task_summary};
 use crate::{
     context::{Context, WaitArgs},
     progress::Progress,
@@ -52,7 +52,7 @@ pub(super) async fn completed(
 ) -> Result<ServiceProgress, ApiError> {
     let (mut poller, mut complete) = (Poller::new(args.timeout), 0);
     loop {
-        let late = match look(cx, name).await {
+        let late = match read_service_and_tasks(cx, name).await {
             Ok((job, tasks)) => {
                 let v = progress(&job, &tasks);
                 if v.done {

@@ -4,7 +4,7 @@
 //! A refused command changes nothing but the record of its request.
 
 mod annotations;
-mod avoid;
+mod avoided_nodes;
 mod command;
 pub mod etag;
 mod files;
@@ -13,12 +13,12 @@ mod jobs;
 mod networks;
 mod node_update;
 mod nodes;
-mod note;
 mod placement_check;
 mod ports;
 mod preview;
 mod refusal;
 mod replace_lost_node;
+mod request_notes;
 mod requests;
 mod resource;
 mod roles;
@@ -59,9 +59,9 @@ pub use command::{
     RolloutEnd, Secret,
 };
 pub use files::check_file;
-pub use note::Note;
 pub use preview::{Preview, Proposal};
 pub use refusal::{Cause, CommandRefusal};
+pub use request_notes::Note;
 pub use requests::{FEWEST, MOST, REMEMBERED_MS, RequestOutcome};
 use resource::Resource;
 pub use roles::{EPOCH, MAX_MANAGERS};
@@ -83,7 +83,7 @@ const SERVICE_MAX: u32 = u32::MAX - 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The non-secret part. Shared with readers, and copied on write.
-    #[serde(with = "shared")]
+    #[serde(with = "arc_content")]
     intent: Arc<Intent>,
     /// Index of the last entry, even if it changed nothing.
     applied: u64,
@@ -349,7 +349,7 @@ fn no_cluster() -> CommandRefusal {
 }
 
 /// Serialises an `Arc` as its content. serde's own feature for that would apply to every crate.
-mod shared {
+mod arc_content {
     use std::sync::Arc;
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

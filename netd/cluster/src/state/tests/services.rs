@@ -157,7 +157,7 @@ fn what_fails_on_a_node_goes_elsewhere_if_it_may() {
     let refusal = log.no(avoid(3, &[2, 5]));
     assert!(refusal.message.contains("no other node"), "{refusal:?}");
     // After ten minutes it is tried again.
-    log.time += crate::state::avoid::AVOID_MS;
+    log.time += crate::state::avoided_nodes::AVOID_MS;
     log.ok(avoid(3, &[2]));
     assert!(at(&log, 1).contains(2));
     log.ok(Command::RemoveService { name: name("web") });
