@@ -2,13 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::context::duration;
+use time::{OffsetDateTime, PrimitiveDateTime, format_description::well_known::Rfc3339};
 
-const DAY_S: i64 = 24 * 3600;
-/// Days of 400 years, after which the calendar repeats itself.
-const ERA: i64 = 146_097;
-/// Days from 0000-03-01 to 1970-01-01. Years start in March, so that the leap day comes last.
-const EPOCH: i64 = 719_468;
+use crate::context::duration;
 
 /// ms since 1970 by this machine's clock.
 pub(crate) fn now_ms() -> u64 {
@@ -20,26 +16,13 @@ fn ms(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `2026-11-28T19:03:11.042Z`
+/// `2026-11-28T19:03:11.042Z`. RFC 3339 ends with the year 9999, and later times show as its last moment.
 pub(crate) fn rfc3339(at_ms: u64) -> String {
-    let s = i64::try_from(at_ms / 1000).unwrap_or(i64::MAX);
-    let (days, of_day) = (s.div_euclid(DAY_S) + EPOCH, s.rem_euclid(DAY_S));
-    let (era, day) = (days.div_euclid(ERA), days.rem_euclid(ERA));
-    // Every fourth year is a leap year, except every hundredth, except the last of an era.
-    let year = (day - day / 1460 + day / 36_524 - day / (ERA - 1)) / 365;
-    let of_year = day - (365 * year + year / 4 - year / 100);
-    // From March on, every five months have 153 days.
-    let month = (5 * of_year + 2) / 153;
-    let of_month = of_year - (153 * month + 2) / 5 + 1;
-    let (year, month) = match month < 10 {
-        true => (era * 400 + year, month + 3),
-        false => (era * 400 + year + 1, month - 9),
-    };
-    let (h, m, s) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
-    format!(
-        "{year:04}-{month:02}-{of_month:02}T{h:02}:{m:02}:{s:02}.{:03}Z",
-        at_ms % 1000
-    )
+    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000);
+    let at = at.unwrap_or(PrimitiveDateTime::MAX.assume_utc());
+    // `Rfc3339` would drop the zeros at the end of the fraction, and columns would not align.
+    let (hour, minute, second, milli) = at.to_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", at.date())
 }
 
 /// Parses a duration before `now_ms` (`10m`) or an absolute time (`2026-11-28`, `2026-11-28T19:03:11Z`,
@@ -58,65 +41,20 @@ pub(crate) fn since(text: &str, now_ms: u64) -> Result<u64, String> {
 }
 
 fn moment(text: &str) -> Option<u64> {
-    let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00:00Z"));
-    let mut date = date.splitn(3, '-');
-    let mut next = |digits| number(date.next()?, digits);
-    let (year, month, day) = (next(4)?, next(2)?, next(2)?);
-    let days_of = [
-        31,
-        if leap(year) { 29 } else { 28 },
-        31,
-        30,
-        31,
-        30,
-        31,
-        31,
-        30,
-        31,
-        30,
-        31,
-    ];
-    let last = *days_of.get(usize::try_from(month).ok()?.checked_sub(1)?)?;
-    if !(1..=last).contains(&day) {
+    let (date, clock) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00:00Z"));
+    let fraction = clock.split(['.', 'Z', 'z', '+', '-']).nth(1);
+    if fraction.is_some_and(|digits| digits.len() > 9) {
         return None;
     }
-    let (y, m) = if month > 2 {
-        (year, month - 3)
-    } else {
-        (year - 1, month + 9)
-    };
-    let days = 365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 + day - 1 - EPOCH;
-
-    let zone = time.find(['Z', 'z', '+', '-'])?;
-    let (clock, zone) = time.split_at(zone);
-    let (clock, part) = clock.split_once('.').unwrap_or((clock, "0"));
-    let mut clock = clock.splitn(3, ':');
-    let mut next = |limit| number(clock.next()?, 2).filter(|n| *n < limit);
-    // A leap second is the first of the next minute.
-    let s = next(24)? * 3600 + next(60)? * 60 + next(61)?;
-    let ms: i64 = match part.len() {
-        1..=9 if part.bytes().all(|b| b.is_ascii_digit()) => format!("{part:0<3}").get(..3)?.parse().ok()?,
-        _ => return None,
-    };
-    let behind = match zone {
-        "Z" | "z" => 0,
-        _ => {
-            let (h, m) = zone.get(1..)?.split_once(':')?;
-            let off = number(h, 2).filter(|h| *h < 24)? * 3600 + number(m, 2).filter(|m| *m < 60)? * 60;
-            if zone.starts_with('-') { -off } else { off }
-        }
-    };
-    u64::try_from((days * DAY_S + s - behind) * 1000 + ms).ok()
-}
-
-fn leap(year: i64) -> bool {
-    year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
-}
-
-/// Parses exactly `digits` digits.
-fn number(text: &str, digits: usize) -> Option<i64> {
-    let ok = text.len() == digits && text.bytes().all(|b| b.is_ascii_digit());
-    ok.then(|| text.parse().ok()).flatten()
+    // Second 60 is the first of the next minute. `Rfc3339` accepts it only at the end of a month.
+    let mut clock = clock.to_owned();
+    let mut leap_ms = 0;
+    if clock.get(6..8) == Some("60") {
+        clock.replace_range(6..8, "59");
+        leap_ms = 1000;
+    }
+    let at = OffsetDateTime::parse(&format!("{date}T{clock}"), &Rfc3339).ok()?;
+    u64::try_from(at.unix_timestamp() * 1000 + i64::from(at.millisecond()) + leap_ms).ok()
 }
 
 #[cfg(test)]
@@ -136,6 +74,7 @@ mod tests {
             assert_eq!(rfc3339(at_ms), text);
             assert_eq!(since(text, 0), Ok(at_ms), "{text}");
         }
+        assert_eq!(rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");
         for day in 0..80_000_u64 {
             let at_ms = day * 86_400_000 + 1;
             assert_eq!(since(&rfc3339(at_ms), 0), Ok(at_ms));
@@ -145,6 +84,7 @@ mod tests {
             ("2026-11-28T20:03:11.5+01:00", 1_795_892_591_500),
             ("2026-11-28 18:33:11-00:30", 1_795_892_591_000),
             ("1970-01-01T00:00:60Z", 60_000),
+            ("1970-01-01t00:00:01.123999999z", 1_123),
             ("10m", 400_000),
             ("1h", 0),
         ] {
@@ -166,6 +106,10 @@ mod tests {
             "2026-11-28T19:03Z",
             "2026-11-28T19:03:11.Z",
             "2026-11-28T19:03:11+25:00",
+            "2026-11-28T19:03:11+01:60",
+            "2026-11-28T19:03:11.1234567890Z",
+            "2026-11-28_19:03:11Z",
+            "2026-11-30T23:60:60Z",
             "1969-12-31",
             "2026-1-1",
             "-1h",
