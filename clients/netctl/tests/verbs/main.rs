@@ -345,7 +345,7 @@ fn services_wait_for_their_tasks() {
     let o = netd.run("service create web --network app --replicas 2 --env A=1 -- srv -v");
     assert_eq!(
         (o.code, o.out.as_str()),
-        (0, "service web is made (2/2 healthy)\n"),
+        (0, "service web created (2/2 healthy)\n"),
         "{}",
         o.err
     );
@@ -367,7 +367,7 @@ fn services_wait_for_their_tasks() {
     let o = netd.run("service scale web=2 --detach");
     assert_eq!(
         (o.code, o.out.as_str()),
-        (0, "web scaled to 2, not waited for (revision 7)\n")
+        (0, "web scaled to 2; not waiting for its tasks (revision 7)\n")
     );
 }
 

@@ -23,9 +23,9 @@ pub(crate) struct Create {
     #[command(flatten)]
     registry: RegistryFlags,
     /// Show where the tasks would run, without creating the service.
-    #[arg(long)]
+    #[arg(long, help_heading = "Previewing and waiting")]
     dry_run: bool,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Previewing and waiting")]
     wait: WaitArgs,
     /// Command and arguments that each task runs; default: the image's. Without either, attach endpoints manually or
     /// from an orchestrator.
@@ -85,7 +85,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
     if !spec.has_tasks() {
         stderr(&format!("note: {}", attached(&args.name)));
     }
-    let done = format!("service {} is made{given}", args.name);
+    let done = format!("service {} created{given}", args.name);
     settle(cx, &args.wait, &args.name, &changed, &done).await
 }
 

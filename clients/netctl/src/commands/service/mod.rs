@@ -3,6 +3,7 @@
 mod create;
 mod dry_run;
 mod flags;
+mod help;
 mod list_flags;
 mod publish;
 mod rebalance;
@@ -38,6 +39,7 @@ use crate::{
 pub(crate) enum Verb {
     /// Create a service: tasks that share one name and one virtual address.
     #[command(
+        mut_args = help::arrange_create,
         after_help = "Examples:\n  netctl service create web --network app --replicas 2 --publish 80:8080 -- ./server --port 8080\n  netctl service create db --network app       for endpoints that are attached by hand"
     )]
     Create(Box<create::Create>),
@@ -73,6 +75,7 @@ pub(crate) enum Verb {
     },
     /// Update a service, replacing its tasks in batches if needed. Settings that you omit stay unchanged.
     #[command(
+        mut_args = help::arrange_update,
         after_help = "Examples:\n  netctl service update web --env-add LEVEL=debug\n  netctl service update web --update-parallelism 2 --update-order start-first -- ./server-2 --port 8080\n  netctl service update web --update-failure-action rollback --publish-add 443:8443"
     )]
     Update(Box<update::Update>),
@@ -218,7 +221,7 @@ async fn settle_at<T: serde::Serialize>(
 ) -> Run {
     if wait.detach {
         return cx.out.done(
-            &format!("{done}, not waited for (revision {revision})"),
+            &format!("{done}; not waiting for its tasks (revision {revision})"),
             name.as_str(),
             changed,
         );

@@ -113,7 +113,7 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
     if ports.wait.detach {
         let sentence = format!(
-            "{} -> {}, not waited for (revision {})",
+            "{} -> {}; not waiting for the nodes (revision {})",
             port_label(answer.port),
             backend(&answer),
             answer.revision

@@ -14,6 +14,7 @@ use super::{
 };
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Adding to and removing from lists (each may be repeated)")]
 pub(super) struct RunListFlags {
     /// Add a supplementary group.
     #[arg(long, value_name = "GROUP")]

@@ -39,9 +39,9 @@ pub(crate) struct Update {
     #[arg(long)]
     force: bool,
     /// Show where the tasks would run, without changing anything.
-    #[arg(long)]
+    #[arg(long, help_heading = "Previewing and waiting")]
     dry_run: bool,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Previewing and waiting")]
     wait: WaitArgs,
     /// New command and arguments for the tasks; default: the current command.
     #[arg(last = true, value_name = "COMMAND")]
@@ -79,7 +79,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     let path = format!("{path}/update{}", args.registry.query());
     let body = Replace::new(&view.service, spec);
     let done: ChangeAnswer = cx.client.post(&path, &body).await?;
-    let sentence = format!("service {} is updated", args.name);
+    let sentence = format!("service {} updated", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
 }
 
@@ -119,7 +119,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> Run {
         changes.push(done);
     }
     for (name, done) in args.names.iter().zip(&changes) {
-        let sentence = format!("service {name} is restarted");
+        let sentence = format!("service {name} restarted");
         settle(cx, &args.wait, name, done, &sentence, RolloutTarget::Update).await?;
     }
     Ok(())
@@ -136,7 +136,7 @@ pub(crate) struct Rollback {
 pub(super) async fn rollback(cx: &Context, args: Rollback) -> Run {
     let path = format!("/v1/services/{}/rollback", args.name);
     let done: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
-    let sentence = format!("service {} is rolled back", args.name);
+    let sentence = format!("service {} rolled back", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Rollback).await
 }
 

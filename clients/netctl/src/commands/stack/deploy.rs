@@ -89,7 +89,10 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> Run {
         }
     };
     if args.wait.detach {
-        return report.print(cx, &format!("deployed, not waited for (revision {})", report.revision));
+        return report.print(
+            cx,
+            &format!("deployed; not waiting for its tasks (revision {})", report.revision),
+        );
     }
     let (healthy, wanted) = settle(cx, &args.wait, &plan, &services, report.revision).await?;
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))

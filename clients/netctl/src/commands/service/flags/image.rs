@@ -6,6 +6,7 @@ use model::{ApiError, Code, ServiceSpec, spec::RunSpec};
 use super::task::{Pair, pairs};
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Containers")]
 pub(super) struct ImageFlags {
     /// Image to run, e.g. nginx:1.27; the tasks are then containers of each node's Docker engine; "" runs processes.
     #[arg(long, value_name = "IMAGE")]

@@ -27,8 +27,6 @@ use model::{ApiError, Code, ServiceSpec};
 #[derive(Debug, Args)]
 pub(super) struct SpecFlags {
     #[command(flatten)]
-    image: image::ImageFlags,
-    #[command(flatten)]
     task: task::TaskFlags,
     #[command(flatten)]
     publish: publish::PublishFlags,
@@ -36,6 +34,8 @@ pub(super) struct SpecFlags {
     traffic: traffic::TrafficFlags,
     #[command(flatten)]
     run: run::RunFlags,
+    #[command(flatten)]
+    image: image::ImageFlags,
     #[command(flatten)]
     placement: placement::PlacementFlags,
     #[command(flatten)]

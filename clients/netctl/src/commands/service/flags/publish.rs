@@ -9,6 +9,7 @@ use model::{
 };
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Names and ports")]
 pub(super) struct PublishFlags {
     /// Port to publish, e.g. 80, 80:8080 (node port:task port) or 53/udp; may be repeated.
     ///

@@ -8,13 +8,16 @@ use model::{ApiError, Name, ServiceSpec, spec::Condition};
 use super::{aliases::Alias, env_file, health::HealthFlag, twice};
 use crate::context::duration;
 
+const LIFECYCLE: &str = "Health, restarts and stopping";
+
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Service")]
 pub(super) struct TaskFlags {
     /// Network to join; may be repeated; default: the network `default`.
     #[arg(long = "network", value_name = "NAME")]
     networks: Vec<Name>,
     /// Further DNS name of the service, on one of its networks or on all; may be repeated.
-    #[arg(long, value_name = "[NETWORK:]NAME")]
+    #[arg(long, value_name = "[NETWORK:]NAME", help_heading = "Names and ports")]
     alias: Vec<Alias>,
     /// Number of tasks; default: 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
@@ -37,28 +40,28 @@ pub(super) struct TaskFlags {
     labels: Vec<Pair>,
     /// Health check that decides when a task gets new connections and when it has failed: http:PORT/PATH, tcp:PORT or
     /// cmd:COMMAND, optionally followed by ,interval=5s,timeout=2s,retries=3,start=0s.
-    #[arg(long, value_name = "CHECK", conflicts_with = "no_health")]
+    #[arg(long, value_name = "CHECK", conflicts_with = "no_health", help_heading = LIFECYCLE)]
     health: Option<HealthFlag>,
     /// Disable the health check; a task is then ready once it listens.
-    #[arg(long)]
+    #[arg(long, help_heading = LIFECYCLE)]
     no_health: bool,
     /// When to restart a task that has exited; default: any.
-    #[arg(long, value_enum, value_name = "WHEN")]
+    #[arg(long, value_enum, value_name = "WHEN", help_heading = LIFECYCLE)]
     restart_condition: Option<When>,
     /// Delay before a restart; doubles up to 30s while tasks keep exiting early; default: 100ms.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_delay: Option<Duration>,
     /// Number of restarts on one node before another node is tried; default: 0 (no limit).
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = LIFECYCLE)]
     restart_max_attempts: Option<u32>,
     /// Time window in which restarts are counted; default: 0s (unlimited).
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_window: Option<Duration>,
     /// Time between the stop signal and SIGKILL when a task is stopped; default: 10s.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     stop_grace: Option<Duration>,
     /// How long established connections may continue before a task is stopped; default: 10s.
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_timeout: Option<Duration>,
 }
 

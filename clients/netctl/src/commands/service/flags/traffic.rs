@@ -13,6 +13,7 @@ use super::twice;
 use crate::context::duration;
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Load balancing")]
 pub(super) struct TrafficFlags {
     #[arg(long, value_name = "SCHEDULER", help = lb_help())]
     lb: Option<Lb>,
