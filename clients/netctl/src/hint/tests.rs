@@ -6,12 +6,11 @@ use clap::CommandFactory;
 
 use super::*;
 
-/// Directories with user-facing messages.
+/// Packages with user-facing messages. Those below `netd` count too.
 const SOURCES: &[&str] = &[
     "clients/netctl",
     "clients/runner",
     "netd",
-    "netd/cluster",
     "model",
     "mesh",
     "overlay",
@@ -191,7 +190,15 @@ fn every_command_in_a_message_is_one() {
     for name in SOURCES {
         files(&root.join(name).join("src"), &mut sources);
     }
-    let (mut bad, mut seen) = (Vec::new(), 0);
+    for entry in std::fs::read_dir(root.join("netd")).unwrap() {
+        let package = entry.unwrap().path();
+        if package.join("Cargo.toml").exists() {
+            files(&package.join("src"), &mut sources);
+        }
+    }
+    assert!(sources.iter().any(|path| path.starts_with(root.join("netd/api"))));
+    let mut bad = Vec::new();
+    let mut seen = 0;
     for path in sources {
         let source = std::fs::read_to_string(&path).unwrap();
         let path = path.strip_prefix(root).unwrap().display().to_string();
@@ -215,11 +222,12 @@ fn every_command_in_a_message_is_one() {
                 }
             }
             let prose = ["netctl and ", "netctl or "].iter().any(|p| text.starts_with(p));
-            if prose
-                || (is_command(&text)
-                    && !text.starts_with("net")
-                    && [", ", "; ", " ("].iter().any(|p| text.contains(p)))
-            {
+            // Other lines of a hint may be advice.
+            let mut shown_as_commands = text.lines().filter(|line| is_command(line));
+            let command_with_prose = is_command(&text)
+                && !text.starts_with("net")
+                && shown_as_commands.any(|line| [", ", "; ", " ("].iter().any(|p| line.contains(p)));
+            if prose || command_with_prose {
                 bad.push(format!("{path}:{line}: {text}"));
             }
             for (at, word) in text.match_indices("try: ") {

@@ -19,7 +19,7 @@ pub(super) fn daemon(out: &mut Exposition, d: &Daemon) {
     out.gauge("netd_cluster_joined", "Whether this node is in a cluster and unlocked.")
         .flag(member.is_some());
     let problems = member.map_or_else(|| d.problems(), |c| status::local_problems(d, &c));
-    out.gauge("netd_problems", "Problems of this node that netctl status lists.")
+    out.gauge("netd_problems", "Problems of this node that `netctl status` lists.")
         .value(problems.len());
 }
 

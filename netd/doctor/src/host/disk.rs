@@ -107,7 +107,7 @@ fn judge(folder: &Path, free_mib: u64, sync: io::Result<Duration>) -> Finding {
         ),
         Err(e) => check.failed(
             format!("cannot write in {folder}: {e}"),
-            format!("df -i {folder}; dmesg"),
+            format!("df -i {folder}\ndmesg"),
         ),
         _ if free_mib < LOW => check.warning(format!("the disk of {folder} has only {free_mib} MiB free"), make_room),
         Ok(sync) if sync >= SLOW => check.warning(
