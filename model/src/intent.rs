@@ -17,7 +17,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    delta::IntentDelta,
+    delta::{FieldsDelta, IntentDelta},
     job::JobProgress,
     record::{Annotations, Meta, ObjectKey, ObjectRecord, object_id},
     service::{Pending, PublishedPort, Rollout, RolloutState, Service, Vip},
@@ -27,6 +27,7 @@ pub use self::{
 pub use crate::spec::PortKey;
 use crate::{
     copy_on_write::Shared,
+    fields::Fields,
     ids::{Name, NodeId, Vni},
     map::Map,
     settings::ClusterSettings,
@@ -68,6 +69,13 @@ pub struct Intent {
     /// Times and annotations, by the text of an [`ObjectKey`]. Objects from release 0.1 may have no record.
     #[serde(default, skip_serializing_if = "Map::is_empty", with = "crate::json_only")]
     pub records: Map<String, ObjectRecord>,
+    /// Fields of the cluster, of networks and of nodes from release 0.3 on.
+    #[serde(
+        default,
+        skip_serializing_if = "crate::defaults::is_default",
+        with = "crate::json_only"
+    )]
+    pub fields: Fields,
 }
 
 /// Public part of the managers' secrets: the keys and certificates that nodes accept. Empty until managers have sent

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::{Intent, JobProgress, Network, Node, ObjectRecord, Placed, Service, Trust};
 use crate::{
     copy_on_write::Shared,
+    defaults::is_default,
+    fields::{ClusterFields, Fields, NetworkFields, NodeFields},
     ids::{Name, NodeId, Vni},
     map::Map,
     settings::ClusterSettings,
@@ -37,6 +39,38 @@ pub struct IntentDelta {
     pub jobs: BTreeMap<Name, Option<JobProgress>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub records: BTreeMap<String, Option<ObjectRecord>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub fields: FieldsDelta,
+}
+
+/// Difference between two versions of [`Fields`]. It holds all fields of each object that has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct FieldsDelta {
+    #[serde(skip_serializing_if = "is_default")]
+    cluster: Option<Shared<ClusterFields>>,
+    #[serde(skip_serializing_if = "is_default")]
+    networks: BTreeMap<Name, Option<NetworkFields>>,
+    #[serde(skip_serializing_if = "is_default")]
+    nodes: BTreeMap<NodeId, Option<NodeFields>>,
+}
+
+impl FieldsDelta {
+    fn between(old: &Fields, new: &Fields) -> FieldsDelta {
+        FieldsDelta {
+            cluster: (old.cluster != new.cluster).then(|| new.cluster.clone()),
+            networks: changes(&old.networks, &new.networks),
+            nodes: changes(&old.nodes, &new.nodes),
+        }
+    }
+
+    fn apply(self, to: &mut Fields) {
+        if let Some(cluster) = self.cluster {
+            to.cluster = cluster;
+        }
+        take(&mut to.networks, self.networks);
+        take(&mut to.nodes, self.nodes);
+    }
 }
 
 fn diff<K: Ord + Clone, V: PartialEq + Clone>(
@@ -92,6 +126,7 @@ impl Intent {
             leaving: changes(&self.leaving, &new.leaving),
             jobs: changes(&self.jobs, &new.jobs),
             records: changes(&self.records, &new.records),
+            fields: FieldsDelta::between(&self.fields, &new.fields),
             trust: (self.trust != new.trust).then(|| new.trust.clone()),
             // A snapshot contains the defaults too, since another release may have others.
             settings: (self.revision == 0 || self.settings != new.settings).then(|| new.settings.clone()),
@@ -117,6 +152,7 @@ impl Intent {
         take(&mut self.leaving, delta.leaving);
         take(&mut self.jobs, delta.jobs);
         take(&mut self.records, delta.records);
+        delta.fields.apply(&mut self.fields);
         if let Some(trust) = delta.trust {
             self.trust = trust;
         }

@@ -1,4 +1,4 @@
-//! JSON form of a service: one flat object, which includes the fields of [`Traffic`].
+//! JSON form of a service: one flat object, which includes the fields of [`Traffic`] and [`ServiceFields`].
 //!
 //! `#[serde(flatten)]` would not do: serde does not support it together with `deny_unknown_fields`.
 
@@ -11,76 +11,121 @@ use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Sticky, Timeouts, Traffic,
 };
-use crate::{aliases::Aliases, defaults::is_default, ids::Name};
+use crate::{aliases::Aliases, defaults::is_default, fields::field_set, ids::Name};
 
-/// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key.
+/// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key. Each field of
+/// [`ServiceFields`] becomes a key too.
 macro_rules! json {
-    ($($(#[$attribute:meta])* $key:ident $(in $part:ident)?: $type:ty,)+) => {
+    (
+        { $($(#[$attribute:meta])* $key:ident $(in $part:ident)?: $type:ty,)+ }
+        $(#[$outer:meta])*
+        pub struct ServiceFields {$(
+            $(#[doc = $doc:literal])*
+            $(#[cfg($cfg:meta)])?
+            #[since $since:tt]
+            $(#[$field_attribute:meta])*
+            pub $field:ident: $field_type:ty,
+        )*}
+    ) => {
+        field_set! {
+            $(#[$outer])*
+            pub struct ServiceFields {$(
+                $(#[doc = $doc])*
+                $(#[cfg($cfg)])?
+                #[since $since]
+                $(#[$field_attribute])*
+                pub $field: $field_type,
+            )*}
+        }
+
         #[derive(Serialize, Deserialize)]
         #[serde(deny_unknown_fields, default, expecting = "struct ServiceSpec")]
         pub(super) struct Json {
             $($(#[$attribute])* $key: $type,)+
+            $($(#[cfg($cfg)])? #[serde(skip_serializing_if = "is_default")] $field: $field_type,)*
         }
 
         impl From<ServiceSpec> for Json {
             fn from(spec: ServiceSpec) -> Json {
-                Json { $($key: spec$(.$part)?.$key,)+ }
+                Json {
+                    $($key: spec$(.$part)?.$key,)+
+                    $($(#[cfg($cfg)])? $field: spec.fields.$field,)*
+                }
+            }
+        }
+
+        impl Json {
+            fn take_fields(&mut self) -> ServiceFields {
+                ServiceFields { $($(#[cfg($cfg)])? $field: std::mem::take(&mut self.$field),)* }
             }
         }
     };
 }
 
 json! {
-    networks: Vec<Name>,
-    mode: Mode,
-    replicas: u32,
-    command: Vec<String>,
-    env: BTreeMap<String, String>,
-    hostname: Option<String>,
-    labels: BTreeMap<String, String>,
-    publish: Vec<PortSpec>,
-    endpoint_mode: EndpointMode,
-    lb in traffic: Lb,
-    health: Option<Health>,
-    restart: Restart,
-    update: RollingUpdate,
-    rollback: RollingUpdate,
-    placement: PlacementSpec,
-    stop_grace_ms: u64,
-    drain_timeout_ms: u64,
-    attachable: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    source_ip in traffic: SourceIp,
-    #[serde(skip_serializing_if = "is_default")]
-    allow_from in traffic: BTreeSet<IpNet>,
-    #[serde(skip_serializing_if = "is_default")]
-    timeouts in traffic: Timeouts,
-    #[serde(skip_serializing_if = "is_default")]
-    sticky in traffic: Option<Sticky>,
-    #[serde(skip_serializing_if = "is_default")]
-    names_before_ready: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    ports_optional: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    monitor_overlaps: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    runner: Option<Name>,
-    #[serde(skip_serializing_if = "is_default")]
-    limits: Limits,
-    #[serde(skip_serializing_if = "is_plain")]
-    run: Option<Box<RunSpec>>,
-    #[serde(skip_serializing_if = "is_default")]
-    job: Option<Job>,
-    #[serde(skip_serializing_if = "is_default")]
-    annotations: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_default")]
-    aliases: BTreeMap<Name, Aliases>,
+    // The keys of releases 0.1 and 0.2. Do not add any here.
+    {
+        networks: Vec<Name>,
+        mode: Mode,
+        replicas: u32,
+        command: Vec<String>,
+        env: BTreeMap<String, String>,
+        hostname: Option<String>,
+        labels: BTreeMap<String, String>,
+        publish: Vec<PortSpec>,
+        endpoint_mode: EndpointMode,
+        lb in traffic: Lb,
+        health: Option<Health>,
+        restart: Restart,
+        update: RollingUpdate,
+        rollback: RollingUpdate,
+        placement: PlacementSpec,
+        stop_grace_ms: u64,
+        drain_timeout_ms: u64,
+        attachable: bool,
+        #[serde(skip_serializing_if = "is_default")]
+        source_ip in traffic: SourceIp,
+        #[serde(skip_serializing_if = "is_default")]
+        allow_from in traffic: BTreeSet<IpNet>,
+        #[serde(skip_serializing_if = "is_default")]
+        timeouts in traffic: Timeouts,
+        #[serde(skip_serializing_if = "is_default")]
+        sticky in traffic: Option<Sticky>,
+        #[serde(skip_serializing_if = "is_default")]
+        names_before_ready: bool,
+        #[serde(skip_serializing_if = "is_default")]
+        ports_optional: bool,
+        #[serde(skip_serializing_if = "is_default")]
+        monitor_overlaps: bool,
+        #[serde(skip_serializing_if = "is_default")]
+        runner: Option<Name>,
+        #[serde(skip_serializing_if = "is_default")]
+        limits: Limits,
+        #[serde(skip_serializing_if = "is_plain")]
+        run: Option<Box<RunSpec>>,
+        #[serde(skip_serializing_if = "is_default")]
+        job: Option<Job>,
+        #[serde(skip_serializing_if = "is_default")]
+        annotations: BTreeMap<String, String>,
+        #[serde(skip_serializing_if = "is_default")]
+        aliases: BTreeMap<Name, Aliases>,
+    }
+
+    /// Fields of a service from release 0.3 on. See [`crate::fields`].
+    pub struct ServiceFields {
+        #[cfg(debug_assertions)]
+        #[since(99, 0)]
+        #[doc(hidden)]
+        #[cfg_attr(feature = "schema", schemars(skip))]
+        pub example: Vec<String>,
+    }
 }
 
 // Written out, so that a new field without a key does not compile.
 impl From<Json> for ServiceSpec {
-    fn from(json: Json) -> ServiceSpec {
+    fn from(mut json: Json) -> ServiceSpec {
         ServiceSpec {
+            fields: json.take_fields(),
             networks: json.networks,
             mode: json.mode,
             replicas: json.replicas,

@@ -29,6 +29,7 @@ use crate::ids::Vni;
 pub use file_kind::FileKind;
 pub use health::{Health, Probe};
 pub use job::Job;
+pub use json::ServiceFields;
 pub use lb::Lb;
 pub use limits::Limits;
 pub use mount::{FileReference, Mount, MountKind};

@@ -9,10 +9,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
-    SourceIp, Sticky, Timeouts, Traffic, json::Json,
+    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec,
+    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, json::Json,
 };
-use crate::{aliases::Aliases, ids::Name};
+use crate::{aliases::Aliases, defaults::is_default, ids::Name};
 
 macro_rules! packed {
     ($($field:ident: $type:ty),+ $(,)?) => {
@@ -41,6 +41,7 @@ macro_rules! packed {
                     s.ports_optional.then_some(Further::PortsOptional),
                     s.monitor_overlaps.then_some(Further::MonitorOverlaps),
                     s.traffic.sticky.map(Further::Sticky),
+                    (!is_default(&s.fields)).then_some(Further::Fields(s.fields)),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -62,6 +63,7 @@ macro_rules! packed {
                 let (mut run, mut job, mut sticky) = (None, None, None);
                 let (mut annotations, mut aliases) = (BTreeMap::new(), BTreeMap::new());
                 let (mut ports_optional, mut monitor_overlaps) = (false, false);
+                let mut fields = ServiceFields::default();
                 for field in further {
                     match field {
                         Further::NamesBeforeReady => names_before_ready = true,
@@ -74,6 +76,7 @@ macro_rules! packed {
                         Further::PortsOptional => ports_optional = true,
                         Further::MonitorOverlaps => monitor_overlaps = true,
                         Further::Sticky(set) => sticky = Some(set),
+                        Further::Fields(set) => fields = set,
                     }
                 }
                 ServiceSpec {
@@ -86,6 +89,7 @@ macro_rules! packed {
                     aliases,
                     ports_optional,
                     monitor_overlaps,
+                    fields,
                     $($field: p.$field,)+
                     attachable,
                     traffic: Traffic {
@@ -131,29 +135,21 @@ enum Last {
     With(bool, Later, Vec<Further>),
 }
 
-/// Fields that came after [`Later`]. Each appears in a record only if it is set. Append new variants.
+/// Fields that came after [`Later`]. Each appears in a record only if it is set. Add no variant: new fields go
+/// into [`ServiceFields`].
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Further {
     NamesBeforeReady,
     Runner(Name),
     Limits(Limits),
-    Run(#[serde(serialize_with = "to_json", deserialize_with = "from_json")] Box<RunSpec>),
+    Run(#[serde(with = "crate::json_text")] Box<RunSpec>),
     Job(Job),
     Annotations(BTreeMap<String, String>),
     Aliases(BTreeMap<Name, Aliases>),
     PortsOptional,
     MonitorOverlaps,
     Sticky(Sticky),
-}
-
-fn to_json<S: Serializer>(value: &impl Serialize, to: S) -> Result<S::Ok, S::Error> {
-    serde_json::to_string(value)
-        .map_err(serde::ser::Error::custom)?
-        .serialize(to)
-}
-
-fn from_json<'de, D: Deserializer<'de>, T: serde::de::DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    serde_json::from_str(&String::deserialize(from)?).map_err(serde::de::Error::custom)
+    Fields(#[serde(with = "crate::json_text")] ServiceFields),
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Health, Job, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, Traffic};
+use super::{Health, Job, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceFields, Traffic};
 use crate::{aliases::Aliases, ids::Name};
 
 /// Rule for the number of a service's tasks.
@@ -105,6 +105,9 @@ pub struct ServiceSpec {
     /// Further DNS names of the service, by network. Services that share one answer together.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub aliases: BTreeMap<Name, Aliases>,
+    /// In JSON, its fields stand directly in the specification. Add new fields there.
+    #[cfg_attr(feature = "schema", schemars(flatten))]
+    pub fields: ServiceFields,
 }
 
 impl ServiceSpec {
@@ -224,6 +227,7 @@ impl Default for ServiceSpec {
             job: None,
             annotations: BTreeMap::new(),
             aliases: BTreeMap::new(),
+            fields: ServiceFields::default(),
         }
     }
 }

@@ -102,7 +102,10 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     let c = d.cluster()?;
     let intent = c.intent();
     match intent.networks.get(&name) {
-        Some(n) => Ok(Tagged(etag::of_network(n), view(&c, &intent, &name, n))),
+        Some(n) => {
+            let tag = etag::with_fields(etag::of_network(n), &intent.fields, &ObjectKey::Network(name.clone()));
+            Ok(Tagged(tag, view(&c, &intent, &name, n)))
+        }
         None => Err(Fail::new(
             Code::NotFound,
             format!("no network {name}"),

@@ -140,9 +140,17 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
 pub(crate) async fn one(State(d): State<ApiState>, Path(text): Path<String>) -> Result<Tagged<NodeView>, Fail> {
     let c = d.cluster()?;
     let id = find(&c, &text)?;
+    let intent = c.intent();
     let view = views(&c).await.into_iter().find(|v| v.id == id);
-    let tag = |v: &NodeView| etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks);
-    view.map(|v| Tagged(etag::annotated(tag(&v), &v.annotations), v))
+    let tag = |v: &NodeView| {
+        let tag = etag::of_node(id, v.role, v.availability, &v.labels, v.max_tasks);
+        etag::with_fields(
+            etag::annotated(tag, &v.annotations),
+            &intent.fields,
+            &ObjectKey::Node(id),
+        )
+    };
+    view.map(|v| Tagged(tag(&v), v))
         .ok_or_else(|| Fail::new(Code::NotFound, format!("no node {text}"), "netctl node ls"))
 }
 

@@ -37,8 +37,9 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
         .iter()
         .find(|pem| netd_identity::fingerprint(pem) == intent.trust.issuer);
     let annotations = intent.record(&ObjectKey::Cluster).annotations.clone();
+    let tag = etag::annotated(etag::of_settings(&intent.settings), &annotations);
     Ok(Tagged(
-        etag::annotated(etag::of_settings(&intent.settings), &annotations),
+        etag::with_fields(tag, &intent.fields, &ObjectKey::Cluster),
         ClusterView {
             meta: intent.meta(&ObjectKey::Cluster),
             annotations,

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use cluster::{
-    state::{Applied, Command, Note},
-    view::{Release, known_to_managers, name_known_to_all},
+    state::{Applied, Command, Note, State},
+    view::{Release, fields_known_to_all, known_to_managers, name_known_to_all},
 };
 use model::{ApiError, Code};
 
@@ -74,11 +74,13 @@ impl Manager {
         )
     }
 
-    /// Refuses a command that a node of release 0.1 could not read. The log keeps even those that it refuses.
+    /// Refuses a command that a node of an older release could not read. The log keeps even those that it refuses.
     fn check_releases(&self, command: &Command) -> Result<(), ApiError> {
         for name in command.names().filter(|name| name.is_newer()) {
             name_known_to_all(&self.node.intent(), &self.node.facts(), name)?;
         }
+        let in_log = self.store.with(State::fields_release);
+        fields_known_to_all(&self.node.intent(), &self.node.facts(), command, in_log)?;
         match command {
             Command::Annotated { .. } => self.all_upgraded("an annotation or a network's label"),
             _ => Ok(()),

@@ -8,7 +8,8 @@ use std::{
 
 use cluster::{
     raft::Message,
-    state::{Applied, Command, NewNode},
+    state::{Applied, Command, NewNode, State},
+    view::fields_known_to_newcomer,
 };
 use futures_util::future::BoxFuture;
 use model::{ApiError, Code, Intent, NodeId, Vni, api::NodeHealth, intent::Role};
@@ -78,6 +79,8 @@ impl DispatcherBackend for ManagerBackend {
 
     fn add_node(&self, node: Newcomer) -> BoxFuture<'_, Result<NodeId, ApiError>> {
         Box::pin(async move {
+            let in_log = self.manager()?.store.with(State::fields_release);
+            fields_known_to_newcomer(in_log, &node.hostname, node.version.as_deref())?;
             if node.version.is_none() {
                 self.manager()?.store.with(|state| admit_first_release(state, &node))?;
             }
@@ -201,7 +204,7 @@ impl Inbox for Store {
 }
 
 /// Refuses a node of release 0.1 if it could not read the cluster's state.
-fn admit_first_release(state: &cluster::state::State, node: &Newcomer) -> Result<(), ApiError> {
+fn admit_first_release(state: &State, node: &Newcomer) -> Result<(), ApiError> {
     let is_newer = |service: &model::intent::Service| {
         let pending = service.rollout.iter().flat_map(|r| &r.pending).map(|p| &*p.spec);
         pending

@@ -9,7 +9,7 @@ use std::{
 use cluster::{
     raft_members::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE},
     state::{Applied, Command, State},
-    view::{Release, known_to_all},
+    view::known_to_all,
 };
 use model::{ApiError, Code, Intent, NodeId, api::NodeHealth, intent::Role};
 use netd_rpc::{
@@ -91,12 +91,12 @@ impl Manager {
             .because("wrong_state")
             .about("node", node));
         }
-        if self.store.with(State::has_newer_commands) {
+        if let Some(release) = self.store.with(State::log_release) {
             let mut promoted = Intent::clone(&intent);
             promoted.nodes.retain(|id, _| *id == node);
-            known_to_all(&promoted, &self.node.facts(), Release(0, 2), "").map_err(|e| ApiError {
+            known_to_all(&promoted, &self.node.facts(), release, "").map_err(|e| ApiError {
                 message: format!(
-                    "{node} ({}) cannot be a manager: the log has commands of netd 0.2",
+                    "{node} ({}) cannot be a manager: the log has commands of netd {release}",
                     n.hostname
                 ),
                 ..e

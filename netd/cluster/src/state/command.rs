@@ -2,8 +2,9 @@ use std::{cell::Cell, collections::BTreeMap, fmt, mem::take};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
-    ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
+    ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, Release, ServiceSpec, Vni,
     api::{FileKind, FileSpec},
+    fields::{FieldSet, ObjectPatch, Requirement},
     intent::{Availability, Machine, ObjectKey, Placed, Role, SlotSet, Trust},
     settings::Change,
 };
@@ -213,7 +214,7 @@ pub enum Command {
     /// Applies `command` if the object that it changes has one of these entity tags. Since release 0.2.
     IfMatch {
         tags: Vec<String>,
-        #[serde(deserialize_with = "inner_command::<0, _>")]
+        #[serde(deserialize_with = "inner_command::<0, _, _>")]
         command: Box<Command>,
     },
     /// Stores a secret or config under a new name. Since release 0.2.
@@ -242,16 +243,50 @@ pub enum Command {
         labels: BTreeMap<String, String>,
         /// Annotations to set (`Some`) or remove (`None`).
         annotations: BTreeMap<String, Option<String>>,
-        #[serde(deserialize_with = "inner_command::<1, _>")]
+        #[serde(deserialize_with = "inner_command::<1, _, _>")]
         command: Box<Command>,
+    },
+    /// Changes named fields of the cluster, a network or a node. Since release 0.3.
+    SetFields {
+        #[serde(with = "model::json_text")]
+        patch: ObjectPatch,
+        /// Creates or updates the same object: both take effect, or neither. See [`Command::with_fields`].
+        #[serde(deserialize_with = "inner_command::<2, _, _>")]
+        command: Option<Box<Command>>,
     },
 }
 
 impl Command {
+    /// Adds fields to `CreateNetwork`, `UpdateNode` or `UpdateSettings`. An empty patch leaves the command as it is.
+    pub fn with_fields(self, patch: ObjectPatch) -> Command {
+        match self {
+            _ if patch.requirement().is_none() => self,
+            Command::Annotated {
+                labels,
+                annotations,
+                command,
+            } => Command::Annotated {
+                labels,
+                annotations,
+                command: Box::new(command.with_fields(patch)),
+            },
+            _ => Command::SetFields {
+                patch,
+                command: Some(Box::new(self)),
+            },
+        }
+    }
+
     /// Wraps the command if it has annotations: these, or those of a new network, secret or config.
     pub fn annotated(self, mut annotations: BTreeMap<String, Option<String>>) -> Command {
         let (mut command, mut labels) = (self, BTreeMap::new());
-        let of_spec = match &mut command {
+        let inner = match &mut command {
+            Command::SetFields {
+                command: Some(inner), ..
+            } => &mut **inner,
+            other => other,
+        };
+        let of_spec = match inner {
             Command::CreateNetwork { spec, .. } => {
                 labels = take(&mut spec.labels);
                 take(&mut spec.annotations)
@@ -290,6 +325,7 @@ impl Command {
     pub fn object(&self) -> Option<ObjectKey> {
         Some(match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.object()?,
+            Command::SetFields { patch, .. } => patch.object(),
             Command::InitCluster(_) | Command::UpdateSettings(_) => ObjectKey::Cluster,
             Command::CreateNetwork { name, .. } | Command::RemoveNetwork { name } => ObjectKey::Network(name.clone()),
             Command::UpdateNode { node, .. } | Command::RemoveNode { node } | Command::SetRole { node, .. } => {
@@ -328,8 +364,23 @@ impl Command {
             | Command::CreateFile { .. }
             | Command::LabelFile { .. }
             | Command::RemoveFile { .. }
-            | Command::EndJobTasks { .. } => true,
+            | Command::EndJobTasks { .. }
+            | Command::SetFields { .. } => true,
             _ => false,
+        }
+    }
+
+    /// The newest named field in it. A manager of an older release stops at this command.
+    pub(crate) fn requirement(&self) -> Option<Requirement> {
+        match self {
+            Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.requirement(),
+            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.fields.requirement(),
+            // Even an empty patch needs a release that knows the command.
+            Command::SetFields { patch, .. } => patch.requirement().or(Some(Requirement {
+                release: Release(0, 3),
+                field: "patch",
+            })),
+            _ => None,
         }
     }
 }
@@ -342,14 +393,14 @@ pub struct JobEnds {
 }
 
 /// Refuses a wrapper inside more than `OUTER` others, with which damaged bytes could exhaust the stack.
-fn inner_command<'de, const OUTER: u8, D: Deserializer<'de>>(from: D) -> Result<Box<Command>, D::Error> {
+fn inner_command<'de, const OUTER: u8, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
     thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
     let depth = DEPTH.get();
     if depth > OUTER {
         return Err(serde::de::Error::custom("commands are nested too deeply"));
     }
     DEPTH.set(depth + 1);
-    let command = Box::deserialize(from);
+    let command = T::deserialize(from);
     DEPTH.set(depth);
     command
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use model::{
     Annotations, ClusterSettings, NodeId,
+    fields::Fields,
     intent::{Availability, Network, ObjectKey, Role, Service},
 };
 use ring::digest::{SHA256, digest};
@@ -49,6 +50,14 @@ pub fn annotated(tag: String, annotations: &Annotations) -> String {
     }
 }
 
+/// Makes the tag of a network, a node or the settings cover their named fields. Apply it last.
+pub fn with_fields(tag: String, fields: &Fields, key: &ObjectKey) -> String {
+    match fields.json(key) {
+        Some(json) => hash(&(tag, json)),
+        None => tag,
+    }
+}
+
 /// Hashes the JSON form, which omits the fields of later releases at their defaults.
 fn hash(value: &impl Serialize) -> String {
     let hash = digest(&SHA256, &serde_json::to_vec(value).unwrap_or_default());
@@ -63,14 +72,30 @@ impl State {
         let tag = match key {
             ObjectKey::Service(name) => return intent.services.get(name).map(of_service),
             ObjectKey::File(kind, name) => return self.files.of(*kind).get(name).map(of_file),
-            ObjectKey::Network(name) => return intent.networks.get(name).map(of_network),
+            ObjectKey::Network(name) => of_network(intent.networks.get(name)?),
             ObjectKey::Node(id) => {
                 let n = intent.nodes.get(id)?;
-                of_node(*id, n.role, n.availability, &n.labels, n.max_tasks)
+                let tag = of_node(*id, n.role, n.availability, &n.labels, n.max_tasks);
+                annotated(tag, &intent.record(key).annotations)
             }
-            ObjectKey::Cluster => self.is_initialised().then(|| of_settings(&intent.settings))?,
+            ObjectKey::Cluster => {
+                let tag = self.is_initialised().then(|| of_settings(&intent.settings))?;
+                annotated(tag, &intent.record(key).annotations)
+            }
         };
-        Some(annotated(tag, &intent.record(key).annotations))
+        Some(with_fields(tag, &intent.fields, key))
+    }
+
+    /// Refuses an object that does not exist.
+    pub(super) fn require(&self, key: &ObjectKey) -> Result<(), CommandRefusal> {
+        match key {
+            ObjectKey::Service(name) => _ = self.service(name)?,
+            ObjectKey::File(kind, name) => _ = self.files.get(*kind, name)?,
+            ObjectKey::Network(name) => _ = self.network(name)?,
+            ObjectKey::Node(id) => _ = self.node(*id)?,
+            ObjectKey::Cluster => {}
+        }
+        Ok(())
     }
 
     /// Refuses `command` unless the object that it changes has one of `tags`.
@@ -78,13 +103,7 @@ impl State {
         let key = command.object().ok_or_else(|| {
             CommandRefusal::invalid("this change has no object with an ETag", "send it without If-Match")
         })?;
-        match &key {
-            ObjectKey::Service(name) => _ = self.service(name)?,
-            ObjectKey::File(kind, name) => _ = self.files.get(*kind, name)?,
-            ObjectKey::Network(name) => _ = self.network(name)?,
-            ObjectKey::Node(id) => _ = self.node(*id)?,
-            ObjectKey::Cluster => {}
-        }
+        self.require(&key)?;
         let (kind, name, tag) = (key.kind(), key.name(), self.tag(&key).unwrap_or_default());
         if tags.contains(&tag) {
             return Ok(());

@@ -7,6 +7,7 @@ mod annotations;
 mod avoided_nodes;
 mod command;
 pub mod etag;
+mod fields;
 mod files;
 mod graceful_move;
 mod jobs;
@@ -42,7 +43,7 @@ use std::{
 };
 
 use model::{
-    Intent, Name, NodeId, PortSpec, Vni,
+    Intent, Name, NodeId, PortSpec, Release, Vni,
     intent::{Availability, BLOCK},
 };
 use serde::{Deserialize, Serialize};
@@ -120,6 +121,9 @@ pub struct State {
     /// Whether the log has held a command at which release 0.1 stops. An extension of the snapshot.
     #[serde(skip)]
     newer_commands: bool,
+    /// See [`State::fields_release`]. Part of the snapshot's extension `fields`.
+    #[serde(skip)]
+    fields_release: Option<Release>,
     /// The secrets and configs of users. An extension of the snapshot.
     #[serde(skip)]
     files: Files,
@@ -181,6 +185,7 @@ impl Default for State {
             avoided: BTreeMap::new(),
             requests: requests::Requests::default(),
             newer_commands: false,
+            fields_release: None,
             files: Files::default(),
             clock_offset: None,
             loads: BTreeMap::new(),
@@ -227,6 +232,11 @@ impl State {
         self.newer_commands
     }
 
+    /// The oldest release whose managers can read the whole log; `None`: any.
+    pub fn log_release(&self) -> Option<Release> {
+        self.fields_release.or(self.newer_commands.then_some(Release(0, 2)))
+    }
+
     /// Advances past an entry without a command: a leader's first entry, or a membership change.
     pub fn pass(&mut self, index: u64) {
         self.applied = index;
@@ -237,6 +247,8 @@ impl State {
 
     fn run(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
         self.newer_commands |= command.is_newer();
+        let release = command.requirement().map(|needed| needed.release);
+        self.fields_release = self.fields_release.max(release);
         match command {
             Command::InitCluster(init) => self.init(index, init),
             _ if self.pools.is_none() => Err(no_cluster()),
@@ -300,6 +312,7 @@ impl State {
                 generation,
                 ends,
             } => self.end_job_tasks(index, service, *generation, ends),
+            Command::SetFields { patch, command } => self.set_fields(index, patch, command.as_deref()),
         }
     }
 

@@ -206,6 +206,7 @@ impl State {
         let now = self.now_ms;
         let intent = self.change(index);
         intent.networks.remove(name);
+        intent.fields.networks.remove(name);
         intent.blocks.remove(&vni);
         self.nets.remove(&vni);
         self.vnis.release(vni.get(), now, REST_MS);

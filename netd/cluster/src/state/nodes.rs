@@ -126,6 +126,7 @@ impl State {
         self.removed_at = index;
         let intent = self.change(index);
         intent.nodes.remove(&id);
+        intent.fields.nodes.remove(&id);
         intent.records.remove(&ObjectKey::Node(id).to_string());
         let mut freed = Vec::new();
         for (vni, blocks) in intent.blocks.iter_mut() {

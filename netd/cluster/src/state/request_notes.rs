@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use model::{Name, NetworkSpec, NodeId, ServiceSpec, intent::Network};
+use model::{
+    Name, NetworkSpec, NodeId, ServiceSpec,
+    fields::{Fields, ObjectPatch},
+    intent::Network,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Command, State, annotations::patched};
@@ -26,6 +30,10 @@ impl Note {
                 Some(Note::Service(service.clone()))
             }
             Command::RemoveNode { node } | Command::UpdateNode { node, .. } => Some(Note::Node(*node)),
+            Command::SetFields {
+                patch: ObjectPatch::Node(node, _),
+                ..
+            } => Some(Note::Node(*node)),
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => Note::of(command),
             _ => None,
         }
@@ -47,6 +55,14 @@ impl State {
             } => (labels, annotations, &**command),
             _ => (&none.0, &none.1, command),
         };
+        let mut asked = Fields::default();
+        let command = match command {
+            Command::SetFields { patch, command } => {
+                asked.apply(patch);
+                command.as_deref()?
+            }
+            _ => command,
+        };
         let record = command.object().map(|object| self.intent.record(&object));
         let satisfied = match command {
             _ if record
@@ -57,7 +73,9 @@ impl State {
             }
             Command::CreateService { name, spec } => as_stored(&services.get(name)?.spec) == as_stored(spec),
             Command::CreateNetwork { name, spec, .. } => {
-                fulfils(networks.get(name)?, spec) && record?.labels == *labels
+                fulfils(networks.get(name)?, spec)
+                    && record?.labels == *labels
+                    && self.intent.fields.network(name) == asked.network(name)
             }
             Command::RemoveService { name } => !services.contains_key(name),
             Command::RemoveNetwork { name } => !networks.contains_key(name),

@@ -4,7 +4,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::Command;
 
-/// All objects of one kind. List each kind in `State::resources` and `State::resources_mut`.
+/// All objects of one kind, listed in `State::resources` and `State::resources_mut`. New kinds go into `model::fields`.
 pub(super) trait Resource: Stored {
     /// Names its extension of the snapshot. Never change it.
     fn tag(&self) -> &'static str;

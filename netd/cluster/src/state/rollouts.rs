@@ -4,6 +4,7 @@
 
 use model::{
     Name, NodeId, ServiceSpec,
+    fields::Patch,
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
 };
 
@@ -312,6 +313,7 @@ pub(super) fn previous(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             traffic.timeouts,
             traffic.sticky
         );
+        Patch::between(&old.spec.fields, &spec.fields).apply(&mut out.fields);
     }
     out
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, PublishMode, ServiceSpec,
+    fields::FieldSet,
     intent::{ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
     spec::EndpointMode,
 };
@@ -202,7 +203,9 @@ impl State {
                 format!("--network {net}"),
             ));
         }
-        super::annotations::check(&ObjectKey::Service(name.clone()), &[&spec.annotations])?;
+        let key = ObjectKey::Service(name.clone());
+        super::annotations::check(&key, &[&spec.annotations])?;
+        super::fields::check_size(&key, spec.fields.json())?;
         let text = spec.command.iter().chain(spec.env.values());
         if text.chain(spec.env.keys()).any(|s| s.contains('\0')) {
             return Err(CommandRefusal::invalid(

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::fields::Fields;
 use serde::{Deserialize, Serialize};
 
 use super::{State, resource::encode};
@@ -11,7 +12,7 @@ const PLAIN: u8 = 2;
 /// First byte of a snapshot with a required extension.
 const FORMAT: u8 = 3;
 
-/// A part of the state that release 0.1 lacks.
+/// A part of the state that release 0.1 lacks. Add no tag: new data goes into `fields`, which has names.
 #[derive(Serialize, Deserialize)]
 struct Extension {
     tag: String,
@@ -27,6 +28,8 @@ pub enum SnapshotError {
     Newer(u8),
     #[error("the snapshot holds {0:?}, which this netd does not know; hint: the netd that wrote it")]
     UnknownExtension(String),
+    #[error("the snapshot holds a field or a value that this netd does not know: {0}; hint: the netd that wrote it")]
+    UnknownField(String),
     #[error("the snapshot cannot be read: {0}; try: netctl cluster restore FILE")]
     Malformed(String),
 }
@@ -38,7 +41,7 @@ impl From<postcard::Error> for SnapshotError {
 }
 
 impl State {
-    fn extensions(&self) -> postcard::Result<Vec<Extension>> {
+    fn extensions(&self) -> Result<Vec<Extension>, SnapshotError> {
         let annotated = self
             .intent
             .records
@@ -55,6 +58,7 @@ impl State {
         for resource in self.resources() {
             all.push((resource.tag(), true, resource.encode()?));
         }
+        all.push(("fields", self.intent.fields != Fields::default(), self.encode_fields()?));
         let present = all.into_iter().filter_map(|(tag, required, body)| {
             let (tag, body) = (tag.to_owned(), body?);
             Some(Extension { tag, required, body })
@@ -73,6 +77,7 @@ impl State {
             "jobs" => Arc::make_mut(&mut self.intent).jobs = postcard::from_bytes(&body)?,
             "records" => Arc::make_mut(&mut self.intent).records = postcard::from_bytes(&body)?,
             "clock" => self.clock_offset = postcard::from_bytes(&body)?,
+            "fields" => self.decode_fields(&body)?,
             _ if required => return Err(SnapshotError::UnknownExtension(tag)),
             _ => {}
         }

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 
 use model::{
-    Annotations, ClusterSettings, NodeId,
+    Annotations, ClusterSettings, NodeId, Shared,
     api::FileKind,
+    fields::ClusterFields,
     intent::{ObjectKey, Rollout},
 };
 
@@ -31,7 +32,7 @@ struct Observed {
 enum Content {
     Tag(String),
     /// Their tag is a hash, which costs more than the rest of the command.
-    Settings(ClusterSettings, Annotations),
+    Settings(ClusterSettings, Annotations, Shared<ClusterFields>),
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -91,6 +92,7 @@ impl State {
             ObjectKey::Cluster if self.is_initialised() => Content::Settings(
                 self.intent.settings.clone(),
                 self.intent.record(key).annotations.clone(),
+                self.intent.fields.cluster.clone(),
             ),
             _ => Content::Tag(self.tag(key)?),
         };

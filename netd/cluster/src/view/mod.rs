@@ -19,7 +19,10 @@ use model::{
 use crate::rows::Facts;
 
 pub use changes::{EndpointIndex, ServiceSelection, changed_services, each_difference, each_row, service_of};
-pub use release::{Release, known_to_all, known_to_managers, known_to_node, name_known_to_all, some_run_older};
+pub use release::{
+    Release, fields_known_to_all, fields_known_to_newcomer, known_to_all, known_to_managers, known_to_node,
+    name_known_to_all, some_run_older,
+};
 
 /// An endpoint as known from gossip.
 #[derive(Debug, Clone, Copy)]

@@ -3,21 +3,11 @@
 //! A manager stops at a log command that it does not know. So a newer command or field is proposed only once all
 //! managers support it.
 
+pub use model::Release;
 use model::{ApiError, Code, Intent, Name, intent::Role};
 
 use super::node_row;
-use crate::rows::Facts;
-
-/// Major and minor number of a release.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Release(pub u32, pub u32);
-
-impl Release {
-    fn read(version: &str) -> Option<Release> {
-        let mut numbers = version.split(['.', '-', '+']).map(str::parse);
-        Some(Release(numbers.next()?.ok()?, numbers.next()?.ok()?))
-    }
-}
+use crate::{rows::Facts, state::Command};
 
 /// Refuses `what`, introduced in `since`, while any manager runs an older or unknown release.
 pub fn known_to_managers(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
@@ -37,7 +27,41 @@ pub fn name_known_to_all(intent: &Intent, facts: &Facts, name: &Name) -> Result<
     known_to_all(intent, facts, Release(0, 2), &format!("the underscore in {name}"))
 }
 
-/// The same check for one node. A node without a row passes.
+/// Refuses a command with a named field that some node does not know. `in_log` is `State::fields_release`.
+pub fn fields_known_to_all(
+    intent: &Intent,
+    facts: &Facts,
+    command: &Command,
+    in_log: Option<Release>,
+) -> Result<(), ApiError> {
+    let Some(needed) = command.requirement() else {
+        return Ok(());
+    };
+    // A node without a row has passed this check earlier, or the check of newcomers.
+    if in_log >= Some(needed.release) && !some_run_older(intent, facts, needed.release) {
+        return Ok(());
+    }
+    known_to_all(intent, facts, needed.release, &format!("the field {}", needed.field))
+}
+
+/// Refuses a joining node that does not know all named fields that the log has held. Release 0.1 tells no version.
+pub fn fields_known_to_newcomer(
+    in_log: Option<Release>,
+    hostname: &str,
+    version: Option<&str>,
+) -> Result<(), ApiError> {
+    let version = version.unwrap_or("0.1");
+    match in_log {
+        Some(needed) if Release::read(version) < in_log => Err(ApiError::new(
+            Code::Unsupported,
+            format!("the cluster has used fields of netd {needed}, and {hostname} runs {version}"),
+            format!("upgrade netd on {hostname}"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The same check as [`known_to_all`] for one node. A node without a row passes.
 pub fn known_to_node(facts: &Facts, node: model::NodeId, since: Release, what: &str) -> Result<(), ApiError> {
     match node_row(facts, node) {
         Some(row) if Release::read(&row.version).is_none_or(|release| release < since) => Err(ApiError::new(

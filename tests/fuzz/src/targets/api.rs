@@ -87,6 +87,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         r#"{"set":{"cert-expiry":"10s","autolock":"true","default-addr-pool":"10.0.0.0/8"}}"#,
         r#"{"from":0,"to":9,"cluster":"c1","nodes":{"1":null},"networks":{},"services":{},"blocks":{},"placements":{},
             "jobs":{"a":{"completed":[[1,2]],"failed":[],"ran_on":{"1":[[1,2]]}}}}"#,
+        r#"{"from":0,"to":9,"cluster":"c1","nodes":{},"networks":{},"services":{},"blocks":{},"placements":{},
+            "fields":{"cluster":{"example":["a"]},"networks":{"app":{}},"nodes":{"1":null}}}"#,
     ];
     out.extend(texts.map(|t| t.as_bytes().to_vec()));
     out

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use cluster::state::{Command, Envelope, InitCluster, JobEnds, NewNode, Secret, State};
 use model::{
-    ClusterSettings, NetworkSpec, NodeId, ServiceSpec, Vni,
+    ClusterSettings, Name, NetworkSpec, NodeId, ServiceSpec, Vni,
     api::{FileKind, FileSpec, Payload},
+    fields::{FieldSet, ObjectPatch, Patch},
     intent::{Availability, Role},
 };
 
@@ -121,6 +122,7 @@ fn commands() -> Vec<Command> {
     ]
     .into_iter()
     .chain(job_with_a_secret())
+    .chain(named_fields())
     .collect()
 }
 
@@ -160,6 +162,37 @@ fn job_with_a_secret() -> [Command; 5] {
         }
         .annotated([("c".into(), Some("d".into()))].into()),
         Command::RemoveFile { kind, name: name() },
+    ]
+}
+
+/// Only debug builds have the field `example`. In the others the patches and the service are empty.
+fn named_fields() -> [Command; 4] {
+    fn example<T: FieldSet>() -> T {
+        serde_json::from_str(r#"{"example":["a"]}"#).unwrap_or_default()
+    }
+    fn patch<T: FieldSet>() -> Patch<T> {
+        Patch::between(&T::default(), &example())
+    }
+    let name: Name = sure("named".parse());
+    let network = Command::CreateNetwork {
+        name: name.clone(),
+        spec: NetworkSpec::default(),
+        avoid: vec![],
+    };
+    [
+        Command::SetFields {
+            patch: ObjectPatch::Node(NodeId(1), patch()),
+            command: None,
+        },
+        Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(patch())),
+        network.with_fields(ObjectPatch::Network(name.clone(), patch())),
+        Command::CreateService {
+            name,
+            spec: ServiceSpec {
+                fields: example(),
+                ..ServiceSpec::default()
+            },
+        },
     ]
 }
 
@@ -223,7 +256,7 @@ pub(super) fn open_snapshot(octets: &[u8]) {
 }
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
-    [0, 1, 6, 12, 17, 25]
+    [0, 1, 6, 12, 17, 25, 30]
         .into_iter()
         .map(|n| sure(after(n).encode()))
         .collect()

@@ -1,6 +1,8 @@
 //! Table and property tests of the state machine, and their fixtures.
 
 mod conditions;
+#[cfg(debug_assertions)]
+mod fields;
 mod files;
 mod jobs;
 mod moving;

@@ -1,0 +1,124 @@
+//! Stored fields from release 0.3 on. The log, snapshots and intents hold them as JSON, by name, and only if set.
+//!
+//! To add one, append it to a struct below or to [`ServiceFields`]. docs/design/state.md has the rules.
+//!
+//! Debug builds have a field `example` in each struct, for the tests. It needs release 99.0, so no cluster accepts it.
+
+mod set;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::set::field_set;
+pub use self::set::{Field, FieldSet, Patch, Requirement};
+pub use crate::spec::ServiceFields;
+use crate::{Map, Name, NodeId, Shared, defaults::is_default, intent::ObjectKey};
+
+field_set! {
+    /// Settings of the cluster, and its objects of new kinds.
+    pub struct ClusterFields {
+        #[cfg(debug_assertions)]
+        #[since(99, 0)]
+        #[doc(hidden)]
+        pub example: Vec<String>,
+    }
+}
+
+field_set! {
+    /// Fields of a network.
+    pub struct NetworkFields {
+        #[cfg(debug_assertions)]
+        #[since(99, 0)]
+        #[doc(hidden)]
+        pub example: Vec<String>,
+    }
+}
+
+field_set! {
+    /// Fields of a node.
+    pub struct NodeFields {
+        #[cfg(debug_assertions)]
+        #[since(99, 0)]
+        #[doc(hidden)]
+        pub example: Vec<String>,
+    }
+}
+
+/// The fields of all objects but services, which have theirs in their specifications.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Fields {
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster: Shared<ClusterFields>,
+    /// A network whose fields are all at their defaults has no entry.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub networks: Map<Name, NetworkFields>,
+    /// A node whose fields are all at their defaults has no entry.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub nodes: Map<NodeId, NodeFields>,
+}
+
+impl Fields {
+    pub fn network(&self, name: &Name) -> NetworkFields {
+        self.networks.get(name).cloned().unwrap_or_default()
+    }
+
+    pub fn node(&self, id: NodeId) -> NodeFields {
+        self.nodes.get(&id).cloned().unwrap_or_default()
+    }
+
+    /// The JSON of an object's fields, if any is set.
+    pub fn json(&self, key: &ObjectKey) -> Option<String> {
+        match key {
+            ObjectKey::Cluster => self.cluster.json(),
+            ObjectKey::Network(name) => self.networks.get(name)?.json(),
+            ObjectKey::Node(id) => self.nodes.get(id)?.json(),
+            ObjectKey::Service(_) | ObjectKey::File(..) => None,
+        }
+    }
+
+    pub fn apply(&mut self, patch: &ObjectPatch) {
+        match patch {
+            ObjectPatch::Cluster(patch) => patch.apply(&mut self.cluster),
+            ObjectPatch::Network(name, patch) => apply_to_entry(&mut self.networks, name, patch),
+            ObjectPatch::Node(id, patch) => apply_to_entry(&mut self.nodes, id, patch),
+        }
+    }
+}
+
+fn apply_to_entry<K: Ord + Clone, T: FieldSet>(map: &mut Map<K, T>, key: &K, patch: &Patch<T>) {
+    let fields = map.or_default(key.clone());
+    patch.apply(fields);
+    if is_default(fields) {
+        map.remove(key);
+    }
+}
+
+/// A change of one object's fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ObjectPatch {
+    Cluster(Patch<ClusterFields>),
+    Network(Name, Patch<NetworkFields>),
+    Node(NodeId, Patch<NodeFields>),
+}
+
+impl ObjectPatch {
+    pub fn object(&self) -> ObjectKey {
+        match self {
+            ObjectPatch::Cluster(_) => ObjectKey::Cluster,
+            ObjectPatch::Network(name, _) => ObjectKey::Network(name.clone()),
+            ObjectPatch::Node(id, _) => ObjectKey::Node(*id),
+        }
+    }
+
+    /// The newest field that it changes; `None` if it changes none.
+    pub fn requirement(&self) -> Option<Requirement> {
+        match self {
+            ObjectPatch::Cluster(patch) => patch.requirement(),
+            ObjectPatch::Network(_, patch) => patch.requirement(),
+            ObjectPatch::Node(_, patch) => patch.requirement(),
+        }
+    }
+}

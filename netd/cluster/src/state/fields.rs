@@ -1,0 +1,115 @@
+//! Named fields (`model::fields`): the command that sets them, and their extension of the snapshot.
+
+use std::sync::Arc;
+
+use model::{
+    Release,
+    fields::{Fields, ObjectPatch},
+    intent::ObjectKey,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Applied, Command, CommandRefusal, SnapshotError, State};
+
+/// Most bytes of one object's fields, as JSON. With a service's annotations they fit into one command.
+pub(super) const MAX_BYTES: usize = 256 << 10;
+
+pub(super) fn check_size(key: &ObjectKey, json: Option<String>) -> Result<(), CommandRefusal> {
+    let bytes = json.map_or(0, |json| json.len());
+    if bytes <= MAX_BYTES {
+        return Ok(());
+    }
+    Err(CommandRefusal::invalid(
+        format!(
+            "the settings of the {} {} have {bytes} bytes, more than {MAX_BYTES}",
+            key.kind(),
+            key.name()
+        ),
+        "use fewer or shorter values",
+    ))
+}
+
+/// The body of the snapshot's extension `fields`, as JSON.
+#[derive(PartialEq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Extension {
+    release: Option<Release>,
+    objects: Fields,
+}
+
+impl State {
+    /// The release of the newest field that the log has held, even in a refused command. Older nodes must not join.
+    pub fn fields_release(&self) -> Option<Release> {
+        self.fields_release
+    }
+
+    pub(super) fn set_fields(
+        &mut self,
+        index: u64,
+        patch: &ObjectPatch,
+        command: Option<&Command>,
+    ) -> Result<Applied, CommandRefusal> {
+        let key = patch.object();
+        match command {
+            None => self.require(&key)?,
+            Some(command) if takes_fields(command) && command.object().as_ref() == Some(&key) => {}
+            Some(_) => {
+                return Err(CommandRefusal::invalid(
+                    format!("this change cannot set fields of the {} {}", key.kind(), key.name()),
+                    "send them as a change of their own",
+                ));
+            }
+        }
+        let before = self.intent();
+        let mut fields = before.fields.clone();
+        fields.apply(patch);
+        check_size(&key, fields.json(&key))?;
+        let changed = fields != before.fields;
+        // The command runs second, so that it can check and use the new values.
+        if changed {
+            self.change(index).fields = fields;
+        }
+        match command.map_or(Ok(Applied::Unchanged), |command| self.run(index, command)) {
+            Ok(Applied::Unchanged) if changed => Ok(Applied::Done),
+            Ok(applied) => Ok(applied),
+            Err(refusal) => {
+                self.intent = before;
+                Err(refusal)
+            }
+        }
+    }
+
+    /// Returns `None` until the log has held a field.
+    pub(super) fn encode_fields(&self) -> Result<Option<Vec<u8>>, SnapshotError> {
+        let extension = Extension {
+            release: self.fields_release,
+            objects: self.intent.fields.clone(),
+        };
+        if extension == Extension::default() {
+            return Ok(None);
+        }
+        let body = serde_json::to_vec(&extension).map_err(|e| SnapshotError::Malformed(e.to_string()))?;
+        Ok(Some(body))
+    }
+
+    pub(super) fn decode_fields(&mut self, body: &[u8]) -> Result<(), SnapshotError> {
+        let extension: Extension = serde_json::from_slice(body).map_err(|e| {
+            if e.is_data() {
+                SnapshotError::UnknownField(e.to_string())
+            } else {
+                SnapshotError::Malformed(e.to_string())
+            }
+        })?;
+        self.fields_release = extension.release;
+        Arc::make_mut(&mut self.intent).fields = extension.objects;
+        Ok(())
+    }
+}
+
+/// The object of these commands exists if they succeed, so no field is left without its object.
+fn takes_fields(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::CreateNetwork { .. } | Command::UpdateNode { .. } | Command::UpdateSettings(_)
+    )
+}
