@@ -4,16 +4,14 @@
 //!
 //! Debug builds have a field `example` in each struct, for the tests. It needs release 99.0, so no cluster accepts it.
 
-mod set;
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::set::field_set;
-pub use self::set::{Field, FieldSet, Patch, Requirement};
+pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
-use crate::{Map, Name, NodeId, Shared, defaults::is_default, intent::ObjectKey};
+use crate::{Map, Name, NodeId, Shared, defaults::is_default, field_set::field_set};
 
 field_set! {
     /// Settings of the cluster, and its objects of new kinds.
@@ -68,16 +66,6 @@ impl Fields {
         self.nodes.get(&id).cloned().unwrap_or_default()
     }
 
-    /// The JSON of an object's fields, if any is set.
-    pub fn json(&self, key: &ObjectKey) -> Option<String> {
-        match key {
-            ObjectKey::Cluster => self.cluster.json(),
-            ObjectKey::Network(name) => self.networks.get(name)?.json(),
-            ObjectKey::Node(id) => self.nodes.get(id)?.json(),
-            ObjectKey::Service(_) | ObjectKey::File(..) => None,
-        }
-    }
-
     pub fn apply(&mut self, patch: &ObjectPatch) {
         match patch {
             ObjectPatch::Cluster(patch) => patch.apply(&mut self.cluster),
@@ -105,14 +93,6 @@ pub enum ObjectPatch {
 }
 
 impl ObjectPatch {
-    pub fn object(&self) -> ObjectKey {
-        match self {
-            ObjectPatch::Cluster(_) => ObjectKey::Cluster,
-            ObjectPatch::Network(name, _) => ObjectKey::Network(name.clone()),
-            ObjectPatch::Node(id, _) => ObjectKey::Node(*id),
-        }
-    }
-
     /// The newest field that it changes; `None` if it changes none.
     pub fn requirement(&self) -> Option<Requirement> {
         match self {

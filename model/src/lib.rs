@@ -9,6 +9,7 @@ mod copy_on_write;
 pub mod datapath_features;
 mod defaults;
 pub mod error;
+mod field_set;
 pub mod fields;
 pub mod hint;
 pub mod ids;

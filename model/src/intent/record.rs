@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt, sync::LazyLock};
 use serde::{Deserialize, Serialize};
 
 use super::Intent;
+use crate::fields::{FieldSet, Fields, ObjectPatch};
 use crate::{
     ids::{Name, NodeId},
     spec::FileKind,
@@ -41,6 +42,28 @@ pub enum ObjectKey {
     Network(Name),
     Service(Name),
     File(FileKind, String),
+}
+
+impl Fields {
+    /// The JSON of an object's fields, if any is set.
+    pub fn json(&self, key: &ObjectKey) -> Option<String> {
+        match key {
+            ObjectKey::Cluster => self.cluster.json(),
+            ObjectKey::Network(name) => self.networks.get(name)?.json(),
+            ObjectKey::Node(id) => self.nodes.get(id)?.json(),
+            ObjectKey::Service(_) | ObjectKey::File(..) => None,
+        }
+    }
+}
+
+impl ObjectPatch {
+    pub fn object(&self) -> ObjectKey {
+        match self {
+            ObjectPatch::Cluster(_) => ObjectKey::Cluster,
+            ObjectPatch::Network(name, _) => ObjectKey::Network(name.clone()),
+            ObjectPatch::Node(id, _) => ObjectKey::Node(*id),
+        }
+    }
 }
 
 impl ObjectKey {

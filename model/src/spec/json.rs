@@ -11,7 +11,7 @@ use super::{
     EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
     SourceIp, Sticky, Timeouts, Traffic,
 };
-use crate::{aliases::Aliases, defaults::is_default, fields::field_set, ids::Name};
+use crate::{aliases::Aliases, defaults::is_default, field_set::field_set, ids::Name};
 
 /// Declares the keys in their order. `in PART` names the field of [`ServiceSpec`] that holds a key. Each field of
 /// [`ServiceFields`] becomes a key too.

@@ -21,7 +21,6 @@ pub mod gossip;
 pub mod hardware;
 pub mod host;
 pub mod join_client;
-pub mod listening_ports;
 mod local_tasks;
 mod local_view;
 mod manager_queries;
@@ -188,7 +187,7 @@ impl Agent {
         endpoints.restore_served(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
         // Before reconciling, refresh the listening ports and fetch the newest intent.
-        listening_ports::refresh(&endpoints).await;
+        endpoints::listening_ports::refresh(&endpoints).await;
         if !has_log {
             wait_for_current_intent(&to_manager, intent.clone()).await;
         }

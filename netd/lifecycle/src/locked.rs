@@ -12,9 +12,9 @@ use netd_agent::{
     address::{self, NodeAddress},
     datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
     dns_server::DnsServer,
-    endpoints::Endpoints,
+    endpoints::{Endpoints, listening_ports},
     gossip::last_facts,
-    listening_ports, name_table,
+    name_table,
 };
 use netd_config::Config;
 use netd_identity::LockedNode;

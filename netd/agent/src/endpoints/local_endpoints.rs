@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use model::{ApiError, Code, EndpointId};
 use tokio::sync::watch;
 
+use super::listening_ports;
 use super::{Endpoint, Endpoints};
-use crate::listening_ports;
 
 /// Lock order: [`Self::lock_attach`], then [`Self::table`].
 pub(crate) struct LocalEndpoints {

@@ -2,6 +2,7 @@
 //! as long as a block has room.
 
 mod extras_log;
+pub mod listening_ports;
 mod local_endpoints;
 mod process;
 mod reservations;

@@ -33,10 +33,10 @@ macro_rules! field_set {
             pub $field: $type,
         )*}
 
-        impl $crate::fields::FieldSet for $name {
-            const FIELDS: &'static [$crate::fields::Field<Self>] = &[$(
+        impl $crate::field_set::FieldSet for $name {
+            const FIELDS: &'static [$crate::field_set::Field<Self>] = &[$(
                 $(#[cfg($cfg)])?
-                $crate::fields::Field {
+                $crate::field_set::Field {
                     name: stringify!($field),
                     since: $crate::Release($major, $minor),
                     differs: |a, b| a.$field != b.$field,

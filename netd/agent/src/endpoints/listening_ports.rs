@@ -12,7 +12,7 @@ use kernel::{
 };
 use model::{EndpointId, Proto};
 
-use crate::endpoints::Endpoints;
+use super::Endpoints;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
