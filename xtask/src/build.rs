@@ -1,5 +1,6 @@
 //! Builds the binaries for the demo, tests and benchmarks.
 
+use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,7 +73,25 @@ pub fn this() -> anyhow::Result<PathBuf> {
 
 /// cargo, as the toolchain that runs us.
 pub(crate) fn cargo() -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    in_workspace(Command::new(cargo_program()))
+}
+
+pub(crate) fn cargo_at_low_priority() -> Command {
+    in_workspace(at_low_priority(cargo_program()))
+}
+
+/// A command that gets only the CPU time that other processes leave.
+pub(crate) fn at_low_priority(program: impl AsRef<OsStr>) -> Command {
+    let mut nice = Command::new("nice");
+    nice.args(["-n", "19"]).arg(program);
+    nice
+}
+
+fn cargo_program() -> OsString {
+    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+}
+
+fn in_workspace(mut command: Command) -> Command {
     command.current_dir(root());
     // Remove cargo's package variables. Build scripts such as ring's watch them, and would rebuild on each switch
     // between `cargo` and `cargo xtask`.

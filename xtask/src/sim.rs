@@ -71,8 +71,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 
 /// Runs [`check`] in a separate low-priority process.
 pub(crate) fn check_beside(which: Check) -> anyhow::Result<()> {
-    let mut nice = Command::new("nice");
-    nice.args(["-n", "19"]).arg(build::this()?).args(["sim", "--check"]);
+    let mut nice = build::at_low_priority(build::this()?);
+    nice.args(["sim", "--check"]);
     nice.args(which.to_possible_value().as_ref().map(|value| value.get_name()));
     build::succeed(&mut nice)
 }

@@ -199,11 +199,19 @@ pub(crate) fn everything() -> anyhow::Result<Vec<Suite>> {
     built(&["--bins", "--tests"])
 }
 
+/// Like [`everything`], with only the CPU time that running tests leave.
+pub(crate) fn everything_at_low_priority() -> anyhow::Result<Vec<Suite>> {
+    from_cargo(
+        build::cargo_at_low_priority(),
+        &["build", "--workspace", "--bins", "--tests"],
+    )
+}
+
 /// Builds the unit tests of a package's library.
 pub(crate) fn library(package: &str) -> anyhow::Result<Suite> {
     // `--workspace` cannot select one library, so this build has features of its own.
     let arguments = ["test", "--no-run", "--lib", "--package", package];
-    named(package, &from_cargo(&arguments)?)
+    named(package, &from_cargo(build::cargo(), &arguments)?)
 }
 
 /// Finds a story, or a crate's unit tests, among `all`.
@@ -223,13 +231,13 @@ pub(crate) fn doc_tests() -> anyhow::Result<()> {
 }
 
 fn built(targets: &[&str]) -> anyhow::Result<Vec<Suite>> {
-    from_cargo(&[&["build", "--workspace"], targets].concat())
+    from_cargo(build::cargo(), &[&["build", "--workspace"], targets].concat())
 }
 
 /// Runs cargo, and returns the suites of the test programs that it built.
-fn from_cargo(arguments: &[&str]) -> anyhow::Result<Vec<Suite>> {
+fn from_cargo(mut cargo: Command, arguments: &[&str]) -> anyhow::Result<Vec<Suite>> {
     let command = format!("cargo {}", arguments.join(" "));
-    let out = build::cargo()
+    let out = cargo
         .args(arguments)
         .args(["--locked", "--message-format=json-render-diagnostics"])
         .stderr(Stdio::inherit())

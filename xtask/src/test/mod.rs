@@ -5,7 +5,9 @@ mod report;
 mod schedule;
 mod stories;
 
-use anyhow::{anyhow, ensure};
+use std::sync::{Mutex, PoisonError};
+
+use anyhow::ensure;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 use lab::Engine;
@@ -127,20 +129,20 @@ fn short_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         // The registry comes with 20, and the default client with 28.
         engines::ensure(&Engine::ALL)
     };
-    let all = build_while_installing(install, report)?;
-    let (stories, units): (Vec<_>, Vec<_>) = all.into_iter().partition(|suite| suite.is_story);
-    report.check("unit and property tests", || run_suites(&units, &[], report));
+    let stories = build_while_installing(suite::stories, install, report)?;
+    let mut main = stories.clone();
+    main.retain(schedule::is_main);
+    // Stories mostly wait, and so do many unit tests. Work of low priority uses the idle CPU time.
+    let mut units = beside(
+        || report.check("main stories", || run_stories(&main, &stories, args, report)),
+        || report.prepare("build of the unit tests", suite::everything_at_low_priority),
+    )?;
+    units.retain(|suite| !suite.is_story);
+    beside(
+        || report.check("simulator, fixed seeds", || sim::check_beside(sim::Check::Short)),
+        || report.check("unit and property tests", || run_suites(&units, &[], report)),
+    );
     report.check("examples in docs", suite::doc_tests);
-    let main: Vec<Suite> = stories
-        .iter()
-        .filter(|story| schedule::is_main(story))
-        .cloned()
-        .collect();
-    std::thread::scope(|scope| {
-        // Stories mostly wait, so the simulator uses the idle CPU time.
-        scope.spawn(|| report.check("simulator, fixed seeds", || sim::check_beside(sim::Check::Short)));
-        report.check("main stories", || run_stories(&main, &stories, args, report));
-    });
     Ok(())
 }
 
@@ -154,17 +156,17 @@ fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         }
         engines::ensure(&Engine::ALL)
     };
-    let all = build_while_installing(install, report)?;
+    let all = build_while_installing(suite::everything, install, report)?;
     let stories: Vec<Suite> = all.iter().filter(|suite| suite.is_story).cloned().collect();
     let others: Vec<Suite> = stories
         .iter()
         .filter(|story| !schedule::is_main(story))
         .cloned()
         .collect();
-    std::thread::scope(|scope| {
-        scope.spawn(|| report.check("simulator, planted faults", || sim::check_beside(sim::Check::Long)));
-        report.check("other stories", || run_stories(&others, &stories, args, report));
-    });
+    beside(
+        || report.check("simulator, planted faults", || sim::check_beside(sim::Check::Long)),
+        || report.check("other stories", || run_stories(&others, &stories, args, report)),
+    );
     if has_guests {
         report.check("IPVS in User-Mode Linux", || {
             test_kernels::check_ipvs(&all, args.guests())
@@ -204,14 +206,23 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
 }
 
 fn build_while_installing(
+    build: fn() -> anyhow::Result<Vec<Suite>>,
     install: impl FnOnce() -> anyhow::Result<()> + Send,
     report: &Report,
 ) -> anyhow::Result<Vec<Suite>> {
+    let mut installed = Ok(());
+    let built = beside(
+        || installed = report.prepare("install", install),
+        || report.prepare("build", build),
+    );
+    installed.and(built)
+}
+
+/// Runs both at the same time, and returns the result of the second when both have ended.
+fn beside<T>(first: impl FnOnce() + Send, second: impl FnOnce() -> T) -> T {
     std::thread::scope(|scope| {
-        let installed = scope.spawn(|| report.prepare("install", install));
-        let built = report.prepare("build", suite::everything);
-        installed.join().map_err(|_| anyhow!("the installation panicked"))??;
-        built
+        scope.spawn(first);
+        second()
     })
 }
 
@@ -228,18 +239,30 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
     Ok(())
 }
 
-/// Runs test programs one after the other.
+/// Runs test programs two at a time, the largest first.
 fn run_suites(suites: &[Suite], options: &[&str], report: &Report) -> anyhow::Result<()> {
     let programs = Profile::Debug.output()?;
-    let mut failed = Vec::new();
-    for suite in suites {
-        println!("... {}", suite.title());
-        let sums = suite.run(options, &programs, &mut |line| println!("{line}"))?;
-        report.count(suite.title(), sums);
-        if sums.failed > 0 {
-            failed.push(suite.title());
+    let mut queue: Vec<&Suite> = suites.iter().collect();
+    queue.sort_by_key(|suite| suite.tests.len());
+    let queue = Mutex::new(queue);
+    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    let work = || {
+        let mut failed = Vec::new();
+        while let Some(suite) = next() {
+            println!("... {}", suite.title());
+            let mut output = String::new();
+            let sums = suite.run(options, &programs, &mut |line| output += &format!("{line}\n"))?;
+            print!("--- {}{output}", suite.title());
+            report.count(suite.title(), sums);
+            if sums.failed > 0 {
+                failed.push(suite.title());
+            }
         }
-    }
+        anyhow::Ok(failed)
+    };
+    let mut of_first = Ok(Vec::new());
+    let of_second = beside(|| of_first = work(), work);
+    let failed = [of_first?, of_second?].concat();
     ensure!(failed.is_empty(), "failed: {}", failed.join(", "));
     Ok(())
 }
