@@ -10,7 +10,7 @@ const MAIN: &[&str] = &[
     "bad_input",
     "daemon_restarts",
     "dns",
-    "docker_stacks",
+    "docker_first_cluster",
     "exec",
     "join_and_leave",
     "managers",
