@@ -7,6 +7,7 @@ use clap::ValueEnum;
 
 use crate::build::{self, Profile};
 use crate::packages;
+use crate::process;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Name {
@@ -110,7 +111,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let folder = build::programs_and_examples(Profile::Dist, &[programs, &["bench"]].concat(), examples)?;
     // The first two words are this program and the verb.
     let flags = std::env::args_os().skip(2);
-    Err(build::exec(Command::new(folder.join("bench")).args(flags)))
+    Err(process::exec(Command::new(folder.join("bench")).args(flags)))
 }
 
 /// The programs and the examples that a benchmark runs.

@@ -1,13 +1,13 @@
 //! Builds the binaries for the demo, tests and benchmarks.
 
-use std::ffi::{OsStr, OsString};
-use std::os::unix::process::CommandExt;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 
 use crate::packages;
+use crate::process::{at_low_priority, succeed};
 
 /// The lab's own programs.
 pub const LAB: &[&str] = &["lab-anchor", "lab-tool"];
@@ -80,13 +80,6 @@ pub(crate) fn cargo_at_low_priority() -> Command {
     in_workspace(at_low_priority(cargo_program()))
 }
 
-/// A command that gets only the CPU time that other processes leave.
-pub(crate) fn at_low_priority(program: impl AsRef<OsStr>) -> Command {
-    let mut nice = Command::new("nice");
-    nice.args(["-n", "19"]).arg(program);
-    nice
-}
-
 fn cargo_program() -> OsString {
     std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }
@@ -131,21 +124,6 @@ pub(crate) fn tool(name: &str, version: &str) -> anyhow::Result<PathBuf> {
         succeed(cargo().args(install).arg(root))?;
     }
     Ok(program)
-}
-
-/// Runs a command that prints its own errors.
-pub(crate) fn succeed(command: &mut Command) -> anyhow::Result<()> {
-    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
-    let program = program.display().to_string();
-    let status = command.status().with_context(|| format!("running {program}"))?;
-    ensure!(status.success(), "{program} failed ({status}); see its output above");
-    Ok(())
-}
-
-/// Replaces this process, so that killing `cargo xtask` ends the command's labs. Returns only on failure.
-pub(crate) fn exec(command: &mut Command) -> anyhow::Error {
-    let error = command.exec();
-    anyhow::Error::new(error).context(format!("running {}", command.get_program().display()))
 }
 
 /// Cargo's target directory, which settings or the environment may have moved.

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::engines::output;
+use crate::process;
+use crate::process::output;
 use crate::{build, packages};
 
 const VERSION: &str = "0.19.0";
 
 pub fn run() -> anyhow::Result<()> {
-    build::succeed(
+    process::succeed(
         Command::new(cargo_deny()?)
             .args(["--locked", "--log-level", "error", "check", "licenses", "bans"])
             .current_dir(build::root()),

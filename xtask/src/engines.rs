@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use lab::Engine;
 
 use crate::packages::{self, Apt};
+use crate::process::output;
 
 const PACKAGES: &[&str] = &["docker.io", "containerd", "runc", "busybox-static"];
 /// For a machine whose own libraries are missing or too old.
@@ -67,13 +68,9 @@ fn fetch(source: &Source, folder: &Path) -> anyhow::Result<()> {
     for unfinished in [&scratch, &root] {
         let _ = fs::remove_dir_all(unfinished);
     }
-    let (archives, links) = (scratch.join("archives"), scratch.join("bin"));
-    fs::create_dir_all(&archives)?;
+    let links = scratch.join("bin");
     fs::create_dir_all(&links)?;
-    Apt::of(source.suite, &scratch)?.download(&[PACKAGES, LIBRARIES, source.packages].concat(), &archives)?;
-    for archive in fs::read_dir(&archives)? {
-        output(Command::new("dpkg-deb").arg("-x").arg(archive?.path()).arg(&root))?;
-    }
+    Apt::of(source.suite, &scratch)?.unpack(&[PACKAGES, LIBRARIES, source.packages].concat(), &root)?;
     for name in PROGRAMS.iter().chain(source.programs) {
         let places = ["usr/sbin", "usr/bin", "bin"].map(|place| root.join(place).join(name));
         let program = places.iter().find(|file| file.is_file());
@@ -109,11 +106,4 @@ fn use_unpacked_libraries(program: &Path, root: &Path) -> anyhow::Result<()> {
     ])?;
     patchelf(&["--force-rpath", "--set-rpath", &folders.join(":")])?;
     output(Command::new(program).arg("--version")).map(drop)
-}
-
-pub fn output(command: &mut Command) -> anyhow::Result<String> {
-    let done = command.output().with_context(|| format!("running {command:?}"))?;
-    let reason = String::from_utf8_lossy(&done.stderr);
-    ensure!(done.status.success(), "{command:?} failed ({}): {reason}", done.status);
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }

@@ -5,6 +5,7 @@ use std::{path::PathBuf, process::Command};
 use anyhow::{Context, bail};
 
 use crate::build::{self, Profile};
+use crate::process;
 
 /// Compiler flags for libFuzzer's edge and comparison coverage. All work on stable. Only the address sanitizer would
 /// need nightly, and the targets reach no unsafe code.
@@ -53,7 +54,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.list {
         command.arg("--list");
     }
-    build::succeed(&mut command)
+    process::succeed(&mut command)
 }
 
 /// libFuzzer's corpus and findings go to `fuzz/<name>` in cargo's target directory.
@@ -80,7 +81,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
         .args(["--target", host])
         .arg("--target-dir")
         .arg(&folder);
-    build::succeed(cargo.env("RUSTFLAGS", COVERAGE))?;
+    process::succeed(cargo.env("RUSTFLAGS", COVERAGE))?;
     let programs = folder.join(host).join("release");
     let targets: Vec<String> = match &args.target {
         Some(target) => vec![target.clone()],
@@ -114,7 +115,7 @@ fn guided(args: &Args) -> anyhow::Result<()> {
             "-print_final_stats=1",
         ]);
         println!("== {target}, {each} s");
-        if !seeded.success() || build::succeed(&mut fuzzer).is_err() {
+        if !seeded.success() || process::succeed(&mut fuzzer).is_err() {
             broken.push(target);
         }
     }

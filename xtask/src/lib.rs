@@ -13,6 +13,7 @@ pub mod fuzz;
 pub mod old_release;
 pub mod package;
 pub mod packages;
+mod process;
 pub mod sim;
 mod suite;
 pub mod test;

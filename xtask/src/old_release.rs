@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 
 use crate::build::{self, Profile};
+use crate::process;
 use crate::suite::{self, Suite};
 use crate::test_kernels::ipvs;
 
@@ -14,7 +15,7 @@ const STORY: &str = "two_releases";
 pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
     let story = matching(&suite::stories()?, filter)?;
     let old = build_revision(revision, Profile::Debug)?;
-    build::succeed(
+    process::succeed(
         Command::new(&story.program)
             .args(["--ignored", "--test-threads=1", "--exact"])
             .args(story.tests.iter().map(|test| &test.name))
@@ -42,15 +43,15 @@ pub fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBu
     std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
     // The files get the time of the commit, so unpacking them again causes no new build.
     let archive = folder.join("sources.tar");
-    build::succeed(git().args(["archive", &commit, "--output"]).arg(&archive))?;
-    build::succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
+    process::succeed(git().args(["archive", &commit, "--output"]).arg(&archive))?;
+    process::succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
     // Releases up to 0.2 have no profile `dist`, and were packaged from `release`.
     let manifest = std::fs::read_to_string(folder.join("Cargo.toml")).context("reading the revision's Cargo.toml")?;
     let profile = match profile {
         Profile::Dist if !manifest.contains("[profile.dist]") => Profile::Release,
         other => other,
     };
-    build::succeed(
+    process::succeed(
         build::cargo()
             .args(["build", "--locked", "--target-dir", "target"])
             .args(["--profile", profile.name()])

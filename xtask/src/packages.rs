@@ -7,6 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
+use crate::process::output;
+
 /// A package, and the program by which its presence is known.
 #[derive(Debug, Clone, Copy)]
 pub struct Package {
@@ -126,11 +128,6 @@ pub const MAPS: &[Package] = &[BPFTOOL];
 pub const MESH: &[Package] = &[NFTABLES, DIG];
 /// The contender of `bench gossip`.
 pub const SERF: &[Package] = &[SERF_PACKAGE];
-const QEMU: Package = Package {
-    name: "qemu-system-x86",
-    program: "qemu-system-x86_64",
-    purpose: "another kernel under emulation",
-};
 const BUSYBOX: Package = Package {
     name: "busybox-static",
     program: "busybox",
@@ -227,9 +224,7 @@ pub const STORIES: &[Package] = &[
     WIREGUARD, IPTABLES, BPFTOOL,
 ];
 /// Extra packages for the stock kernel lanes.
-pub const KERNEL61: &[Package] = &[
-    QEMU, BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX,
-];
+pub const KERNEL61: &[Package] = &[BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX];
 /// Extra packages for the IPVS lane.
 pub const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
 
@@ -311,6 +306,30 @@ impl Apt {
     pub fn download(&self, names: &[&str], dir: &Path) -> anyhow::Result<()> {
         self.run_with_lists("download", names, Some(dir))
             .with_context(|| format!("fetching {}", names.join(" ")))
+    }
+
+    /// Unpacks packages into `root` without installing them.
+    pub fn unpack(&self, names: &[&str], root: &Path) -> anyhow::Result<()> {
+        let archives = root.join("archives");
+        std::fs::create_dir_all(&archives).with_context(|| format!("making {}", archives.display()))?;
+        self.download(names, &archives)?;
+        for archive in std::fs::read_dir(&archives)? {
+            output(Command::new("dpkg-deb").arg("-x").arg(archive?.path()).arg(root))?;
+        }
+        Ok(std::fs::remove_dir_all(archives)?)
+    }
+
+    /// A package, and those of its dependencies that this machine lacks.
+    pub(crate) fn missing_for(&self, name: &str) -> anyhow::Result<Vec<String>> {
+        let simulate = ["--simulate", "--no-install-recommends", "install", name];
+        let plan = || output(Command::new("apt-get").args(&self.0).args(simulate));
+        // A fresh machine has no lists.
+        let plan = plan().or_else(|_| self.update().and_then(|()| plan()))?;
+        let installs = plan.lines().filter_map(|line| line.strip_prefix("Inst "));
+        Ok(installs
+            .filter_map(|rest| rest.split(' ').next())
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Fetches the package lists.

@@ -6,6 +6,7 @@ use std::process::Command;
 use clap::ValueEnum;
 
 use crate::build::{self, Profile};
+use crate::process;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -66,35 +67,35 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
             command.args(["--minutes", &minutes.to_string()]);
         }
     }
-    build::succeed(&mut command)
+    process::succeed(&mut command)
 }
 
 /// Runs [`check`] in a separate low-priority process.
 pub(crate) fn check_beside(which: Check) -> anyhow::Result<()> {
-    let mut nice = build::at_low_priority(build::this()?);
+    let mut nice = process::at_low_priority(build::this()?);
     nice.args(["sim", "--check"]);
     nice.args(which.to_possible_value().as_ref().map(|value| value.get_name()));
-    build::succeed(&mut nice)
+    process::succeed(&mut nice)
 }
 
 pub(crate) fn check(which: Check) -> anyhow::Result<()> {
     if which != Check::Long {
         // The tests have built it already. For so few seeds an optimised build costs more than it saves.
         let unoptimised = build::programs(Profile::Debug, &["sim"])?.join("sim");
-        build::succeed(Command::new(unoptimised).args(["--seeds", SHORT_SEEDS]))?;
+        process::succeed(Command::new(unoptimised).args(["--seeds", SHORT_SEEDS]))?;
     }
     if which != Check::Short {
         // One build serves all three: a fault that is compiled in does nothing until it is planted.
-        build::succeed(simulator(true)?.args(["--mutants", "--seeds", MUTANTS_SEEDS]))?;
-        build::succeed(cargo("test", true).args(["--test", "mutants"]))?;
-        build::succeed(simulator(true)?.args(["--from", SHORT_SEEDS, "--seeds", LONG_SEEDS]))?;
+        process::succeed(simulator(true)?.args(["--mutants", "--seeds", MUTANTS_SEEDS]))?;
+        process::succeed(cargo("test", true).args(["--test", "mutants"]))?;
+        process::succeed(simulator(true)?.args(["--from", SHORT_SEEDS, "--seeds", LONG_SEEDS]))?;
     }
     Ok(())
 }
 
 /// The simulator, built; with faults that can be planted or without.
 fn simulator(mutants: bool) -> anyhow::Result<Command> {
-    build::succeed(&mut cargo("build", mutants))?;
+    process::succeed(&mut cargo("build", mutants))?;
     let mut command = Command::new(Profile::Release.output()?.join("sim"));
     command.current_dir(build::root());
     Ok(command)

@@ -153,7 +153,7 @@ impl Suite {
 
     fn list(&self, options: &[&str]) -> anyhow::Result<Vec<String>> {
         let list = ["--list", "--format", "terse"];
-        let text = crate::engines::output(Command::new(&self.program).args(list).args(options))?;
+        let text = crate::process::output(Command::new(&self.program).args(list).args(options))?;
         let names = text.lines().filter_map(|line| line.strip_suffix(": test"));
         Ok(names.map(str::to_owned).collect())
     }

@@ -7,8 +7,8 @@ use std::process::Command;
 use anyhow::Context;
 use lab::Tool;
 
-use crate::engines::output;
 use crate::packages::Apt;
+use crate::process::output;
 
 /// Fetches the tools that the cache lacks. Returns a line for each that cannot be had.
 pub(crate) fn fetch_missing() -> Vec<String> {
@@ -55,9 +55,7 @@ fn unpack(tool: Tool, scratch: &Path) -> anyhow::Result<PathBuf> {
             Ok(root)
         }
         Tool::Prometheus | Tool::Promtool => {
-            Apt::default().download(&["prometheus"], scratch)?;
-            let archive = fs::read_dir(scratch)?.next().context("apt-get left no archive")??;
-            output(Command::new("dpkg-deb").arg("-x").arg(archive.path()).arg(&root))?;
+            Apt::default().unpack(&["prometheus"], &root)?;
             Ok(root.join("usr/bin").join(tool.name()))
         }
         Tool::Traefik => {

@@ -10,6 +10,7 @@ use anyhow::{bail, ensure};
 
 use crate::build::{self, Profile};
 use crate::packages;
+use crate::process;
 use crate::test_kernels::{Lane, ipvs};
 
 #[derive(clap::Args)]
@@ -66,7 +67,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.lane.is_some() {
         return in_guest(&demo, &flags);
     }
-    Err(build::exec(Command::new(demo).args(flags)))
+    Err(process::exec(Command::new(demo).args(flags)))
 }
 
 fn in_guest(demo: &Path, flags: &[&str]) -> anyhow::Result<()> {

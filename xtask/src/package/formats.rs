@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::tree;
 use crate::build;
-use crate::engines::output;
+use crate::process::output;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -10,6 +10,7 @@ use nix::sys::stat::{Mode, umask};
 
 use crate::build::{self, Profile};
 use crate::packages;
+use crate::process;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -49,7 +50,7 @@ fn build_static() -> anyhow::Result<PathBuf> {
     // With --target, the flags do not reach procedural macros, which cannot be static.
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    build::succeed(
+    process::succeed(
         build::cargo()
             .args([
                 "build",

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use crate::build;
-use crate::engines::output;
+use crate::process::output;
 
 pub(super) const PROGRAMS: [&str; 6] = [
     "netd",

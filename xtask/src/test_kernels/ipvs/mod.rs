@@ -29,6 +29,7 @@ use super::init::quoted;
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
+use crate::process;
 use crate::suite::{self, Suite};
 pub use program::run_program;
 pub(super) use program::{host, script, visible};
@@ -126,7 +127,7 @@ fn self_test(xtask: &Suite) -> anyhow::Result<()> {
     let found = xtask.tests.iter().any(|test| test.name.starts_with(LANE));
     ensure!(found, "{} has no test {LANE}*", xtask.program.display());
     // Most of them wait most of the time.
-    build::succeed(Command::new(&xtask.program).args(["--ignored", "--test-threads=4", LANE]))
+    process::succeed(Command::new(&xtask.program).args(["--ignored", "--test-threads=4", LANE]))
         .context("the lane itself failed")
 }
 

@@ -9,14 +9,15 @@ use anyhow::Context;
 
 use super::initramfs;
 use super::linux::Linux;
+use super::qemu::Qemu;
+use crate::build;
 use crate::test_kernels::init::{self, Guest};
 use crate::test_kernels::machine::Machine;
 
 /// Quiet boot; an oops or warning stops the guest and shows its console. Disables the zeroing of new memory, and the
 /// string instructions that QEMU emulates byte by byte (`REP_GOOD`, `ERMS`, `FSRM` in cpufeatures.h). They account for
-/// a third of the run time.
-const COMMAND_LINE: &str =
-    "console=ttyS0 loglevel=4 panic_on_warn=1 oops=panic panic=-1 init_on_alloc=0 clearcpuid=112,297,580";
+/// a third of the run time. On a loaded machine the check of the timer at boot would panic.
+const COMMAND_LINE: &str = "console=ttyS0 loglevel=4 panic_on_warn=1 oops=panic panic=-1 no_timer_check init_on_alloc=0 clearcpuid=112,297,580";
 
 /// Guest memory in MiB, allocated on use. Enough for six hosts with in-memory disks.
 const MEMORY: u32 = 3072;
@@ -41,14 +42,17 @@ pub(super) fn run(
         visible,
     };
     let initramfs = initramfs::pack(&linux.modules, &init::text(script, &guest)?)?;
-    let machine = Machine::start(&mut command(linux, initramfs)).context("running setpriv and qemu-system-x86_64")?;
+    let qemu = Qemu::get(&build::target_dir()?.join("lanes/qemu"))?;
+    let machine =
+        Machine::start(&mut command(&qemu, linux, initramfs)).context("running setpriv and qemu-system-x86_64")?;
     init::follow(machine, limit, each)
 }
 
-fn command(linux: &Linux, initramfs: File) -> Command {
+fn command(qemu: &Qemu, linux: &Linux, initramfs: File) -> Command {
     let mut command = Command::new("setpriv");
     // The emulator ends with us even when we are killed.
-    command.args(["--pdeathsig", "KILL", "qemu-system-x86_64"]);
+    command.args(["--pdeathsig", "KILL"]);
+    qemu.append_to(&mut command);
     command.args(["-accel", "tcg", "-cpu", "max", "-smp", "2"]);
     command.arg("-m").arg(MEMORY.to_string());
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);

@@ -9,6 +9,7 @@ mod guest;
 mod initramfs;
 mod linux;
 mod modules;
+mod qemu;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
