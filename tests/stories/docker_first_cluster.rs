@@ -56,7 +56,9 @@ impl Session {
     }
 
     fn run(&self, host: &Host, command: &str) -> Result<String> {
-        let script = format!("{}\n{{ {}; }} 2>&1", self.setup, self.in_lab(command));
+        // netctl writes its progress to standard error. On a terminal it erases those lines.
+        let redirect = if command.starts_with("netctl") { "" } else { "2>&1" };
+        let script = format!("{}\n{{ {}; }} {redirect}", self.setup, self.in_lab(command));
         Ok(host.script(&script, &[])?.stdout.replace('\r', ""))
     }
 
