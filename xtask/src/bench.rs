@@ -1,8 +1,9 @@
 //! `cargo xtask bench`: builds what a benchmark needs, then starts the program of `tests/bench` with the same flags.
 
+use std::fs;
 use std::process::Command;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::ValueEnum;
 
 use crate::build::{self, Profile};
@@ -108,7 +109,21 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         packages::ensure(packages::IPVS)?;
     }
     let (programs, examples) = needs(args);
-    let folder = build::programs_and_examples(Profile::Dist, &[programs, &["bench"]].concat(), examples)?;
+    let folder = build::programs_and_examples(Profile::Dist, &[build::LAB, &["bench"]].concat(), examples)?;
+    // The benchmark measures the programs of the packages, and finds them beside itself.
+    let programs: Vec<&str> = programs
+        .iter()
+        .copied()
+        .filter(|name| !build::LAB.contains(name))
+        .collect();
+    if !programs.is_empty() {
+        let shipped = build::shipped(&programs)?;
+        for name in programs {
+            let link = folder.join(name);
+            let _ = fs::remove_file(&link);
+            fs::hard_link(shipped.join(name), &link).with_context(|| format!("making {}", link.display()))?;
+        }
+    }
     // The first two words are this program and the verb.
     let flags = std::env::args_os().skip(2);
     Err(process::exec(Command::new(folder.join("bench")).args(flags)))

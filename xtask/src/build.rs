@@ -52,9 +52,18 @@ impl Profile {
         }
     }
 
+    /// The target directory of its builds.
+    fn target_dir(self) -> anyhow::Result<PathBuf> {
+        match self {
+            // `target/dist` is the folder of the packages.
+            Profile::Dist => Ok(target_dir()?.join("lto")),
+            _ => target_dir(),
+        }
+    }
+
     /// The directory of its programs.
     pub(crate) fn output(self) -> anyhow::Result<PathBuf> {
-        Ok(target_dir()?.join(self.folder()))
+        Ok(self.target_dir()?.join(self.folder()))
     }
 }
 
@@ -108,10 +117,29 @@ pub(crate) fn programs_and_examples(profile: Profile, programs: &[&str], example
     succeed(
         cargo()
             .args(["build", "--locked", "--workspace", "--profile", profile.name()])
+            .arg("--target-dir")
+            .arg(profile.target_dir()?)
             .args(programs.iter().flat_map(|program| ["--bin", program]))
             .args(examples.iter().flat_map(|example| ["--example", example])),
     )?;
     profile.output()
+}
+
+/// Builds programs as the packages have them, static and in the profile `dist`. Returns their directory.
+pub(crate) fn shipped(programs: &[&str]) -> anyhow::Result<PathBuf> {
+    // With --target, the flags do not reach procedural macros, which cannot be static.
+    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
+    let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    let target_dir = Profile::Dist.target_dir()?;
+    succeed(
+        cargo()
+            .args(["build", "--locked", "--profile", Profile::Dist.name()])
+            .args(["--target", &target, "--target-dir"])
+            .arg(&target_dir)
+            .args(programs.iter().flat_map(|program| ["--bin", program]))
+            .env("RUSTFLAGS", format!("{flags} -C target-feature=+crt-static")),
+    )?;
+    Ok(target_dir.join(target).join(Profile::Dist.folder()))
 }
 
 /// Finds a program in PATH, or installs the crate of that name below the target directory.

@@ -8,9 +8,8 @@ use std::path::{PathBuf, absolute};
 
 use nix::sys::stat::{Mode, umask};
 
-use crate::build::{self, Profile};
+use crate::build;
 use crate::packages;
-use crate::process;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -28,7 +27,10 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     packages::ensure(packages::PACKAGING)?;
     let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
-    let programs = args.programs.clone().map_or_else(build_static, Ok)?;
+    let programs = match &args.programs {
+        Some(folder) => folder.clone(),
+        None => build::shipped(&tree::PROGRAMS)?,
+    };
     let out = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?;
     let scratch = out.join(".netd-scratch");
     let _ = fs::remove_dir_all(&scratch);
@@ -44,24 +46,4 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         println!("{} ({} MiB)", file.display(), fs::metadata(&file)?.len() >> 20);
     }
     Ok(fs::remove_dir_all(&scratch)?)
-}
-
-fn build_static() -> anyhow::Result<PathBuf> {
-    // With --target, the flags do not reach procedural macros, which cannot be static.
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    process::succeed(
-        build::cargo()
-            .args([
-                "build",
-                "--locked",
-                "--profile",
-                Profile::Dist.name(),
-                "--target",
-                &target,
-            ])
-            .args(tree::PROGRAMS.iter().flat_map(|program| ["--bin", program]))
-            .env("RUSTFLAGS", format!("{flags} -C target-feature=+crt-static")),
-    )?;
-    Ok(build::target_dir()?.join(target).join(Profile::Dist.folder()))
 }
