@@ -8,8 +8,7 @@ use std::path::{PathBuf, absolute};
 
 use nix::sys::stat::{Mode, umask};
 
-use crate::build;
-use crate::packages;
+use crate::{build, packages};
 
 #[derive(clap::Args)]
 pub struct Args {
