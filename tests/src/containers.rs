@@ -7,6 +7,17 @@ use anyhow::ensure;
 use lab::{Host, Lab, eventually};
 use serde_json::json;
 
+/// Removes what a reboot removes of the daemons: their mounts, namespaces, pinned programs and folders in `/run`.
+const FORGET: &str = "
+cut -d' ' -f2 /proc/mounts | grep -E '^/run/(netd|netd-run|docker|docker-data|containerd)/' | sort -r | xargs -r umount -l
+rm -rf /run/netd /run/netd-run /run/docker /run/docker.pid /run/docker.sock /run/containerd /sys/fs/bpf/netd";
+
+/// Cuts a host's power. Its daemons then start as after a reboot.
+pub fn crash(host: &Host) -> anyhow::Result<()> {
+    host.power_cut()?;
+    host.script(FORGET, &[]).map(drop)
+}
+
 /// Starts Docker on every node, installs netd's runtime as a user does, and forms the cluster with the network `app`.
 pub fn form_docker_cluster(lab: &Lab, live_restore: bool) -> anyhow::Result<()> {
     for node in lab.nodes() {

@@ -68,14 +68,8 @@ fn all_nodes_pull_the_same_digest_although_the_tag_moves() {
     });
 }
 
-/// Removes what a reboot removes of the daemons: their mounts, namespaces, pinned programs and folders in `/run`.
-const FORGET: &str = "
-cut -d' ' -f2 /proc/mounts | grep -E '^/run/(netd|netd-run|docker|docker-data|containerd)/' | sort -r | xargs -r umount -l
-rm -rf /run/netd /run/netd-run /run/docker /run/docker.pid /run/docker.sock /run/containerd /sys/fs/bpf/netd";
-
 fn reboot(host: &Host, order: [&str; 3]) -> anyhow::Result<()> {
-    host.power_cut()?;
-    host.script(FORGET, &[])?;
+    tests::containers::crash(host)?;
     host.heal()?;
     for daemon in order {
         match daemon {

@@ -27,6 +27,7 @@ mod docker_lab;
 mod docker_networks;
 mod docker_overlays;
 mod docker_recordings;
+mod docker_scenarios;
 mod docker_services;
 mod docker_socket;
 mod docker_stacks;

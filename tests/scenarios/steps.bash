@@ -1,0 +1,78 @@
+# The steps that every scenario may use. README.md lists them.
+set -u
+
+# The lab reads requests from the script's output, and replies on its input. No command may take either.
+exec {requests}>&1 {replies}<&0 </dev/null
+lab() {
+    local IFS=$'\t'
+    echo "@lab $*" >&"$requests"
+    read -r -u "$replies"
+}
+crash() { lab crash "$1"; }
+boot() { lab boot "$1"; }
+cut_cable() { lab cut "$1"; }
+heal_cable() { lab heal "$1"; }
+restart_engine() { lab restart_engine "$1"; }
+import_image() { lab import_image "$@"; }
+
+# Those that begin with this scenario's name, and not with the longer name of another.
+own_services() {
+    local longer
+    longer=$(cd "${BASH_SOURCE%/*}" && ls -- "$NAME"-*.sh 2>/dev/null | sed 's/^/^/; s/\.sh$//')
+    timeout 20 docker service ls --format '{{.Name}}' 2>/dev/null | grep -iE "^$NAME(\$|[-_])" | grep -iv "${longer:-^$}"
+}
+
+# Frees the shared lab of this scenario's services, and tells the lab not to wait for commands in the background.
+finish() {
+    local status=$?
+    jobs -p | xargs -r kill 2>/dev/null
+    own_services | xargs -r docker service rm >/dev/null 2>&1
+    echo "@lab end" >&"$requests"
+    exit "$status"
+}
+trap finish EXIT
+
+create() {
+    local name=$1
+    shift
+    docker service create --name "$name" --detach --quiet --no-resolve-image --endpoint-mode dnsrr "$@" >/dev/null
+}
+
+wait_for() {
+    local end=$((SECONDS + ${PATIENCE:-60}))
+    until "$@" >/dev/null 2>"$DIR.last"; do
+        if ((SECONDS >= end)); then
+            echo "never: $*"
+            cat "$DIR.last" >&2
+            docker service ps --no-trunc $(docker service ls -q) >&2
+            exit 1
+        fi
+        sleep 0.3
+    done
+}
+
+is() {
+    local expected=$1 got
+    shift
+    got=$("$@")
+    [ "$got" = "$expected" ] || { echo "got: $got" >&2; false; }
+}
+
+states() { docker service ps "$1" --format '{{.CurrentState}}' | cut -d' ' -f1; }
+count() { states "$1" | grep -cx "$2"; }
+running() { wait_for is "${2:-1}" count "$1" Running; }
+lines() { cat "$1" 2>/dev/null | wc -l; }
+node_of() { docker service ps "$1" -f desired-state=running --format '{{.Node}}' | head -1; }
+container_of() { "${2:-$(node_of "$1")}" docker ps -q -f "label=com.docker.swarm.service.name=$1" | head -1; }
+
+inside() {
+    local node
+    node=$(node_of "$1")
+    "$node" docker exec "$(container_of "$1" "$node")" sh -c "$2"
+}
+
+outcome() {
+    local what=$1
+    shift
+    if "$@" >&2; then echo "$what: yes"; else echo "$what: no"; fi
+}
