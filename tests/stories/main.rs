@@ -65,6 +65,7 @@ mod services;
 mod settings;
 mod several_networks;
 mod socket_access;
+mod stock_host;
 mod stored_formats;
 mod taken_ports;
 mod task_lifecycle;

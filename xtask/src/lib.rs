@@ -14,6 +14,7 @@ pub mod old_release;
 pub mod package;
 pub mod packages;
 mod process;
+mod qemu;
 pub mod sim;
 mod suite;
 pub mod test;

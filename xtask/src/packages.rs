@@ -155,6 +155,12 @@ const IPVSADM: Package = Package {
     purpose: "reading its services, and those that are compared with",
 };
 
+const MMDEBSTRAP: Package = Package {
+    name: "mmdebstrap",
+    program: "mmdebstrap",
+    purpose: "a Debian root for the packages",
+};
+
 const TCPDUMP: Package = Package {
     name: "tcpdump",
     program: "tcpdump",
@@ -203,10 +209,24 @@ pub const OPERATIONS: &[Package] = &[
         program: "faketime",
         purpose: "a node with a wrong clock",
     },
+    MMDEBSTRAP,
+];
+
+/// Packages for the lane `host`.
+pub const HOST: &[Package] = &[
+    IPROUTE2,
+    UTIL_LINUX,
+    CURL,
+    MMDEBSTRAP,
     Package {
-        name: "mmdebstrap",
-        program: "mmdebstrap",
-        purpose: "a Debian root for the packages",
+        name: "e2fsprogs",
+        program: "mke2fs",
+        purpose: "the guests' disk",
+    },
+    Package {
+        name: "openssh-client",
+        program: "ssh",
+        purpose: "commands on the guests",
     },
 ];
 

@@ -36,3 +36,8 @@ pub(crate) fn at_low_priority(program: impl AsRef<OsStr>) -> Command {
     nice.args(["-n", "19"]).arg(program);
     nice
 }
+
+/// Quotes a word for the shell.
+pub(crate) fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

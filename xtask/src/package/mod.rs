@@ -4,7 +4,7 @@ mod formats;
 mod tree;
 
 use std::fs;
-use std::path::{PathBuf, absolute};
+use std::path::{Path, PathBuf, absolute};
 
 use nix::sys::stat::{Mode, umask};
 
@@ -21,6 +21,15 @@ pub struct Args {
     /// Compress less.
     #[arg(long)]
     fast: bool,
+}
+
+/// Packs the programs of a folder with little compression.
+pub(crate) fn pack_quickly(programs: PathBuf, out: &Path) -> anyhow::Result<()> {
+    run(&Args {
+        programs: Some(programs),
+        out: Some(out.to_owned()),
+        fast: true,
+    })
 }
 
 pub fn run(args: &Args) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! `cargo xtask test`: the short run, the long run, and the lanes.
 
+mod host;
 mod lanes;
 mod report;
 mod schedule;
@@ -23,6 +24,7 @@ use report::Report;
 enum Lane {
     Kernel(test_kernels::Lane),
     Docker,
+    Host,
     Operations,
     Packets,
 }
@@ -34,6 +36,7 @@ impl ValueEnum for Lane {
             Lane::Kernel(Kernel510),
             Lane::Kernel(Ipvs),
             Lane::Docker,
+            Lane::Host,
             Lane::Operations,
             Lane::Packets,
         ]
@@ -43,6 +46,9 @@ impl ValueEnum for Lane {
         match self {
             Lane::Kernel(kernel) => kernel.to_possible_value(),
             Lane::Docker => Some(PossibleValue::new("docker").help("All stories with containers, on Docker 20 and 28")),
+            Lane::Host => {
+                Some(PossibleValue::new("host").help("The .deb on two emulated hosts with systemd and Docker"))
+            }
             Lane::Operations => {
                 Some(PossibleValue::new("operations").help("Packages, doctor, trace, metrics and the page"))
             }
@@ -113,6 +119,13 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     lab::sweep();
     match args.lane {
         Some(Lane::Docker) => lanes::docker(filter, &report)?,
+        Some(Lane::Host) => {
+            ensure!(
+                filter.is_none(),
+                "the steps of the lane host build on each other; leave out the filter"
+            );
+            host::run(&report)?;
+        }
         Some(Lane::Operations) => lanes::OPERATIONS.run(filter, &report)?,
         Some(Lane::Packets) => lanes::PACKETS.run(filter, &report)?,
         _ if args.long => long_run(args, &report)?,

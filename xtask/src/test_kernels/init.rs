@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::machine::Machine;
+use crate::process::quoted;
 
 /// The guest prints this prefix and the exit status when the work is done.
 const ENDED: &str = "lane: the guest's work ended with ";
@@ -177,11 +178,6 @@ fn name(path: &Path) -> anyhow::Result<String> {
     let text = path.to_str();
     text.map(quoted)
         .with_context(|| format!("{} is no text", path.display()))
-}
-
-/// Quotes a word for the shell.
-pub(crate) fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

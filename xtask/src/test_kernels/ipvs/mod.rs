@@ -25,11 +25,10 @@ use anyhow::{Context, ensure};
 
 use super::Part;
 use super::features::{self, Feature, Sieve};
-use super::init::quoted;
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
-use crate::process;
+use crate::process::{self, quoted};
 use crate::suite::{self, Suite};
 pub use program::run_program;
 pub(super) use program::{host, script, visible};

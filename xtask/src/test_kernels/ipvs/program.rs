@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use super::uml;
 use crate::build;
-use crate::test_kernels::init::quoted;
+use crate::process::quoted;
 
 /// Environment variable with the labs' data path. It overrides the lane's default.
 const DATAPATH: &str = "NETD_LAB_DATAPATH";

@@ -9,8 +9,7 @@ use anyhow::Context;
 
 use super::initramfs;
 use super::linux::Linux;
-use super::qemu::Qemu;
-use crate::build;
+use crate::qemu::Qemu;
 use crate::test_kernels::init::{self, Guest};
 use crate::test_kernels::machine::Machine;
 
@@ -42,7 +41,7 @@ pub(super) fn run(
         visible,
     };
     let initramfs = initramfs::pack(&linux.modules, &init::text(script, &guest)?)?;
-    let qemu = Qemu::get(&build::target_dir()?.join("lanes/qemu"))?;
+    let qemu = Qemu::get()?;
     let machine =
         Machine::start(&mut command(&qemu, linux, initramfs)).context("running setpriv and qemu-system-x86_64")?;
     init::follow(machine, limit, each)

@@ -9,7 +9,6 @@ mod guest;
 mod initramfs;
 mod linux;
 mod modules;
-mod qemu;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,11 +17,11 @@ use anyhow::{Context, ensure};
 
 use super::Part;
 use super::features::{self, Feature, Sieve};
-use super::init::quoted;
 use super::ipvs::{self, visible};
 use super::parallel_guests::{self, Work};
 use crate::build::{self, Profile};
 use crate::packages;
+use crate::process::quoted;
 use crate::suite::{self, Suite};
 
 pub(super) struct Stock {

@@ -1,0 +1,13 @@
+# A firewall that is enabled afterwards leaves the cluster working, and its deny rules hold.
+both 'for port in 22/tcp 2377/tcp 7946; do ufw allow $port; done >/dev/null; ufw --force enable'
+for node in $N1 $N2; do
+    wait_for page $node:8080
+done
+wait_for n2 'docker exec guest wget -qO- -T 20 http://inner/cgi-bin/who'
+say 'answered behind ufw'
+
+n1 "ufw route deny from $CLIENT"
+PAGE_SECONDS=8 wait_for refused page $N1:8080
+page $N2:8080
+n1 "ufw route delete deny from $CLIENT"
+wait_for page $N1:8080

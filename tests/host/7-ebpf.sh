@@ -1,0 +1,12 @@
+# The same cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
+both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
+wait_for both 'netctl status | grep -qi ebpf'
+for node in $N1 $N2; do
+    wait_for page $node:8080
+    page $node:8080 | grep "^client .*$CLIENT"
+done
+wait_for n2 'docker exec guest wget -qO- -T 20 http://inner/cgi-bin/who'
+
+n1 "ufw route deny from $CLIENT"
+n1 '{ netctl doctor || true; } | grep -e --allow-from'
+n1 "ufw route delete deny from $CLIENT"
