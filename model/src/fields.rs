@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
@@ -20,6 +21,10 @@ field_set! {
         #[since(99, 0)]
         #[doc(hidden)]
         pub example: Vec<String>,
+        /// Pools that give IPv4 subnets when `default_addr_pool` has none left, in order.
+        #[since(0, 3)]
+        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+        pub further_addr_pools: Vec<Ipv4Net>,
     }
 }
 
@@ -30,6 +35,12 @@ field_set! {
         #[since(99, 0)]
         #[doc(hidden)]
         pub example: Vec<String>,
+        /// See [`crate::NetworkSpec::docker_network`].
+        #[since(0, 3)]
+        pub docker_network: Option<String>,
+        /// A user has removed the network. It is hidden, and lasts only while tasks on it still stop.
+        #[since(0, 3)]
+        pub removed: bool,
     }
 }
 
@@ -60,6 +71,11 @@ pub struct Fields {
 impl Fields {
     pub fn network(&self, name: &Name) -> NetworkFields {
         self.networks.get(name).cloned().unwrap_or_default()
+    }
+
+    /// See [`NetworkFields::removed`].
+    pub fn is_removed(&self, network: &Name) -> bool {
+        self.networks.get(network).is_some_and(|fields| fields.removed)
     }
 
     pub fn node(&self, id: NodeId) -> NodeFields {
@@ -93,6 +109,15 @@ pub enum ObjectPatch {
 }
 
 impl ObjectPatch {
+    /// Sets [`NetworkFields::removed`].
+    pub fn removed(network: &Name, removed: bool) -> ObjectPatch {
+        let fields = |removed| NetworkFields {
+            removed,
+            ..NetworkFields::default()
+        };
+        ObjectPatch::Network(network.clone(), Patch::between(&fields(!removed), &fields(removed)))
+    }
+
     /// The newest field that it changes; `None` if it changes none.
     pub fn requirement(&self) -> Option<Requirement> {
         match self {

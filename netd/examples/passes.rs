@@ -340,6 +340,7 @@ fn addresses(vtep: IpAddr) -> NodeAddresses {
         gossip: at(7946),
         data_path: vtep,
         source: vtep,
+        problem: None,
     }
 }
 

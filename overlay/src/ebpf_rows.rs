@@ -91,14 +91,16 @@ pub fn vip_route(vni: Vni, vip: IpAddr) -> (RouteKey, RouteVal) {
 pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows {
     let mut out = OverlayRows::default();
     let Some(node) = &desired.node else { return out };
+    // The MAC ends with the node's id.
+    let [.., a, b, c] = node.mac.0;
+    let substitute = node.own4.unwrap_or(Ipv4Addr::new(240, a, b, c));
     let (own, flags) = match node.vtep {
+        // A task would send its replies to its own loopback.
+        IpAddr::V4(own) if own.is_loopback() => (substitute, node.flags & !abi::CFG_DIRECT),
         IpAddr::V4(own) => (own, node.flags),
         IpAddr::V6(_) => {
             out.vtep_addrs.insert(OWN_VTEP, addr(node.vtep));
-            // The MAC ends with the node's id.
-            let [.., a, b, c] = node.mac.0;
-            let own = node.own4.unwrap_or(Ipv4Addr::new(240, a, b, c));
-            (own, (node.flags & !abi::CFG_DIRECT) | CFG_IPV6_TUNNEL)
+            (substitute, (node.flags & !abi::CFG_DIRECT) | CFG_IPV6_TUNNEL)
         }
     };
     out.config = observed.host_index(names::VXLAN).map(|vxlan_ifindex| NodeCfg {

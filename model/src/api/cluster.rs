@@ -120,6 +120,34 @@ pub struct ClusterJoinAnswer {
     pub role: Role,
 }
 
+/// `POST /v1/cluster/advertise`: gives this node another address. It keeps its identity and its tasks.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClusterAdvertise {
+    /// Address that other nodes use to reach this node, or the device that has it: `ADDR[:PORT]`.
+    pub advertise_addr: String,
+    /// Address that the managers' RPC listens on, `ADDR[:PORT]`. Default: as before, unless that was the old address.
+    #[serde(default)]
+    pub listen_addr: Option<String>,
+    /// Address or device that other nodes send VXLAN packets to. Default: as before, unless that was the old address.
+    #[serde(default)]
+    pub data_path_addr: Option<String>,
+    /// Address of a manager, `host[:port]`, if the managers have moved too.
+    #[serde(default)]
+    pub manager: Option<String>,
+}
+
+/// Answer to `POST /v1/cluster/advertise`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct AdvertiseAnswer {
+    /// Address that this node advertises now.
+    pub addr: String,
+    /// Host names of the nodes that did not answer in time. They learn the address when they are back.
+    pub unreached: Vec<String>,
+}
+
 /// `POST /v1/cluster/leave`: removes this node from its cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

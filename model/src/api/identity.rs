@@ -114,12 +114,24 @@ pub struct GossipKeysView {
 }
 
 /// `POST /v1/cluster/ca/rotate`: replaces the root certificate.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct CaRotate {
-    /// New root certificate (PEM) whose key an external signer holds. Default: the managers create a new root.
+    /// New root certificate (PEM). Default: the managers create a new root.
     pub ca_cert: Option<String>,
+    /// Its private key (PEM, not encrypted). Default: an external signer holds it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca_key: Option<String>,
+}
+
+impl std::fmt::Debug for CaRotate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The key is secret.
+        f.debug_struct("CaRotate")
+            .field("ca_cert", &self.ca_cert)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Longest text that a user may paste to give a secret, bytes. It leaves room for notes around the secret.

@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod datapath;
+mod docker_network;
 mod doctor;
 mod endpoints;
 mod exec;
@@ -25,6 +26,7 @@ pub mod worker_access;
 pub use access::*;
 pub use cluster::*;
 pub use datapath::*;
+pub use docker_network::*;
 pub use doctor::*;
 pub use endpoints::*;
 pub use exec::*;

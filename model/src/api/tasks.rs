@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{TaskIds, TaskRun};
+use super::{DockerNetwork, TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
@@ -237,6 +237,9 @@ pub struct Assignment {
     pub slot: u32,
     /// Networks to attach it to. The default route uses the first one.
     pub networks: Vec<Name>,
+    /// Networks of the node's Docker that its container joins too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub docker_networks: Vec<DockerNetwork>,
     /// Command and arguments.
     pub command: Vec<String>,
     /// Environment variables with templates already expanded.

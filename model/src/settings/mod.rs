@@ -7,7 +7,7 @@ mod key;
 mod tests;
 mod text;
 
-use std::{net::Ipv4Addr, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, net::Ipv4Addr, ops::RangeInclusive, time::Duration};
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
@@ -261,6 +261,23 @@ impl ClusterSettings {
     pub fn gossip_key_rotation(&self) -> Duration {
         Duration::from_millis(self.gossip_key_rotation_ms)
     }
+}
+
+/// `default-addr-pool` may list several pools, with commas. Leaves the first in `settings` and returns the others, which
+/// are [`crate::fields::ClusterFields::further_addr_pools`]. `None` if the key is absent.
+pub fn take_further_pools(settings: &mut BTreeMap<String, String>) -> Result<Option<Vec<Ipv4Net>>, SettingError> {
+    let key = Key::DefaultAddrPool.name();
+    let Some(text) = settings.get_mut(key) else {
+        return Ok(None);
+    };
+    let mut further = Vec::new();
+    for pool in text.split(',').skip(1) {
+        if let Value::Pool(pool) = Change::parse(key, pool)?.value {
+            further.push(pool);
+        }
+    }
+    text.truncate(text.find(',').unwrap_or(text.len()));
+    Ok(Some(further))
 }
 
 fn wrong_signers(all: &[ExternalCa]) -> Option<String> {

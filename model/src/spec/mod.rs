@@ -61,6 +61,13 @@ pub struct NetworkSpec {
     pub mtu: Option<u16>,
     /// VXLAN network identifier. Default: a free one.
     pub vni: Option<Vni>,
+    /// Body (JSON) of Docker's `POST /networks/create`, such as for macvlan. Each node's Docker creates that network and
+    /// connects the tasks' containers to it as well.
+    // The log holds it in `NetworkFields`.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub docker_network: Option<String>,
     // The log holds the last two fields in `Command::Annotated`.
     /// User-defined labels.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]

@@ -16,6 +16,8 @@ pub(crate) const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// The same for IPv6 (RFC 3849).
 pub(crate) const PROBE_ADDRESS6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
+const ETHERNET_MTU: u32 = 1500;
+
 /// Names of devices that netd makes on the host's side.
 fn is_netd_device(name: &str) -> bool {
     name == overlay::names::VXLAN || name.starts_with("nv")
@@ -135,7 +137,8 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     Ok(Host {
         addresses: addresses(&links, &all),
         devices: devices(&links, &all),
-        underlay: holder.map(|l| (l.name.clone(), l.mtu)),
+        // A lone host without a network has only its loopback. Its tasks must fit the link that comes later.
+        underlay: holder.map(|l| (l.name.clone(), if vtep.is_loopback() { ETHERNET_MTU } else { l.mtu })),
         ingress_devices: ingress_devices(&links, &all, &routes),
         uplinks,
         netdevs,

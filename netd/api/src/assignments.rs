@@ -6,8 +6,8 @@ use axum::extract::{Path, State};
 use cluster::files::TaskContext;
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{Assignment, Assignments, CallerRole, Done, RunnerStatus, TaskStatus},
-    intent::Service,
+    api::{Assignment, Assignments, CallerRole, DockerNetwork, Done, RunnerStatus, TaskStatus},
+    intent::{ObjectKey, Service},
     spec::Limits,
 };
 use netd_agent::{
@@ -136,6 +136,11 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         service: name.clone(),
         slot,
         networks: spec.networks.clone(),
+        docker_networks: spec
+            .networks
+            .iter()
+            .filter_map(|name| docker_network(intent, name))
+            .collect(),
         command: spec.command.clone(),
         env: filled(&spec.env, &task),
         published: spec.job.is_none().then(|| spec.publish.clone()),
@@ -153,6 +158,13 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         run,
         ids,
     }
+}
+
+fn docker_network(intent: &Intent, name: &Name) -> Option<DockerNetwork> {
+    Some(DockerNetwork {
+        request: intent.fields.networks.get(name)?.docker_network.clone()?,
+        id: intent.meta(&ObjectKey::Network(name.clone())).id,
+    })
 }
 
 fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {

@@ -3,9 +3,10 @@
 use axum::extract::State;
 use model::{
     api::{
-        AloneAnswer, Backup, BackupAnswer, CaRotate, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer,
-        ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered, Done, MemberView, NodeHealth,
-        QuorumView, Restore, TokenAnswer, TokenRotate, Transfer, TransferAnswer, UnlockKeyAnswer, Vote,
+        AdvertiseAnswer, AloneAnswer, Backup, BackupAnswer, CaRotate, ClusterAdvertise, ClusterInit, ClusterInitAnswer,
+        ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered,
+        Done, MemberView, NodeHealth, QuorumView, Restore, TokenAnswer, TokenRotate, Transfer, TransferAnswer,
+        UnlockKeyAnswer, Vote,
     },
     intent::Role,
 };
@@ -35,6 +36,13 @@ pub(crate) async fn join(
     Body(req): Body<ClusterJoin>,
 ) -> Result<Answer<ClusterJoinAnswer>, Fail> {
     Ok(Answer(d.join(req).await?))
+}
+
+pub(crate) async fn advertise(
+    State(d): State<ApiState>,
+    Body(req): Body<ClusterAdvertise>,
+) -> Result<Answer<AdvertiseAnswer>, Fail> {
+    Ok(Answer(d.advertise(req).await?))
 }
 
 pub(crate) async fn discover(State(d): State<ApiState>, Body(req): Body<Discover>) -> Result<Answer<Discovered>, Fail> {
@@ -92,7 +100,7 @@ pub(crate) async fn rotate_ca(
 ) -> Result<Answer<CustodyView>, Fail> {
     let c = d.cluster()?;
     let m = c.manager()?;
-    m.rotate_ca(&c.intent(), req.ca_cert.as_deref()).await?;
+    m.rotate_ca(&c.intent(), &req).await?;
     Ok(Answer(m.custody()?))
 }
 

@@ -13,8 +13,9 @@ use cluster::{
 };
 use ipnet::IpNet;
 use model::{
-    ApiError, Code, Intent, Name, NetworkSpec, NodeId, RowBody, Vni,
+    ApiError, Code, Intent, Name, NetworkSpec, NodeId, Release, RowBody, Vni,
     api::{ChangeAnswer, NetworkView, NodeHealth},
+    fields::{NetworkFields, ObjectPatch, Patch},
     intent::{Network, ObjectKey},
 };
 use netd_lifecycle::ClusterMember;
@@ -35,6 +36,8 @@ use crate::{
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
 const LEAVING: Duration = Duration::from_secs(25);
+/// How long a new network waits for the tasks on its removed predecessor. It covers the default stop grace.
+const MAKING_ROOM: Duration = Duration::from_secs(15);
 
 /// A network as clients see it.
 pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
@@ -75,6 +78,7 @@ pub(crate) fn views(c: &ClusterMember) -> Vec<NetworkView> {
     intent
         .networks
         .iter()
+        .filter(|(name, _)| !intent.fields.is_removed(name))
         .map(|(name, n)| view(c, &intent, name, n))
         .collect()
 }
@@ -88,6 +92,7 @@ pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) 
             .intent
             .networks
             .range(range)
+            .filter(|(name, _)| !sources.intent.fields.is_removed(name))
             .filter(|(name, _)| q.label.matches(labels::of_network(&sources.intent, name))),
     );
     let items = page
@@ -101,7 +106,7 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
     let name: Name = segment(path)?;
     let c = d.cluster()?;
     let intent = c.intent();
-    match intent.networks.get(&name) {
+    match intent.networks.get(&name).filter(|_| !intent.fields.is_removed(&name)) {
         Some(n) => {
             let tag = etag::with_fields(etag::of_network(n), &intent.fields, &ObjectKey::Network(name.clone()));
             Ok(Tagged(tag, view(&c, &intent, &name, n)))
@@ -115,7 +120,11 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 }
 
 /// Checks a new network against the hosts' addresses and routes.
-async fn creation(c: &ClusterMember, name: &Name, spec: NetworkSpec) -> Result<Command, Fail> {
+async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
+    let mut fields = NetworkFields::default();
+    fields.docker_network = spec.docker_network.take();
+    let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
+    make_room(c, name, &spec).await?;
     let members = addresses(c);
     let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
     for asked in asked.into_iter().flatten() {
@@ -165,7 +174,38 @@ async fn creation(c: &ClusterMember, name: &Name, spec: NetworkSpec) -> Result<C
         spec,
         avoid: avoid.into_iter().collect(),
     }
+    .with_fields(fields)
     .annotated(BTreeMap::new()))
+}
+
+/// Waits for the removed networks that still hold the name, a subnet or the VNI. Then their tasks lose them.
+async fn make_room(c: &ClusterMember, name: &Name, spec: &NetworkSpec) -> Result<(), Fail> {
+    let intent = c.intent();
+    let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
+    let until = Instant::now() + MAKING_ROOM;
+    for (old, network) in intent.networks.iter().filter(|(old, _)| intent.fields.is_removed(old)) {
+        let held = [Some(IpNet::V4(network.subnet)), network.subnet6.map(IpNet::V6)];
+        let shares_subnet = asked
+            .iter()
+            .flatten()
+            .any(|a| held.iter().flatten().any(|h| overlaps(a, h)));
+        if old != name && !shares_subnet && spec.vni != Some(network.vni) {
+            continue;
+        }
+        let mut changes = c.intent_changes();
+        if timeout_at(until, changes.wait_for(|now| !now.fields.is_removed(old)))
+            .await
+            .is_err()
+        {
+            let (m, intent, old) = (c.manager()?, intent.clone(), old.clone());
+            // In a task of its own, the command does not count as this request's.
+            let deleted = tokio::spawn(async move { m.delete_removed_network(&intent, &old).await });
+            deleted
+                .await
+                .map_err(|e| ApiError::internal("deleting a removed network", e))??;
+        }
+    }
+    Ok(())
 }
 
 pub(crate) async fn create(
@@ -202,8 +242,8 @@ pub(crate) async fn create(
 #[derive(serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RemoveNetworkQuery {
-    /// Stopping tasks keep the network for this many ms, at most 25,000, and then lose it. Default: netd waits 25 s for
-    /// them, and then refuses.
+    /// netd waits this many ms for stopping tasks, at most 25,000. Then it hides the network, and deletes it after them.
+    /// Default: netd waits 25 s for them, and then refuses.
     grace_ms: Option<u64>,
 }
 
@@ -219,10 +259,20 @@ pub(crate) async fn remove(
         let intent = c.intent();
         // The state machine refuses to remove a network in use, and names the service.
         let used = intent.services.values().any(|s| s.networks().any(|n| *n == name));
+        let mut stopping = false;
         if let Some(network) = intent.networks.get(&name).filter(|_| !used) {
-            unused(&c, &name, network.vni, query.grace_ms.map(Duration::from_millis)).await?;
+            stopping = wait_for_tasks(&c, &name, network.vni, query.grace_ms.map(Duration::from_millis)).await?;
         }
-        Ok(Command::RemoveNetwork { name: name.clone() })
+        let (patch, remove) = (
+            ObjectPatch::removed(&name, true),
+            Command::RemoveNetwork { name: name.clone() },
+        );
+        if stopping && view::known_to_all(&intent, &c.facts(), Release(0, 3), "a hidden network").is_ok() {
+            return Ok(Command::SetFields { patch, command: None });
+        }
+        // The log removes this network only with the field.
+        let is_default = name.as_str() == "default" && intent.networks.contains_key(&name);
+        Ok(if is_default { remove.with_fields(patch) } else { remove })
     };
     let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
@@ -248,8 +298,9 @@ fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
     out
 }
 
-/// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it.
-async fn unused(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration>) -> Result<(), Fail> {
+/// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it. Returns whether
+/// some still stop after `grace`.
+async fn wait_for_tasks(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration>) -> Result<bool, Fail> {
     let mut facts = c.facts_changes();
     let until = Instant::now() + grace.unwrap_or(LEAVING).min(LEAVING);
     loop {
@@ -273,11 +324,11 @@ async fn unused(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration
         }
         let answers = |node: NodeId| node == c.me || now.health.get(&node) == Some(&NodeHealth::Ready);
         let Some(task) = ending.iter().find(|e| answers(e.node)) else {
-            return Ok(());
+            return Ok(false);
         };
         if timeout_at(until, facts.changed()).await.is_err() {
             if grace.is_some() {
-                return Ok(());
+                return Ok(true);
             }
             let (id, node) = (task.id, task.node);
             let message = format!("network {name} is in use by task {id} on {node}, which has not stopped yet");

@@ -43,6 +43,7 @@ const FEATURES: &[&str] = &[
     "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
     "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
     "watch-revisions",
+    "advertise", "docker-networks", "ca-key",
 ];
 
 #[rustfmt::skip]
@@ -62,6 +63,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/doctor/fix", Here, Administer, doctor::fix, "Apply the safe fixes on this node").on_any_node(),
         route("POST /v1/cluster/init", Here, Administer, cluster::init, "Start a cluster"),
         route("POST /v1/cluster/join", Here, Administer, cluster::join, "Join a cluster"),
+        route("POST /v1/cluster/advertise", Here, Administer, cluster::advertise, "Change this node's address"),
         route("POST /v1/cluster/leave", Here, Administer, cluster::leave, "Leave the cluster"),
         route("GET /v1/cluster/members", AnyManager, Read, cluster::members, "Members and their votes"),
         route("GET /v1/cluster/token", View, Administer, cluster::token, "The token to join with"),

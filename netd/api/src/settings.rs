@@ -2,11 +2,13 @@
 
 use axum::extract::State;
 use cluster::state::{Applied, Command, etag};
+use ipnet::Ipv4Net;
 use model::{
     Code,
     api::{ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
+    fields::{ObjectPatch, Patch},
     intent::{ObjectKey, Role},
-    settings::Change,
+    settings::{Change, Key, take_further_pools},
 };
 use netd_manager::Changed;
 
@@ -26,7 +28,7 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let table = intent.settings.list().into_iter().map(|(key, value)| SettingView {
         key: key.name().to_owned(),
-        value,
+        value: with_pools(key, value, &intent.fields.cluster.further_addr_pools),
         default: key.default_text(),
         range: key.range(),
         help: key.help().to_owned(),
@@ -69,11 +71,22 @@ pub(crate) async fn update(
         ));
     }
     let access = worker_access::take_update(&mut req, &condition)?;
+    let further_pools = take_further_pools(&mut req.set).map_err(model::ApiError::from)?;
+    let before = c.intent().fields.cluster.clone();
+    let mut fields = (*before).clone();
+    if let Some(pools) = further_pools {
+        fields.further_addr_pools = pools;
+    }
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
-    let mut set: Vec<String> = changes.iter().map(Change::show).collect();
+    let mut set: Vec<String> = changes
+        .iter()
+        .map(|change| with_pools(change.key, change.show(), &fields.further_addr_pools))
+        .collect();
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
-    let command = Command::UpdateSettings(changes).annotated(req.annotations);
+    let command = Command::UpdateSettings(changes)
+        .with_fields(ObjectPatch::Cluster(Patch::between(&*before, &fields)))
+        .annotated(req.annotations);
     let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
     let mut changed = applied != Applied::Unchanged;
     // The log may refuse the other settings but never this one, so it comes last.
@@ -101,4 +114,10 @@ pub(crate) async fn update(
         }
     }
     Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+/// Appends the further pools to the text of `default-addr-pool`.
+fn with_pools(key: Key, text: String, further: &[Ipv4Net]) -> String {
+    let further = further.iter().filter(|_| key == Key::DefaultAddrPool);
+    further.fold(text, |text, pool| format!("{text},{pool}"))
 }

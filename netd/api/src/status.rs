@@ -92,6 +92,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
 /// The problems that concern this node alone.
 pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     let mut problems = c.reconciled().problems.clone();
+    problems.extend(c.addresses().problem);
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());

@@ -29,6 +29,9 @@ pub struct Member {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct HostNetwork {
     pub addresses: BTreeSet<IpAddr>,
+    /// Whether the node advertises an address that its host no longer has.
+    #[serde(default)]
+    pub lost_address: bool,
     /// The device with the tunnel's address.
     pub device: String,
     pub device_mtu: u32,
@@ -43,6 +46,10 @@ impl Member {
             node_id: Some(self.id),
             ..finding
         }
+    }
+
+    pub fn has_lost_address(&self) -> bool {
+        self.answer.as_ref().is_ok_and(|host| host.lost_address)
     }
 
     fn advertised(&self) -> BTreeSet<IpAddr> {
@@ -128,6 +135,7 @@ pub(crate) mod tests {
             };
             let answer = Ok(HostNetwork {
                 addresses: [address].into(),
+                lost_address: false,
                 device: "eth0".into(),
                 device_mtu: 1500,
                 largest_packet: 1500,

@@ -11,11 +11,11 @@ use ring::{
     digest::{SHA256, digest},
     signature::{ED25519, UnparsedPublicKey},
 };
-use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, pem::PemObject};
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use x509_parser::{
     certification_request::X509CertificationRequest,
-    der_parser::asn1_rs::Tag,
+    der_parser::asn1_rs::{Any, Sequence, Tag, ToDer},
     prelude::{FromDer, X509Certificate, X509Name},
 };
 
@@ -156,7 +156,7 @@ impl Root {
         })
     }
 
-    /// A root whose key an external signer keeps: exactly one certificate of a CA, PEM.
+    /// A root without its key: exactly one certificate of a CA, PEM.
     pub fn given(pem: &str) -> Result<Root, IdentityError> {
         const WHAT: &str = "the CA's certificate";
         let all: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes())
@@ -178,6 +178,30 @@ impl Root {
         Ok(Root {
             cert: pem.trim().to_owned() + "\n",
             key: None,
+        })
+    }
+
+    /// Adds the root's private key: PEM, as PKCS #8, SEC 1 or PKCS #1.
+    pub fn with_key(self, pem: &str) -> Result<Root, IdentityError> {
+        const WHAT: &str = "the CA's key";
+        let unreadable = || bad("the CA's certificate", "it cannot be read");
+        let der = CertificateDer::from_pem_slice(self.cert.as_bytes()).map_err(|_| unreadable())?;
+        let (_, x) = X509Certificate::from_der(&der).map_err(|_| unreadable())?;
+        if x.subject().as_raw() != x.issuer().as_raw() {
+            return Err(bad("the CA's certificate", "it is not self-signed"));
+        }
+        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+            .map_err(|_| bad(WHAT, "it is not a private key in PEM format, or it is encrypted"))?;
+        let pkcs8 = match &key {
+            PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der().to_vec(),
+            bare => pkcs8(x.public_key().raw, bare.secret_der()).ok_or_else(unreadable)?,
+        };
+        let pair = KeyPair::try_from(pkcs8).ok();
+        let pair = pair.filter(|pair| pair.public_key_raw() == &*x.public_key().subject_public_key.data);
+        let why = "it does not belong to the certificate, or is none of Ed25519, P-256, P-384 and RSA from 2048 bits";
+        Ok(Root {
+            key: Some(pair.ok_or_else(|| bad(WHAT, why))?.serialize_pem()),
+            ..self
         })
     }
 
@@ -261,6 +285,18 @@ impl Root {
             false => Err(bad(WHAT, "its subject cannot be re-encoded")),
         }
     }
+}
+
+/// Wraps a private key as `PrivateKeyInfo` (RFC 5208 5), with the algorithm of its `SubjectPublicKeyInfo`.
+fn pkcs8(spki: &[u8], key: &[u8]) -> Option<Vec<u8>> {
+    const VERSION_0: &[u8] = &[0x02, 0x01, 0x00];
+    let (_, spki) = Any::from_der(spki).ok()?;
+    let (public_key, _) = Any::from_der(spki.data).ok()?;
+    let algorithm = spki.data.strip_suffix(public_key)?;
+    let key = Any::from_tag_and_data(Tag::OctetString, key).to_der_vec().ok()?;
+    Sequence::new([VERSION_0, algorithm, &key].concat().into())
+        .to_der_vec()
+        .ok()
 }
 
 fn public_key(x: &X509Certificate<'_>) -> Result<SubjectPublicKeyInfo, IdentityError> {

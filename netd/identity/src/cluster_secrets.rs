@@ -56,7 +56,7 @@ impl Ca {
         Ok(Ca(CaRoots::new(Root::create(cluster, 1)?)))
     }
 
-    /// Starts a rotation, to a generated root or to one whose key an external signer holds.
+    /// Starts a rotation, to a generated root or to a given one.
     pub fn begin(&mut self, cluster: &str, given: Option<Root>, now_ms: u64) -> Result<(), IdentityError> {
         let new = match given {
             Some(root) => root,

@@ -29,7 +29,7 @@ async fn discover_addresses(source: &str, context: &DiscoverContext, port: u16) 
 }
 
 impl ClusterMember {
-    fn addressing(&self) -> MutexGuard<'_, NodeAddress> {
+    pub(crate) fn addressing(&self) -> MutexGuard<'_, NodeAddress> {
         // A panic under the lock would leave the value consistent.
         self.addressing.lock().unwrap_or_else(|e| e.into_inner())
     }
@@ -72,7 +72,12 @@ impl ClusterMember {
             // The device has lost its address of the tunnels' family. A new one usually follows.
             Ok(now) if was_ipv6 == ipv6_wanted && now.data_path.is_ipv6() != was_ipv6 => {}
             Ok(now) if now != old => {
-                tracing::info!(from = %old.advertise, to = %now.advertise, tunnel = %now.data_path, "this node's address changed");
+                match &now.problem {
+                    Some(problem) => tracing::warn!("{problem}"),
+                    None => {
+                        tracing::info!(from = %old.advertise, to = %now.advertise, tunnel = %now.data_path, "this node's address changed");
+                    }
+                }
                 addressing.record(&now);
                 if let Err(e) = addressing.save(&self.config) {
                     tracing::warn!("{}", e.message);

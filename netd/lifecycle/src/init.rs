@@ -2,24 +2,39 @@
 
 use std::{sync::Arc, time::Duration};
 
+use cluster::state::Command;
 use model::{
     ApiError, ClusterSettings,
     api::{ClusterInit, ClusterInitAnswer, worker_access},
+    fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
-    settings::Change,
+    settings::{Change, take_further_pools},
 };
-use netd_agent::{address::AddressFlags, host};
+use netd_agent::{
+    address::{AddressFlags, ListenAddress},
+    host,
+};
+use netd_config::AddressName;
 use netd_identity::NodeKey;
 
 use crate::Daemon;
+
+fn is_loopback(listen: &str) -> bool {
+    matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(a), .. }) if a.is_loopback())
+}
 
 impl Daemon {
     /// Creates a cluster with this node as its only manager.
     pub async fn init(self: &Arc<Self>, mut req: ClusterInit) -> Result<ClusterInitAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
+        // A manager that listens on loopback has no other address to advertise.
+        let loopback = req
+            .listen_addr
+            .as_deref()
+            .filter(|at| is_loopback(at) && self.config.cluster.advertise.is_none());
         let flags = AddressFlags {
-            advertise: req.advertise_addr.as_deref(),
+            advertise: req.advertise_addr.as_deref().or(loopback),
             listen: req.listen_addr.as_deref(),
             data_path: req.data_path_addr.as_deref(),
             gossip_port: req.gossip_port,
@@ -32,6 +47,8 @@ impl Daemon {
         let access = access
             .as_deref()
             .map_or(Ok(worker_access::DEFAULT), worker_access::parse)?;
+        let further_pools = take_further_pools(&mut req.settings)?.unwrap_or_default();
+        cluster::state::check_pools(&further_pools)?;
         let settings = self.initial_settings(&req)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
@@ -45,6 +62,14 @@ impl Daemon {
         let entered = async {
             addressing.save(&self.config)?;
             let c = self.start_member(credentials.clone(), Some(first), None).await?;
+            if !further_pools.is_empty() {
+                let mut fields = ClusterFields::default();
+                fields.further_addr_pools = further_pools;
+                let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
+                c.manager()?
+                    .propose(Command::SetFields { patch, command: None })
+                    .await?;
+            }
             self.save_credentials(&credentials)?;
             Ok::<_, ApiError>(c)
         };

@@ -10,7 +10,7 @@ use model::{
 };
 use netd_agent::{
     address::AddressFlags,
-    join_client::{self, JoinOffer, Joined},
+    join_client::{self, JoinError, JoinOffer, Joined},
 };
 use netd_identity::{Credentials, JoinToken, NodeKey};
 use netd_rpc::NodeAddresses;
@@ -19,7 +19,7 @@ use crate::{Daemon, discover, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node.
-fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
+pub(crate) fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
     let all = [now.advertise, now.data_path, now.source];
     let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
         return Ok(());
@@ -31,6 +31,31 @@ fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), A
         ),
         "--advertise-addr with an address outside of the cluster's networks (on a member: netctl network ls)",
     ).because("in_use").about("address", address))
+}
+
+pub(crate) fn ensure_not_loopback(now: &NodeAddresses) -> Result<(), ApiError> {
+    let Some(loopback) = now.loopback() else {
+        return Ok(());
+    };
+    Err(ApiError::new(
+        Code::Invalid,
+        format!("other nodes cannot reach this one at {loopback}, which suits only a cluster of one node"),
+        "give an address or a device that the other nodes reach",
+    ))
+}
+
+/// Users paste the command that a manager on a loopback address prints.
+fn explain_failure(to: SocketAddr, error: JoinError) -> ApiError {
+    match error {
+        JoinError::Connect { .. } if to.ip().is_loopback() => ApiError::new(
+            Code::Unavailable,
+            format!(
+                "no manager at {to}, which is this host itself: a cluster that advertises a loopback address has one node"
+            ),
+            "on the manager, with an address that this host reaches: netctl cluster advertise ADDR",
+        ),
+        error => error.into(),
+    }
 }
 
 impl Daemon {
@@ -86,6 +111,7 @@ impl Daemon {
             toward: Some(to.ip()),
         };
         let (mut addressing, now) = self.choose_addresses(flags).await?;
+        ensure_not_loopback(&now)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(None, &config, None).await?;
         let key = NodeKey::load_or_create(&self.vault)?;
@@ -99,7 +125,9 @@ impl Daemon {
             intent,
             gossip,
             ..
-        } = join_client::join(token, to, &key, &offer).await?;
+        } = join_client::join(token, to, &key, &offer)
+            .await
+            .map_err(|e| explain_failure(to, e))?;
         addressing.seeds = gossip;
         let port = intent.settings.data_path_port;
         let entered = async {

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
+mod advertise;
 mod audit_log;
 mod autojoin;
 mod backup;
@@ -183,6 +184,11 @@ impl Daemon {
         }
         match self.vault.locked() {
             Some(_) => IdentityError::Locked.into(),
+            None if self.restarting.load(Ordering::Acquire) => ApiError::new(
+                Code::Unavailable,
+                "netd is restarting",
+                "the same again when netd has started",
+            ),
             None => no_cluster(),
         }
     }

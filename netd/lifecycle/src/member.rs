@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use model::{ApiError, Intent};
 use netd_agent::{
     Agent, AgentParts,
-    address::{NodeAddress, bind_rpc, rpc_listen, startup_addresses},
+    address::{NodeAddress, bind_rpc, bind_rpc_ahead, rpc_listen, startup_addresses},
     cert_renewal,
     datapath::{OpenDatapath, open_kernel},
     runner_presence::Runners,
@@ -100,7 +100,11 @@ impl ClusterMember {
         let listener = match &log {
             Some(log) => {
                 known.offer(&log.store.intent().borrow());
-                Some(bind_rpc(rpc_listen(config, &now)).await?)
+                let at = rpc_listen(config, &now);
+                Some(match addressing.held.contains(&at.ip()) {
+                    true => bind_rpc_ahead(at)?,
+                    false => bind_rpc(at).await?,
+                })
             }
             None => None,
         };

@@ -47,6 +47,18 @@ impl ManagerBackend {
         })
     }
 
+    fn refuse_on_loopback(&self) -> Result<(), ApiError> {
+        let Some(loopback) = self.node.addresses.borrow().loopback() else {
+            return Ok(());
+        };
+        let message =
+            format!("the manager advertises {loopback}, which no other host reaches, so its cluster has one node");
+        let hint = "on the manager, with an address that this host reaches: netctl cluster advertise ADDR";
+        Err(ApiError::new(Code::Conflict, message, hint)
+            .because("wrong_state")
+            .about("cluster", "self"))
+    }
+
     async fn propose(&self, command: Command) -> Result<Applied, ApiError> {
         Ok(self.manager()?.propose(command).await?.1)
     }
@@ -79,6 +91,7 @@ impl DispatcherBackend for ManagerBackend {
 
     fn add_node(&self, node: Newcomer) -> BoxFuture<'_, Result<NodeId, ApiError>> {
         Box::pin(async move {
+            self.refuse_on_loopback()?;
             let in_log = self.manager()?.store.with(State::fields_release);
             fields_known_to_newcomer(in_log, &node.hostname, node.version.as_deref())?;
             if node.version.is_none() {

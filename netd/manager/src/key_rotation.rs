@@ -15,7 +15,7 @@ use cluster::{
 };
 use model::{
     ApiError, Code, NodeId,
-    api::{CaView, CustodyView, GossipKeysView, RootView},
+    api::{CaRotate, CaView, CustodyView, GossipKeysView, RootView},
     intent::{Intent, Role},
 };
 use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
@@ -145,12 +145,23 @@ impl Manager {
     }
 
     /// Starts a CA rotation, to a generated root or to one whose key an external signer holds.
-    pub async fn rotate_ca(&self, intent: &Intent, given: Option<&str>) -> Result<(), ApiError> {
+    pub async fn rotate_ca(&self, intent: &Intent, request: &CaRotate) -> Result<(), ApiError> {
         if self.took_effect().is_some() {
             return Ok(());
         }
-        let given = given.map(Root::given).transpose()?;
-        if given.is_some() && intent.settings.external_ca.is_empty() {
+        let given = match (&request.ca_cert, &request.ca_key) {
+            (None, None) => None,
+            (Some(cert), None) => Some(Root::given(cert)?),
+            (Some(cert), Some(key)) => Some(Root::given(cert)?.with_key(key)?),
+            (None, Some(_)) => {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    "the key of a CA needs its certificate",
+                    "netctl cluster ca rotate --ca-cert root.pem --ca-key root.key",
+                ));
+            }
+        };
+        if given.as_ref().is_some_and(|root| !root.signs()) && intent.settings.external_ca.is_empty() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "a CA certificate without its key needs an external signer, and none is set",

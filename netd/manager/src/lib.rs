@@ -21,6 +21,7 @@ mod port_check;
 mod raft_members;
 pub mod raft_transport;
 mod read_index;
+mod removed_networks;
 mod request_id;
 mod rollouts;
 pub mod store;

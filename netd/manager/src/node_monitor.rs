@@ -15,7 +15,7 @@ use cluster::{
 };
 use model::{ApiError, Code, Intent, intent::Machine};
 
-use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs};
+use crate::{Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, removed_networks};
 
 /// Interval between checks for dead nodes.
 const OVERSEE: Duration = Duration::from_millis(500);
@@ -85,6 +85,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         }
         if let Err(e) = names(&m, &intent, &facts).await {
             tracing::warn!("cannot record a node's new hostname: {}", e.message);
+        }
+        if let Err(e) = removed_networks::delete_unused(&m, &intent, &facts).await {
+            tracing::warn!("cannot delete a removed network: {}", e.message);
         }
         move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);

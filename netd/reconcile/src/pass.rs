@@ -271,7 +271,7 @@ impl KernelHandles {
             Some((_, mtu)) => *mtu,
             None => {
                 outcome.problems.push(format!(
-                    "no device of this host holds the data-path address {vtep}; hint: set datapath.address or cluster.advertise in netd's configuration to one of this host's: ip address show"
+                    "no device of this host holds the data-path address {vtep}; hint: restore it, or name one of this host's: netctl cluster advertise ADDR"
                 ));
                 1500
             }

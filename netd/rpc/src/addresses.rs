@@ -17,4 +17,13 @@ pub struct NodeAddresses {
     pub data_path: IpAddr,
     /// The local source address of VXLAN packets. Equals `data_path`, except behind NAT.
     pub source: IpAddr,
+    /// A configured address that the host has had and has lost, with what to do.
+    pub problem: Option<String>,
+}
+
+impl NodeAddresses {
+    /// The loopback address that the node advertises. Such a node cannot have peers.
+    pub fn loopback(&self) -> Option<IpAddr> {
+        [self.advertise, self.data_path].into_iter().find(IpAddr::is_loopback)
+    }
 }

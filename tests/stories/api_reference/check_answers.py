@@ -175,6 +175,7 @@ def administer(token):
     call("POST /v1/nodes/n2/role", {"role": "worker"})
     call("DELETE /v1/nodes/n2?force=true")
     call("POST /v1/cluster/leave", {"force": True}, SECOND)
+    call("POST /v1/cluster/advertise", {"advertise_addr": "eth0"})
     call("POST /v1/cluster/recover", status=409)
     call("POST /v1/cluster/update", {"set": {"autolock": "true"}})
     call("POST /v1/cluster/unlock-key")

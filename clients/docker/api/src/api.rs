@@ -1,10 +1,12 @@
 //! The state that handlers share.
 
+use std::{path::Path, sync::Arc};
+
 use netd_client::Client;
 
 use crate::{
-    config_contents::ConfigContents, dockerd::Dockerd, event_log::EventLog, mirror::Mirror, orphaned_credentials,
-    rendered_services::RenderedServices,
+    config_contents::ConfigContents, departed_nodes::DepartedNodes, dockerd::Dockerd, event_log::EventLog,
+    mirror::Mirror, orphaned_credentials, rendered_services::RenderedServices,
 };
 
 #[derive(Clone)]
@@ -15,14 +17,21 @@ pub(crate) struct Api {
     pub(crate) events: EventLog,
     pub(crate) services: RenderedServices,
     pub(crate) configs: ConfigContents,
+    pub(crate) departed: DepartedNodes,
+    /// The path of the socket that requests arrive on.
+    pub(crate) socket: Arc<Path>,
 }
 
 impl Api {
     /// Neither daemon needs to run yet.
-    pub(crate) fn start(netd: Client, dockerd: Dockerd) -> Api {
+    pub(crate) fn start(netd: Client, dockerd: Dockerd, socket: Arc<Path>) -> Api {
         let events = EventLog::default();
-        let log = events.clone();
-        let mirror = Mirror::start(netd.clone(), move |before, after| log.record(before, after));
+        let departed = DepartedNodes::default();
+        let (log, gone) = (events.clone(), departed.clone());
+        let mirror = Mirror::start(netd.clone(), move |before, after| {
+            log.record(before, after);
+            gone.record(before, after);
+        });
         tokio::spawn(orphaned_credentials::sweep(netd.clone(), mirror.clone()));
         Api {
             netd,
@@ -31,6 +40,8 @@ impl Api {
             events,
             services: RenderedServices::default(),
             configs: ConfigContents::default(),
+            departed,
+            socket,
         }
     }
 }

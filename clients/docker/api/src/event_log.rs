@@ -22,6 +22,7 @@ pub(crate) const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 #[derive(Clone)]
 pub(crate) struct Event {
+    pub(crate) scope: &'static str,
     pub(crate) kind: &'static str,
     pub(crate) action: &'static str,
     pub(crate) id: String,
@@ -36,7 +37,7 @@ impl Event {
             "Type": self.kind,
             "Action": self.action,
             "Actor": {"ID": self.id, "Attributes": self.attributes},
-            "scope": "swarm",
+            "scope": self.scope,
             "time": self.nanos / NANOS_PER_SECOND,
             "timeNano": self.nanos,
         })
@@ -133,20 +134,24 @@ impl EventLog {
 
     fn push(&self, kind: &'static str, action: &'static str, actor: &Actor, mut attributes: BTreeMap<String, String>) {
         attributes.insert("name".to_owned(), actor.name.clone());
+        self.append(Event {
+            scope: "swarm",
+            kind,
+            action,
+            id: actor.id.clone(),
+            attributes,
+            nanos: now_nanos(),
+        });
+    }
+
+    pub(crate) fn append(&self, mut event: Event) {
         self.0.send_modify(|history| {
-            let nanos = now_nanos().max(history.events.back().map_or(0, |last| last.nanos + 1));
+            event.nanos = event.nanos.max(history.events.back().map_or(0, |last| last.nanos + 1));
             if history.events.len() == HISTORY {
                 history.events.pop_front();
                 history.dropped += 1;
             }
-            let id = actor.id.clone();
-            history.events.push_back(Event {
-                kind,
-                action,
-                id,
-                attributes,
-                nanos,
-            });
+            history.events.push_back(event);
         });
     }
 }

@@ -41,6 +41,8 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     if fs::metadata(path).is_ok_and(|m| m.file_type().is_socket()) && UnixStream::connect(path).is_err() {
         fs::remove_file(path)?;
     }
+    // dockerd makes an empty folder if a container that binds the socket starts first.
+    let _ = fs::remove_dir(path);
     let before = umask(Mode::from_bits_truncate(0o177));
     let listener = UnixListener::bind(path);
     umask(before);

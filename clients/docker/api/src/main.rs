@@ -8,6 +8,7 @@ mod all_nodes;
 mod api;
 mod audit;
 mod config_contents;
+mod departed_nodes;
 mod dockerd;
 mod event_log;
 mod events;
@@ -24,12 +25,13 @@ mod overlay_twins;
 mod rendered_services;
 mod routes;
 mod services;
+mod socket_mounts;
 mod sockets;
 mod swarm;
 mod system;
 mod tasks;
 
-use std::path::PathBuf;
+use std::path::{PathBuf, absolute};
 
 use anyhow::ensure;
 use clap::Parser;
@@ -83,7 +85,12 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             cli.docker_socket.display()
         );
     }
-    let api = Api::start(Client::new(&cli.socket), Dockerd::new(&cli.docker_socket));
+    let api = Api::start(
+        Client::new(&cli.socket),
+        Dockerd::new(&cli.docker_socket),
+        absolute(&cli.listen)?.into(),
+    );
+    tokio::spawn(events::record_task_networks(api.clone()));
     tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
     let local = Server {
@@ -91,10 +98,11 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         api,
         all_nodes: None,
     };
-    let all = Server {
+    let mut all = Server {
         all_nodes: Some(AllNodes::new(&cli.socket)),
         ..local.clone()
     };
+    all.api.socket = absolute(&cli.listen_all)?.into();
     tokio::join!(
         local.serve_clients(for_this_node, "docker.sock"),
         all.serve_clients(for_all_nodes, "docker-all.sock"),

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use model::{
     ApiError, Code,
-    api::{ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterUnlock},
+    api::{
+        ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterUnlock,
+    },
     intent::{Availability, Role},
 };
 use netd_client::Client;
@@ -68,14 +70,9 @@ impl Entry {
         if self.data_path_port > 0 {
             set("data-path-port", self.data_path_port.to_string());
         }
-        if let [_, second, ..] = &self.default_addr_pool[..] {
-            return Err(Error::invalid(format!(
-                "netd has one default address pool; try: without {second}"
-            )));
-        }
         // The docker command always sends a size, which Swarm heeds only with a pool.
-        if let Some(pool) = self.default_addr_pool.first() {
-            set("default-addr-pool", pool.clone());
+        if !self.default_addr_pool.is_empty() {
+            set("default-addr-pool", self.default_addr_pool.join(","));
             let size = if self.subnet_size == 0 { 24 } else { self.subnet_size };
             set("default-addr-pool-mask-length", size.to_string());
         }
@@ -87,14 +84,33 @@ pub(crate) async fn init(api: &Api, mut request: Request) -> Answer {
     let entry: Entry = from_slice(&request.bytes().await?)?;
     match is_in_cluster(api).await? {
         false => create(api, &entry).await?,
-        true if entry.force_new_cluster => {
-            let _: IgnoredAny = patient(api).post("/v1/cluster/recover", &json!({})).await?;
-        }
+        true if entry.force_new_cluster => recover(api, &entry).await?,
         true => return Err(already_in_cluster()),
     }
     await_role(api, Role::Manager).await;
     let cluster = api.mirror.manager().await?;
     Ok(Response::ok(&cluster.me().map(node::id)))
+}
+
+/// Swarm's users also give a manager another address in this way.
+async fn recover(api: &Api, entry: &Entry) -> Result<()> {
+    let cluster = api.mirror.member().await?;
+    if !cluster.is_manager() {
+        return Err(Error::worker());
+    }
+    if cluster.managers().count() > 1 {
+        let _: IgnoredAny = patient(api).post("/v1/cluster/recover", &json!({})).await?;
+    }
+    if let Some(advertise_addr) = given(&entry.advertise_addr) {
+        let moved = ClusterAdvertise {
+            advertise_addr,
+            listen_addr: entry.listen_addr(),
+            data_path_addr: given(&entry.data_path_addr),
+            manager: None,
+        };
+        let _: IgnoredAny = patient(api).post("/v1/cluster/advertise", &moved).await?;
+    }
+    Ok(())
 }
 
 async fn create(api: &Api, entry: &Entry) -> Result<()> {

@@ -63,8 +63,12 @@ pub(crate) async fn update(api: &Api, mut request: Request, name: &str) -> Answe
 }
 
 pub(crate) async fn remove(api: &Api, request: Request, name: &str) -> Answer {
-    let cluster = api.mirror.manager().await?;
-    let found = node::find(cluster.nodes.values(), name)?;
+    api.mirror.manager().await?;
+    let cluster = api.mirror.sync(&[Kind::Nodes]).await;
+    let found = match node::find(cluster.nodes.values(), name) {
+        Err(e) if e.status == 404 && api.departed.forget(name) => return Ok(Response::empty(200)),
+        found => found?,
+    };
     let (id, force) = (&found.meta.id, request.query.flag("force"));
     if found.role == Role::Manager {
         return Err(Error::failed_precondition(format!(
@@ -82,5 +86,6 @@ pub(crate) async fn remove(api: &Api, request: Request, name: &str) -> Answer {
         .delete(&format!("/v1/nodes/@{}?force={force}", found.id.0))
         .await?;
     api.mirror.sync(&[Kind::Nodes, Kind::Tasks]).await;
+    api.departed.forget(id);
     Ok(Response::empty(200))
 }

@@ -1,10 +1,12 @@
 //! Twins: the local networks of netd-docker-driver through which plain containers join an overlay.
 //!
+//! A network with a local driver, such as macvlan, has twins of that driver, which netd-run creates too.
+//!
 //! A twin has its overlay's name, so only ids differ between dockerd's answers and the client's.
 
 use std::time::Duration;
 
-use model::api::NetworkInfo;
+use model::api::{DockerNetwork, NetworkInfo};
 use netd_swarm::{Error, Filters, Result, network};
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
@@ -17,7 +19,7 @@ use crate::{
 
 const DRIVER: &str = "netd";
 /// Holds the overlay's id.
-pub(crate) const LABEL: &str = "netd.twin";
+pub(crate) const LABEL: &str = DockerNetwork::LABEL;
 /// Pause after a removal that failed.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -26,9 +28,9 @@ static CHANGING: Mutex<()> = Mutex::const_new(());
 
 /// The overlay that Docker's clients know by exactly this name.
 pub(crate) fn overlay_named<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a NetworkInfo> {
-    let key = if name == "ingress" { "default" } else { name };
-    let info = cluster.networks.get(&key.to_ascii_lowercase())?;
-    (network::name(info) == name).then_some(info)
+    let keys = [&name.to_ascii_lowercase(), "default"];
+    let mut candidates = keys.into_iter().filter_map(|key| cluster.networks.get(key));
+    candidates.find(|info| network::name(info) == name)
 }
 
 /// The overlay of which dockerd's network is the twin. A user may have made the twin by hand, without the label.
@@ -43,8 +45,9 @@ fn is_twin(local: &Value, info: &NetworkInfo) -> bool {
     }
 }
 
-fn owner(local: &Value) -> Option<&str> {
-    local["Labels"][LABEL].as_str().filter(|_| local["Driver"] == DRIVER)
+/// The id of the cluster's network that dockerd's was made for.
+pub(crate) fn owner(local: &Value) -> Option<&str> {
+    local["Labels"][LABEL].as_str()
 }
 
 /// Hides twins, and the networks of a swarm that dockerd is still in.
@@ -52,11 +55,11 @@ pub(crate) fn is_hidden(cluster: &Cluster, local: &Value) -> bool {
     owner(local).is_some() || local["Scope"] == "swarm" || overlay_of(cluster, local).is_some()
 }
 
-/// dockerd's networks of the driver.
+/// dockerd's networks that may be twins.
 pub(crate) async fn list(dockerd: &Dockerd) -> Result<Vec<Value>> {
-    let filters = escape(&json!({"driver": [DRIVER]}).to_string());
-    let all = dockerd.get(&format!("/networks?filters={filters}")).await?;
-    Ok(serde_json::from_value(all).unwrap_or_default())
+    let mut all: Vec<Value> = serde_json::from_value(dockerd.get("/networks").await?).unwrap_or_default();
+    all.retain(|local| local["Driver"] == DRIVER || owner(local).is_some());
+    Ok(all)
 }
 
 pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
@@ -66,6 +69,10 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
         Some(local) if is_twin(local, info) => return Ok(()),
         Some(stale) if owner(stale).is_some() => remove(dockerd, stale).await?,
         _ => {}
+    }
+    if let Some(local) = network::docker_network(info) {
+        let refused = |e| Error::new(500, format!("Could not attach to network {name}: {e}"));
+        return create_local(dockerd, &local).await.map_err(refused);
     }
     let twin = json!({
         "Name": name,
@@ -84,6 +91,17 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
         // After a 404, `docker run` would pull the image.
         Error::new(500, format!("Could not attach to network {name}: {e}{hint}"))
     })
+}
+
+async fn create_local(dockerd: &Dockerd, local: &DockerNetwork) -> Result<()> {
+    let config = match local.config_from() {
+        Some(name) => Some(dockerd.get(&format!("/networks/{}", escape(&name))).await?),
+        None => None,
+    };
+    dockerd
+        .post("/networks/create", &local.body(config.as_ref()))
+        .await
+        .map(drop)
 }
 
 async fn remove(dockerd: &Dockerd, twin: &Value) -> Result<()> {
@@ -148,17 +166,18 @@ pub(crate) fn widen_event_filter(cluster: &Cluster, filters: &Filters, query: &m
 /// Turns dockerd's event about a twin into one about the overlay. Returns false if clients must not see it.
 pub(crate) fn rewrite_event(cluster: &Cluster, event: &mut Value) -> bool {
     let attributes = &event["Actor"]["Attributes"];
-    if event["Type"] != "network" || attributes["type"] != DRIVER {
+    if event["Type"] != "network" {
         return true;
     }
-    let Some(info) = attributes["name"]
+    let named = attributes["name"]
         .as_str()
-        .and_then(|name| overlay_named(cluster, name))
+        .and_then(|name| overlay_named(cluster, name));
+    let Some(info) = named.filter(|info| attributes["type"] == DRIVER || attributes["type"] == network::driver(info))
     else {
         // A twin is destroyed after its overlay, and the event has no labels.
-        return event["Action"] != "destroy";
+        return attributes["type"] != DRIVER || event["Action"] != "destroy";
     };
     event["Actor"]["ID"] = network::id(info).into();
-    event["Actor"]["Attributes"]["type"] = "overlay".into();
+    event["Actor"]["Attributes"]["type"] = network::driver(info).into();
     !matches!(event["Action"].as_str(), Some("create" | "destroy"))
 }

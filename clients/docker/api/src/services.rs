@@ -11,6 +11,7 @@ use crate::{
     api::Api,
     http::{Answer, Request, Response},
     mirror::{Cluster, Kind},
+    networks::of_services::resolve_local,
     rendered_services::render,
     tasks,
 };
@@ -89,7 +90,8 @@ async fn sync(api: &Api) {
 
 pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     api.mirror.manager().await?;
-    let (options, body) = (options(&request), request.json().await?);
+    let (options, mut body) = (options(&request), request.json().await?);
+    resolve_local(api, &mut body).await?;
     let outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
     Ok(Response::json(
@@ -99,7 +101,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
 }
 
 pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> Answer {
-    let body = request.json().await?;
+    let mut body = request.json().await?;
     let options = Options {
         version: Some(parse_version("service", request.query.text("version"))?),
         auth_from_previous: match request.query.text("registryAuthFrom") {
@@ -111,6 +113,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     };
     let cluster = api.mirror.manager().await?;
     let name = find(&cluster, reference)?.name.as_str();
+    resolve_local(api, &mut body).await?;
     let outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,
         "previous" => service::rollback(&api.netd, name, options.version).await,

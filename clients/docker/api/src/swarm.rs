@@ -33,7 +33,7 @@ pub(crate) async fn inspect(api: &Api) -> Answer {
     let mut swarm = cluster::to_docker(&view(api).await?);
     for (key, role) in [("Worker", "worker"), ("Manager", "manager")] {
         let answer: TokenAnswer = api.netd.get(&format!("/v1/cluster/token?role={role}")).await?;
-        swarm["JoinTokens"][key] = json!(answer.token);
+        swarm["JoinTokens"][key] = json!(cluster::join_token(&answer.token));
     }
     Ok(Response::ok(&swarm))
 }
@@ -100,7 +100,7 @@ async fn poll(api: &Api, wanted: impl Fn(&ClusterView) -> bool) -> Result<Cluste
 pub(crate) async fn unlock_key(api: &Api) -> Answer {
     api.mirror.manager().await?;
     let key = match view(api).await?.settings.autolock {
-        true => api.netd.get::<UnlockKeyAnswer>("/v1/cluster/unlock-key").await?.key,
+        true => cluster::unlock_key(&api.netd.get::<UnlockKeyAnswer>("/v1/cluster/unlock-key").await?.key),
         false => String::new(),
     };
     Ok(Response::ok(&json!({"UnlockKey": key})))

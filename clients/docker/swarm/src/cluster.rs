@@ -25,7 +25,6 @@ pub struct Spec {
     dispatcher: Dispatcher,
     #[serde(rename = "CAConfig")]
     ca: CaConfig,
-    task_defaults: Option<BTreeMap<String, Value>>,
     encryption_config: EncryptionConfig,
 }
 
@@ -84,7 +83,6 @@ struct EncryptionConfig {
 #[serde(default)]
 struct ClusterAnnotation {
     labels: BTreeMap<String, String>,
-    task_defaults: BTreeMap<String, Value>,
     keep_old_snapshots: u64,
     election_tick: u64,
     heartbeat_tick: u64,
@@ -120,9 +118,9 @@ impl Spec {
         if (1..MIN_CERT_EXPIRY_MS).contains(&expiry_ms) && view.is_none_or(|v| v.settings.cert_expiry_ms != expiry_ms) {
             return Err(Error::invalid_argument("minimum certificate expiry time is: 1h0m0s"));
         }
-        if !self.ca.signing_key.is_empty() {
-            return Err(Error::unimplemented(
-                "netd imports no key of a CA; try: --ca-cert with --external-ca",
+        if !self.ca.signing_key.is_empty() && self.ca.signing_cert.is_empty() {
+            return Err(Error::invalid_argument(
+                "if a signing CA key is provided, the signing CA cert must also be provided",
             ));
         }
         Ok(())
@@ -164,7 +162,6 @@ impl Spec {
         let old = ClusterAnnotation::of(view);
         let new = ClusterAnnotation {
             labels: self.labels.as_ref().unwrap_or(&old.labels).clone(),
-            task_defaults: self.task_defaults.as_ref().unwrap_or(&old.task_defaults).clone(),
             keep_old_snapshots: self.raft.keep_old_snapshots.unwrap_or(old.keep_old_snapshots),
             election_tick: given(self.raft.election_tick).unwrap_or(old.election_tick),
             heartbeat_tick: given(self.raft.heartbeat_tick).unwrap_or(old.heartbeat_tick),
@@ -180,7 +177,8 @@ impl Spec {
     pub fn rotation(&self, view: &ClusterView) -> Option<CaRotate> {
         let ca_cert = Some(self.ca.signing_cert.clone()).filter(|cert| !["", view.root.trim()].contains(&cert.trim()));
         let forced = given(self.ca.force_rotate).is_some_and(|count| count != ClusterAnnotation::of(view).force_rotate);
-        (forced || ca_cert.is_some()).then_some(CaRotate { ca_cert })
+        let ca_key = Some(self.ca.signing_key.clone()).filter(|key| !key.is_empty() && ca_cert.is_some());
+        (forced || ca_cert.is_some()).then_some(CaRotate { ca_cert, ca_key })
     }
 }
 
@@ -194,10 +192,25 @@ pub fn to_docker(view: &ClusterView) -> Value {
         "Spec": spec(view),
         "TLSInfo": tls_info(view),
         "RootRotationInProgress": view.ca_rotating,
-        "DefaultAddrPool": [view.settings.default_addr_pool],
+        "DefaultAddrPool": address_pools(view),
         "SubnetSize": view.settings.default_addr_pool_mask_length,
         "DataPathPort": view.settings.data_path_port,
     })
+}
+
+fn address_pools(view: &ClusterView) -> Vec<&str> {
+    let setting = view.table.iter().filter(|setting| setting.key == "default-addr-pool");
+    setting.flat_map(|setting| setting.value.split(',')).collect()
+}
+
+/// Scripts find a token by Swarm's prefix. netd skips any text before its own.
+pub fn join_token(netds: &str) -> String {
+    format!("SWMTKN-1-{netds}")
+}
+
+/// As [`join_token`].
+pub fn unlock_key(netds: &str) -> String {
+    format!("SWMKEY-1-{netds}")
 }
 
 fn spec(view: &ClusterView) -> Value {
@@ -225,7 +238,8 @@ fn spec(view: &ClusterView) -> Value {
         },
         "Dispatcher": {"HeartbeatPeriod": settings.dispatcher_heartbeat_ms * NANOS_PER_MS},
         "CAConfig": ca,
-        "TaskDefaults": annotation.task_defaults,
+        // dockerd drops what a client sends here.
+        "TaskDefaults": {},
         "EncryptionConfig": {"AutoLockManagers": settings.autolock},
     })
 }

@@ -42,6 +42,14 @@ pub fn field<'v>(object: &'v Value, name: &str) -> &'v Value {
     object.get(name).or_else(other_case).unwrap_or(&Value::Null)
 }
 
+/// The field at the end of a path of keys.
+pub fn field_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
+    path.iter().try_fold(value, |value, wanted| {
+        let mut fields = value.as_object_mut()?.iter_mut();
+        fields.find_map(|(key, field)| key.eq_ignore_ascii_case(wanted).then_some(field))
+    })
+}
+
 /// Go's `omitempty`, for `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

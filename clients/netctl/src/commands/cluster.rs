@@ -1,10 +1,13 @@
 //! `netctl cluster ...`
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use clap::Subcommand;
 use ipnet::Ipv4Net;
-use model::api::{ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave, Discover, Discovered};
+use model::api::{
+    AdvertiseAnswer, ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave,
+    Discover, Discovered,
+};
 use model::intent::Availability;
 
 use crate::{
@@ -31,9 +34,9 @@ pub(crate) enum Verb {
         /// UDP port of VXLAN on all nodes; default: 4789.
         #[arg(long, value_name = "PORT")]
         data_path_port: Option<u16>,
-        /// Address pool for networks created without --subnet; default: 10.64.0.0/11.
-        #[arg(long, value_name = "CIDR", alias = "default-pool")]
-        default_addr_pool: Option<Ipv4Net>,
+        /// Address pool for networks created without --subnet; may be repeated; default: 10.64.0.0/11.
+        #[arg(long, value_name = "CIDR", alias = "default-pool", value_delimiter = ',')]
+        default_addr_pool: Vec<Ipv4Net>,
         /// Prefix length of the subnets taken from the pool; default: 16.
         #[arg(long, value_name = "LENGTH")]
         default_addr_pool_mask_length: Option<u8>,
@@ -67,6 +70,27 @@ pub(crate) enum Verb {
         #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::word)]
         availability: Availability,
         /// How long to wait for the manager.
+        #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
+        timeout: Duration,
+    },
+    /// Give this node another address, and notify the other nodes. Its tasks keep running.
+    #[command(
+        after_help = "Example:\n  netctl cluster advertise 198.51.100.9\n  netctl cluster advertise eth0     follows the device's address from now on"
+    )]
+    Advertise {
+        /// Address or interface at which other nodes reach this one.
+        #[arg(value_name = "ADDR|DEVICE[:PORT]")]
+        addr: String,
+        /// Listen address for manager RPC; default: as before, unless that was the old address.
+        #[arg(long, value_name = "ADDR|DEVICE[:PORT]")]
+        listen_addr: Option<String>,
+        /// Address at which this node receives VXLAN traffic; default: as before, unless that was the old address.
+        #[arg(long, value_name = "ADDR|DEVICE")]
+        data_path_addr: Option<String>,
+        /// Address of a manager, if the managers have moved too.
+        #[arg(long, value_name = "HOST[:PORT]")]
+        manager: Option<String>,
+        /// How long to wait for netd.
         #[arg(long, default_value = "60s", value_parser = duration, value_name = "TIME")]
         timeout: Duration,
     },
@@ -194,7 +218,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             timeout,
         } => {
             let flag = |key: &str, value: Option<String>| value.map(|v| (key.to_owned(), v));
-            set.extend(flag("default-addr-pool", default_addr_pool.map(|p| p.to_string())));
+            let pools: Vec<String> = default_addr_pool.iter().map(Ipv4Net::to_string).collect();
+            set.extend(flag("default-addr-pool", (!pools.is_empty()).then(|| pools.join(","))));
             let mask = default_addr_pool_mask_length.map(|m| m.to_string());
             set.extend(flag("default-addr-pool-mask-length", mask));
             set.extend(flag("data-path-port", data_path_port.map(|p| p.to_string())));
@@ -212,6 +237,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 "cluster {} is made; this node is {}, its manager\nto add a node, run on it:\n  netctl cluster join {} {}",
                 answer.cluster, answer.node, answer.worker_token, answer.addr
             );
+            if answer.addr.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback()) {
+                sentence = format!(
+                    "cluster {} is made; this node is {}, its only node\nbefore you add a node, give this one an address that others reach:\n  netctl cluster advertise ADDR",
+                    answer.cluster, answer.node
+                );
+            }
             if let Some(key) = &answer.unlock_key {
                 sentence.push_str(&format!(
                     "\nafter a restart, unlock this manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {key}"
@@ -259,6 +290,29 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 answer.cluster
             );
             cx.out.done(&sentence, &answer.node.to_string(), &answer)
+        }
+        Verb::Advertise {
+            addr,
+            listen_addr,
+            data_path_addr,
+            manager,
+            timeout,
+        } => {
+            let body = ClusterAdvertise {
+                advertise_addr: addr,
+                listen_addr,
+                data_path_addr,
+                manager,
+            };
+            let answer: AdvertiseAnswer = slow(cx, timeout, "moving", "/v1/cluster/advertise", &body).await?;
+            let mut sentence = format!("this node advertises {}", answer.addr);
+            if !answer.unreached.is_empty() {
+                sentence.push_str(&format!(
+                    "\nnot reached yet: {}\non a node that has moved too, run:\n  netctl cluster advertise ADDR --manager MANAGER",
+                    answer.unreached.join(", ")
+                ));
+            }
+            cx.out.done(&sentence, &answer.addr, &answer)
         }
         Verb::Leave { force, timeout } => {
             let body = ClusterLeave { force };

@@ -59,9 +59,12 @@ pub(crate) enum Ca {
         after_help = "Example:\n  netctl cluster ca rotate\n  netctl cluster ca rotate --ca-cert root.pem     its key is an external signer's (external-ca)\n\nTokens change with it. A node that is away meanwhile comes back by itself; if it was away for two changes:\n  netctl cluster renew TOKEN ADDR, on that node."
     )]
     Rotate {
-        /// Certificate of the new CA, whose key an external signer holds; by default the managers generate a CA.
+        /// Certificate of the new CA; by default the managers generate a CA.
         #[arg(long, value_name = "FILE")]
         ca_cert: Option<PathBuf>,
+        /// Private key of that CA; by default an external signer holds it.
+        #[arg(long, value_name = "FILE", requires = "ca_cert")]
+        ca_key: Option<PathBuf>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -113,10 +116,14 @@ pub(crate) async fn ca(cx: &Context, verb: Ca) -> Run {
             let view: CustodyView = cx.client.get("/v1/cluster/custody").await?;
             cx.out.done(&shown(&view), &view.ca.signs.fingerprint, &view)
         }
-        Ca::Rotate { ca_cert, wait } => {
+        Ca::Rotate { ca_cert, ca_key, wait } => {
+            let ca_key = ca_key.map(read_pem).transpose()?;
             let ca_cert = ca_cert.map(read_pem).transpose()?;
             let mut progress = Progress::new(cx.out);
-            let mut view: CustodyView = cx.client.post("/v1/cluster/ca/rotate", &CaRotate { ca_cert }).await?;
+            let mut view: CustodyView = cx
+                .client
+                .post("/v1/cluster/ca/rotate", &CaRotate { ca_cert, ca_key })
+                .await?;
             let begun = Instant::now();
             while let (Some(phase), false) = (&view.ca.phase, wait.detach) {
                 let who: Vec<String> = view.ca.waits_for.iter().map(ToString::to_string).collect();
@@ -152,7 +159,7 @@ fn read_pem(path: PathBuf) -> Result<String, ApiError> {
     let refused = |why: String| {
         ApiError::new(
             Code::Invalid,
-            format!("the certificate {} cannot be read: {why}", path.display()),
+            format!("the file {} cannot be read: {why}", path.display()),
             "netctl cluster ca rotate --ca-cert root.pem",
         )
     };

@@ -18,6 +18,8 @@ use serde_json::{Value, json};
 
 /// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations.
 const NETNS: &str = "NETD_NETNS=";
+/// Docker adds interfaces of its own to this container's namespace.
+const DOCKER_NETWORKS: &str = "NETD_DOCKER_NETWORKS=1";
 /// The folder in a bundle where this program stands in for the shim's `runc`.
 const SHIM_PATH: &str = "netd-bin";
 
@@ -114,13 +116,14 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<()> {
         Path::new(&netns).exists(),
         "Docker sees no network namespace at {netns}"
     );
-    env.retain(|entry| path(entry).is_none());
+    let has_docker_networks = env.iter().any(|entry| entry == DOCKER_NETWORKS);
+    env.retain(|entry| path(entry).is_none() && entry != DOCKER_NETWORKS);
     let namespaces = list(config, "/linux/namespaces")?;
     namespaces.retain(|namespace| namespace["type"] != "network");
     namespaces.push(json!({"type": "network", "path": netns}));
     // This hook of engine 20.10 would switch IPv6 off in the namespace.
     if let Ok(hooks) = list(config, "/hooks/prestart") {
-        hooks.retain(|hook| hook["args"][0] != "libnetwork-setkey");
+        hooks.retain(|hook| has_docker_networks || hook["args"][0] != "libnetwork-setkey");
     }
     Ok(())
 }

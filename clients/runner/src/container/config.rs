@@ -97,6 +97,7 @@ impl ContainerStart {
         if run.host_network {
             self.use_host_network(&mut config);
         }
+        super::docker_networks::join_first(&mut config, task);
         config
     }
 

@@ -181,24 +181,26 @@ impl Engine {
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
         let config = start.config(info, &self.shared.owner, &self.folder(name).join("hosts"));
         let path = format!("/containers/create?name={name}");
+        self.create_networks(&start.order.task).await?;
         match self
             .docker
             .for_release(info.major())
             .post::<IgnoredAny>(&path, &config)
             .await
         {
-            Ok(_) => Ok(self.start(name).await?),
-            Err(e) if e.is(409) => self.resume(name).await,
+            Ok(_) => Ok(self.start(name, start).await?),
+            Err(e) if e.is(409) => self.resume(name, start).await,
             Err(e) => Err(e.into()),
         }
     }
 
-    async fn start(&self, name: &str) -> Result<(), DockerError> {
+    async fn start(&self, name: &str, start: &ContainerStart) -> Result<(), DockerError> {
+        self.join_further(name, &start.order.task).await?;
         self.docker.post(&format!("/containers/{name}/start"), &()).await
     }
 
     /// Goes on with a container that an interrupted try has created.
-    async fn resume(&self, name: &str) -> Result<(), StartError> {
+    async fn resume(&self, name: &str, start: &ContainerStart) -> Result<(), StartError> {
         let state = match self.container_state(name).await {
             Err(e) if e.is(404) => return Err(StartError::Away("Docker is still creating the container".into())),
             state => state?,
@@ -206,7 +208,7 @@ impl Engine {
         if state.status != "created" {
             return Ok(());
         }
-        match self.start(name).await {
+        match self.start(name, start).await {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.
             Err(DockerError::Refused { message, .. }) => {
                 self.remove(name).await?;

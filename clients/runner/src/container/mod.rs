@@ -6,6 +6,7 @@
 mod api_socket;
 mod check;
 mod config;
+mod docker_networks;
 mod engine;
 mod engine_setup;
 mod exit;

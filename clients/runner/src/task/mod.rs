@@ -337,7 +337,7 @@ impl Task {
             healthy: None,
             ephemeral: false,
             address: None,
-            docker: false,
+            docker: !order.task.docker_networks.is_empty(),
         }));
         true
     }

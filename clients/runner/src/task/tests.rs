@@ -61,6 +61,7 @@ fn order(generation: u64) -> TaskOrder {
             service: "web".parse().unwrap(),
             slot: 1,
             networks: vec!["app".parse().unwrap()],
+            docker_networks: Vec::new(),
             command: vec!["srv".into()],
             env: BTreeMap::new(),
             hostname: None,

@@ -189,6 +189,7 @@ impl Node {
             service: service.parse().unwrap(),
             slot: slot.parse().unwrap(),
             networks: vec!["app".parse().unwrap()],
+            docker_networks: Vec::new(),
             command: ["sh", "-c", script].map(str::to_owned).to_vec(),
             env: BTreeMap::from([("FIFO".to_owned(), self.folder().join("fifo").display().to_string())]),
             hostname: None,

@@ -1,11 +1,18 @@
 //! The addresses that netd's own servers bind.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+};
 
 use model::{ApiError, Code};
 use netd_config::Config;
 use netd_rpc::NodeAddresses;
-use tokio::net::TcpListener;
+use nix::sys::socket::{setsockopt, sockopt};
+use tokio::net::{TcpListener, TcpSocket};
+
+/// Connections that wait to be accepted.
+const BACKLOG: u32 = 1024;
 
 /// The wildcard address; dual-stack if the kernel has IPv6.
 pub(crate) fn wildcard(port: u16) -> SocketAddr {
@@ -28,13 +35,31 @@ pub fn rpc_listen(config: &Config, now: &NodeAddresses) -> SocketAddr {
 
 /// Binds the managers' port.
 pub async fn bind_rpc(at: SocketAddr) -> Result<TcpListener, ApiError> {
-    TcpListener::bind(at).await.map_err(|e| {
-        ApiError::new(
-            Code::Conflict,
-            format!("cannot listen on the managers' port {at}: {e}"),
-            "set another cluster.listen, or look who has it: ss -ltnp",
-        )
-        .because("port_held")
-        .about("port", format!("{}/tcp", at.port()))
-    })
+    TcpListener::bind(at).await.map_err(|e| cannot_listen(at, &e))
+}
+
+/// Binds it even if the host lacks the address. That may come late, or netd must run to be given another.
+pub fn bind_rpc_ahead(at: SocketAddr) -> Result<TcpListener, ApiError> {
+    let bind = || {
+        let socket = if at.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
+        socket.set_reuseaddr(true)?;
+        setsockopt(&socket, sockopt::IpFreebind, &true)?;
+        socket.bind(at)?;
+        socket.listen(BACKLOG)
+    };
+    bind().map_err(|e| cannot_listen(at, &e))
+}
+
+fn cannot_listen(at: SocketAddr, e: &io::Error) -> ApiError {
+    ApiError::new(
+        Code::Conflict,
+        format!("cannot listen on the managers' port {at}: {e}"),
+        "set another cluster.listen, or look who has it: ss -ltnp",
+    )
+    .because("port_held")
+    .about("port", format!("{}/tcp", at.port()))
 }

@@ -1,6 +1,6 @@
 //! Chooses this node's addresses, as a pure function of the settings and the host's addresses.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use model::{ApiError, Code};
 use netd_config::{AddressName, Config};
@@ -53,6 +53,7 @@ fn prefers_ipv6(addressing: &NodeAddress, local: &[LocalAddress]) -> bool {
 pub(super) fn interface_address(local: &[LocalAddress], name: &str) -> Result<IpAddr, ApiError> {
     let mine = || local.iter().filter(|l| l.interface == name).map(|l| l.address);
     let found = mine().find(IpAddr::is_ipv4).or_else(|| mine().next());
+    let found = found.or((name == "lo").then_some(Ipv4Addr::LOCALHOST.into()));
     found.ok_or_else(|| {
         ApiError::new(
             Code::Invalid,
@@ -142,6 +143,8 @@ pub(super) fn choose(
     };
     let source = if is_local(data_path) {
         data_path
+    } else if data_path.is_loopback() {
+        source_of_lone_node(local, route_source)
     } else {
         source_behind_nat(addressing, local, route_source, data_path.is_ipv6())?
     };
@@ -156,7 +159,40 @@ pub(super) fn choose(
         gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
         data_path,
         source,
+        problem: lost_address(addressing, local, advertise, data_path, source),
     })
+}
+
+/// No tunnel leaves a node that advertises a loopback address. The source only selects the device whose MTU tasks get.
+fn source_of_lone_node(local: &[LocalAddress], route_source: Option<IpAddr>) -> IpAddr {
+    let routed = route_source.filter(|a| local.iter().any(|l| l.address == *a));
+    let any = || candidates(local, false).next().map(|l| l.address);
+    routed.or_else(any).unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Explains an address that the host has lost, and proposes `source` in its place.
+fn lost_address(
+    addressing: &NodeAddress,
+    local: &[LocalAddress],
+    advertise: IpAddr,
+    data_path: IpAddr,
+    source: IpAddr,
+) -> Option<String> {
+    let is_lost = |a: IpAddr| addressing.held.contains(&a) && !a.is_loopback() && local.iter().all(|l| l.address != a);
+    let (lost, flags) = match (is_lost(advertise), is_lost(data_path)) {
+        (false, false) => return None,
+        (false, true) => (data_path, format!("{advertise} --data-path-addr ADDR")),
+        (true, _) if advertise == data_path => (advertise, source.to_string()),
+        (true, _) => (advertise, "ADDR".to_owned()),
+    };
+    let message = format!(
+        "this node advertises {lost}, which its host no longer has, so other nodes cannot reach it; the host has {}",
+        format_addresses(local)
+    );
+    Some(model::hint::inline(
+        &message,
+        &format!("netctl cluster advertise {flags}"),
+    ))
 }
 
 /// Replaces an address that the cluster's tunnels cannot use with one of the same device, if there is one.

@@ -10,6 +10,7 @@ mod port_conflicts;
 mod tests;
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     str::FromStr,
 };
@@ -25,7 +26,7 @@ use crate::host::{self, LocalAddress, PROBE_ADDRESS, PROBE_ADDRESS6};
 pub(crate) use bind::wildcard;
 pub(crate) use port_conflicts::auto_ports_in_use;
 
-pub use bind::{bind_rpc, rpc_listen};
+pub use bind::{bind_rpc, bind_rpc_ahead, rpc_listen};
 pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable};
 
 /// This node's address on disk, in the state directory.
@@ -68,6 +69,9 @@ pub struct NodeAddress {
     /// Device that had it last.
     #[serde(default)]
     pub interface: Option<String>,
+    /// The addresses in use that the host itself has had. One that it never had is behind NAT, and cannot be lost.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub held: BTreeSet<IpAddr>,
     /// The configured value. With `None`, the address is chosen again whenever the host's addresses change.
     #[serde(default)]
     pub asked: Option<AddressName>,
@@ -138,6 +142,7 @@ impl NodeAddress {
         Ok(NodeAddress {
             advertise: None,
             interface: None,
+            held: BTreeSet::new(),
             port: advertise.as_ref().and_then(|a| a.port),
             asked: advertise.map(|a| a.at),
             data_path: flags.data_path.map(str::parse).transpose()?,
@@ -199,6 +204,7 @@ impl NodeAddress {
             gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
             data_path,
             source: data_path,
+            problem: None,
         })
     }
 
@@ -206,6 +212,43 @@ impl NodeAddress {
     pub fn record(&mut self, now: &NodeAddresses) {
         self.advertise = Some(now.advertise);
         self.interface.clone_from(&now.interface);
+        self.held.retain(|a| [now.advertise, now.data_path].contains(a));
+        self.held.extend(now.interface.as_ref().map(|_| now.advertise));
+        self.held.extend((now.source == now.data_path).then_some(now.source));
+    }
+
+    /// These settings with the addresses of `flags`. Those that named the old advertised address move with it.
+    pub async fn moved(
+        &self,
+        flags: AddressFlags<'_>,
+        config: &Config,
+    ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
+        let before = self.effective(config);
+        let asked = NodeAddress::from_flags(flags, &before).await?;
+        let is_old = |a: IpAddr| a.is_loopback() || Some(a) == self.advertise;
+        let data_path_moves = matches!(before.datapath.address, Some(AddressName::Address(a)) if is_old(a));
+        let mut moved = NodeAddress {
+            held: BTreeSet::new(),
+            port: asked.port.or(self.port),
+            listen: asked.listen.or(self.listen),
+            data_path: asked
+                .data_path
+                .or_else(|| asked.asked.clone().filter(|_| data_path_moves))
+                .or_else(|| self.data_path.clone()),
+            asked: asked.asked,
+            ..self.clone()
+        };
+        let now = moved.detect(&moved.effective(config)).await?;
+        if asked.listen.is_none() && is_old(before.cluster.listen.ip()) && Some(now.advertise) != self.advertise {
+            let at = if now.interface.is_some() {
+                now.advertise
+            } else {
+                now.source
+            };
+            moved.listen = Some(SocketAddr::new(at, before.cluster.listen.port()));
+        }
+        moved.record(&now);
+        Ok((moved, now))
     }
 
     pub fn save(&self, config: &Config) -> Result<(), ApiError> {
@@ -228,7 +271,10 @@ pub async fn startup_addresses(
     config: &Config,
 ) -> Result<(NodeAddress, NodeAddresses), ApiError> {
     let now = match (addressing.detect(config).await, addressing.last_known(config)) {
-        (Ok(now), _) => now,
+        (Ok(now), _) => {
+            addressing.record(&now);
+            now
+        }
         (Err(e), Some(last)) => {
             tracing::warn!(
                 "{}; continuing with the last address, {}; hint: {}",
@@ -240,7 +286,6 @@ pub async fn startup_addresses(
         }
         (Err(e), None) => return Err(e),
     };
-    addressing.record(&now);
     addressing.save(config)?;
     Ok((addressing, now))
 }

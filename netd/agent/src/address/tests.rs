@@ -22,6 +22,7 @@ fn addressing() -> NodeAddress {
     NodeAddress {
         advertise: None,
         interface: None,
+        held: Default::default(),
         asked: None,
         port: None,
         data_path: None,
@@ -280,6 +281,56 @@ fn the_tunnel_takes_the_clusters_family_from_the_same_device() {
         let mut config = Config::default();
         config.datapath.address = configured.map(|a| a.parse().unwrap());
         assert_eq!(chosen(&p, &config, here, None), format!("198.51.100.1 {want} {want}"));
+    }
+}
+
+#[test]
+fn a_loopback_address_needs_no_other() {
+    let two = ["eth0=198.51.100.1", "eth1=203.0.113.1"];
+    for (asked, all, way, want) in [
+        (
+            "127.0.0.1",
+            &two[..],
+            Some("203.0.113.1"),
+            "127.0.0.1 127.0.0.1 203.0.113.1",
+        ),
+        ("::1", &two[..], None, "::1 ::1 198.51.100.1"),
+        ("lo", &["docker0=172.17.0.1"][..], None, "127.0.0.1 127.0.0.1 127.0.0.1"),
+        ("lo", &["lo=192.0.2.9"][..], None, "192.0.2.9 192.0.2.9 192.0.2.9"),
+    ] {
+        let p = NodeAddress {
+            asked: Some(asked.parse().unwrap()),
+            ..addressing()
+        };
+        assert_eq!(chosen(&p, &Config::default(), all, way), want);
+    }
+}
+
+#[test]
+fn only_an_address_that_the_host_had_is_lost() {
+    for (asked, hint) in [
+        ("198.51.100.1", Some("netctl cluster advertise 198.51.100.9")),
+        ("203.0.113.7", None),
+        ("eth0", None),
+        ("127.0.0.1", None),
+    ] {
+        let mut p = NodeAddress {
+            asked: Some(asked.parse().unwrap()),
+            ..addressing()
+        };
+        let config = p.effective(&Config::default());
+        let mut problem = None;
+        // The second start with the new address still knows.
+        for own in ["eth0=198.51.100.1", "eth0=198.51.100.9", "eth0=198.51.100.9"] {
+            let now = choose(&p, &config, &here(&[own]), None).unwrap();
+            p.record(&now);
+            problem = now.problem;
+        }
+        assert_eq!(
+            problem.as_deref().map(|text| model::hint::split(text).1),
+            hint,
+            "{asked}"
+        );
     }
 }
 

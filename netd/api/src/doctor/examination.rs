@@ -84,11 +84,13 @@ impl Examination {
     /// Silent nodes, clocks, and addresses that two nodes have.
     pub(super) fn members(&self) -> Vec<Finding> {
         let mut findings = clock::judge(&self.members, &self.clocks);
-        findings.extend(
-            self.members
-                .values()
-                .map(|m| m.presence(self.contested.contains(&m.id))),
-        );
+        let cut_off = self.members.get(&self.me).filter(|me| me.has_lost_address());
+        findings.extend(self.members.values().map(|m| match cut_off {
+            Some(me) if m.answer.is_err() => {
+                m.assign(Check::NETD.skipped(format!("{} has lost the address that {} calls", me.name, m.name), ""))
+            }
+            _ => m.presence(self.contested.contains(&m.id)),
+        }));
         findings.extend(
             contested_addresses(&self.members)
                 .into_iter()
@@ -137,7 +139,8 @@ impl Examination {
         let living = self
             .members
             .values()
-            .filter(|m| m.answer.is_ok() || m.health == NodeHealth::Ready);
+            .filter(|m| m.answer.is_ok() || m.health == NodeHealth::Ready)
+            .filter(|m| !m.has_lost_address());
         let nodes: Vec<NodeId> = living.map(|m| m.id).filter(|id| !self.contested.contains(id)).collect();
         let mut pairs = links::pairs(&nodes, self.me);
         pairs.retain(|(from, _)| self.members[from].answer.is_ok());

@@ -75,11 +75,14 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     let intent = c.intent();
     let mut findings = host::examine(&c.config, Some(c.datapath().chosen().datapath), intent.nodes.len());
     let own = c.addresses();
-    findings.extend(
-        BTreeSet::from([own.advertise, own.source])
-            .into_iter()
-            .map(address::examine),
-    );
+    match &own.problem {
+        Some(lost) => findings.push(Check::ADDRESS.problem(lost)),
+        None => findings.extend(
+            BTreeSet::from([own.advertise, own.source])
+                .into_iter()
+                .map(address::examine),
+        ),
+    }
     findings.push(listeners::free());
     findings.extend(listeners::held(
         Proto::Udp,

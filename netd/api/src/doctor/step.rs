@@ -106,6 +106,7 @@ fn listen(c: &ClusterMember, run: u64) -> Result<Listening, ApiError> {
     Ok(Listening {
         network: HostNetwork {
             addresses: host.addresses,
+            lost_address: c.addresses().problem.is_some(),
             device,
             device_mtu,
             largest_packet: largest_packet(c),

@@ -97,7 +97,12 @@ pub(super) fn networks(before: &Sources, now: &Sources) -> Vec<Change> {
     let changes = names.into_iter().map(|name| {
         let key = ObjectKey::Network(name.clone());
         let record = now.intent.record(&key);
-        let info = now.intent.networks.get(&name).map(|n| NetworkInfo {
+        let shown = now
+            .intent
+            .networks
+            .get(&name)
+            .filter(|_| !now.intent.fields.is_removed(&name));
+        let info = shown.map(|n| NetworkInfo {
             name: name.clone(),
             network: n.clone(),
             meta: now.intent.meta(&key),

@@ -83,8 +83,8 @@ impl Masked {
     }
 }
 
-/// Validates a data-path address. Loopback, multicast and overlay addresses would loop packets. Link-local IPv6 needs
-/// an interface scope, and IPv4-mapped addresses are invalid on the wire.
+/// Validates a data-path address. Loopback, multicast and overlay addresses would loop other nodes' packets. Link-local
+/// IPv6 needs an interface scope, and IPv4-mapped addresses are invalid on the wire.
 fn node(intent: &Intent, n: &NodeRow) -> Result<(), Masked> {
     let a = n.datapath_addr;
     let inside = |net: &Network| match a {
@@ -96,7 +96,7 @@ fn node(intent: &Intent, n: &NodeRow) -> Result<(), Masked> {
         IpAddr::V6(a) => a.is_unicast_link_local() || a.to_ipv4_mapped().is_some(),
     };
     if a.is_unspecified()
-        || a.is_loopback()
+        || (a.is_loopback() && intent.nodes.len() > 1)
         || a.is_multicast()
         || of_no_host
         || n.datapath_port == 0

@@ -106,10 +106,13 @@ impl State {
     }
 }
 
-/// The object of these commands exists if they succeed, so no field is left without its object.
+/// These commands leave their object in place or remove its fields too, so no field is left without its object.
 fn takes_fields(command: &Command) -> bool {
     matches!(
         command,
-        Command::CreateNetwork { .. } | Command::UpdateNode { .. } | Command::UpdateSettings(_)
+        Command::CreateNetwork { .. }
+            | Command::RemoveNetwork { .. }
+            | Command::UpdateNode { .. }
+            | Command::UpdateSettings(_)
     )
 }

@@ -69,7 +69,7 @@ pub use roles::{EPOCH, MAX_MANAGERS};
 pub use rollouts::changed_meanwhile;
 pub use run_check::check_run;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
-pub use settings::check as check_settings;
+pub use settings::{check as check_settings, check_pools};
 pub use snapshot::SnapshotError;
 pub use stamps::wall_clock;
 pub use update_placements::SURGE_OF_NODE;

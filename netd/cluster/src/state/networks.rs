@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use model::{Name, NetworkSpec, NodeId, Vni, intent::Network};
+use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network};
 
 use super::{Applied, Cause, CommandRefusal, NetPools, State, nodes::listed};
 use crate::ipam::{self, BLOCK_REST_MS, NumberError, REST_MS};
@@ -87,12 +87,19 @@ impl State {
         let (pools, settings) = (self.pools()?, &self.intent.settings);
         let pool = settings.default_addr_pool;
         let nets: Vec<Ipv4Net> = taken.iter().map(|t| t.1).collect();
-        ipam::pick_v4(pool, settings.default_addr_pool_mask_length, pools.next_v4, &nets)
+        let further = &self.intent.fields.cluster.further_addr_pools;
+        [&pool]
+            .into_iter()
+            .chain(further)
+            .find_map(|pool| ipam::pick_v4(*pool, settings.default_addr_pool_mask_length, pools.next_v4, &nets))
             .map(|(net, next)| (net, Some(next)))
             .ok_or_else(|| {
+                let all = further
+                    .iter()
+                    .fold(pool.to_string(), |all, pool| format!("{all},{pool}"));
                 CommandRefusal::conflict(
                     Cause::new("exhausted", "subnet", pool),
-                    format!("the default pool {pool} has no free subnet: each overlaps a network or a host's route"),
+                    format!("the default pool {all} has no free subnet: each overlaps a network or a host's route"),
                     "--subnet 172.30.0.0/16\nnetctl cluster update default-addr-pool=10.16.0.0/12",
                 )
             })
@@ -182,7 +189,8 @@ impl State {
 
     pub(super) fn remove_network(&mut self, index: u64, name: &Name) -> Result<Applied, CommandRefusal> {
         let vni = self.network(name)?.vni;
-        if name.as_str() == "default" {
+        // Releases before 0.3 refuse this, and cannot set the field.
+        if name.as_str() == "default" && !self.intent.fields.is_removed(name) {
             return Err(CommandRefusal::conflict(
                 Cause::new("in_use", "network", name),
                 "the network default cannot be removed: services without a network join it",
@@ -222,6 +230,32 @@ impl State {
                 format!("netctl network create {name}"),
             )
         })
+    }
+
+    /// Refuses a service whose tasks could not join their networks.
+    pub(super) fn check_networks_of(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+        if spec.networks.is_empty() {
+            return Err(CommandRefusal::not_found(
+                format!("the service {name} names no network, and the network default was removed"),
+                "netctl network create default",
+            ));
+        }
+        for network in &spec.networks {
+            let fields = self.intent.fields.network(network);
+            if fields.removed {
+                return Err(CommandRefusal::not_found(
+                    format!("the network {network} was removed"),
+                    format!("netctl network create {network}"),
+                ));
+            }
+            if fields.docker_network.is_some() && spec.has_tasks() && spec.run().image.is_none() {
+                return Err(CommandRefusal::invalid(
+                    format!("the network {network} has a driver of Docker, so only containers can join it"),
+                    "--image IMAGE, or another --network",
+                ));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn assign_block(&mut self, index: u64, node: NodeId, vni: Vni) -> Result<Applied, CommandRefusal> {

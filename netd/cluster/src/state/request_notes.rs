@@ -103,6 +103,7 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         internal,
         mtu,
         vni,
+        docker_network: _,
         labels: _,
         annotations: _,
     } = *spec;

@@ -187,6 +187,7 @@ impl State {
                 "fewer --network",
             ));
         }
+        self.check_networks_of(name, spec)?;
         let mut seen = BTreeSet::new();
         for net in &spec.networks {
             self.network(net)?;

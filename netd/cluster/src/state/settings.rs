@@ -1,5 +1,6 @@
 //! The command that changes settings of the cluster.
 
+use ipnet::Ipv4Net;
 use model::{ClusterSettings, settings::Change};
 
 use super::{Applied, CommandRefusal, State};
@@ -13,6 +14,7 @@ impl State {
             new.set(change)?;
         }
         check(&new)?;
+        check_pools(&self.intent.fields.cluster.further_addr_pools)?;
         if new == *old {
             return Ok(Applied::Unchanged);
         }
@@ -31,12 +33,7 @@ impl State {
 /// Validates settings: their ranges, and the rules that a range cannot express.
 pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
     s.check()?;
-    ipam::check_v4(s.default_addr_pool, 8, 24).map_err(|e| {
-        CommandRefusal::invalid(
-            format!("the default pool {} cannot be used: {e}", s.default_addr_pool),
-            "default-addr-pool=10.64.0.0/11",
-        )
-    })?;
+    check_pools(&[s.default_addr_pool])?;
     let ula = s.default_addr_pool6.ok_or_else(|| {
         CommandRefusal::invalid("there is no IPv6 pool", "a random prefix such as fd12:3456:789a::/48")
     })?;
@@ -45,5 +42,17 @@ pub fn check(s: &ClusterSettings) -> Result<(), CommandRefusal> {
             format!("the IPv6 pool {ula} cannot be used: {e}"),
             "default-addr-pool6=fd12:3456:789a::/48",
         )
+    })
+}
+
+/// Validates pools of IPv4 subnets.
+pub fn check_pools(pools: &[Ipv4Net]) -> Result<(), CommandRefusal> {
+    pools.iter().try_for_each(|pool| {
+        ipam::check_v4(*pool, 8, 24).map_err(|e| {
+            CommandRefusal::invalid(
+                format!("the default pool {pool} cannot be used: {e}"),
+                "default-addr-pool=10.64.0.0/11",
+            )
+        })
     })
 }

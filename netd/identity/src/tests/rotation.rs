@@ -147,6 +147,18 @@ fn a_given_root_is_vouched_for() {
 }
 
 #[test]
+fn a_given_root_signs_with_its_own_key_only() {
+    let (cert, pair) = foreign();
+    let with = |key: &str| Root::given(&cert).unwrap().with_key(key);
+    for bad in ["", &cert, &foreign().1.serialize_pem()] {
+        assert!(with(bad).is_err(), "{bad}");
+    }
+    let csr = Csr::parse(&NodeKey::generate().unwrap().csr("h").unwrap()).unwrap();
+    let root = with(&pair.serialize_pem()).unwrap();
+    assert!(root.sign(&csr, &subject(3, Role::Worker), CERTIFICATE_LIFE).is_ok());
+}
+
+#[test]
 fn what_is_no_root_is_refused() {
     let s = ClusterSecrets::create("c1").unwrap();
     let (_, node) = member(&s, 3, Role::Worker);

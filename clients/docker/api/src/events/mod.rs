@@ -1,6 +1,7 @@
 //! `/events`: Swarm's events and dockerd's in one stream.
 
 mod local;
+mod task_networks;
 
 use std::{future::ready, io, ops::RangeInclusive, time::Duration};
 
@@ -16,6 +17,8 @@ use crate::{
     http::{Answer, Query, Request, Response},
     overlay_twins,
 };
+
+pub(crate) use task_networks::record_task_networks;
 
 /// The filters that name an actor, by its id or name.
 const ACTORS: [&str; 9] = [
@@ -109,7 +112,7 @@ fn period(query: &Query, now: u64) -> Result<RangeInclusive<u64>> {
 
 fn matches(event: &Event, filters: &Filters) -> bool {
     let name = event.attributes.get("name").map_or("", String::as_str);
-    filters.exact("scope", "swarm")
+    filters.exact("scope", event.scope)
         && filters.exact("type", event.kind)
         && filters.exact("event", event.action)
         && filters.labels("label", &event.attributes)

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// netd-run's label with the id of a task's endpoint.
-pub(super) const TASK_LABEL: &str = "netd.task";
+pub(crate) const TASK_LABEL: &str = "netd.task";
 const NETWORKS: &str = "/NetworkSettings/Networks";
 
 pub(crate) async fn inspect(api: &Api, request: Request) -> Answer {
@@ -91,11 +91,13 @@ async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
         let Some(Value::Object(networks)) = container.pointer_mut(NETWORKS) else {
             continue;
         };
-        match of_task.filter(|found| !found.is_empty()) {
-            Some(of_task) => *networks = of_task,
-            None => networks
-                .values_mut()
-                .for_each(|entry| show_overlay(&cluster, &twins, entry)),
+        networks
+            .values_mut()
+            .for_each(|entry| show_overlay(&cluster, &twins, entry));
+        // dockerd's entry for a network with a local driver wins.
+        for (name, settings) in of_task.into_iter().flatten() {
+            networks.remove("none");
+            networks.entry(name).or_insert(settings);
         }
     }
     Ok(())
@@ -107,7 +109,7 @@ fn running_task(container: &Value) -> Option<&str> {
         Some(config) => (&config["Labels"], &container["State"]["Status"]),
         None => (&container["Labels"], &container["State"]),
     };
-    let attached = (state == "running" || state == "paused") && container["HostConfig"]["NetworkMode"] == "none";
+    let attached = (state == "running" || state == "paused") && container["HostConfig"]["NetworkMode"] != "host";
     labels[TASK_LABEL].as_str().filter(|_| attached)
 }
 

@@ -21,7 +21,7 @@ pub(super) fn networks_in_use(cluster: &Cluster) -> BTreeSet<Vni> {
 }
 
 /// `NetworkSettings.Networks` for a task of this node.
-pub(super) fn of_task(cluster: &Cluster, task: &str) -> Map<String, Value> {
+pub(crate) fn of_task(cluster: &Cluster, task: &str) -> Map<String, Value> {
     let Some(me) = cluster.me().map(|me| me.id) else {
         return Map::new();
     };

@@ -3,7 +3,11 @@
 use std::mem;
 
 use model::api::NetworkInfo;
-use netd_swarm::{Error, Result, json::field, network};
+use netd_swarm::{
+    Error, Result,
+    json::{field, field_mut},
+    network,
+};
 use serde_json::Value;
 
 use super::{
@@ -13,19 +17,22 @@ use super::{
 use crate::{
     api::Api,
     http::{Answer, Request, escape},
-    overlay_twins,
+    overlay_twins, socket_mounts,
 };
 
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
     let mut body = request.json().await?;
+    socket_mounts::redirect(&mut body, &api.socket);
     if let Some(Value::String(mode)) = field_mut(&mut body, &["HostConfig", "NetworkMode"])
         && let Some(info) = prepare(api, mode).await?
     {
+        refuse_tasks_twin(&info)?;
         *mode = network::name(&info).to_owned();
     }
     if let Some(Value::Object(endpoints)) = field_mut(&mut body, &["NetworkingConfig", "EndpointsConfig"]) {
         for (mut term, mut settings) in mem::take(endpoints) {
             if let Some(info) = prepare(api, &term).await? {
+                refuse_tasks_twin(&info)?;
                 term = network::name(&info).to_owned();
                 forget_assigned(&mut settings);
             }
@@ -101,6 +108,14 @@ async fn prepare(api: &Api, term: &str) -> Result<Option<NetworkInfo>> {
     Ok(found)
 }
 
+/// Tasks have twins of the networks with a local driver, so the container's start would succeed.
+fn refuse_tasks_twin(info: &NetworkInfo) -> Result<()> {
+    match network::is_attachable(info) || network::docker_network(info).is_none() {
+        true => Ok(()),
+        false => Err(not_attachable(info)),
+    }
+}
+
 fn not_attachable(info: &NetworkInfo) -> Error {
     let name = network::name(info);
     let cause = format!("rpc error: code = PermissionDenied desc = network {name} not manually attachable");
@@ -118,12 +133,4 @@ fn forget_assigned(settings: &mut Value) {
             *value = Value::Null;
         }
     }
-}
-
-/// Matches keys without case, as dockerd does.
-fn field_mut<'a>(value: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
-    path.iter().try_fold(value, |value, wanted| {
-        let mut fields = value.as_object_mut()?.iter_mut();
-        fields.find_map(|(key, field)| key.eq_ignore_ascii_case(wanted).then_some(field))
-    })
 }

@@ -52,7 +52,7 @@ fn overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
         "false" | "0" => Some(false),
         other => return Err(Error::invalid(format!("invalid filter 'dangling={other}'"))),
     };
-    if !(filters.exact("driver", "overlay") && filters.exact("scope", "swarm") && filters.exact("type", "custom")) {
+    if !(filters.exact("scope", "swarm") && filters.exact("type", "custom")) {
         return Ok(Vec::new());
     }
     let used = dangling
@@ -62,6 +62,7 @@ fn overlays(cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
     let all = cluster.networks.values();
     Ok(all
         .filter(|info| name(network::name(info)) && id(&info.meta.id) && filters.labels("label", &info.labels))
+        .filter(|info| filters.exact("driver", &network::driver(info)))
         .filter(|info| dangling != Some(used.contains(&info.network.vni)))
         .map(endpoints::with_peers(cluster))
         .collect())

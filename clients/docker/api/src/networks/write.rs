@@ -38,13 +38,41 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     }
     api.mirror.manager().await.map_err(forbidden_outside_managers)?;
     let local = lookup::local(api, name).await.unwrap_or_default();
-    if local["Name"] == name && local["Scope"] == "local" && local["Driver"] != "netd" {
+    if local["Name"] == name
+        && local["Scope"] == "local"
+        && local["Driver"] != "netd"
+        && overlay_twins::owner(&local).is_none()
+    {
         return Err(exists());
     }
+    check_driver(api, &body).await?;
     let created = network::create(&api.netd, &body).await?;
     api.mirror.sync(&[Kind::Networks]).await;
     let answer = json!({"Id": created.id, "Warning": created.warnings.join("\n")});
     Ok(Response::json(201, &answer))
+}
+
+/// Checks a local driver and its configuration network on this node, unless dockerd is away.
+async fn check_driver(api: &Api, body: &Value) -> Result<()> {
+    let driver = field(body, "Driver").as_str().unwrap_or_default();
+    if matches!(driver, "" | "overlay") {
+        return Ok(());
+    }
+    let Ok(info) = within(lookup::DOCKERD_TIMEOUT, api.dockerd.get("/info")).await else {
+        return Ok(());
+    };
+    let mut drivers = info["Plugins"]["Network"].as_array().into_iter().flatten();
+    if !drivers.any(|known| known == driver || *known == format!("{driver}:latest")) {
+        return Err(Error::new(404, format!("plugin {driver:?} not found")));
+    }
+    let config = field(field(body, "ConfigFrom"), "Network").as_str().unwrap_or_default();
+    if !config.is_empty() && lookup::local(api, config).await.unwrap_or_default()["ConfigOnly"] != true {
+        return Err(Error::new(
+            404,
+            format!("configuration network {config:?} does not exist"),
+        ));
+    }
+    Ok(())
 }
 
 fn forbidden_outside_managers(error: Error) -> Error {

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use model::{Annotations, Name, api::NetworkInfo};
+use model::{
+    Annotations, Name,
+    api::{DockerNetwork, NetworkInfo},
+};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::json::is_default;
 
 const ANNOTATION: &str = "docker.network";
-/// The name as typed, if it has capitals.
+/// The name as typed, if it has capitals or is that of the ingress network.
 pub(super) const TYPED_NAME: &str = "docker.name";
 /// netd's name of the network that appears as `ingress`.
 pub(super) const DEFAULT: &str = "default";
@@ -24,6 +27,9 @@ pub(super) struct NetworkAnnotation {
     pub(super) options: BTreeMap<String, String>,
     #[serde(rename = "IPAM")]
     pub(super) ipam: Ipam,
+    /// The body that creates the network in each node's Docker, unless it is an overlay.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) local: Option<Value>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -59,6 +65,22 @@ impl NetworkAnnotation {
 /// Whether plain containers may join. Networks from netctl have no such flag, and accept them.
 pub fn is_attachable(info: &NetworkInfo) -> bool {
     NetworkAnnotation::read(&info.annotations).map_or(info.name.as_str() != DEFAULT, |annotation| annotation.attachable)
+}
+
+/// `None` for an overlay.
+pub fn docker_network(info: &NetworkInfo) -> Option<DockerNetwork> {
+    Some(DockerNetwork {
+        request: NetworkAnnotation::read(&info.annotations)?.local?.to_string(),
+        id: info.meta.id.clone(),
+    })
+}
+
+pub fn driver(info: &NetworkInfo) -> String {
+    let local = NetworkAnnotation::read(&info.annotations).and_then(|annotation| annotation.local);
+    local.unwrap_or_default()["Driver"]
+        .as_str()
+        .unwrap_or("overlay")
+        .to_owned()
 }
 
 /// The warning for a network that asks for encryption. Swarm ignores the option's value.

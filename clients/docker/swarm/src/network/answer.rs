@@ -10,7 +10,7 @@ use model::api::NetworkInfo;
 use serde_json::{Value, json};
 
 use super::{
-    annotation::{MTU_OPTION, NetworkAnnotation, Pool, VNI_OPTION, is_attachable},
+    annotation::{MTU_OPTION, NetworkAnnotation, Pool, VNI_OPTION, driver, is_attachable},
     target::{Target, is_ingress, name},
 };
 use crate::time;
@@ -18,7 +18,7 @@ use crate::time;
 pub fn to_docker(info: &NetworkInfo) -> Value {
     let annotation = NetworkAnnotation::read(&info.annotations).unwrap_or_default();
     let ipam_options = Some(&annotation.ipam.options).filter(|options| !options.is_empty());
-    json!({
+    let mut answer = json!({
         "Name": name(info),
         "Id": info.meta.id,
         "Created": time::format(info.meta.created_ms),
@@ -35,7 +35,11 @@ pub fn to_docker(info: &NetworkInfo) -> Value {
         "Containers": {},
         "Options": options(info, &annotation),
         "Labels": info.labels,
-    })
+    });
+    for (key, value) in annotation.local.iter().filter_map(Value::as_object).flatten() {
+        answer[key] = value.clone();
+    }
+    answer
 }
 
 impl Target<'_> {
@@ -70,7 +74,7 @@ pub fn in_task(info: &NetworkInfo) -> Value {
     let mut spec = json!({
         "Name": name(info),
         "Labels": info.labels,
-        "DriverConfiguration": {"Name": "overlay"},
+        "DriverConfiguration": {"Name": driver(info)},
         "IPAMOptions": ipam,
         "Scope": "swarm",
     });
@@ -89,7 +93,7 @@ pub fn in_task(info: &NetworkInfo) -> Value {
         "CreatedAt": time::format(info.meta.created_ms),
         "UpdatedAt": time::format(info.meta.updated_ms),
         "Spec": spec,
-        "DriverState": {"Name": "overlay", "Options": options(info, &annotation)},
+        "DriverState": {"Name": driver(info), "Options": options(info, &annotation)},
         "IPAMOptions": ipam,
     })
 }

@@ -1,4 +1,4 @@
-//! Overlay networks.
+//! Networks of the scope `swarm`. One with another driver than overlay is an overlay of netd too, for names and ports.
 //!
 //! netd's network `default` appears as `ingress`. The predefined `host` and `bridge` have ids, but no network of netd.
 
@@ -10,7 +10,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use annotation::{is_attachable, unmet_protection};
+pub use annotation::{docker_network, driver, is_attachable, unmet_protection};
 pub use answer::{addresses, in_task, to_docker};
 pub use operations::{Created, create, list, remove};
 pub use request::{Creation, from_docker};

@@ -5,12 +5,14 @@ use netd_client::Client;
 use serde_json::Value;
 
 use super::{
+    annotation::DEFAULT,
     request::{Creation, exists, from_docker},
     target::is_ingress,
 };
 use crate::{Error, Result, removal};
 
-/// How long a removal waits for the tasks of removed services. `docker stack rm` expects a quick answer.
+/// How long a removal waits for the tasks of removed services. `docker stack rm` expects a quick answer, and slower tasks
+/// keep the network until they end.
 const GRACE_MS: u64 = 1000;
 
 #[derive(Debug, Clone)]
@@ -27,6 +29,9 @@ pub async fn create(netd: &Client, body: &Value) -> Result<Created> {
     let Creation { name, spec, warnings } = from_docker(body)?;
     let path = format!("/v1/networks/{name}");
     match netd.put::<ChangeAnswer>(&path, &spec).await {
+        Err(e) if e.reason == "exists" && name.as_str() == DEFAULT => {
+            return Err(Error::already_exists("ingress network is already present"));
+        }
         Err(e) if e.reason == "exists" => return Err(exists(name.as_str())),
         answer => answer?,
     };
@@ -35,10 +40,6 @@ pub async fn create(netd: &Client, body: &Value) -> Result<Created> {
 }
 
 pub async fn remove(netd: &Client, info: &NetworkInfo) -> Result<()> {
-    if is_ingress(info) {
-        let text = "ingress cannot be removed: it is netd's network default, which services without a network join";
-        return Err(Error::failed_precondition(text));
-    }
     let path = format!("/v1/networks/{}", info.name);
     let query = format!("?grace_ms={GRACE_MS}");
     let Err(refusal) = removal::delete(netd, "network", &info.meta.id, &path, &query).await else {
@@ -47,7 +48,14 @@ pub async fn remove(netd: &Client, info: &NetworkInfo) -> Result<()> {
     if refusal.reason == "in_use"
         && let Some(service) = first_user(netd, &path).await
     {
-        let text = format!("network {} is in use by service {}", info.meta.id, service.meta.id);
+        let text = match is_ingress(info) {
+            true => format!(
+                "ingress network cannot be removed because service {} depends on it; \
+                 remove {}, or give it another network",
+                service.meta.id, service.name
+            ),
+            false => format!("network {} is in use by service {}", info.meta.id, service.meta.id),
+        };
         return Err(Error {
             cause: Some(Box::new(refusal)),
             ..Error::failed_precondition(text)

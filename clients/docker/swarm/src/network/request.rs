@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
 use ipnet::IpNet;
 use model::{Name, NetworkSpec, Vni};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::annotation::{DEFAULT, MTU_OPTION, NetworkAnnotation, Pool, TYPED_NAME, VNI_OPTION, unmet_protection};
 use crate::{Error, Result, json};
@@ -24,6 +24,7 @@ struct Request {
     id: String,
     name: String,
     driver: String,
+    scope: String,
     #[serde(rename = "EnableIPv4")]
     ipv4: Option<bool>,
     #[serde(rename = "EnableIPv6")]
@@ -43,7 +44,11 @@ struct ConfigFrom {
 /// Also reads an item of Swarm's `GET /networks`.
 pub fn from_docker(body: &Value) -> Result<Creation> {
     let (request, mut annotation): (Request, NetworkAnnotation) = (json::from_value(body)?, json::from_value(body)?);
-    let name = parse_name(&request.name)?;
+    let name = parse_name(&request)?;
+    annotation.local = None;
+    if request.scope == "swarm" && request.driver != "overlay" {
+        return with_local_driver(name, request, annotation);
+    }
     check(&request, &annotation)?;
     if !request.id.is_empty() {
         // That swarm still uses its VNI.
@@ -74,32 +79,95 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     Ok(Creation { name, spec, warnings })
 }
 
+/// Such a network has the same addresses on each node, or those of the node's configuration network.
+fn with_local_driver(name: Name, request: Request, mut annotation: NetworkAnnotation) -> Result<Creation> {
+    let driver = if request.driver.is_empty() {
+        "bridge"
+    } else {
+        &request.driver
+    };
+    let has_own_configuration = request.ipv6
+        || !annotation.options.is_empty()
+        || !annotation.ipam.config.is_empty()
+        || !matches!(annotation.ipam.driver.as_str(), "" | "default");
+    let refusal = if request.ingress {
+        "Ingress network can only be global scope network".to_owned()
+    } else if matches!(driver, "host" | "null" | "netd") {
+        format!("a network of the cluster cannot have the driver {driver}; use overlay")
+    } else if has_own_configuration && !request.config_from.network.is_empty() {
+        "user specified configurations are not supported if the network depends on a configuration network".to_owned()
+    } else {
+        String::new()
+    };
+    if !refusal.is_empty() {
+        return Err(Error::new(403, refusal));
+    }
+    for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
+        add_subnet(&mut NetworkSpec::default(), pool)?;
+    }
+    let local = json!({
+        "Name": request.name,
+        "Driver": driver,
+        "Options": annotation.options,
+        "IPAM": annotation.ipam,
+        "EnableIPv4": request.ipv4.unwrap_or(true),
+        "EnableIPv6": request.ipv6,
+        "Internal": request.internal,
+        "ConfigFrom": {"Network": request.config_from.network},
+    });
+    let docker_network = Some(local.to_string());
+    annotation.local = Some(local);
+    let mut spec = NetworkSpec {
+        internal: request.internal,
+        docker_network,
+        labels: request.labels,
+        annotations: annotation.annotations(),
+        ..NetworkSpec::default()
+    };
+    if request.name != name.as_str() {
+        spec.annotations.insert(TYPED_NAME.into(), request.name);
+    }
+    Ok(Creation {
+        name,
+        spec,
+        warnings: Vec::new(),
+    })
+}
+
 pub(super) fn exists(name: &str) -> Error {
     Error::new(409, format!("network with name {name} already exists"))
 }
 
-fn parse_name(name: &str) -> Result<Name> {
+fn parse_name(request: &Request) -> Result<Name> {
+    let name = &request.name;
     match name.trim().to_ascii_lowercase().as_str() {
         "" => Err(Error::invalid("invalid name: name is empty")),
-        "ingress" => Err(exists(name)),
+        "ingress" if !request.ingress => Err(Error::new(
+            409,
+            "the name ingress is reserved; add --ingress, or choose another",
+        )),
         "host" | "bridge" | "none" | DEFAULT => Err(Error::new(
             403,
             format!("{name} is a pre-defined network and cannot be created"),
         )),
+        _ if request.ingress => Ok(name.parse::<Name>().and(DEFAULT.parse())?),
         _ => Ok(name.parse()?),
     }
 }
 
 fn check(request: &Request, annotation: &NetworkAnnotation) -> Result<()> {
-    if request.ingress {
-        return Err(Error::already_exists("ingress network is already present"));
+    if request.ingress && annotation.attachable {
+        return Err(Error::invalid_argument("ingress network cannot be attachable"));
     }
     let lacking = if !matches!(request.driver.as_str(), "" | "overlay") {
-        format!("the driver {}; use overlay", request.driver)
+        format!(
+            "the driver {0} without the scope swarm; try: docker network create -d {0} --scope swarm, and declare it as external",
+            request.driver
+        )
     } else if !matches!(annotation.ipam.driver.as_str(), "" | "default") {
         format!("the IPAM driver {}; leave out --ipam-driver", annotation.ipam.driver)
     } else if !request.config_from.network.is_empty() {
-        "a configuration for each node; leave out --config-from".to_owned()
+        "a configuration for each node, if it is an overlay; leave out --config-from".to_owned()
     } else if request.ipv4 == Some(false) {
         "IPv6 alone; leave out --ipv4=false".to_owned()
     } else {

@@ -65,7 +65,7 @@ pub fn id(info: &NetworkInfo) -> String {
 /// The name that Docker's clients see.
 pub fn name(info: &NetworkInfo) -> &str {
     match info.annotations.get(TYPED_NAME) {
-        _ if is_ingress(info) => "ingress",
+        typed if is_ingress(info) => typed.map_or("ingress", String::as_str),
         Some(typed) if typed.eq_ignore_ascii_case(info.name.as_str()) => typed,
         _ => info.name.as_str(),
     }

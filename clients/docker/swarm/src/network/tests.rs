@@ -53,8 +53,28 @@ fn refusals_name_the_value() {
     for (body, status, text) in [
         (json!({}), 400, "name is empty"),
         (json!({"Name": "Default"}), 403, "pre-defined"),
-        (json!({"Name": "a", "Ingress": true}), 409, "already present"),
-        (json!({"Name": "a", "Driver": "macvlan"}), 400, "macvlan"),
+        (json!({"Name": "ingress"}), 409, "--ingress"),
+        (
+            json!({"Name": "a", "Ingress": true, "Attachable": true}),
+            400,
+            "attachable",
+        ),
+        (
+            json!({"Name": "a", "Scope": "swarm", "Ingress": true}),
+            403,
+            "global scope",
+        ),
+        (json!({"Name": "a", "Scope": "swarm", "Driver": "host"}), 403, "host"),
+        (
+            json!({"Name": "a", "Scope": "swarm", "EnableIPv6": true, "ConfigFrom": {"Network": "b"}}),
+            403,
+            "configuration network",
+        ),
+        (
+            json!({"Name": "a", "Driver": "macvlan"}),
+            400,
+            "-d macvlan --scope swarm",
+        ),
         (
             json!({"Name": "a", "Options": {annotation::MTU_OPTION: "70000"}}),
             400,

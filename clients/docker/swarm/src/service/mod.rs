@@ -10,6 +10,7 @@ mod credentials;
 mod defaults;
 mod merge;
 mod mounts;
+mod networks;
 mod operations;
 mod placement;
 mod policies;

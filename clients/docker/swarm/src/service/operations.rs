@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{
     check,
     credentials::{self, credentials_of},
-    render, request,
+    networks, render, request,
     wire::Spec,
 };
 use crate::{
@@ -122,10 +122,10 @@ async fn write(
     stored: Option<&ServiceInfo>,
     options: &Options,
 ) -> Result<Outcome> {
-    if !swarm.task_template.networks.is_empty() {
-        request::resolve_networks(&mut swarm, &network::list(netd).await?)?;
-    }
+    let networks = network::list(netd).await?;
+    request::resolve_networks(&mut swarm, &networks)?;
     let mut spec = specification(netd, name, &swarm, stored).await?;
+    let of_networks = networks::prepare(netd, &spec, &networks).await?;
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
         let image = &swarm.task_template.container_spec.image;
@@ -144,6 +144,7 @@ async fn write(
     );
     let result = send(netd, name, spec, stored, options).await;
     let mut warnings = check::warnings(&swarm);
+    warnings.extend(of_networks);
     warnings.extend(credentials::release(netd, name, secrets).await);
     let answer = match result {
         Ok(answer) => answer,

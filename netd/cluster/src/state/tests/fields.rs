@@ -124,6 +124,33 @@ fn a_network_gets_its_fields_and_labels_at_once_and_loses_them_with_its_removal(
 }
 
 #[test]
+fn a_removed_network_takes_no_service_and_default_goes_only_with_the_field() {
+    let mut log = Log::new(0);
+    let default = name("default");
+    let service = || service_from("web", json!({}));
+    log.ok(set(ObjectPatch::removed(&default, true)));
+    assert!(log.no(service()).message.contains("default was removed"));
+    log.ok(set(ObjectPatch::removed(&default, false)));
+    let remove = Command::RemoveNetwork { name: default.clone() };
+    log.no(remove.clone());
+    log.ok(remove.with_fields(ObjectPatch::removed(&default, true)));
+    assert!(log.no(service()).message.contains("names no network"));
+    log.ok(network("default", Default::default()));
+    log.ok(service());
+}
+
+#[test]
+fn a_process_cannot_join_a_network_of_docker() {
+    let mut log = Log::new(0);
+    let fields = serde_json::from_value(json!({"docker_network": "{}"})).unwrap();
+    let patch = ObjectPatch::Network(name("lan"), Patch::between(&Default::default(), &fields));
+    log.ok(network("lan", Default::default()).with_fields(patch));
+    let refused = log.no(service_from("web", json!({"networks": ["lan"], "command": ["a"]})));
+    assert!(refused.message.contains("only containers"));
+    log.ok(service_from("web", json!({"networks": ["lan"], "run": {"image": "a"}})));
+}
+
+#[test]
 fn a_repeated_creation_is_satisfied_only_by_equal_fields() {
     let mut log = Log::new(0);
     log.ok(create_app("a"));
