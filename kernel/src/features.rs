@@ -1,11 +1,15 @@
 //! Finds the features that a data path needs and the kernel lacks, by trying them in a temporary namespace.
 
+use std::net::{Ipv4Addr, SocketAddrV4};
+
 use model::{Mac, row::Datapath};
+use nix::errno::Errno;
 use overlay::Filter;
 
 use crate::{
+    bpf::probe,
     fabric::{self, Lack},
-    firewall::ebpf_table,
+    firewall::{NatBypass, ebpf_table},
     ipvs::Ipvs,
     netns::{self, NetnsError},
     rtnl::{
@@ -24,6 +28,7 @@ const VXLAN: Lack = lack("VXLAN", "CONFIG_VXLAN", "vxlan");
 const IPVS: Lack = lack("IPVS", "CONFIG_IP_VS", "ip_vs");
 const IPV6: Lack = lack("IPv6", "CONFIG_IPV6", "ipv6");
 const BPF: Lack = lack("eBPF", "CONFIG_BPF_SYSCALL", "");
+const REDIRECT_PEER: Lack = lack("the eBPF helper redirect_peer", "the features of Linux 5.10", "");
 const CLSACT: Lack = lack("the qdisc clsact", "CONFIG_NET_SCH_INGRESS", "sch_ingress");
 const NFT: Lack = lack(
     "nf_tables with NAT",
@@ -38,6 +43,30 @@ pub fn lacks(datapath: Datapath) -> Result<Vec<Lack>, NetnsError> {
         lacks = fabric::routed_lacks()?;
     }
     Ok(lacks)
+}
+
+/// Features of Linux 5.12 that only some tasks need, each with its use.
+pub fn lacks_for_tasks() -> Result<Vec<&'static str>, NetnsError> {
+    let anywhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53);
+    let owns_tables = netns::run_in_new(|| NatBypass::open(anywhere, Ipv4Addr::UNSPECIFIED).is_ok())?;
+    // SAFETY: the kernel refuses the size 0 before it follows a pointer.
+    let sets_mounts = Errno::result(unsafe { libc::syscall(libc::SYS_mount_setattr, -1, 0usize, 0, 0usize, 0usize) });
+    let trials = [
+        // A kernel without nf_tables is no old one.
+        (
+            "tables of nf_tables with an owner, for names in containers of `docker run`",
+            owns_tables || netns::run_in_new(|| ebpf_table::set(&Filter::default()).is_err())?,
+        ),
+        (
+            "mount_setattr, for the mounts of processes",
+            sets_mounts != Err(Errno::ENOSYS),
+        ),
+    ];
+    Ok(trials
+        .into_iter()
+        .filter(|(_, works)| !works)
+        .map(|(what, _)| what)
+        .collect())
 }
 
 fn try_out(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
@@ -60,6 +89,7 @@ fn try_out(datapath: Datapath) -> Result<Vec<Lack>, RtnlError> {
                 BPF,
                 std::path::Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists(),
             ),
+            (REDIRECT_PEER, probe::has_redirect_peer()),
             // The loopback has index 1 in every namespace.
             (CLSACT, works(add_clsact(1))),
             (NFT, ebpf_table::set(&Filter::default()).is_ok()),

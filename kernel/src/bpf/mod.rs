@@ -21,6 +21,7 @@ mod mirrored_map;
 pub mod names;
 mod object;
 mod pinned_program;
+pub mod probe;
 mod sys;
 mod tc_filter;
 #[cfg(test)]

@@ -314,6 +314,7 @@ impl KernelHandles {
         if !inputs.only_add {
             self.remove_previous_datapath(outcome)?;
         }
+        let uplink = observed_host.underlay.clone().unwrap_or_default().0;
         let mut pass = PassInputs {
             inputs,
             intent,
@@ -345,6 +346,8 @@ impl KernelHandles {
             // In a shared chain, our own rules already come first.
             devices: (!in_shared_chains).then(|| overlay::names::VETH_PREFIX.to_owned()),
             tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
+            uplink,
+            forwards_ports: self.chosen.datapath == Datapath::Ipvs,
         };
         outcome.writes += self.foreign_chains.sync(required)?;
         outcome.obstacles = self.foreign_chains.obstacles().to_vec();

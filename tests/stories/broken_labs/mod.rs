@@ -7,7 +7,7 @@ mod faults;
 mod trace;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab, Options};
+use lab::{Host, Lab, Options, eventually};
 use model::api::{DoctorVerdict, Status};
 use tests::{by_ipvs, in_lab, in_lab_with, load::command};
 
@@ -244,6 +244,14 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
     if by_ipvs() {
         return Ok(());
     }
+    let fault = faults::drop_rule(n2, &format!("FORWARD -s {}", lab.client()?.v4()))?;
+    n1.netctl("service create open --publish 8099 --detach")?.ok()?;
+    eventually("a warning of the rule that eBPF bypasses", doctor::SOON, || {
+        let (_, findings) = doctor::run(n2, "--node n2")?;
+        doctor::has(&findings, "n2", DoctorVerdict::Warning, "no forwarding rule sees").map(|()| true)
+    })?;
+    n1.netctl("service rm open")?.ok()?;
+    fault.mend()?;
     let fault = faults::locked_forward_policy_drop(n2)?;
     doctor::names(n1, &["firewall n2"], "chain forward of nf_tables table inet locked")?;
     trace::not_forwarded(lab)?;

@@ -22,6 +22,7 @@ pub(super) const PROGRAMS: [&str; 6] = [
 /// A file or folder of the repository, and its place below the prefix.
 const COPIES: &[(&str, &str)] = &[
     ("dist/systemd", "lib/systemd/system"),
+    ("dist/firewalld", "lib/firewalld"),
     ("dist/hooks", "lib/netd/hooks"),
     ("dist/modules.conf", "lib/modules-load.d/netd.conf"),
     ("dist/sysctl.conf", "lib/sysctl.d/60-netd.conf"),

@@ -1,6 +1,6 @@
 //! Works out what a foreign chain does with unmatched packets, and where netd must insert its rules.
 
-use super::AllowedTraffic;
+use super::{AllowedTraffic, condition::Condition};
 
 /// What a rule does with the packets that it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +27,7 @@ pub(super) struct ForeignRule {
     pub(super) handle: u64,
     /// It matches every packet.
     pub(super) always: bool,
+    pub(super) conditions: Vec<Condition>,
     pub(super) verdict: RuleEffect,
     pub(super) comment: Option<String>,
 }
@@ -52,14 +53,14 @@ pub(super) struct ForeignChain {
     /// The last deciding rule before the chain's catch-all, if any. netd inserts after it, so the administrator's rules
     /// take precedence.
     pub(super) after: Option<u64>,
-    /// Comments of netd's rules that precede the catch-all.
+    /// Comments of netd's rules that stand between that rule and the catch-all.
     pub(super) effective: Vec<String>,
     /// All of our rules.
     pub(super) ours: Vec<u64>,
 }
 
 impl ForeignChain {
-    /// Whether netd's rules are exactly `ways` and precede the catch-all.
+    /// Whether netd's rules are exactly `ways`, and in their place.
     pub(super) fn has(&self, ways: &[AllowedTraffic]) -> bool {
         let has = |way: &AllowedTraffic| self.effective.contains(&way.mark());
         self.ours.len() == ways.len() && ways.iter().all(has)
@@ -67,7 +68,7 @@ impl ForeignChain {
 }
 
 /// Maximum nesting of chains (`NFT_JUMP_STACK_SIZE`).
-const DEPTH: usize = 16;
+pub(super) const DEPTH: usize = 16;
 
 /// Analyses a base chain. `rules` reads another chain of the same table.
 pub(super) fn judge<E>(
@@ -91,7 +92,11 @@ pub(super) fn judge<E>(
         }
         match of_rule(rule, rules, DEPTH)? {
             ChainOutcome::Nothing => {}
-            ChainOutcome::Some => found.after = Some(rule.handle),
+            ChainOutcome::Some => {
+                found.after = Some(rule.handle);
+                // netd's rules so far would hide this one.
+                found.effective.clear();
+            }
             over => end = Some(over),
         }
     }
@@ -185,6 +190,7 @@ mod tests {
             out.entry(chain.to_owned()).or_default().push(ForeignRule {
                 handle: number,
                 always,
+                conditions: Vec::new(),
                 verdict,
                 comment,
             });

@@ -19,7 +19,9 @@ use nix::{
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
-    mark_of, nft,
+    client_filters,
+    condition::{self, Condition, DeviceName},
+    legacy_name_of, mark_of, nft,
 };
 use crate::firewall::{
     iptables::{LOCK_SECONDS, lock_path},
@@ -62,6 +64,8 @@ const fn goto(family: Family) -> u8 {
     }
 }
 const WITH_PROTOCOL: u8 = 1;
+/// `IPT_INV_VIA_OUT`.
+const NOT_OUTPUT: u8 = 2;
 
 const fn layout(family: Family) -> Layout {
     match family {
@@ -114,12 +118,24 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64
 
 /// The families and hooks whose chains refuse by default.
 pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
-    let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
-    let tables = used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok());
-    tables.flat_map(|table| {
+    tables().flat_map(|table| {
         let refuses = move |hook| table.judge(hook as usize).refuses.then_some((table.family, hook));
         [INPUT, FORWARD].into_iter().filter_map(refuses)
     })
+}
+
+pub(super) fn filtering_clients() -> Vec<String> {
+    let of_table = |table: LegacyTable| {
+        let mut read = |start: &str| Ok::<_, Infallible>(table.forwarding_chain(start.parse().unwrap_or(usize::MAX)));
+        let Ok(found) = client_filters::find(&table.info.hook_entry[FORWARD as usize].to_string(), &mut read);
+        found.into_iter().map(move |name| legacy_name_of(table.family, &name))
+    };
+    tables().flat_map(of_table).collect()
+}
+
+fn tables() -> impl Iterator<Item = LegacyTable> {
+    let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
+    used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok())
 }
 
 /// Whether the `filter` table exists.
@@ -222,6 +238,21 @@ impl LegacyTable {
         judged
     }
 
+    /// The name and the rules of FORWARD, or of the user's chain that begins at `start`.
+    fn forwarding_chain(&self, start: usize) -> (String, Vec<ForeignRule>) {
+        let (name, end) = if start == self.info.hook_entry[FORWARD as usize] as usize {
+            ("FORWARD", self.info.underflow[FORWARD as usize] as usize)
+        } else {
+            // The target of the entry before it holds the name.
+            let head = self.entries.range(..start).next_back();
+            let text = head.and_then(|(_, e)| e.get(u16_at(e, layout(self.family).target)? + PART..));
+            let text = text.and_then(|text| std::str::from_utf8(text.split(|b| *b == 0).next()?).ok());
+            (text.unwrap_or_default(), usize::MAX)
+        };
+        let rules = self.entries.range(start..end).map_while(|(at, e)| self.rule(*at, e));
+        (name.to_owned(), rules.collect())
+    }
+
     /// Parses an entry; returns `None` at the start of the next chain. A chain's name is the offset of its first rule.
     fn rule(&self, at: usize, entry: &[u8]) -> Option<ForeignRule> {
         let l = layout(self.family);
@@ -245,17 +276,33 @@ impl LegacyTable {
         let zero = |range: std::ops::Range<usize>| entry.get(range).is_some_and(|o| o.iter().all(|b| *b == 0));
         let mut rule = ForeignRule {
             handle: at as u64,
-            always: zero(l.address_masks)
+            always: zero(l.address_masks.clone())
                 && zero(l.devices + 32..l.devices + 64)
                 && zero(l.protocol..l.protocol + 2)
                 && zero(l.inversion..l.inversion + 1)
                 && (self.family == Family::V6 || flags & 1 == 0),
+            conditions: Vec::new(),
             verdict,
             comment: None,
         };
+        if !zero(l.address_masks.start..l.address_masks.start + l.address_masks.len() / 2) {
+            rule.conditions.push(Condition::Source);
+        }
+        let output_length = entry
+            .get(l.devices + 48..l.devices + 64)?
+            .iter()
+            .filter(|b| **b != 0)
+            .count();
+        if output_length > 0 {
+            rule.conditions.push(Condition::Output(DeviceName {
+                prefix: entry.get(l.devices + 16..l.devices + 16 + output_length)?.to_vec(),
+                negated: entry.get(l.inversion)? & NOT_OUTPUT != 0,
+            }));
+        }
         let mut matches = entry.get(l.length..u16_at(entry, l.target)?)?;
         while let Some(length) = u16_at(matches, 0).filter(|n| *n >= PART) {
             let (one, rest) = matches.split_at_checked(length)?;
+            rule.conditions.extend(condition::of_match(name(one)));
             match name(one) {
                 "comment" => {
                     let text = one.get(PART..)?.split(|b| *b == 0).next()?;

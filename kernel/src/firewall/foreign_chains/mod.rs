@@ -6,7 +6,11 @@
 //! netd inserts its rules just before such a catch-all, so the administrator's explicit rules take precedence. Their
 //! comments begin with [`MARK`]. netd removes them once they are not needed.
 
+mod admission;
 mod chain_effect;
+mod client_filters;
+mod condition;
+mod firewalld;
 mod legacy;
 mod nft;
 
@@ -32,6 +36,10 @@ pub struct RequiredTraffic {
     pub devices: Option<String>,
     /// The tunnel's packets: their outer family and UDP port.
     pub tunnel: Option<(Family, u16)>,
+    /// The device of the tunnel's packets.
+    pub uplink: String,
+    /// Whether the host forwards connections to published ports, after it has translated their destination.
+    pub forwards_ports: bool,
 }
 
 /// The traffic that one rule accepts.
@@ -103,21 +111,25 @@ pub fn refusing() -> Result<Vec<RefusingChain>, FirewallError> {
         .collect())
 }
 
+/// Names the chains with rules that refuse forwarded packets of chosen clients, or to chosen ports.
+pub fn client_filters() -> Result<Vec<String>, FirewallError> {
+    Ok([nft::filtering_clients()?, legacy::filtering_clients()].concat())
+}
+
 fn nft_name(chain: &BaseChain) -> String {
-    format!(
-        "chain {} of nf_tables table {} {}",
-        chain.name,
-        chain.family_name(),
-        chain.table
-    )
+    nft_name_beside(chain, &chain.name)
+}
+
+fn nft_name_beside(base: &BaseChain, name: &str) -> String {
+    format!("chain {name} of nf_tables table {} {}", base.family_name(), base.table)
 }
 
 fn legacy_name(family: Family, hook: u32) -> String {
-    format!(
-        "chain {} of {}",
-        if hook == INPUT { "INPUT" } else { "FORWARD" },
-        legacy_tool(family)
-    )
+    legacy_name_of(family, if hook == INPUT { "INPUT" } else { "FORWARD" })
+}
+
+fn legacy_name_of(family: Family, name: &str) -> String {
+    format!("chain {name} of {}", legacy_tool(family))
 }
 
 fn legacy_tool(family: Family) -> &'static str {
@@ -146,21 +158,15 @@ pub struct Obstacle {
 impl Obstacle {
     fn of_nft(chain: &BaseChain, ways: &[AllowedTraffic], cause: NetlinkError) -> Self {
         let at = format!("{} {} {}", chain.family_name(), chain.table, chain.name);
-        let commands = ways.iter().map(|way| match (chain.table.as_str(), way) {
-            // A newer firewalld lets nobody else write into its table.
-            ("firewalld", AllowedTraffic::Tunnel(port)) => {
-                format!("firewall-cmd --permanent --add-port={port}/udp; firewall-cmd --reload")
-            }
-            ("firewalld", AllowedTraffic::From(prefix)) => {
-                format!("firewall-cmd --permanent --zone=trusted --add-interface={prefix}+")
-            }
-            ("firewalld", AllowedTraffic::To(_)) => "firewall-cmd --reload".to_owned(),
-            (_, AllowedTraffic::From(prefix)) => format!("nft insert rule {at} iifname '\"{prefix}*\"' accept"),
-            (_, AllowedTraffic::To(prefix)) => format!("nft insert rule {at} oifname '\"{prefix}*\"' accept"),
-            (_, AllowedTraffic::Tunnel(port)) => format!("nft insert rule {at} udp dport {port} accept"),
+        let commands = ways.iter().map(|way| match way {
+            AllowedTraffic::From(prefix) => format!("nft insert rule {at} iifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::To(prefix) => format!("nft insert rule {at} oifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::Tunnel(port) => format!("nft insert rule {at} udp dport {port} accept"),
         });
         let mut cure = commands.collect::<Vec<_>>().join("; ");
-        if cause.is(Errno::EPERM) && chain.table != "firewalld" {
+        if chain.table == firewalld::TABLE {
+            cure = firewalld::commands(ways, firewalld::has_netd_files());
+        } else if cause.is(Errno::EPERM) {
             cure += " (another program owns this table: put the rules into its configuration)";
         }
         Obstacle {

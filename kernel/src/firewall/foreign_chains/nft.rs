@@ -8,8 +8,9 @@ use nix::errno::Errno;
 
 use super::{
     AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
+    admission::admits,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, judge},
-    mark_of,
+    client_filters, condition, mark_of, nft_name_beside,
 };
 use crate::{
     firewall::{
@@ -31,11 +32,16 @@ pub(super) fn keep(ways: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> Res
     };
     let mut writes = 0;
     for chain in chains {
-        let wanted = ways.at(chain.hook, chain.family());
+        let mut wanted = ways.at(chain.hook, chain.family());
         match of_chain(&mut socket, &chain, &wanted) {
             Ok(wrote) => writes += u64::from(wrote),
             // The chain was deleted meanwhile. An event will announce any replacement.
             Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
+            Err(e) if e.is(Errno::EPERM) => {
+                let mut read = |name: &str| rules(&mut socket, &chain, name);
+                wanted.retain(|way| !admits(&chain.name, way, ways, &mut read).unwrap_or(false));
+                obstacles.extend((!wanted.is_empty()).then(|| Obstacle::of_nft(&chain, &wanted, e)));
+            }
             Err(e) => obstacles.push(Obstacle::of_nft(&chain, &wanted, e)),
         }
     }
@@ -48,6 +54,20 @@ pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
     };
     chains.retain(|chain| read_chain(&mut socket, chain).is_ok_and(|judged| judged.refuses));
     Ok(chains)
+}
+
+pub(super) fn filtering_clients() -> Result<Vec<String>, FirewallError> {
+    let Some((mut socket, chains)) = filter_chains()? else {
+        return Ok(Vec::new());
+    };
+    let mut names = Vec::new();
+    for base in chains.iter().filter(|chain| chain.hook == FORWARD) {
+        let mut read = |name: &str| rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
+        // The chain may be gone by now.
+        let found = client_filters::find(&base.name, &mut read).unwrap_or_default();
+        names.extend(found.iter().map(|name| nft_name_beside(base, name)));
+    }
+    Ok(names)
 }
 
 /// Other programs' input and forward chains; `None` on a kernel without nf_tables.
@@ -94,6 +114,7 @@ fn parse(answer: &Answer) -> Option<ForeignRule> {
     let mut out = ForeignRule {
         handle: u64::from_be_bytes(*rule.get(3)?.first_chunk()?),
         always: true,
+        conditions: condition::of_expressions(Attrs(rule.get(4).unwrap_or_default())),
         verdict: RuleEffect::Next,
         comment: rule.get(7).and_then(comment_of).and_then(mark_of),
     };

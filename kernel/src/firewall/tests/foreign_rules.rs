@@ -43,7 +43,9 @@ fn all() -> Vec<(&'static str, Others)> {
 
 fn run(w: &World, program: &str, input: &str) -> String {
     let child = netns::run_in(&w.node, || {
-        let mut command = Command::new(Path::new("/usr/sbin").join(program));
+        let mut words = program.split(' ');
+        let mut command = Command::new(Path::new("/usr/sbin").join(words.next().unwrap()));
+        command.args(words);
         if program == "nft" {
             command.args(["-f", "-"]);
         }
@@ -86,6 +88,8 @@ fn ways() -> RequiredTraffic {
     RequiredTraffic {
         devices: Some("nv".into()),
         tunnel: Some((Family::V4, 4789)),
+        uplink: "up0".into(),
+        forwards_ports: true,
     }
 }
 
@@ -156,4 +160,104 @@ fn what_the_operator_refuses_stays_refused() {
     assert!(!before.contains("       0        0 DROP"), "{before}");
     keep(&w, &RequiredTraffic::default());
     assert_eq!(counted(&w), before);
+}
+
+/// The programs of iptables that this kernel supports.
+fn backends() -> Vec<&'static str> {
+    let nft = has_nftables().then_some("iptables-nft");
+    ["iptables-legacy"].into_iter().chain(nft).collect()
+}
+
+#[test]
+fn a_rule_that_is_added_later_holds_too() {
+    let rule = "-A FORWARD -d 198.18.0.10/32 -j DROP";
+    let ufw = rules!("ufw.v4").replace("COMMIT", "-A ufw-user-forward -d 198.18.0.10/32 -j DROP\nCOMMIT");
+    for tool in backends() {
+        for enables_ufw in [false, true] {
+            let w = world("fw-later");
+            run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
+            keep(&w, &ways());
+            match enables_ufw {
+                true => run(&w, &format!("{tool}-restore --noflush"), &ufw),
+                false => iptables(&w.node, &w.folder, &format!("{tool} {rule}")),
+            };
+            assert!(keep(&w, &ways()) > 0, "{tool}");
+            assert!(
+                passes(&w) && is_refused(&w, "198.18.0.10"),
+                "{tool}, ufw: {enables_ufw}"
+            );
+            assert_eq!(keep(&w, &ways()), 0, "{tool}: twice");
+        }
+    }
+}
+
+fn client_filters(w: &World) -> Vec<String> {
+    netns::run_in(&w.node, foreign_chains::client_filters).unwrap().unwrap()
+}
+
+#[test]
+fn rules_against_clients_are_told_from_those_of_the_firewalls_themselves() {
+    for (name, others) in all() {
+        let w = world("fw-stock");
+        load(&w, &others);
+        keep(&w, &ways());
+        assert_eq!(client_filters(&w), [""; 0], "{name}");
+    }
+    for tool in backends() {
+        let w = world("fw-clients");
+        for (rule, chain) in [
+            ("-A FORWARD -s 198.18.0.9/32 -j DROP", Some("FORWARD")),
+            ("-A FORWARD -s 198.18.0.0/21 ! -o docker0 -j REJECT", Some("FORWARD")),
+            ("-A FORWARD -p tcp --dport 80 -j DROP", Some("FORWARD")),
+            ("-A DOCKER-USER -i up0 -j DROP", Some("DOCKER-USER")),
+            ("-A DOCKER-USER -s 198.18.0.9/32 -j ACCEPT", None),
+            ("-A FORWARD -d 198.18.0.9/32 -j DROP", None),
+            ("-A INPUT -s 198.18.0.9/32 -j DROP", None),
+            // An internal network of Docker's.
+            ("-A DOCKER-ISOLATION-STAGE-1 ! -s 172.18.0.0/16 -o br-1 -j DROP", None),
+        ] {
+            run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
+            iptables(&w.node, &w.folder, &format!("{tool} {rule}"));
+            let found = client_filters(&w);
+            let chains: Vec<_> = found.iter().filter_map(|name| name.split(' ').nth(1)).collect();
+            assert_eq!(chains, Vec::from_iter(chain), "{tool} {rule}");
+        }
+    }
+}
+
+#[test]
+fn a_firewalld_that_owns_its_table_is_no_obstacle_once_it_admits_the_traffic() {
+    if !has_nftables() {
+        return;
+    }
+    let whole = include_str!("firewalld-2.nft");
+    for (left_out, advice) in [
+        ("nothing", None),
+        ("iifname \"nv*\"", Some("--change-interface=nv+")),
+        ("dport 4789", Some("--add-")),
+        ("ct status dnat", Some("StrictForwardPorts")),
+    ] {
+        let w = world("fw-owned");
+        let file = w.folder.path().join("rules");
+        let lines: Vec<&str> = whole.lines().filter(|line| !line.contains(left_out)).collect();
+        std::fs::write(&file, lines.join("\n") + "\n").unwrap();
+        // The table lasts as long as the program that has made it.
+        let mut nft = Command::new("/usr/sbin/nft");
+        nft.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut owner = netns::run_in(&w.node, || nft.spawn()).unwrap().unwrap();
+        writeln!(owner.stdin.as_mut().unwrap(), "include {file:?}").unwrap();
+        let loaded = (0..2000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            netns::run_in(&w.node, foreign_chains::refusing).unwrap().unwrap().len() == 2
+        });
+        assert!(loaded, "nft has not loaded the table");
+        let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::keep(&ways()))
+            .unwrap()
+            .unwrap();
+        let said: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
+        assert_eq!((writes, said.len()), (0, advice.iter().len()), "{left_out}: {said:?}");
+        assert!(advice.is_none_or(|advice| said[0].contains(advice)), "{said:?}");
+        assert!(advice.is_some() || passes(&w));
+        owner.wait().unwrap();
+    }
 }

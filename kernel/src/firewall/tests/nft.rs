@@ -85,7 +85,7 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
     let (_folder, ns) = world("fw-obstacle");
     let ways = RequiredTraffic {
         devices: Some("nv".into()),
-        tunnel: None,
+        ..RequiredTraffic::default()
     };
     let keep = || netns::run_in(&ns, || foreign_chains::keep(&ways)).unwrap().unwrap();
     assert_eq!(keep().0, 0);
@@ -98,7 +98,7 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
         "{said}"
     );
     assert!(
-        said.ends_with("try: firewall-cmd --permanent --zone=trusted --add-interface=nv+; firewall-cmd --reload"),
+        said.ends_with(" --change-interface=nv+; firewall-cmd --reload"),
         "{said}"
     );
     // The table goes with its owner.

@@ -170,3 +170,25 @@ fn the_tunnel_is_for_members_and_not_tracked_and_everything_else_is() {
         assert!(tracked(&w.node) > before, "{kind}");
     }
 }
+
+#[test]
+fn a_published_port_comes_before_newer_nat_rules_of_docker() {
+    if !has_nftables() {
+        return;
+    }
+    for tool in ["iptables-nft", "iptables-legacy"] {
+        let w = world("fw-first");
+        let mut fw = firewall(&w.node, FirewallKind::Nftables, &w.folder);
+        fw.apply(&host([published(Transport::Tcp, 8080)]).rules()).unwrap();
+        let _backend = listen(&w.network, at("10.128.0.2", 80));
+        for (chain, client) in [("PREROUTING", &w.outsider), ("OUTPUT", &w.node)] {
+            let to_closed_port = "-p tcp --dport 8080 -j DNAT --to-destination 10.128.1.3:1";
+            iptables(
+                &w.node,
+                &w.folder,
+                &format!("{tool} -t nat -A {chain} {to_closed_port}"),
+            );
+            connect(client, at("198.18.0.1", 8080)).unwrap();
+        }
+    }
+}

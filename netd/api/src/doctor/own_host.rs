@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use cluster::view::node_row;
 use kernel::sockdiag;
-use model::{ApiError, Code, Proto, PublishMode, api::Finding, intent::Availability};
+use model::{ApiError, Code, Proto, PublishMode, api::Finding, intent::Availability, row::Datapath};
 use netd_agent::{
     address::{RequiredPorts, check_ports_free, check_publishable},
     dns_server::read_resolv_conf,
@@ -11,7 +12,7 @@ use netd_agent::{
 };
 use netd_doctor::{
     Check, assign,
-    host::{self, address, firewall, listeners, resolvers},
+    host::{self, address, firewall, listeners, resolvers, tunnel_source},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
@@ -98,6 +99,9 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
     findings.extend(status(&problems));
     findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
+    if c.datapath().chosen().datapath == Datapath::Ebpf {
+        findings.extend(limits_of_ebpf(c));
+    }
     let active = intent
         .nodes
         .get(&c.me)
@@ -109,6 +113,17 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     };
     findings.extend(Check::RUNNER.problems(&of_runners, otherwise));
     findings
+}
+
+fn limits_of_ebpf(c: &ClusterMember) -> Vec<Finding> {
+    let (intent, facts) = (c.intent(), c.facts());
+    let unguarded = intent.services.iter();
+    let unguarded = unguarded.filter(|(_, s)| !s.ports.is_empty() && s.spec.traffic.allow_from.is_empty());
+    let bypassed = firewall::bypassed_rules(&Vec::from_iter(unguarded.map(|(name, _)| name)));
+    let peers = intent.nodes.keys().filter(|id| **id != c.me);
+    let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
+    let wrong_source = tunnel_source::examine(c.addresses().source, &peers);
+    bypassed.into_iter().chain(wrong_source).collect()
 }
 
 fn status(problems: &[String]) -> Vec<Finding> {

@@ -1,7 +1,7 @@
-//! Other programs' chains that drop whatever no rule accepts.
+//! Other programs' chains that drop whatever no rule accepts, and rules that published ports bypass.
 
-use kernel::firewall::foreign_chains::{RefusingChain, refusing};
-use model::api::Finding;
+use kernel::firewall::foreign_chains::{RefusingChain, client_filters, refusing};
+use model::{Name, api::Finding};
 use netd_config::Config;
 
 use crate::check::Check;
@@ -18,6 +18,23 @@ pub fn examine(config: &Config, obstacles: Option<&[String]>) -> Vec<Finding> {
     )
 }
 
+/// For a node with eBPF. `unguarded` are the services that publish a port to every client.
+pub fn bypassed_rules(unguarded: &[&Name]) -> Option<Finding> {
+    let first = unguarded.first()?;
+    let chains = client_filters().ok().filter(|chains| !chains.is_empty())?;
+    let more = match unguarded.len() - 1 {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(Check::FIREWALL.warning(
+        format!(
+            "rules in {} refuse some clients, but with eBPF no forwarding rule sees the published ports of service {first}{more}",
+            chains.join(", ")
+        ),
+        format!("netctl service update {first} --allow-from SUBNET\nor set datapath.mode = \"ipvs\""),
+    ))
+}
+
 fn judge(config: &Config, chains: &[RefusingChain], in_cluster: bool) -> Finding {
     let names: Vec<&str> = chains.iter().map(|chain| chain.name.as_str()).collect();
     let drop = format!("packets are dropped by default in {}", names.join(", "));
@@ -28,6 +45,6 @@ fn judge(config: &Config, chains: &[RefusingChain], in_cluster: bool) -> Finding
         let fix = format!("accept {rpc}/tcp, {gossip}/tcp and {gossip}/udp from the other nodes, unless you have");
         Check::FIREWALL.warning(drop, fix)
     } else {
-        Check::FIREWALL.ok(format!("{drop}; netd adds rules there for its tasks and its tunnel"))
+        Check::FIREWALL.ok(format!("{drop}; rules there accept netd's tasks and its tunnel"))
     }
 }

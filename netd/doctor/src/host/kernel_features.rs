@@ -1,12 +1,10 @@
-//! The kernel's version, features and modules.
+//! The kernel's features and modules. Its version proves nothing: RHEL 9 calls a much newer kernel 5.14.
 
 use kernel::{fabric::Lack, features, ipvs, sysctl};
 use model::{api::Finding, row::Datapath};
 use netd_config::Mode;
 
 use crate::check::Check;
-
-const OLDEST: (u32, u32) = (5, 15);
 
 pub(super) fn examine(mode: Mode, in_use: Option<Datapath>) -> Vec<Finding> {
     let datapath = in_use.unwrap_or_else(|| match mode {
@@ -19,6 +17,9 @@ pub(super) fn examine(mode: Mode, in_use: Option<Datapath>) -> Vec<Finding> {
         Ok(lacks) => judge(&release, datapath, &lacks),
         Err(e) => vec![Check::KERNEL.unobserved(&e)],
     };
+    for what in features::lacks_for_tasks().unwrap_or_default() {
+        findings.push(Check::KERNEL.warning(format!("Linux {release} lacks {what}"), "upgrade the kernel"));
+    }
     if datapath == Datapath::Ipvs
         && let Ok(abilities) = ipvs::probe()
     {
@@ -47,18 +48,6 @@ fn judge(release: &str, datapath: Datapath, lacks: &[Lack]) -> Vec<Finding> {
         )
     };
     let mut findings: Vec<Finding> = lacks.iter().map(missing).collect();
-    let mut numbers = release.split(['.', '-']).map_while(|n| n.parse::<u32>().ok());
-    if numbers
-        .next()
-        .zip(numbers.next())
-        .is_some_and(|version| version < OLDEST)
-    {
-        let reason = format!(
-            "Linux {release} is older than {}.{}, the oldest that netd supports",
-            OLDEST.0, OLDEST.1
-        );
-        findings.push(Check::KERNEL.warning(reason, "upgrade the kernel"));
-    }
     if findings.is_empty() {
         findings.push(Check::KERNEL.ok(format!("Linux {release} has the features of the {title} data path")));
     }
@@ -78,7 +67,7 @@ mod tests {
         };
         for (release, lacks, fix) in [
             ("5.15.0-91-generic", vec![], ""),
-            ("5.4.0", vec![], "upgrade the kernel"),
+            ("5.14.0-503.el9.x86_64", vec![], ""),
             ("6.1.0", vec![lack("a, b")], "modprobe -a a b"),
             ("6.1.0", vec![lack("")], "use a kernel with CONFIG_X"),
         ] {

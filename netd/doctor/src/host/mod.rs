@@ -8,6 +8,7 @@ pub mod listeners;
 mod remedy;
 pub mod resolvers;
 mod tables;
+pub mod tunnel_source;
 
 use model::{api::Finding, row::Datapath};
 use netd_config::Config;

@@ -50,7 +50,7 @@ fn chain(table: TableName, hook: Hook, rules: Vec<NftRule>) -> (String, NftChain
 }
 
 impl NftChain {
-    /// A chain with the type and priority that iptables gives `table` at `hook`.
+    /// A chain with the type and priority for `table` at `hook`.
     pub fn new(table: TableName, hook: Hook, rules: Vec<NftRule>) -> Self {
         let (number, hook_name) = match hook {
             Hook::Prerouting => (0, "prerouting"),
@@ -68,7 +68,8 @@ impl NftChain {
             (TableName::Raw, _) => -300,
             (TableName::Mangle, _) => -150,
             (TableName::Nat, Hook::Postrouting) => 100,
-            (TableName::Nat, _) => -100,
+            // One ahead of iptables. At equal priority the newer chain comes first, which may be Docker's with that port.
+            (TableName::Nat, _) => -101,
             (TableName::Filter, _) => 0,
         };
         NftChain {

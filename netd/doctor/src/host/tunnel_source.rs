@@ -1,0 +1,62 @@
+//! With eBPF on an older kernel, the route chooses the source of tunnel packets. Peers accept only the data-path address.
+
+use std::net::IpAddr;
+
+use kernel::{bpf::probe::can_set_tunnel_source, rtnl::Rtnl};
+use model::api::Finding;
+
+use crate::check::Check;
+
+/// `own` is the tunnel's local address, and `peers` are the other nodes' data-path addresses.
+pub fn examine(own: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
+    match can_set_tunnel_source() {
+        Ok(false) => compare_routes(own, peers),
+        Ok(true) | Err(_) => None,
+    }
+}
+
+fn compare_routes(own: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
+    let mut rtnl = Rtnl::open().ok()?;
+    let mut peers = peers.iter().filter(|peer| peer.is_ipv4() == own.is_ipv4());
+    peers.find_map(|peer| {
+        let route = rtnl.way_to(*peer).ok()?;
+        let source = route.source.filter(|source| *source != own)?;
+        let via = route.via.map(|via| format!(" via {via}")).unwrap_or_default();
+        Some(Check::ADDRESS.failed(
+            format!(
+                "this kernel sends tunnel packets to {peer} from the route's source {source}, not from the data-path address {own}, so that node drops them"
+            ),
+            format!(
+                "ip route replace {peer}{via} dev {} src {own}\nor set datapath.mode = \"ipvs\", or use Linux 6.0",
+                route.link.name
+            ),
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    fn sh(line: &str) {
+        assert!(
+            Command::new("sh").args(["-ec", line]).status().unwrap().success(),
+            "{line}"
+        );
+    }
+
+    #[test]
+    fn a_route_with_another_source_is_named_until_the_fix_is_applied() {
+        let [first, second, peer] = [1, 2, 9].map(|host| IpAddr::from([198, 18, 0, host]));
+        kernel::netns::run_in_new(|| {
+            sh("ip link add a up type veth peer b; ip link set b up; for n in 1 2; do ip addr add 198.18.0.$n/24 dev a; done");
+            assert_eq!(compare_routes(first, &[peer]), None);
+            let finding = compare_routes(second, &[peer]).unwrap();
+            sh(finding.fix.lines().next().unwrap());
+            assert_eq!(compare_routes(second, &[peer]), None);
+        })
+        .unwrap();
+    }
+}
