@@ -1,4 +1,4 @@
-//! Subscribes to changes of links, addresses and routes.
+//! Subscribes to changes of links, addresses, routes and policy rules.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -9,10 +9,11 @@ use nix::sys::socket::MsgFlags;
 use super::{PROTOCOL, RtnlError, decode};
 use crate::netlink::{Answer, NetlinkError, Socket};
 
-/// Multicast groups, `RTNLGRP_*` of linux/rtnetlink.h: links, IPv4 and IPv6 addresses, IPv4 and IPv6 routes.
-const GROUPS: [u32; 5] = [1, 5, 9, 7, 11];
+/// Multicast groups, `RTNLGRP_*` of linux/rtnetlink.h: links; addresses, routes and policy rules of IPv4 and IPv6.
+const GROUPS: [u32; 7] = [1, 5, 9, 7, 11, 8, 19];
 
-/// A change in the namespace. Excludes routes with netd's protocol.
+/// A change in the namespace. Excludes new routes and rules with netd's protocol. Their deletion counts, because
+/// systemd-networkd deletes those that it does not know.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A device appeared or changed.
@@ -24,7 +25,7 @@ pub enum Event {
         /// Device.
         index: u32,
     },
-    /// A route of somebody else came or went.
+    /// A route or a policy rule came or went.
     Route,
     /// The reader was too slow and lost events. It must resync.
     Lost,
@@ -88,7 +89,9 @@ fn event(answer: &Answer) -> Option<Event> {
         Message::NewLink(l) => Some(Event::Link(decode::link(l))),
         Message::DelLink(l) => Some(Event::LinkGone(decode::link(l))),
         Message::NewAddress(a) | Message::DelAddress(a) => Some(Event::Address { index: a.header.index }),
-        Message::NewRoute(r) | Message::DelRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(Event::Route),
+        Message::NewRoute(r) if u8::from(r.header.protocol) != PROTOCOL => Some(Event::Route),
+        Message::NewRule(r) => (decode::rule(r)?.protocol != PROTOCOL).then_some(Event::Route),
+        Message::DelRoute(_) | Message::DelRule(_) => Some(Event::Route),
         _ => None,
     }
 }

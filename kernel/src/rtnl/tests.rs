@@ -385,6 +385,26 @@ fn events_tell_what_others_do() {
 }
 
 #[test]
+fn the_deletion_of_our_routes_and_rules_is_an_event() {
+    let folder = Folder::new("rtnl-deleted");
+    let (ns, _) = namespace(&folder, "host");
+    let mut events = netns::run_in(&ns, Events::open).unwrap().unwrap();
+    for (object, what) in [
+        ("-4 route", "unreachable 10.1.0.0/24"),
+        ("-6 route", "unreachable fd01::/64"),
+        ("-4 rule", "fwmark 7 table 7"),
+        ("-6 rule", "fwmark 7 table 7"),
+    ] {
+        for (verb, expected) in [("add", &[][..]), ("delete", &[Event::Route])] {
+            let line = format!("{object} {verb} {what} protocol {PROTOCOL}");
+            let ip = || std::process::Command::new("ip").args(line.split(' ')).status();
+            assert!(netns::run_in(&ns, ip).unwrap().unwrap().success(), "{line}");
+            assert_eq!(events.ready().unwrap(), expected, "{line}");
+        }
+    }
+}
+
+#[test]
 fn a_default_route_over_two_devices_names_both() {
     use netlink_packet_route::{
         AddressFamily,
