@@ -37,6 +37,8 @@ struct Args {
 fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Args>("8");
+    // A task's query must not be able to end the daemon. netd reopens the socket whose handler has panicked.
+    netd_startup::panic::exit_on_panic(&["dns"]);
     let args = Args::parse();
     match run(args) {
         Ok(()) => ExitCode::SUCCESS,

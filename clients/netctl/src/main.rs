@@ -29,7 +29,7 @@ use clap::{
 };
 use model::{ApiError, Code};
 
-use commands::Cli;
+use commands::{Cli, Noun};
 use shell_words::{quoted, typed};
 
 type Run = Result<(), ApiError>;
@@ -45,6 +45,10 @@ fn main() -> ExitCode {
             Err(code) => return code,
         },
     };
+    // These hold the terminal in raw mode, and only unwinding restores it.
+    if !matches!(cli.noun, Noun::Exec(_) | Noun::Top(_)) {
+        netd_startup::panic::exit_on_panic(&[]);
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {

@@ -1,5 +1,6 @@
-//! The first steps of each program's `main`: manual pages and logging.
+//! The first steps of each program's `main`: manual pages, logging and panics.
 
 mod journal;
 pub mod log;
 pub mod man;
+pub mod panic;

@@ -68,6 +68,7 @@ fn main() -> anyhow::Result<()> {
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::answer::<Cli>("8");
     netd_startup::log::init();
+    netd_startup::panic::exit_on_panic(&[]);
     run(Cli::parse())
 }
 

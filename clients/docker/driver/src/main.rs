@@ -51,6 +51,7 @@ async fn main() -> anyhow::Result<()> {
     netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
+    netd_startup::panic::exit_on_panic(&[]);
     // Only root may connect: a caller can attach any namespace.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let driver = Arc::new(Driver::new(Client::new(cli.socket), Store::open(&cli.state_dir)?));

@@ -17,9 +17,8 @@ use crate::{
 /// With a `count`, a failed reading is an error. Without one, it is a note, so that netd may restart.
 pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>, format: Format) -> Run {
     let (mut printed, mut noted) = (0, Vec::new());
-    while count != Some(printed)
-        && let Some(reading) = readings.later.recv().await
-    {
+    while count != Some(printed) {
+        let reading = readings.later.recv().await.ok_or_else(super::readings::lost)?;
         let overview = match reading.and_then(with_counters) {
             Ok(overview) => overview,
             Err(e) if e.retryable && count.is_none() => {

@@ -17,6 +17,11 @@ pub(super) struct Readings {
     pub(super) interval: Duration,
 }
 
+/// The error for a closed channel. Only a panic ends the reader.
+pub(super) fn lost() -> ApiError {
+    ApiError::new(Code::Internal, "the reader of the cluster has failed", "netctl top")
+}
+
 /// Fails if the first reading does.
 pub(super) async fn start(target: Target, service: Option<Name>, interval: Duration) -> Result<Readings, ApiError> {
     let mut monitor = Monitor::new(target);

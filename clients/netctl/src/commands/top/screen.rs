@@ -16,7 +16,7 @@ use tokio::{
 use super::{
     frame::View,
     keys::{self, Key},
-    readings::Readings,
+    readings::{self, Readings},
     rows::Order,
 };
 use crate::{
@@ -87,7 +87,7 @@ async fn show(mut readings: Readings, mut view: View) -> Run {
         screen.draw(&view.render(&shown, banner.as_deref(), terminal::size()))?;
         let mut pressed = Vec::new();
         tokio::select! {
-            Some(reading) = readings.later.recv() => match reading {
+            reading = readings.later.recv() => match reading.ok_or_else(readings::lost)? {
                 Ok(new) => (newest, read_at, failure) = (new, Instant::now(), None),
                 Err(e) => failure = Some(e.message),
             },
