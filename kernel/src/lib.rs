@@ -22,6 +22,7 @@ pub mod peer_groups;
 pub mod pty;
 pub mod rtnl;
 pub mod sockdiag;
+pub mod socket_activation;
 pub mod socket_option;
 pub mod sysctl;
 pub mod tap;

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use kernel::socket_activation::SocketActivation;
 use netd_swarm::{Error, Result};
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
@@ -38,6 +39,10 @@ impl Dockerd {
             socket: socket.into(),
             versions: Arc::default(),
         }
+    }
+
+    pub(crate) fn activation(&self) -> SocketActivation {
+        SocketActivation::new(&self.socket, "dockerd")
     }
 
     /// Passes a request on, with the nearest version that dockerd serves.

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use kernel::socket_activation::SocketActivation;
 use model::{ApiError, Code, row::Aliases};
 use netd_client::Client;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -57,10 +58,14 @@ struct Attachment {
 }
 
 pub(crate) async fn run(driver: &Driver, socket: PathBuf) {
+    let activation = SocketActivation::new(&socket, "dockerd");
     let docker = Client::new(socket).with_timeout(TIMEOUT);
-    driver
-        .repeat(&driver.sync_docker, async || pass(driver, &docker).await)
-        .await;
+    // A request would start a stopped dockerd through docker.socket.
+    let unless_stopped = async || match activation.is_asleep() {
+        true => BTreeSet::new(),
+        false => pass(driver, &docker).await,
+    };
+    driver.repeat(&driver.sync_docker, unless_stopped).await;
 }
 
 async fn pass(driver: &Driver, docker: &Client) -> BTreeSet<String> {

@@ -17,6 +17,7 @@ use hyper::{
     upgrade::Upgraded,
 };
 use hyper_util::rt::TokioIo;
+use kernel::socket_activation::SocketActivation;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(crate) use stream::{Stream, read_frame, split_frame};
@@ -85,12 +86,14 @@ pub(crate) async fn within<T>(
 #[derive(Debug, Clone)]
 pub(crate) struct Docker {
     socket: Arc<Path>,
+    activation: Arc<SocketActivation>,
     api: &'static str,
 }
 
 impl Docker {
     pub(crate) fn new(socket: PathBuf) -> Docker {
         Docker {
+            activation: Arc::new(SocketActivation::new(&socket, "dockerd")),
             socket: socket.into(),
             api: API,
         }
@@ -174,6 +177,10 @@ impl Docker {
         #[derive(Deserialize)]
         struct Refusal {
             message: String,
+        }
+        // A connection would start it again through docker.socket.
+        if self.activation.was_stopped() {
+            return Err(away("it was stopped"));
         }
         let socket = UnixStream::connect(&self.socket).await;
         let socket = socket.map_err(|e| away(format!("{}: {}", self.socket.display(), e.kind())))?;
