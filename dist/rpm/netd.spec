@@ -28,6 +28,10 @@ systemd-sysusers netd.conf
 
 %preun
 [ "$1" = 0 ] || exit 0
+if /usr/lib/netd/hooks in_cluster; then
+    echo "netd: this node stays in its cluster: its tasks and published ports work until it reboots." >&2
+    echo "netd: to end them now, install netd again and run: netctl cluster leave" >&2
+fi
 [ ! -d /run/systemd/system ] || /usr/lib/netd/hooks stop
 cd /usr/lib/systemd/system && systemctl --quiet disable netd.service netd-* || true
 
@@ -38,6 +42,7 @@ cd /usr/lib/systemd/system && systemctl --quiet disable netd.service netd-* || t
 %dir /etc/netd
 %config(noreplace) /etc/netd/config.toml
 /usr/bin/*
+/usr/lib/firewalld/*/*
 /usr/lib/netd
 /usr/lib/*.d/*
 /usr/lib/systemd/system/*

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, REGISTRY_PASSWORD, eventually};
 use tests::containers::{form_docker_cluster, in_task, wait_for_containers};
-use tests::load::releases;
+use tests::load::{Load, releases};
 use tests::{SERVICE, all_answered, homes, in_lab, known, no_problems, tasks_of};
 
 const TWO_TIERS: &str = include_str!("../../docs/two-tiers.md");
@@ -108,9 +108,41 @@ fn a_host_boots_in_any_order() {
             println!("{order:?}: the task answers after {took:.1?}");
             wait_for_containers(lab, 3)?;
             no_problems(node, SOON)?;
+            let log = node.netd_log()?;
+            ensure!(!log.contains("endpoint rm"), "{log}");
         }
-        Ok(())
+        shuts_down_without_loss(lab)
     });
+}
+
+/// The steps of systemd, in the order of netd-shutdown.service.
+fn shuts_down_without_loss(lab: &Lab) -> anyhow::Result<()> {
+    let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+    let folder = n2.folder().join("runs");
+    std::fs::create_dir(&folder)?;
+    let create = r#"
+        name=$1 folder=$2; shift 2
+        netctl service create $name --network app --constraint node.hostname==n2 --restart-condition none \
+            --stop-signal SIGQUIT --stop-grace 20s --mount type=bind,source=$folder,target=$folder --init "$@" -- sh -c \
+            "trap 'sleep 1; echo stopped >>$folder/$name; exit' QUIT; echo started >>$folder/$name; while :; do sleep 0.2; done""#;
+    let path = folder.display().to_string();
+    n1.script(create, &["process", &path])?;
+    n1.script(create, &["container", &path, "--image", "lab:1"])?;
+    let both_say = |lines: &str| {
+        let says = |name| std::fs::read_to_string(folder.join(name)).is_ok_and(|text| text == lines);
+        eventually(lines, SOON, || Ok(says("process") && says("container")))
+    };
+    both_say("started\n")?;
+
+    let load = Load::start(lab.client()?, "shutdown", &n1.at(80), 3)?;
+    n2.sh("netd-run stop-tasks")?.ok()?;
+    n2.stop_dockerd()?;
+    n2.stop_netd()?;
+    n2.power_cut()?;
+    load.unharmed("shutdown")?;
+    reboot(n2, ["netd", "netd-run", "dockerd"])?;
+    both_say("started\nstopped\nstarted\n")?;
+    known(lab, SERVICE, 3)
 }
 
 #[test]

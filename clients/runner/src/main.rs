@@ -22,6 +22,7 @@ mod report;
 mod run;
 mod secret_files;
 mod socket;
+mod stop_request;
 mod supervisor;
 mod task;
 
@@ -87,6 +88,10 @@ struct Cli {
 enum Verb {
     /// Let this host's Docker engine run netd's tasks. Restarts nothing.
     SetupDocker(container::EngineSetup),
+    /// Drain and stop this node's tasks, and end a running netd-run. The next netd-run starts the tasks again.
+    ///
+    /// netd-shutdown.service runs this when the host shuts down.
+    StopTasks,
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
@@ -103,6 +108,7 @@ fn main() -> ExitCode {
     netd_startup::man::answer::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
+    netd_startup::panic::exit_on_panic(&[]);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -120,6 +126,10 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     if let Some(Verb::SetupDocker(setup)) = &cli.verb {
         return setup.run(&cli.docker_socket).await;
     }
+    let only_stops = matches!(cli.verb, Some(Verb::StopTasks));
+    if only_stops {
+        stop_request::send(&cli.socket).await?;
+    }
     if let Err(e) = kernel::netns::open_many() {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
@@ -136,17 +146,24 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         processes: processes.clone(),
         engine: engine.clone(),
     };
-    tokio::spawn(socket::serve(cli.socket.clone(), checker, store.clone()));
+    let client = Client::new(&cli.socket);
+    let mut supervisor = supervisor::Supervisor::new(client, store.clone(), logs, engine, processes)?;
+    if only_stops {
+        // Tasks are left if no netd-run ran, or if it died meanwhile.
+        supervisor.stop_adopted_tasks().await;
+        return Ok(());
+    }
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    let mut supervisor = supervisor::Supervisor::new(Client::new(cli.socket), store, logs, engine, processes)?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-        () = supervisor.run() => {}
-    }
-    if cli.stop_tasks {
-        tracing::info!("stopping the tasks");
+    let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
+    tokio::spawn(socket::serve(cli.socket, checker, store));
+    let stops_tasks = tokio::select! {
+        _ = terminate.recv() => cli.stop_tasks,
+        _ = interrupt.recv() => cli.stop_tasks,
+        _ = stop_request.recv() => true,
+        () = supervisor.run() => cli.stop_tasks,
+    };
+    if stops_tasks {
         tokio::select! {
             () = supervisor.stop_tasks() => {}
             // A second signal exits without waiting.

@@ -269,6 +269,24 @@ async fn sigterm_leaves_the_tasks_alone_unless_told_otherwise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stop_tasks_works_with_and_without_a_running_daemon() {
+    for daemon_runs in [true, false] {
+        let mut node = Node::new().await;
+        node.want(&[node.task("web.1", 1, SERVE)]);
+        node.line().await;
+        let pid = node.report("web.1", TaskState::Running).await.pid.unwrap();
+        if !daemon_runs {
+            node.runner_down(Signal::SIGTERM).await;
+        }
+        assert!(node.run_verb("stop-tasks").await.success());
+        assert!(!alive(pid));
+        assert_eq!(node.line().await, "term");
+        node.report("web.1", TaskState::Shutdown).await;
+        assert_eq!(node.asked(), ["put web.1", "drain web.1", "delete web.1"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_left_its_cluster_runs_nothing() {
     let mut node = Node::new().await;
     node.want(&[node.task("web.1", 1, SERVE), node.task("db.1", 1, SERVE)]);

@@ -38,6 +38,7 @@ fn systemd_finds_no_fault_with_them() {
         "netd-docker-api.socket",
         "netd-docker-driver.service",
         "netd-tasks.service",
+        "netd-shutdown.service",
     ]
     .map(|name| {
         // The programs need not be installed here.
@@ -58,7 +59,9 @@ fn systemd_finds_no_fault_with_them() {
     match checked {
         Ok(out) => {
             let said = String::from_utf8_lossy(&out.stderr);
-            assert!(out.status.success() && !said.contains("netd"), "{said}");
+            // systemd knows that key from version 254 on.
+            let is_fault = |line: &str| line.contains("netd") && !line.contains("DelegateSubgroup");
+            assert!(out.status.success() && !said.lines().any(is_fault), "{said}");
         }
         Err(e) => assert_eq!(e.kind(), std::io::ErrorKind::NotFound, "{e}"),
     }

@@ -38,7 +38,11 @@ fn the_deb_is_upgraded_downgraded_and_removed_without_loss() {
         upgrade_keeps_the_administrators_choices(n2)?;
         purge_leaves_only_volumes(n2)?;
         ensure!(list_nodes(n1)?.len() == 1, "the purged node is still a member");
+        sh(n1, POLITE)?;
+        wait_for(n1, "grep started /root/polite")?;
         reboot(n1)?;
+        wait_for(n1, r#"test "$(xargs </root/polite)" = 'started stopped started'"#)?;
+        sh(n1, "netctl service rm polite")?;
         wait_for(n1, "test $(grep -sx lab-tool /proc/[0-9]*/comm | wc -l) = 2")?;
         eventually("answers after the reboot", LIMIT, || {
             all_answered(lab.client()?, None, &format!("--to {} -n 20", n1.at(80))).map(|_| true)
@@ -47,6 +51,12 @@ fn the_deb_is_upgraded_downgraded_and_removed_without_loss() {
         purge_leaves_only_volumes(n1)
     });
 }
+
+/// A task that needs its own signal, some time and netd to stop.
+const POLITE: &str = r#"
+    netctl service create polite --network app --restart-condition none --stop-signal SIGUSR1 -- sh -c '
+        trap "sleep 1; netctl service ls && echo stopped >>/root/polite; exit" USR1
+        echo started >>/root/polite; while :; do sleep 1; done'"#;
 
 const REMOVE_AND_INSTALL: &str = "
     dpkg -r netd 2>&1 | grep 'stays in its cluster'

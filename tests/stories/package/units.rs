@@ -46,7 +46,7 @@ const HARDENING: &str = r"
     grep -P 'NoNewPrivs:\t1' $status
     grep -P 'CapEff:\t000000c000283402' $status
     systemd-analyze security --threshold=60 netd >/dev/null
-    systemd-analyze verify /usr/lib/systemd/system/netd* 2>&1 | fails grep .";
+    systemd-analyze verify /usr/lib/systemd/system/netd* 2>&1 | fails grep -v DelegateSubgroup";
 
 /// The host sees netd's mounts and pins, and they outlive netd.
 const MOUNTS: &str = "
@@ -74,7 +74,11 @@ const TASKS: &str = r"
     netctl exec job -- getent hosts web
     netctl exec -u 54321 job -- grep -P 'NoNewPrivs:\t0' /proc/self/status
     netctl service logs web | grep ready
-    test -d /sys/fs/cgroup/system.slice/netd-tasks.service";
+    test -d /sys/fs/cgroup/system.slice/netd-tasks.service
+    systemctl is-active netd-shutdown
+    pids=$(grep -slx tail /proc/[0-9]*/comm)
+    systemctl restart netd-shutdown
+    cat $pids";
 
 /// The hardening leaves netd its probes. The doctor may find other faults in a lab.
 const DIAGNOSIS: &str = "

@@ -4,6 +4,7 @@ mod actions;
 mod adopt;
 mod containers;
 mod processes;
+mod shutdown;
 mod slot;
 
 use std::{
@@ -23,7 +24,7 @@ use netd_client::Client;
 use slot::TaskSlot;
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep_until},
 };
 
 use crate::{
@@ -45,9 +46,6 @@ const QUEUE: usize = 1024;
 
 /// Interval of log rotation, log sweeping and `/etc/hosts` updates.
 const TEND: Duration = Duration::from_secs(30);
-
-/// Timeout for the final reports after stopping the tasks.
-const FLUSH: Duration = Duration::from_secs(2);
 
 /// Runs the tasks of a node.
 pub(crate) struct Supervisor {
@@ -121,27 +119,6 @@ impl Supervisor {
                 () = self.step() => {}
             }
         }
-    }
-
-    /// Drains and stops every task; returns when no process of them is left.
-    pub(crate) async fn stop_tasks(&mut self) {
-        let ids: Vec<EndpointId> = self.slots.keys().cloned().collect();
-        for id in ids {
-            self.feed(&id, TaskEvent::Unwanted);
-        }
-        while !self.slots.values().all(|s| s.task.is_stopped()) {
-            let Some(message) = self.next().await else {
-                self.tick();
-                continue;
-            };
-            // Ignore new assignments during shutdown.
-            if !matches!(message, SupervisorMessage::Assignments(_)) {
-                self.take(message);
-            }
-        }
-        let _ = timeout(FLUSH, self.reports.flushed()).await;
-        // The next run removes any container that is left.
-        let _ = timeout(FLUSH, self.engine.sweep()).await;
     }
 
     async fn step(&mut self) {

@@ -41,6 +41,8 @@ pub(crate) enum TaskEvent {
     Wanted(Box<TaskOrder>),
     /// The task is no longer assigned here.
     Unwanted,
+    /// The host shuts down. No assignment follows.
+    HostStops,
     /// netd is back: report again, and request the endpoint again.
     Reconnected,
     Attached {

@@ -15,6 +15,7 @@ mod events;
 mod follow;
 mod policy;
 mod results;
+mod shutdown;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -107,6 +108,7 @@ pub(crate) struct Task {
     asking: bool,
     /// Found amid a drain. It needs a new endpoint even if it is wanted again.
     found_draining: bool,
+    host_stops: bool,
     last: Option<TaskStatus>,
 }
 
@@ -128,6 +130,7 @@ impl Task {
             attached: false,
             asking: false,
             found_draining: false,
+            host_stops: false,
             last: None,
         }
     }
@@ -158,7 +161,7 @@ impl Task {
     }
 
     /// Whether no process runs or will start. Only requests to netd may remain.
-    pub(crate) fn is_stopped(&self) -> bool {
+    fn is_stopped(&self) -> bool {
         self.wanted.is_none() && matches!(self.phase, Phase::Void | Phase::DetachPause { .. })
     }
 
@@ -172,6 +175,7 @@ impl Task {
     /// Handles an event. Returns the actions to execute, in order.
     pub(crate) fn handle(&mut self, now: Duration, event: TaskEvent) -> Vec<TaskAction> {
         let mut out = Vec::new();
+        self.report_own_end(now, &event, &mut out);
         match event {
             TaskEvent::Wanted(order) => {
                 let order = *order;
@@ -195,6 +199,7 @@ impl Task {
                 self.wanted = None;
                 self.wish_changed(now, &mut out);
             }
+            TaskEvent::HostStops => self.stop_with_host(now, &mut out),
             TaskEvent::Reconnected => self.reconnected(now, &mut out),
             TaskEvent::Tick => self.tick(now, &mut out),
             other => self.answered(now, other, &mut out),

@@ -4,6 +4,7 @@ mod any;
 mod containers;
 mod health;
 mod restart;
+mod shutdown;
 
 use std::collections::BTreeMap;
 

@@ -143,8 +143,19 @@ impl Node {
 
     /// Starts netd-run.
     pub(crate) fn runner_up(&mut self, flags: &[&str]) {
+        self.runner = Some(self.spawn_runner(flags));
+    }
+
+    pub(crate) async fn run_verb(&self, verb: &str) -> std::process::ExitStatus {
+        let mut child = self.spawn_runner(&[verb]);
+        tokio::task::spawn_blocking(move || child.wait().unwrap())
+            .await
+            .unwrap()
+    }
+
+    fn spawn_runner(&self, flags: &[&str]) -> Child {
         let folder = &self.inner.folder;
-        let child = Command::new(env!("CARGO_BIN_EXE_netd-run"))
+        Command::new(env!("CARGO_BIN_EXE_netd-run"))
             .arg("--socket")
             .arg(folder.join("netd.sock"))
             .arg("--log-dir")
@@ -155,8 +166,7 @@ impl Node {
             .args(flags)
             .stdin(Stdio::null())
             .spawn()
-            .unwrap();
-        self.runner = Some(child);
+            .unwrap()
     }
 
     /// How many files netd-run may open.

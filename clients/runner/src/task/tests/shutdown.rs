@@ -1,0 +1,61 @@
+//! The host shuts down.
+
+use super::*;
+
+/// A task that must run once.
+fn job() -> Task {
+    let (mut t, mut order) = (running(1), order(1));
+    order.task.restart.condition = Condition::None;
+    play(&mut t, &[(3, wanted(order), &[])]);
+    t
+}
+
+#[test]
+fn an_end_by_the_stop_signal_is_neither_a_completion_nor_a_failure() {
+    for end in [well(), bad("killed by SIGTERM")] {
+        let mut t = job();
+        play(
+            &mut t,
+            &[
+                (6, TaskEvent::HostStops, &["Running: draining", "drain"]),
+                (7, TaskEvent::Drained, &["term"]),
+                (8, end, &[]),
+                (9, TaskEvent::Empty, &["detach"]),
+            ],
+        );
+        assert!(!t.lets_host_stop());
+        play(&mut t, &[(10, TaskEvent::Detached, &["Shutdown", "forget"])]);
+        assert!(t.lets_host_stop());
+    }
+}
+
+#[test]
+fn an_end_before_the_stop_signal_counts() {
+    play(
+        &mut job(),
+        &[
+            (6, TaskEvent::HostStops, &["Running: draining", "drain"]),
+            (7, well(), &["Complete"]),
+            (8, TaskEvent::Empty, &["detach"]),
+            (9, TaskEvent::Detached, &["forget"]),
+        ],
+    );
+    play(
+        &mut job(),
+        &[
+            (6, bad("exit status 3"), &["kill"]),
+            (7, TaskEvent::HostStops, &[]),
+            (8, TaskEvent::Empty, &["Failed: exit status 3, not restarted", "detach"]),
+        ],
+    );
+}
+
+#[test]
+fn a_completed_task_keeps_its_record() {
+    let mut t = job();
+    for event in [well(), TaskEvent::Empty, TaskEvent::Detached] {
+        t.handle(ms(5), event);
+    }
+    play(&mut t, &[(6, TaskEvent::HostStops, &[])]);
+    assert!(t.lets_host_stop());
+}
