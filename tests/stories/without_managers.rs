@@ -82,6 +82,10 @@ fn workers_go_on_without_managers() {
                 Ok(seen.converged == Some(true) && seen.networks.iter().any(|n| n.name.as_str() == "later"))
             })?;
         }
+        let log = n2.netd_log()?;
+        let lines = ["no manager is reached", "a manager is reached again", "endpoint rm"];
+        let [gone, back, wrong_advice] = lines.map(|line| log.matches(line).count());
+        ensure!(gone <= 1 && back == gone && wrong_advice == 0, "{log}");
         // The node with a saved view got a delta; the other got the whole intent.
         let (kept, lost) = (status(n2)?.taken, status(n3)?.taken);
         ensure!(kept.whole == 0 && kept.increments > 0, "n2: {kept:?}");

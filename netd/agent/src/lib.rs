@@ -23,6 +23,7 @@ pub mod host;
 pub mod join_client;
 mod local_tasks;
 mod local_view;
+mod manager_outages;
 mod manager_queries;
 pub mod name_service;
 pub mod name_table;
@@ -184,6 +185,9 @@ impl Agent {
         sync_with_peers(&gossip, &last, me, &seeds).await;
 
         let mut endpoints = Endpoints::open(&state).map_err(|e| ApiError::internal("endpoints", e))?;
+        if let Err(e) = endpoints.remove_lost_tasks() {
+            tracing::warn!("cannot remove the endpoints of tasks that ended with the last boot: {e}");
+        }
         endpoints.restore_served(last.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
         // Before reconciling, refresh the listening ports and fetch the newest intent.
@@ -238,6 +242,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });
         self.spawn_with(|a| async move { a.names.keep_namespaces(&a.endpoints, &a.datapath).await });
         self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
+        self.spawn(manager_outages::log(self.to_manager.connected()));
         let keeper = self.credentials.keeper(
             credentials,
             &self.view,

@@ -87,7 +87,8 @@ impl IntoResponse for Fail {
         if e.request_id.is_empty() {
             e.request_id = format!("{:016x}", rand::random::<u64>());
         }
-        if e.code.http() >= 500 {
+        // Clients repeat such requests for as long as an outage lasts, and its cause has a line of its own.
+        if e.code.http() >= 500 && e.code != Code::Unavailable {
             tracing::warn!(request_id = %e.request_id, code = ?e.code, "request failed: {}", e.message);
         } else {
             tracing::debug!(request_id = %e.request_id, code = ?e.code, "request refused: {}", e.message);

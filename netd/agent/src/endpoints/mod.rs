@@ -384,6 +384,14 @@ impl Endpoints {
         Ok(group)
     }
 
+    /// Removes the endpoints of tasks whose namespaces a reboot has taken. Their runners attach those that still belong here.
+    pub(crate) fn remove_lost_tasks(&mut self) -> std::io::Result<()> {
+        let is_lost = |e: &Endpoint| e.slot.is_some() && e.owns_netns && matches!(e.netns.try_exists(), Ok(false));
+        let lost = self.all().iter().filter(|(_, e)| e.primary.is_none() && is_lost(e));
+        let lost: Vec<EndpointId> = lost.map(|(id, _)| id.clone()).collect();
+        lost.iter().try_for_each(|id| self.remove(id).map(drop))
+    }
+
     fn save(&mut self) -> std::io::Result<()> {
         self.extras_log.reset(None);
         self.stored.epoch = Some(rand::random());
