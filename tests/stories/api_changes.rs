@@ -42,11 +42,9 @@ impl Api {
         let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
         let mut stream = UnixStream::connect(&self.0)?;
         stream.set_read_timeout(Some(SETTLED))?;
-        let head = format!(
-            "{method} /v1/{path} HTTP/1.0\r\nhost: netd\r\ncontent-length: {}\r\n{headers}",
-            body.len()
-        );
-        stream.write_all(format!("{}\r\n\r\n{body}", head.trim_end()).as_bytes())?;
+        let head = format!("{method} /v1/{path} HTTP/1.0\r\nhost: netd\r\n{headers}");
+        let length = body.len();
+        stream.write_all(format!("{}\r\ncontent-length: {length}\r\n\r\n{body}", head.trim_end()).as_bytes())?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         let (head, body) = text.split_once("\r\n\r\n").context("the answer broke off")?;
@@ -115,6 +113,12 @@ fn put_and_delete_repeat(api: &Api, host: &Host) -> Result<()> {
         api.ok(&put)?;
         api.expect("412 exists", &put, "if-none-match: *")?;
         api.expect("409 exists", &put, FIRST_NETCTL)?;
+        api.expect(
+            "200",
+            &put,
+            "accept: application/json\r\ncontent-type: application/json",
+        )?;
+        api.expect("200", &put, &format!("{FIRST_NETCTL}\r\nx-trace: 1"))?;
         api.expect("409 exists", &format!("PUT {noun}s/twice {other}"), "")?;
         api.ok(&delete)?;
         api.ok(&delete)?;

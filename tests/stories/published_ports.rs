@@ -67,6 +67,13 @@ fn chosen_by_the_log_and_kept() {
         refused(client, &n1.at(30_000))?;
         let said = n1.netctl("service publish web auto:80")?.ok()?.all();
         ensure!(said.contains(":30004 on"), "the first one rests: {said}");
+        for (verb, count) in [("publish", 3), ("unpublish", 0)] {
+            n1.netctl(&format!("service {verb} web 8000-8002:9000-9002/udp --detach"))?
+                .ok()?;
+            let ports = tests::inspect_service(n1, "web")?.service.spec.publish;
+            let range = ports.iter().filter(|port| port.target >= 9000);
+            ensure!(range.count() == count, "{ports:?}");
+        }
         Ok(())
     });
 }

@@ -139,15 +139,16 @@ pub(crate) async fn check<F: Future<Output = Response>>(
 
 /// Whether these are the headers of netctl 0.1, whose `create` and `rm` rely on 409 and 404 for their exit codes.
 fn is_first_netctl(headers: &HeaderMap) -> bool {
-    let sent = [
-        ("host", "netd"),
-        ("accept", "application/json"),
-        ("content-type", "application/json"),
+    const IN_ORDER: [(&str, &[u8]); 3] = [
+        ("host", b"netd"),
+        ("content-type", b"application/json"),
+        ("accept", b"application/json"),
     ];
-    let never = ["user-agent", "accept-encoding", "connection"];
-    sent.iter()
-        .all(|(name, value)| headers.get(*name).is_some_and(|v| v == value))
-        && !never.iter().any(|name| headers.contains_key(*name))
+    let sent = Vec::from_iter(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
+    // netd itself has added the request's id.
+    let is_added = |(name, _): &(&str, &[u8])| ["content-length", "netd-request"].contains(name);
+    sent.strip_prefix(&IN_ORDER)
+        .is_some_and(|rest| rest.iter().all(is_added))
 }
 
 /// Gives a conflict the status 412 if its reason is the `failure` of the client's own condition, else 409.

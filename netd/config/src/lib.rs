@@ -9,6 +9,7 @@ mod atomic_file;
 mod dns;
 mod help;
 mod metrics;
+mod pasted;
 pub mod registry_url;
 #[cfg(test)]
 mod tests;
@@ -270,7 +271,8 @@ impl Config {
             };
             let bytes = std::fs::read(path).map_err(read)?;
             let text = model::text::decode(&bytes).map_err(|e| read(std::io::Error::other(e)))?;
-            table = text.parse::<toml::Table>().map_err(|source| ConfigError::Syntax {
+            let parsed = text.parse::<toml::Table>().or_else(|_| pasted::plain(&text).parse());
+            table = parsed.map_err(|source| ConfigError::Syntax {
                 path: path.into(),
                 source: Box::new(source),
             })?;

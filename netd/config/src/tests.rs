@@ -81,6 +81,25 @@ fn a_file_reads_the_same_however_it_was_saved() {
 }
 
 #[test]
+fn pasted_blanks_and_quotes_read_like_plain_ones() {
+    let want = load("[node]\nname = 'a'\nstate_dir = '/Bob’s\u{a0}disk'", &[]).unwrap();
+    for name in [
+        "name\u{a0}=\u{a0}\"a\"",
+        "\u{3000}name\u{202f}=\u{2009}'a'\u{a0}# Bob's",
+        "\u{feff}name\u{200b} = 'a'",
+        "name = “a”",
+        "name = „a“",
+        "name = “a\"",
+        "name = ‘a’",
+    ] {
+        let text = format!("[node]\u{a0}\n{name}\nstate_dir = \"/Bob’s\u{a0}disk\"");
+        assert_eq!(load(&text, &[]).unwrap(), want, "{name}");
+    }
+    let e = anyhow::Error::new(load("[node]\u{a0}\n\nname = “a", &[]).unwrap_err());
+    assert!(format!("{e:#}").contains("line 3"), "{e:#}");
+}
+
+#[test]
 fn what_netd_starts_with_may_be_wrong_all_the_same() {
     let faults = |text: &str| -> Vec<String> {
         let config = load(&format!("{text}\n[node]\nstate_dir = \"/nowhere\"\n"), &[]).unwrap();

@@ -6,6 +6,8 @@ use clap::CommandFactory;
 
 use super::*;
 
+mod manual;
+
 /// Packages with user-facing messages. Those below `netd` count too.
 const SOURCES: &[&str] = &[
     "clients/netctl",

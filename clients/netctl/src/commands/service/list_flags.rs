@@ -8,8 +8,24 @@ use model::{ApiError, Code, Name, PortSpec, ServiceSpec};
 
 use super::flags::{Pair, Ports, aliases::Alias, constraint, put, spread_key};
 
+pub(super) enum PortChange {
+    Add,
+    Remove,
+}
+
+impl PortChange {
+    pub(super) fn flags(self, ports: Vec<PortSpec>) -> ListFlags {
+        let mut flags = ListFlags::default();
+        match self {
+            PortChange::Add => flags.publish_add.push(Ports(ports)),
+            PortChange::Remove => flags.publish_rm.push(Ports(ports)),
+        }
+        flags
+    }
+}
+
 /// Each list has a flag to add an item and one to remove it.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Adding to and removing from lists (each may be repeated)")]
 pub(super) struct ListFlags {
     /// Set an environment variable.

@@ -9,6 +9,7 @@ use model::{
     spec::parse_ports,
 };
 
+use super::{list_flags::PortChange, update};
 use crate::{
     Run,
     context::{Context, WaitArgs},
@@ -21,7 +22,7 @@ pub(crate) struct Ports {
     /// Service name; may be omitted if only one service fits the port.
     service: Option<String>,
     /// Port, e.g. 80, 80:8080 (node port:task port), 53/udp, auto:80 (a free port in 30000-32767), 192.0.2.1:80,
-    /// eth0:80 or published=80,target=8080,mode=host.
+    /// 8000-8010, eth0:80 or published=80,target=8080,mode=host.
     port: Option<String>,
     /// Where the port is open: on every node, balanced over all tasks (ingress), or only on nodes with a task, reaching
     /// that task (host).
@@ -90,26 +91,35 @@ fn parse(port: &str) -> Result<PortSpec, ApiError> {
     })
 }
 
-/// Rejects port ranges. They need `service update`, which applies them atomically.
-fn no_range(ports: &Ports, flag: &str) -> Run {
-    let words = [&ports.service, &ports.port];
-    let Some(range) = words
-        .into_iter()
-        .flatten()
-        .find(|w| parse_ports(w).is_ok_and(|p| p.len() > 1))
-    else {
-        return Ok(());
+/// Changes a range of ports as `service update` does, all at once. Returns `false` if `ports` is no range.
+async fn change_range(cx: &Context, ports: &Ports, change: PortChange) -> Result<bool, ApiError> {
+    let word = ports.port.as_ref().or(ports.service.as_ref());
+    let range = word
+        .and_then(|word| parse_ports(word).ok())
+        .filter(|range| range.len() > 1);
+    let Some((word, range)) = word.zip(range) else {
+        return Ok(false);
     };
-    let service = ports.port.as_ref().and(ports.service.as_deref()).unwrap_or("NAME");
-    Err(ApiError::new(
-        Code::Invalid,
-        format!("{range} is a range of ports"),
-        format!("netctl service update {service} --publish-{flag} {range}"),
-    ))
+    let Some(service) = ports.port.as_ref().and(ports.service.as_ref()) else {
+        let message = format!("{word} is a range of ports, which needs the service's name");
+        return Err(ApiError::new(Code::Invalid, message, "netctl service ls"));
+    };
+    let range = range.into_iter().map(|port| ports.laid_over(port));
+    update::ports(
+        cx,
+        &service.parse()?,
+        range.collect::<Result<_, _>>()?,
+        change,
+        &ports.wait,
+    )
+    .await?;
+    Ok(true)
 }
 
 pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
-    no_range(&ports, "add")?;
+    if change_range(cx, &ports, PortChange::Add).await? {
+        return Ok(());
+    }
     let answer: PublishAnswer = cx.client.post("/v1/publish", &ports.request()?).await?;
     if ports.wait.detach {
         let sentence = format!(
@@ -135,7 +145,9 @@ pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {
 }
 
 pub(super) async fn unpublish(cx: &Context, ports: Ports) -> Run {
-    no_range(&ports, "rm")?;
+    if change_range(cx, &ports, PortChange::Remove).await? {
+        return Ok(());
+    }
     let answer: PublishAnswer = cx.client.post("/v1/unpublish", &ports.request()?).await?;
     if !ports.wait.detach {
         let mut progress = Progress::new(cx.out);

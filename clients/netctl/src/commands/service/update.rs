@@ -2,14 +2,14 @@
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, Name, PortSpec, ServiceSpec,
     api::{ChangeAnswer, Preview, Replace, ServiceView},
 };
 
 use super::{
     dry_run,
     flags::{FileListFlags, SpecFlags},
-    list_flags::{self, ListFlags},
+    list_flags::{self, ListFlags, PortChange},
     registry::RegistryFlags,
     run_lists::RunListFlags,
 };
@@ -81,6 +81,18 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     let done: ChangeAnswer = cx.client.post(&path, &body).await?;
     let sentence = format!("service {} updated", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
+}
+
+/// Publishes or unpublishes several ports in one update.
+pub(super) async fn ports(cx: &Context, name: &Name, ports: Vec<PortSpec>, change: PortChange, wait: &WaitArgs) -> Run {
+    let path = format!("/v1/services/{name}");
+    let view: ServiceView = cx.client.get(&path).await?;
+    let mut spec = view.service.spec.clone();
+    change.flags(ports).apply(name, &mut spec)?;
+    let body = Replace::new(&view.service, spec);
+    let done: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
+    let sentence = format!("service {name} updated");
+    settle(cx, wait, name, &done, &sentence, RolloutTarget::Update).await
 }
 
 /// Forces replacement of the tasks by making the spec differ from that at revision `seen`.
@@ -158,7 +170,6 @@ async fn settle(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use model::PortSpec;
 
     use super::*;
 
