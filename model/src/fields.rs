@@ -25,6 +25,10 @@ field_set! {
         #[since(0, 3)]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub further_addr_pools: Vec<Ipv4Net>,
+        /// Whether the log accepts names, constraints and templates that release 0.2 refuses. The leader sets it for the
+        /// first change that needs it.
+        #[since(0, 3)]
+        pub extended_syntax: bool,
     }
 }
 

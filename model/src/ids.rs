@@ -127,6 +127,11 @@ impl Name {
         self.0.contains('_')
     }
 
+    /// Whether it is a number or `tasks`, which release 0.2 cannot read.
+    pub fn is_task_prefix(&self) -> bool {
+        self.0 == "tasks" || self.0.bytes().all(|b| b.is_ascii_digit())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -148,11 +153,8 @@ impl FromStr for Name {
         if s.starts_with(['-', '_']) || s.ends_with(['-', '_']) {
             return bad("begins or ends with a hyphen or an underscore");
         }
-        if s.bytes().all(|b| b.is_ascii_digit()) {
-            return bad("is a number (slots are named by numbers)");
-        }
-        if s.eq_ignore_ascii_case("tasks") || s.eq_ignore_ascii_case("localhost") {
-            return bad("is a reserved word");
+        if s.eq_ignore_ascii_case("localhost") {
+            return bad("is reserved: resolvers answer it with the client's own address");
         }
         Ok(Name(s.to_ascii_lowercase()))
     }

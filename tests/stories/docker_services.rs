@@ -148,13 +148,19 @@ fn bad_requests_are_refused(n1: &Host) -> Result<()> {
         ("--name web", "service web already exists"),
         ("--name a.b", "valid as a DNS name component"),
         ("-p 8080:1", "port '8080' is already in use by service 'web'"),
-        ("--constraint colour==red", "nothing that a node has"),
-        ("--reserve-cpu 9999", "can reserve 9999 CPUs"),
-        ("--mount type=bind,source=/nosuch,target=/x", "cannot mount /nosuch"),
         ("--network ingress", "cannot be explicitly attached"),
     ] {
         let refusal = docker(n1, &format!("{CREATE} -d {flags} lab:1 true"))?;
         ensure!(refusal.code == 1 && refusal.stderr.contains(text), "{refusal:?}");
+    }
+    for (flags, text) in [
+        ("--constraint colour==red", "nothing that a node has"),
+        ("--reserve-cpu 9999", "can reserve 9999 CPUs"),
+        ("--mount type=bind,source=/nosuch,target=/x", "cannot mount /nosuch"),
+    ] {
+        let warned = docker(n1, &format!("{CREATE} -d --name doubtful {flags} lab:1 true"))?;
+        ensure!(warned.code == 0 && warned.stderr.contains(text), "{warned:?}");
+        ok(n1, "service rm doubtful")?;
     }
     ensure!(
         docker(n1, "secret rm key")?

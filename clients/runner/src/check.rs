@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use model::{
-    api::{CheckVerdict, TaskCheck},
+    api::{CheckAnswer, CheckVerdict, TaskCheck},
     spec::{MountKind, RunSpec},
 };
 use tokio::sync::Semaphore;
@@ -24,7 +24,7 @@ pub(crate) struct TaskChecker {
 }
 
 impl TaskChecker {
-    pub(crate) async fn check(self, task: TaskCheck) -> CheckVerdict {
+    pub(crate) async fn check(self, task: TaskCheck) -> CheckAnswer {
         let permit = THREADS.acquire().await;
         let checked = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -32,19 +32,25 @@ impl TaskChecker {
         });
         match checked.await {
             Ok(Ok(task)) if task.run.image.is_some() && !task.skip_image => image(&self.engine, &task).await,
-            Ok(Ok(_)) => CheckVerdict::Fits { image: None },
-            Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) },
-            Err(_) => CheckVerdict::Unknown,
+            Ok(Ok(_)) => CheckVerdict::Fits { image: None }.into(),
+            Ok(Err(e)) => CheckVerdict::Refused { why: why(e.as_ref()) }.into(),
+            Err(_) => CheckVerdict::Unknown.into(),
         }
     }
 }
 
-async fn image(engine: &Engine, task: &TaskCheck) -> CheckVerdict {
+async fn image(engine: &Engine, task: &TaskCheck) -> CheckAnswer {
     let auth = task.registry_auth.as_ref().map(|auth| auth.0.as_slice());
-    match engine.check(&task.run, &task.command, &task.env, auth).await {
-        ImageCheck::Fits { pinned } => CheckVerdict::Fits { image: pinned },
-        ImageCheck::Refused(why) => CheckVerdict::Refused { why },
-        ImageCheck::Unknown => CheckVerdict::Unknown,
+    match engine
+        .check(&task.run, &task.command, &task.env, auth, task.wants_platforms)
+        .await
+    {
+        ImageCheck::Fits { pinned, platforms } => CheckAnswer {
+            verdict: CheckVerdict::Fits { image: pinned },
+            platforms,
+        },
+        ImageCheck::Refused(why) => CheckVerdict::Refused { why }.into(),
+        ImageCheck::Unknown => CheckVerdict::Unknown.into(),
     }
 }
 

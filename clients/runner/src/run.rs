@@ -1,6 +1,7 @@
 //! The identity of one start of a container.
 
 use std::{
+    collections::BTreeMap,
     hash::{BuildHasher, RandomState},
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -14,6 +15,9 @@ const ID_LENGTH: usize = 25;
 pub(crate) struct Run {
     pub(crate) details: TaskRun,
     state: TaskState,
+    /// Its generic resources by kind: names, or one number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) resources: BTreeMap<String, Vec<String>>,
 }
 
 impl Run {
@@ -31,6 +35,7 @@ impl Run {
         Some(Run {
             details,
             state: TaskState::New,
+            resources: BTreeMap::new(),
         })
     }
 
@@ -43,16 +48,16 @@ impl Run {
     /// Swarm's form, by which tools recognise a task.
     pub(crate) fn container_name(&self, task: &Assignment) -> String {
         let slot = task.ids.clone().unwrap_or_default().slot;
-        format!("{}.{slot}.{}", task.service, self.details.id)
+        format!("{}.{slot}.{}", service_name(task), self.details.id)
     }
 
-    /// Puts the id into the task's templates, and adds Swarm's labels.
+    /// Puts the id into the task's templates, and adds Swarm's labels and variables.
     pub(crate) fn complete(&self, task: &mut Assignment) {
         let (id, ids) = (&self.details.id, task.ids.clone().unwrap_or_default());
         let labels = [
             ("node.id", ids.node.clone()),
             ("service.id", ids.service.clone()),
-            ("service.name", task.service.to_string()),
+            ("service.name", service_name(task).to_owned()),
             ("task", String::new()),
             ("task.id", id.clone()),
             ("task.name", self.container_name(task)),
@@ -64,9 +69,17 @@ impl Run {
             options.chain([&mut mount.source, &mut mount.target])
         });
         for text in task.env.values_mut().chain(&mut task.hostname).chain(of_mounts) {
-            *text = text.replace(TaskIds::RUN_PLACEHOLDER, id);
+            *text = TaskIds::insert_run(text, id);
+        }
+        for (kind, values) in &self.resources {
+            let name = format!("DOCKER_RESOURCE_{}", kind.to_uppercase());
+            task.env.insert(name, values.join(","));
         }
     }
+}
+
+fn service_name(task: &Assignment) -> &str {
+    task.details.spelling.as_deref().unwrap_or(task.service.as_str())
 }
 
 pub(crate) fn unix_ms() -> u64 {

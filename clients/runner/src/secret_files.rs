@@ -1,6 +1,7 @@
 //! The secrets and configs of tasks, as files on a tmpfs that only root may enter.
 //!
 //! Each task has a folder there. It outlives netd-run and the task's restarts, which therefore need no manager.
+//! Only files with the id of a container's run are fetched for each start.
 
 use std::{
     collections::BTreeSet,
@@ -47,6 +48,9 @@ pub(crate) struct PreparedFiles {
     pub(crate) registry_auth: Option<Payload>,
     /// See [`origin`].
     origin: Value,
+    /// The only run that they serve.
+    #[serde(default)]
+    run: Option<String>,
 }
 
 #[derive(Debug)]
@@ -83,18 +87,22 @@ impl SecretFiles {
     }
 
     /// Fetches and writes a task's files, unless an earlier start has.
-    pub(crate) async fn prepare(&self, task: &Assignment) -> Result<PreparedFiles, PrepareError> {
+    pub(crate) async fn prepare(&self, task: &Assignment, run: Option<String>) -> Result<PreparedFiles, PrepareError> {
         if task.run.secrets.is_empty() && task.run.configs.is_empty() && task.run.registry_secret.is_none() {
             return Ok(PreparedFiles::default());
         }
-        if let Some(kept) = self.kept(task) {
+        if let Some(kept) = self.kept(task).filter(|kept| kept.run.is_none() || kept.run == run) {
             return Ok(kept);
         }
-        let files = self.fetch(task).await.map_err(|e| PrepareError {
+        let (fetched, run) = match self.fetch(task, None).await {
+            Ok(files) if files.per_run => (self.fetch(task, run.as_deref()).await, run),
+            fetched => (fetched, None),
+        };
+        let files = fetched.map_err(|e| PrepareError {
             why: format!("cannot fetch its secrets and configs: {e}"),
             retryable: e.retryable,
         })?;
-        self.write(task, files).map_err(|e| {
+        self.write(task, files, run).map_err(|e| {
             self.remove(&task.id);
             let why = format!(
                 "cannot put its secrets and configs on a tmpfs at {}: {e}",
@@ -111,8 +119,9 @@ impl SecretFiles {
         (whole && kept.origin == origin(task)).then_some(kept)
     }
 
-    async fn fetch(&self, task: &Assignment) -> Result<TaskFiles, ApiError> {
-        let path = format!("/v1/tasks/{}/files?generation={}", task.id, task.generation);
+    async fn fetch(&self, task: &Assignment, run: Option<&str>) -> Result<TaskFiles, ApiError> {
+        let run = run.map(|id| format!("&run={id}")).unwrap_or_default();
+        let path = format!("/v1/tasks/{}/files?generation={}{run}", task.id, task.generation);
         let end = Instant::now() + PATIENCE;
         let _room = self.room.acquire().await;
         loop {
@@ -124,7 +133,7 @@ impl SecretFiles {
     }
 
     /// Touches only memory, so it runs on the runtime's thread. That also keeps two tasks from mounting at once.
-    fn write(&self, task: &Assignment, fetched: TaskFiles) -> io::Result<PreparedFiles> {
+    fn write(&self, task: &Assignment, fetched: TaskFiles, run: Option<String>) -> io::Result<PreparedFiles> {
         self.mount()?;
         self.remove(&task.id);
         let folder = self.folder.canonicalize()?.join(task.id.as_str());
@@ -148,6 +157,7 @@ impl SecretFiles {
             mounts,
             registry_auth: fetched.registry_auth,
             origin: origin(task),
+            run,
         };
         fs::write(folder.join(MANIFEST), serde_json::to_vec(&prepared)?)?;
         Ok(prepared)

@@ -141,6 +141,9 @@ pub struct TaskFiles {
     /// The content of `run.registry_secret`, for the runner alone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub registry_auth: Option<Payload>,
+    /// Whether a template uses the id of the container's run. Fetch the files for each run then, with `run=ID`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub per_run: bool,
 }
 
 /// A file to show to a task.

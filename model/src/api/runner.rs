@@ -21,7 +21,7 @@ pub fn runner_socket(run_dir: &Path, runner: &str) -> PathBuf {
 pub enum RunnerRequest {
     /// Runs a command in a task. The answer is [`super::Done`]; then both sides send [`super::ExecFrame`]s.
     Exec { task: EndpointId, exec: Exec },
-    /// Asks whether this node could start such a task. The answer is a [`super::CheckVerdict`].
+    /// Asks whether this node could start such a task. The answer is a [`super::CheckAnswer`].
     Check(Box<TaskCheck>),
 }
 

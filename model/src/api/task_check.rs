@@ -1,6 +1,6 @@
 //! The question whether a node could start a service's tasks, and its runner's answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -18,11 +18,30 @@ pub struct TaskCheck {
     pub env: BTreeMap<String, String>,
     /// Leaves the image unchecked and unpinned.
     pub skip_image: bool,
+    /// Asks for the image's platforms. A node of another platform then does not pull the image.
+    pub wants_platforms: bool,
     pub run: Box<RunSpec>,
     pub limits: Limits,
 }
 
 /// A runner's answer to a [`TaskCheck`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckAnswer {
+    #[serde(flatten)]
+    pub verdict: CheckVerdict,
+    /// The platforms that the registry lists for the image; empty: unknown.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub platforms: BTreeSet<String>,
+}
+
+impl From<CheckVerdict> for CheckAnswer {
+    fn from(verdict: CheckVerdict) -> CheckAnswer {
+        let platforms = BTreeSet::new();
+        CheckAnswer { verdict, platforms }
+    }
+}
+
+/// Whether the node could start the tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
 pub enum CheckVerdict {

@@ -52,6 +52,22 @@ impl TaskIds {
     /// Stands for the id of the run in an assignment's environment, host name and mounts. The runner replaces it.
     pub const RUN_PLACEHOLDER: &str = "{{.Task.ID}}";
 
+    /// Like [`TaskIds::RUN_PLACEHOLDER`], for the character at `index` of the id: `{{.Task.ID 0}}`.
+    pub fn run_character_placeholder(index: usize) -> String {
+        format!("{{{{.Task.ID {index}}}}}")
+    }
+
+    /// Replaces the placeholders in `text` with the id of a run.
+    pub fn insert_run(text: &str, id: &str) -> String {
+        let whole = text.replace(Self::RUN_PLACEHOLDER, id);
+        if !whole.contains("{{") {
+            return whole;
+        }
+        id.chars().enumerate().fold(whole, |text, (index, character)| {
+            text.replace(&Self::run_character_placeholder(index), &character.to_string())
+        })
+    }
+
     /// A slot as Swarm counts it: from 0 in a job, and always 0 in a global service.
     pub fn swarm_slot(spec: &ServiceSpec, slot: u32) -> u32 {
         match spec.mode {

@@ -1,10 +1,10 @@
 //! Requests and answers about tasks: what runs, and what an orchestrator is to run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{DockerNetwork, TaskIds, TaskRun};
+use super::{DockerNetwork, GenericResource, TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
@@ -279,6 +279,27 @@ pub struct Assignment {
     /// Present with an image. The runner then replaces `{{.Task.ID}}` in `env`, `hostname` and the mounts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ids: Option<Box<TaskIds>>,
+    /// Further settings, which most tasks lack.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub details: Box<TaskDetails>,
+}
+
+/// Rare parts of an [`Assignment`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TaskDetails {
+    /// Name of the service for containers and their labels, if it has capitals.
+    pub spelling: Option<String>,
+    /// Variables of the image that the container does not get.
+    pub unset_env: BTreeSet<String>,
+    /// The entries of `run.hosts` that stand for the host. They end with the node's address.
+    pub gateway_hosts: BTreeSet<String>,
+    /// Reserved generic resources by kind. The runner chooses `count` of the `names` that no other task has.
+    pub resources: BTreeMap<String, GenericResource>,
+    /// Why the task must be rejected: one of its templates has failed.
+    pub invalid: Option<String>,
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! Parts of an image reference, `[REGISTRY/]NAME[:TAG][@DIGEST]`.
+//! Parts of an image reference, `[REGISTRY/]NAME[:TAG][@DIGEST]`, and an image's platforms.
+
+use std::collections::BTreeSet;
 
 /// The registry of images that name none.
 pub const DOCKER_HUB: &str = "docker.io";
@@ -22,6 +24,30 @@ pub fn server(address: &str) -> &str {
     match address.split_once('/').map_or(address, |(host, _)| host) {
         "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,
         host => host,
+    }
+}
+
+/// `OS/ARCHITECTURE`. Returns `None` for the entry that registries list for an image's attestations.
+pub fn platform(os: &str, architecture: &str) -> Option<String> {
+    (architecture != "unknown").then(|| format!("{os}/{architecture}"))
+}
+
+/// Whether a machine runs an image with these platforms. An empty set or part matches any.
+pub fn runs_on(platforms: &BTreeSet<String>, os: &str, architecture: &str) -> bool {
+    let fits = |platform: &String| {
+        let (wanted_os, wanted) = platform.split_once('/').unwrap_or_default();
+        (wanted_os.is_empty() || wanted_os == os)
+            && (wanted.is_empty() || kernel_architecture(wanted) == kernel_architecture(architecture))
+    };
+    platforms.is_empty() || platforms.iter().any(fits)
+}
+
+/// Maps the architecture names of images to the kernel's.
+pub fn kernel_architecture(name: &str) -> &str {
+    match name {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
     }
 }
 

@@ -118,6 +118,22 @@ json! {
         #[doc(hidden)]
         #[cfg_attr(feature = "schema", schemars(skip))]
         pub example: Vec<String>,
+        /// Platforms of the image, such as `linux/arm64`. Tasks run only on such nodes. netd fills them in when it pins
+        /// the image. Default: any.
+        #[since(0, 3)]
+        pub platforms: BTreeSet<String>,
+        /// Places tasks as Swarm does: values of constraints match in any case, and limits exclude no small machine.
+        #[since(0, 3)]
+        pub swarm_placement: bool,
+        /// Amounts that each container reserves of its engine's `node-generic-resources`, by kind.
+        #[since(0, 3)]
+        pub generic_resources: BTreeMap<String, u64>,
+        /// Names that stand for the task's host in its `/etc/hosts`: Docker's `host-gateway`.
+        #[since(0, 3)]
+        pub gateway_hosts: BTreeSet<String>,
+        /// Variables of the image that the containers do not get.
+        #[since(0, 3)]
+        pub unset_env: BTreeSet<String>,
     }
 }
 

@@ -126,6 +126,18 @@ impl ServiceSpec {
     /// The runner of services that name none.
     pub const DEFAULT_RUNNER: &str = "netd-run";
 
+    /// Annotation with the service's name as its user wrote it, if that has capitals. Containers, their labels and
+    /// templates use it.
+    pub const SPELLING: &str = "netd.name";
+
+    /// The name with the capitals of [`ServiceSpec::SPELLING`].
+    pub fn spelling<'a>(&'a self, name: &'a Name) -> &'a str {
+        let typed = self.annotations.get(Self::SPELLING).map(String::as_str);
+        typed
+            .filter(|typed| typed.eq_ignore_ascii_case(name.as_str()))
+            .unwrap_or(name.as_str())
+    }
+
     /// `run`, or its default.
     pub fn run(&self) -> &RunSpec {
         static PLAIN: LazyLock<RunSpec> = LazyLock::new(RunSpec::default);
@@ -161,6 +173,9 @@ impl ServiceSpec {
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
             || !self.run().runs_like(new.run())
+            || self.fields.generic_resources != new.fields.generic_resources
+            || self.fields.gateway_hosts != new.fields.gateway_hosts
+            || self.fields.unset_env != new.fields.unset_env
             || lead_elsewhere(&self.publish, &new.publish)
     }
 

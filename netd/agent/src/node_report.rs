@@ -42,6 +42,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             holds: holding.borrow_and_update().clone(),
             machine: hardware::describe(addresses.borrow_and_update().data_path),
             datapath: agent.datapath.chosen().why.clone(),
+            engine: runners.engine().map(Box::new),
             // Tasks that run here go on without a runner.
             idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|e| e.slot.is_some()),
         });

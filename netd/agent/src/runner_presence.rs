@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::{Name, ServiceSpec};
+use model::{Name, ServiceSpec, api::EngineDescription};
 use tokio::sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
@@ -39,6 +39,7 @@ pub(crate) fn missing_runner_hint(runner: &RunnerName) -> &'static str {
 #[derive(Debug, Clone)]
 pub struct Runners {
     states: Arc<watch::Sender<BTreeMap<RunnerName, RunnerState>>>,
+    engine: Arc<watch::Sender<Option<EngineDescription>>>,
     /// Until then, any runner may still be reconnecting after netd's start.
     first_deadline: Instant,
 }
@@ -65,6 +66,7 @@ impl Default for Runners {
     fn default() -> Runners {
         Runners {
             states: Arc::new(watch::Sender::new(BTreeMap::new())),
+            engine: Arc::default(),
             first_deadline: Instant::now() + MISSING_AFTER,
         }
     }
@@ -100,6 +102,17 @@ impl Runners {
         });
     }
 
+    /// Replaces the description of this node's Docker engine.
+    pub fn set_engine(&self, engine: EngineDescription) {
+        if self.engine.send_replace(Some(engine.clone())) != Some(engine) {
+            self.states.send_modify(|_| {});
+        }
+    }
+
+    pub(crate) fn engine(&self) -> Option<EngineDescription> {
+        self.engine.borrow().clone()
+    }
+
     pub fn any_connected(&self) -> bool {
         self.states.borrow().values().any(|state| state.connections > 0)
     }
@@ -108,7 +121,7 @@ impl Runners {
         self.states.borrow().values().flat_map(|s| s.problems.clone()).collect()
     }
 
-    /// Notifies when a runner connects, disconnects or has other problems.
+    /// Notifies when a runner connects, disconnects, has other problems or describes another engine.
     pub(crate) fn changes(&self) -> watch::Receiver<BTreeMap<RunnerName, RunnerState>> {
         self.states.subscribe()
     }

@@ -16,7 +16,7 @@ pub(crate) async fn answer(config: Config, task: Box<TaskCheck>, reply: oneshot:
     let answer = match runner_socket::ask(&config, None, &RunnerRequest::Check(task), LIMIT).await {
         Ok(verdict) => NodeAnswer::Verdict(verdict),
         Err(e) if e.reason == "no_socket" => NodeAnswer::NotHere,
-        Err(_) => NodeAnswer::Verdict(CheckVerdict::Unknown),
+        Err(_) => NodeAnswer::Verdict(CheckVerdict::Unknown.into()),
     };
     let _ = reply.send(answer);
 }

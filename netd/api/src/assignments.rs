@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use axum::extract::{Path, State};
 use cluster::files::TaskContext;
 use model::{
-    EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{Assignment, Assignments, CallerRole, DockerNetwork, Done, RunnerStatus, TaskStatus},
+    Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
+    api::{
+        Assignment, Assignments, CallerRole, DockerNetwork, Done, EngineDescription, GenericResource, RunnerStatus,
+        TaskDetails, TaskStatus,
+    },
     intent::{ObjectKey, Service},
     spec::Limits,
 };
@@ -121,6 +124,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         spec,
         slot,
         node: me,
+        run: None,
     };
     let ids = task.ids().map(Box::new);
     let mut run = Box::new(spec.run().clone());
@@ -130,6 +134,10 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         further
             .chain([&mut mount.source])
             .for_each(|text| *text = task.fill(text));
+    }
+    let address = intent.nodes.get(&me).and_then(|node| node.machine.address);
+    for name in &spec.fields.gateway_hosts {
+        run.hosts.entry(name.clone()).or_default().extend(address);
     }
     Assignment {
         id: EndpointId::task(name, slot),
@@ -157,6 +165,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         limits: spec.limits,
         run,
         ids,
+        details: Box::new(details(&task)),
     }
 }
 
@@ -165,6 +174,24 @@ fn docker_network(intent: &Intent, name: &Name) -> Option<DockerNetwork> {
         request: intent.fields.networks.get(name)?.docker_network.clone()?,
         id: intent.meta(&ObjectKey::Network(name.clone())).id,
     })
+}
+
+fn details(task: &TaskContext<'_>) -> TaskDetails {
+    let (fields, mut details) = (&task.spec.fields, TaskDetails::default());
+    let spelling = task.spec.spelling(task.service);
+    details.spelling = (spelling != task.service.as_str()).then(|| spelling.to_owned());
+    details.unset_env.clone_from(&fields.unset_env);
+    details.gateway_hosts.clone_from(&fields.gateway_hosts);
+    details.invalid = task.check_settings().err().map(|e| e.message);
+    for (kind, &count) in &fields.generic_resources {
+        let engine = EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations);
+        let names = engine
+            .and_then(|mut engine| engine.resources.remove(kind))
+            .unwrap_or_default()
+            .names;
+        details.resources.insert(kind.clone(), GenericResource { count, names });
+    }
+    details
 }
 
 fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
@@ -191,5 +218,22 @@ pub(crate) async fn runner_status(
     let name: Name = segment(path)?;
     let runner = (name.as_str() != ServiceSpec::DEFAULT_RUNNER).then_some(name);
     d.runners.set_problems(&runner, &status.problems);
+    Ok(Answer(Done {}))
+}
+
+pub(crate) async fn describe_engine(
+    State(d): State<ApiState>,
+    Body(engine): Body<EngineDescription>,
+) -> Result<Answer<Done>, Fail> {
+    let (bytes, most) = (engine.to_annotation().len(), EngineDescription::MAX_BYTES);
+    if bytes > most {
+        let message = format!("the engine's labels, plug-ins and resources have {bytes} bytes, more than {most}");
+        return Err(Fail::new(
+            Code::Invalid,
+            message,
+            "use fewer or shorter labels in daemon.json",
+        ));
+    }
+    d.runners.set_engine(engine);
     Ok(Answer(Done {}))
 }

@@ -141,6 +141,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/tasks/{id}/exec", Here, Operate, exec::exec, "Run a command in a task of any node"),
         route("PUT /v1/tasks/{id}/status", Here, Operate, assignments::task_status, "Report the state of a task"),
         route("PUT /v1/runners/{name}/status", Here, Operate, assignments::runner_status, "Report a runner's problems"),
+        route("PUT /v1/engine", Here, Operate, assignments::describe_engine, "Describe this node's Docker engine"),
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
         route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
         route("GET /v1/endpoints/{id}", Here, Read, endpoints::one, "One endpoint"),

@@ -1,7 +1,9 @@
 //! Checks how a service's tasks run before it enters the log, and pins its image.
 
-use model::{ApiError, Name, ServiceSpec, api::TaskCheck};
+use cluster::state::{check_run, extended_syntax};
+use model::{ApiError, Name, Release, ServiceSpec, api::TaskCheck};
 use netd_lifecycle::ClusterMember;
+use netd_manager::without_binds;
 
 use crate::answer::Fail;
 
@@ -10,6 +12,8 @@ use crate::answer::Fail;
 pub(crate) struct CheckQuery {
     /// Whether to check the image and pin it to its digest. Default: true.
     resolve_image: Option<bool>,
+    /// Whether to refuse a container's relative mount path, and a bind source that no eligible node has. Default: true.
+    check_mounts: Option<bool>,
 }
 
 /// For a `PUT`. If the service exists, the request is a repeat or a conflict, and no node is asked.
@@ -26,6 +30,9 @@ pub(crate) async fn before_create(
     if let Some(pinned) = had.run().image.as_ref().filter(|image| pins(image, spec)) {
         spec.run_mut().image = Some(pinned.clone());
     }
+    if spec.run().image == had.run().image && spec.fields.platforms.is_empty() {
+        spec.fields.platforms.clone_from(&had.fields.platforms);
+    }
     Ok(())
 }
 
@@ -40,12 +47,26 @@ pub(crate) async fn before_update(
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
         return Ok(());
     }
-    cluster::state::check_run(spec).map_err(ApiError::from)?;
+    if query.check_mounts == Some(false) {
+        check_run(&extended_syntax::reduced(spec)).map_err(ApiError::from)?;
+        task = without_binds(&task);
+    } else {
+        check_run(&extended_syntax::without_templates(spec)).map_err(ApiError::from)?;
+    }
+    let m = c.manager()?;
     task.skip_image = query.resolve_image == Some(false);
-    let image = c.manager()?.check_task(name, spec, task).await?;
+    let is_new = !task.skip_image && spec.run().image != had.run().image;
+    let wants_platforms = is_new && m.require_fields(Release(0, 3), "platforms").is_ok();
+    task.wants_platforms = wants_platforms;
+    let resolved = m.check_task(name, spec, task).await?;
     // A node may add a digest, but not name another image.
-    if let Some(pinned) = image.filter(|image| pins(image, spec)) {
+    if let Some(pinned) = resolved.pinned.filter(|image| pins(image, spec)) {
         spec.run_mut().image = Some(pinned);
+    }
+    // The former image's platforms say nothing about this one.
+    let stale = spec.run().image != had.run().image && spec.fields.platforms == had.fields.platforms;
+    if wants_platforms && (stale || !resolved.platforms.is_empty()) {
+        spec.fields.platforms = resolved.platforms;
     }
     Ok(())
 }

@@ -27,22 +27,25 @@ pub(crate) const PATH: &str = "/internal/task-files/{id}";
 pub(crate) struct FilesQuery {
     /// The `generation` of the task's assignment.
     generation: u64,
+    /// The id of the container's run, for `{{.Task.ID}}`. Send it only after an answer with `per_run`.
+    run: Option<EndpointId>,
 }
 
 pub(crate) async fn for_runner(
     State(d): State<ApiState>,
     path: Path<String>,
-    Query(FilesQuery { generation }): Query<FilesQuery>,
+    Query(FilesQuery { generation, run }): Query<FilesQuery>,
 ) -> Result<Answer<TaskFiles>, Fail> {
     let id: EndpointId = segment(path)?;
     let c = d.cluster()?;
     placed_task(&c.intent(), c.me, &id, generation)?;
     let files = match c.manager_now() {
-        Some(m) => deliver(&m, c.me, &id, generation),
+        Some(m) => deliver(&m, c.me, &id, generation, run),
         None => {
+            let run = run.map(|run| format!("&run={run}")).unwrap_or_default();
             from_manager(
                 &c,
-                &format!("{}?generation={generation}", PATH.replace("{id}", id.as_str())),
+                &format!("{}?generation={generation}{run}", PATH.replace("{id}", id.as_str())),
             )
             .await
         }
@@ -63,15 +66,21 @@ pub(crate) async fn for_node(
     State(d): State<ApiState>,
     Extension(caller): Extension<Caller>,
     path: Path<String>,
-    Query(FilesQuery { generation }): Query<FilesQuery>,
+    Query(FilesQuery { generation, run }): Query<FilesQuery>,
 ) -> Result<Answer<TaskFiles>, Fail> {
     let node = caller.node.ok_or_else(|| not_offered(PATH))?;
     let c = d.cluster()?;
     let m = c.manager()?;
-    Ok(Answer(deliver(&m, node, &segment(path)?, generation)?))
+    Ok(Answer(deliver(&m, node, &segment(path)?, generation, run)?))
 }
 
-fn deliver(m: &Manager, node: NodeId, id: &EndpointId, generation: u64) -> Result<TaskFiles, ApiError> {
+fn deliver(
+    m: &Manager,
+    node: NodeId,
+    id: &EndpointId,
+    generation: u64,
+    run: Option<EndpointId>,
+) -> Result<TaskFiles, ApiError> {
     let (files, intent) = m.store.with(|state| (state.files().clone(), state.intent()));
-    files.deliver(&intent, node, id, generation)
+    files.deliver(&intent, node, id, generation, run.as_ref().map(EndpointId::as_str))
 }

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use cluster::{
-    state::{Applied, Command, Note, State},
-    view::{Release, fields_known_to_all, known_to_managers, name_known_to_all},
+    state::{Applied, Command, Note, State, extended_syntax},
+    view::{Release, fields_known_to_all, known_to_all, known_to_managers, name_known_to_all, some_run_older},
 };
 use model::{ApiError, Code};
 
@@ -87,6 +87,28 @@ impl Manager {
         }
     }
 
+    /// Checks the templates in a command, and switches the extended syntax on if it is the first to need that.
+    async fn allow_syntax(&self, command: &Command) -> Result<(), ApiError> {
+        let (intent, files) = self.store.with(|state| (state.intent(), state.files().clone()));
+        let needed = extended_syntax::needed_by(&intent, &files, command)?;
+        let Some(what) = needed.filter(|_| !intent.fields.cluster.extended_syntax) else {
+            return Ok(());
+        };
+        self.require_fields(Release(0, 3), &what)?;
+        self.store.with(State::clone).try_with_extended_syntax(command)?;
+        // Under an id of its own, so that a repeat of the request finds its commands under theirs.
+        self.propose_as(None, extended_syntax::switch()).await.map(drop)
+    }
+
+    /// Refuses `what` unless the gate lets the named fields of a release pass.
+    pub fn require_fields(&self, release: Release, what: &str) -> Result<(), ApiError> {
+        let (intent, facts) = (self.node.intent(), self.node.facts());
+        match self.store.with(State::fields_release) >= Some(release) && !some_run_older(&intent, &facts, release) {
+            true => Ok(()),
+            false => known_to_all(&intent, &facts, release, what),
+        }
+    }
+
     /// Adds the object's entity tag if `tags` has its version. `apply` must not depend on stamps.
     fn resolve_version(&self, mut tags: Vec<String>, command: &Command) -> Vec<String> {
         let current = self.store.with(|state| {
@@ -132,8 +154,13 @@ impl Manager {
         if let Some(first) = remembered() {
             return first;
         }
-        let checked = |command| Ok(self.check_releases(&command).map(|()| command)?);
-        let command = match (prepare.await.and_then(checked), condition) {
+        let checked = async {
+            let command = prepare.await?;
+            self.check_releases(&command)?;
+            self.allow_syntax(&command).await?;
+            Ok::<_, E>(command)
+        };
+        let command = match (checked.await, condition) {
             // A concurrent try of this request may have overtaken the checks.
             (Err(e), _) => return remembered().unwrap_or(Err(e)),
             (Ok(command), Condition::Tags(tags)) => Command::IfMatch {

@@ -9,6 +9,7 @@ mod change;
 mod cluster_tasks;
 mod dispatcher;
 mod dispatcher_backend;
+mod engines;
 mod intent_notices;
 mod jobs;
 mod key_rotation;
@@ -69,6 +70,7 @@ pub use dispatcher::{Leader, ReceivedReport};
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::{REQUEST, RequestId};
+pub use task_check::{ResolvedImage, without_binds};
 
 /// How long a living node has to answer a question.
 const ASK: Duration = Duration::from_secs(3);

@@ -83,6 +83,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         if let Err(e) = machines(&m, &intent).await {
             tracing::warn!("cannot record a node's machine details: {}", e.message);
         }
+        if let Err(e) = crate::engines::record(&m, &intent).await {
+            tracing::warn!("cannot record a node's Docker engine: {}", e.message);
+        }
         if let Err(e) = names(&m, &intent, &facts).await {
             tracing::warn!("cannot record a node's new hostname: {}", e.message);
         }

@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::placement::constraint::Constraint;
+use cluster::placement::nodes_within_constraints;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
-    api::{CallerRole, CheckVerdict, TaskCheck},
+    api::{CallerRole, CheckAnswer, CheckVerdict, TaskCheck},
     hint,
     intent::{Availability, Node, Role},
     spec::MountKind,
@@ -26,28 +26,36 @@ const MAX_IN_FLIGHT: usize = 32;
 
 type Nodes<'a> = Vec<(NodeId, &'a Node)>;
 
+/// What a trusted node has learnt from the image's registry.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ResolvedImage {
+    /// The image with its digest.
+    pub pinned: Option<String>,
+    /// Empty: unknown.
+    pub platforms: BTreeSet<String>,
+}
+
 /// The answer of a group of nodes.
 enum Outcome {
-    Fits(Option<String>),
+    Fits(ResolvedImage),
     Unsure,
     /// The first hostname and its reason; `None` if no node has netd-run.
     Refused(Option<(String, String)>),
 }
 
 impl Manager {
-    /// Returns the image with its digest, if a trusted node has resolved it.
     pub async fn check_task(
         &self,
         name: &Name,
         spec: &ServiceSpec,
         mut task: TaskCheck,
-    ) -> Result<Option<String>, ApiError> {
+    ) -> Result<ResolvedImage, ApiError> {
         let auth = self.store.with(|state| state.files().registry_auth(spec))?;
         task.registry_auth = auth.filter(|_| checks_image(&task));
         let intent = self.node.intent();
-        let mut nodes = large_enough(eligible(&intent, spec), spec)?;
+        let mut nodes = large_enough(eligible(&intent, name, spec), spec)?;
         if spec.runner.is_some() {
-            return Ok(None);
+            return Ok(ResolvedImage::default());
         }
         let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
         nodes.retain(|(id, _)| living.contains(id));
@@ -72,7 +80,7 @@ impl Manager {
         trusted: Nodes<'_>,
         others: Nodes<'_>,
         managers: Nodes<'_>,
-    ) -> Result<Option<String>, ApiError> {
+    ) -> Result<ResolvedImage, ApiError> {
         let end = Instant::now() + LIMIT;
         let first = self.first_fit(trusted, task.clone(), end).await;
         if let Outcome::Fits(image) = first {
@@ -104,10 +112,11 @@ impl Manager {
                 return Outcome::Unsure;
             };
             match answer {
-                Some(Ok((_, Ok(NodeAnswer::Verdict(CheckVerdict::Fits { image }))))) => return Outcome::Fits(image),
-                Some(Ok((hostname, Ok(NodeAnswer::Verdict(CheckVerdict::Refused { why }))))) => {
-                    refusals.push((hostname, why))
-                }
+                Some(Ok((hostname, Ok(NodeAnswer::Verdict(CheckAnswer { verdict, platforms }))))) => match verdict {
+                    CheckVerdict::Fits { image: pinned } => return Outcome::Fits(ResolvedImage { pinned, platforms }),
+                    CheckVerdict::Refused { why } => refusals.push((hostname, why)),
+                    CheckVerdict::Unknown => unsure = true,
+                },
                 // The node has no netd-run.
                 Some(Ok((_, Ok(NodeAnswer::NotHere)))) => {}
                 Some(_) => unsure = true,
@@ -118,7 +127,7 @@ impl Manager {
     }
 }
 
-fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Option<String>, ApiError> {
+fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<ResolvedImage, ApiError> {
     if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
         && let Some((hostname, why)) = first.or(second)
     {
@@ -127,7 +136,7 @@ fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Opti
     }
     match managers {
         Outcome::Fits(image) => Ok(image),
-        Outcome::Unsure | Outcome::Refused(_) => Ok(None),
+        Outcome::Unsure | Outcome::Refused(_) => Ok(ResolvedImage::default()),
     }
 }
 
@@ -148,8 +157,8 @@ fn without_credentials(task: &TaskCheck) -> TaskCheck {
     task
 }
 
-/// For a node that only gives the digest. The targets stay, since the command may lie below one.
-fn without_binds(task: &TaskCheck) -> TaskCheck {
+/// Leaves the sources of bind mounts unchecked. The targets stay, since the command may lie below one.
+pub fn without_binds(task: &TaskCheck) -> TaskCheck {
     let mut task = task.clone();
     for mount in &mut task.run.mounts {
         mount.kind = MountKind::Volume;
@@ -158,17 +167,11 @@ fn without_binds(task: &TaskCheck) -> TaskCheck {
 }
 
 /// The active nodes that meet the constraints.
-fn eligible<'a>(intent: &'a Intent, spec: &ServiceSpec) -> Nodes<'a> {
-    let constraints: Vec<_> = spec
-        .placement
-        .constraints
-        .iter()
-        .map(|text| Constraint::parse(text))
-        .collect();
-    let meets = |id, node: &Node| constraints.iter().all(|c| c.as_ref().is_ok_and(|c| c.holds(id, node)));
-    let nodes = intent.nodes.iter().map(|(id, node)| (*id, node));
+fn eligible<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> Nodes<'a> {
+    let ids = nodes_within_constraints(intent, name, spec).into_iter();
+    let nodes = ids.filter_map(|id| Some((id, intent.nodes.get(&id)?)));
     nodes
-        .filter(|(id, node)| node.availability == Availability::Active && meets(*id, node))
+        .filter(|(_, node)| node.availability == Availability::Active)
         .collect()
 }
 
@@ -176,7 +179,7 @@ fn large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, A
     let limits = spec.limits;
     let (small, large): (Nodes<'_>, Nodes<'_>) = nodes
         .into_iter()
-        .partition(|(_, node)| limits.exceed(node.machine.capacity));
+        .partition(|(_, node)| !spec.fields.swarm_placement && limits.exceed(node.machine.capacity));
     let largest = small.iter().max_by_key(|(_, node)| {
         (
             node.machine.capacity.cpu_milli.min(limits.cpu_milli),
@@ -195,7 +198,7 @@ fn large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, A
     };
     Err(refusal(
         &format!("the limit is {wanted}, but the largest, {name}, has {has}"),
-        &format!("use a smaller {flag}"),
+        &format!("use a smaller {flag}, or --swarm-placement to take it as a ceiling only"),
     ))
 }
 
@@ -228,8 +231,17 @@ mod tests {
     fn a_worker_that_may_only_read_pins_nothing() {
         assert!(is_trusted(&task(false), Role::Worker, CallerRole::Operate, false));
         assert!(!is_trusted(&task(false), Role::Worker, CallerRole::Read, true));
-        let fits = |image: &str| Outcome::Fits(Some(image.into()));
-        let pinned = |managers| conclude(Outcome::Refused(None), fits("web:1@worker"), managers).unwrap();
+        let fits = |image: &str| {
+            Outcome::Fits(ResolvedImage {
+                pinned: Some(image.into()),
+                ..ResolvedImage::default()
+            })
+        };
+        let pinned = |managers| {
+            conclude(Outcome::Refused(None), fits("web:1@worker"), managers)
+                .unwrap()
+                .pinned
+        };
         assert_eq!(pinned(Outcome::Unsure), None);
         assert_eq!(pinned(fits("web:1@manager")).unwrap(), "web:1@manager");
     }

@@ -7,7 +7,7 @@ use std::{
 
 use cluster::seal::GossipKey;
 use model::{
-    api::{CheckVerdict, TaskCheck, TaskStatus},
+    api::{CheckAnswer, EngineDescription, TaskCheck, TaskStatus},
     error::ApiError,
     ids::{EndpointId, NodeId, Vni},
     intent::{Availability, IntentDelta, Machine},
@@ -103,6 +103,9 @@ pub struct NodeReport {
     /// The node has no runner and no running task.
     #[serde(default)]
     pub idle: bool,
+    /// Its Docker engine, once netd-run has described it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<Box<EngineDescription>>,
 }
 
 /// Node to manager.
@@ -265,7 +268,7 @@ pub enum NodeAnswer {
         problems: BTreeMap<EndpointId, String>,
     },
     /// Answers `NodeQuery::CanRun`.
-    Verdict(CheckVerdict),
+    Verdict(CheckAnswer),
     /// The query failed.
     Failed { why: String },
 }

@@ -127,7 +127,7 @@ impl Shop<'_> {
         self.lists("services shop", "shop_db\nshop_web\n")?;
         self.lists("ps shop --filter wanted=yes", "shop_db.1\nshop_web.1\n")?;
         ensure!(!self.worker.netctl("stack ps absent")?.success());
-        self.refuses_at_once("secrets: {key: {file: shop.yml}}", "only updates to Labels")?;
+        self.refuses_at_once("secrets: {key: {file: shop.yml}}", "give it a new name")?;
         self.refuses_at_once("services: {web: {deploy: {mode: global}}}", "mode change")
     }
 

@@ -75,6 +75,7 @@ fn options(request: &Request) -> Options {
     Options {
         registry_auth: request.headers.get("x-registry-auth").map(str::to_owned),
         resolve_image: request.minor() < CLIENTS_PIN,
+        lenient: true,
         ..Options::default()
     }
 }

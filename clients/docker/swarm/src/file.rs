@@ -138,7 +138,11 @@ pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, ver
 
 async fn check_unchanged(netd: &Client, kind: FileKind, stored: &FileView, spec: &Spec) -> Result<()> {
     if spec.name != stored.name || !(spec.data.0.is_empty() || has_data(netd, kind, stored, spec.data.clone()).await?) {
-        return Err(Error::invalid_argument("only updates to Labels are allowed"));
+        let name = &stored.name;
+        return Err(Error::invalid_argument(format!(
+            "only updates to Labels are allowed: the {kind} {name} cannot change. For new content, give it a new name, \
+             in a stack file with `name: {name}-2`"
+        )));
     }
     Ok(())
 }

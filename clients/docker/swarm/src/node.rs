@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::{
-    api::{NodeChange, NodeHealth, NodeInfo},
+    api::{EngineDescription, NodeChange, NodeHealth, NodeInfo},
     intent::{Availability, Role},
 };
 use serde::Deserialize;
@@ -68,8 +68,46 @@ pub fn matches(node: &NodeInfo, filters: &Filters) -> bool {
         && filters.any("role", |wanted| parse_role(wanted) == Ok(node.role))
         && filters.any("membership", |wanted| wanted.eq_ignore_ascii_case("accepted"))
         && filters.labels("node.label", &node.labels)
-        // These are the engine's labels, which netd does not know.
-        && filters.values("label").is_empty()
+        && filters.labels(
+            "label",
+            &EngineDescription::of(&node.annotations).unwrap_or_default().labels,
+        )
+}
+
+/// A node without Docker shows netd's version.
+fn engine(node: &NodeInfo) -> Value {
+    let mut engine = EngineDescription::of(&node.annotations).unwrap_or_default();
+    if engine.version.is_empty() {
+        engine.version = format!("netd-{}", node.version.as_deref().unwrap_or("unknown"));
+    }
+    for (kind, name) in [("Network", "overlay"), ("Volume", "local")] {
+        engine.plugins.entry(kind.into()).or_default().insert(name.into());
+    }
+    let plugins = engine
+        .plugins
+        .iter()
+        .flat_map(|(kind, names)| names.iter().map(move |name| json!({"Type": kind, "Name": name})));
+    let mut object = json!({"EngineVersion": engine.version, "Plugins": plugins.collect::<Value>()});
+    if !engine.labels.is_empty() {
+        object["Labels"] = json!(engine.labels);
+    }
+    object
+}
+
+fn generic_resources(node: &NodeInfo) -> Vec<Value> {
+    let mut all = Vec::new();
+    for (kind, resource) in EngineDescription::of(&node.annotations).unwrap_or_default().resources {
+        if resource.names.is_empty() {
+            all.push(json!({"DiscreteResourceSpec": {"Kind": kind, "Value": resource.count}}));
+        }
+        all.extend(
+            resource
+                .names
+                .iter()
+                .map(|name| json!({"NamedResourceSpec": {"Kind": kind, "Value": name}})),
+        );
+    }
+    all
 }
 
 /// `tls` is the cluster's `TLSInfo`.
@@ -88,14 +126,15 @@ pub fn to_docker(node: &NodeInfo, tls: &Value) -> Value {
                 "NanoCPUs": machine.capacity.cpu_milli.saturating_mul(1_000_000),
                 "MemoryBytes": machine.capacity.memory,
             },
-            "Engine": {
-                "EngineVersion": format!("netd-{}", node.version.as_deref().unwrap_or("unknown")),
-                "Plugins": [{"Type": "Network", "Name": "overlay"}, {"Type": "Volume", "Name": "local"}],
-            },
+            "Engine": engine(node),
             "TLSInfo": tls,
         },
         "Status": {"State": state(node), "Addr": address(node)},
     });
+    let resources = generic_resources(node);
+    if !resources.is_empty() {
+        object["Description"]["Resources"]["GenericResources"] = resources.into();
+    }
     if let Some(name) = node.annotations.get(NAME) {
         object["Spec"]["Name"] = json!(name);
     }

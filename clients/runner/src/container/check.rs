@@ -1,12 +1,13 @@
 //! Checks an image before its service is stored: that it exists, and has the command and the user.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    env::consts::{ARCH, OS},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use model::spec::RunSpec;
+use model::spec::{RunSpec, image::runs_on};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::timeout;
@@ -30,6 +31,7 @@ pub(crate) enum ImageCheck {
     /// `pinned` is the reference with its digest, if a registry has the image.
     Fits {
         pinned: Option<String>,
+        platforms: BTreeSet<String>,
     },
     Refused(String),
     /// Docker or the registry is away or slow.
@@ -103,9 +105,10 @@ impl Engine {
         command: &[String],
         env: &BTreeMap<String, String>,
         auth: Option<&[u8]>,
+        wants_platforms: bool,
     ) -> ImageCheck {
         let reference = run.image.as_deref().unwrap_or_default();
-        let found = match within(STEP, self.find(reference, auth)).await {
+        let found = match within(STEP, self.find(reference, auth, wants_platforms)).await {
             Ok(found) => found,
             Err(_) if self.is_absent() => ImageCheck::Refused(NO_DOCKER.into()),
             Err(DockerError::Away(_)) => ImageCheck::Unknown,
@@ -113,9 +116,12 @@ impl Engine {
                 "cannot find the image {reference}: {e}; hint: check the name, or use docker login and --with-registry-auth"
             )),
         };
-        let ImageCheck::Fits { pinned } = &found else {
+        let ImageCheck::Fits { pinned, platforms } = &found else {
             return found;
         };
+        if wants_platforms && !runs_on(platforms, OS, ARCH) {
+            return found;
+        }
         let flaw = async {
             let image = match self.image(pinned.as_deref().unwrap_or(reference), auth, drop).await {
                 Err(DockerError::Refused { message, .. }) => return Some(message),
@@ -128,18 +134,29 @@ impl Engine {
         flaw.map_or(found, ImageCheck::Refused)
     }
 
-    async fn find(&self, reference: &str, auth: Option<&[u8]>) -> Result<ImageCheck, DockerError> {
+    async fn find(
+        &self,
+        reference: &str,
+        auth: Option<&[u8]>,
+        wants_platforms: bool,
+    ) -> Result<ImageCheck, DockerError> {
         if let Err(why) = self.info().await?.runtime() {
             return Ok(ImageCheck::Refused(why.into()));
         }
-        let pinned = match self.local_image(reference).await? {
-            _ if reference.contains('@') => None,
+        let is_pinned = reference.contains('@');
+        let answer = match self.local_image(reference).await? {
+            _ if is_pinned && !wants_platforms => None,
+            _ if is_pinned => within(STEP / 2, self.pin(reference, auth)).await.ok(),
             // It was built or imported here, and never pushed.
             Some(image) if image.repo_digests.as_ref().is_none_or(Vec::is_empty) => None,
             Some(_) => self.pin(reference, auth).await.ok(),
             None => Some(self.pin(reference, auth).await?),
         };
-        Ok(ImageCheck::Fits { pinned })
+        let (pinned, platforms) = answer.unzip();
+        Ok(ImageCheck::Fits {
+            pinned: pinned.filter(|_| !is_pinned),
+            platforms: platforms.unwrap_or_default(),
+        })
     }
 
     /// Names something that the task needs and the image lacks.

@@ -75,11 +75,18 @@ impl ContainerStart {
         labels.insert("netd.task".into(), task.id.to_string());
         // One empty word clears the image's entry point.
         let cleared = vec![String::new()];
+        // Docker takes a name without `=` as an order to unset it.
+        let unset = task
+            .details
+            .unset_env
+            .iter()
+            .filter(|name| !env.contains_key(*name))
+            .cloned();
         let mut config = json!({
             "Image": run.image,
             "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
             "Cmd": (!task.command.is_empty()).then_some(&task.command),
-            "Env": env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
+            "Env": env.iter().map(|(name, value)| format!("{name}={value}")).chain(unset).collect::<Vec<_>>(),
             "Hostname": self.hostname(),
             "Labels": labels,
             "User": run.user,
@@ -150,7 +157,7 @@ impl ContainerStart {
             "Init": run.init.then_some(true),
             "Ulimits": ulimits.collect::<Vec<_>>(),
             "Sysctls": sysctls,
-            "NanoCpus": limits.cpu_milli.saturating_mul(1_000_000),
+            "NanoCpus": info.cpu_limit_milli(limits.cpu_milli).saturating_mul(1_000_000),
             "Memory": limits.memory,
             "PidsLimit": (limits.pids > 0).then_some(limits.pids),
         })

@@ -1,14 +1,14 @@
 //! Inspects and pulls images, and asks registries for their digests.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::spec::{
     Health, Probe,
-    image::{registry, server, without_digest},
+    image::{platform, registry, server, without_digest},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -129,8 +129,12 @@ impl Engine {
         image.ok_or_else(|| failed(format!("the image {name} is missing after its pull")))
     }
 
-    /// Appends the digest that the registry has for a tag.
-    pub(super) async fn pin(&self, reference: &str, auth: Option<&[u8]>) -> Result<String, DockerError> {
+    /// Appends the digest that the registry has for a tag. Returns the image's platforms too.
+    pub(super) async fn pin(
+        &self,
+        reference: &str,
+        auth: Option<&[u8]>,
+    ) -> Result<(String, BTreeSet<String>), DockerError> {
         let path = format!("/distribution/{}/json", escape(reference));
         let answer: Value = self
             .ask_registry(Method::GET, &path, credentials(reference, auth))
@@ -140,7 +144,9 @@ impl Engine {
         let digest = answer["Descriptor"]["digest"].as_str();
         let digest = digest.ok_or_else(|| failed("the registry names no digest".into()))?;
         let (repository, tag) = split(reference);
-        Ok(format!("{repository}:{tag}@{digest}"))
+        let listed = answer["Platforms"].as_array().into_iter().flatten();
+        let platforms = listed.filter_map(|entry| platform(entry["os"].as_str()?, entry["architecture"].as_str()?));
+        Ok((format!("{repository}:{tag}@{digest}"), platforms.collect()))
     }
 
     fn pull_lock(&self, reference: &str) -> Arc<Mutex<()>> {

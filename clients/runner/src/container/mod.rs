@@ -6,11 +6,13 @@
 mod api_socket;
 mod check;
 mod config;
+mod description;
 mod docker_networks;
 mod engine;
 mod engine_setup;
 mod exit;
 mod forgotten;
+mod host_gateway;
 mod image;
 mod launch;
 mod log_copy;

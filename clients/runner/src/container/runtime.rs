@@ -20,6 +20,8 @@ pub(super) struct EngineInfo {
     security_options: Option<Vec<String>>,
     pub(super) logging_driver: String,
     pub(super) live_restore_enabled: bool,
+    #[serde(rename = "NCPU")]
+    cpus: u64,
 }
 
 impl EngineInfo {
@@ -32,6 +34,14 @@ impl EngineInfo {
     pub(super) fn major(&self) -> u32 {
         let major = self.server_version.split('.').next().unwrap_or_default();
         major.parse().unwrap_or(0)
+    }
+
+    /// Docker refuses a limit above its CPUs, which could never be reached anyway.
+    pub(super) fn cpu_limit_milli(&self, wanted: u64) -> u64 {
+        match self.cpus {
+            0 => wanted,
+            cpus => wanted.min(cpus * 1000),
+        }
     }
 
     pub(super) fn lists_runtime(&self) -> bool {

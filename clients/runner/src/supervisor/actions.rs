@@ -145,8 +145,10 @@ impl Supervisor {
 
     fn prepare(&self, id: EndpointId, order: TaskOrder) {
         let (secrets, sender) = (self.secrets.clone(), self.sender.clone());
+        let run = self.slots.get(&id).and_then(|slot| slot.run.as_ref());
+        let run = run.map(|run| run.details.id.clone());
         tokio::spawn(async move {
-            let message = match secrets.prepare(&order.task).await {
+            let message = match secrets.prepare(&order.task, run).await {
                 Ok(files) => SupervisorMessage::Prepared(id, Box::new(files)),
                 Err(error) => SupervisorMessage::NotPrepared(id, error),
             };
@@ -173,6 +175,12 @@ impl Supervisor {
         let Some(mut order) = self.slots.get(&id).and_then(|slot| slot.order.clone()) else {
             return;
         };
+        if let Some(why) = order.task.details.invalid.take() {
+            return self.not_prepared(id, PrepareError { why, retryable: false });
+        }
+        if !self.claim_resources(&id, &order.task) {
+            return;
+        }
         order.task.run.mounts.extend(files.mounts);
         match order.task.run.image {
             Some(_) => self.start_container(id, order, files.registry_auth),

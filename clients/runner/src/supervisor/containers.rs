@@ -64,7 +64,7 @@ impl Supervisor {
         let (logs, task, identity) = (self.logs.clone(), id.clone(), order.task.identity.clone());
         run.complete(&mut order.task);
         self.engine.redirect_api_mounts(&mut order.task.run);
-        let start = ContainerStart {
+        let mut start = ContainerStart {
             order,
             netns: slot.netns.clone(),
             addresses: slot.addresses.clone(),
@@ -75,6 +75,7 @@ impl Supervisor {
         let (engine, sender) = (self.engine.clone(), self.sender.clone());
         tokio::spawn(async move {
             let _ = tokio::task::spawn_blocking(move || logs.begin_for(&task, &identity)).await;
+            engine.use_host_gateway(&mut start.order.task).await;
             let (delay, delays) = watch::channel(Delay::default());
             let launched = tokio::select! {
                 launched = engine.launch(&name, &start, &stop, &delay) => launched,

@@ -3,6 +3,7 @@
 mod actions;
 mod adopt;
 mod containers;
+mod generic_resources;
 mod processes;
 mod shutdown;
 mod slot;
@@ -109,6 +110,7 @@ impl Supervisor {
         let problems = tokio::sync::watch::Sender::default();
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
         tokio::spawn(self.engine.clone().tend(problems));
+        tokio::spawn(self.engine.clone().report_description(self.client.clone()));
         let mut tend = tokio::time::interval(TEND);
         loop {
             tokio::select! {

@@ -33,6 +33,7 @@ impl TaskOrder {
         (&self.task.command, &self.task.env) == (&new.task.command, &new.task.env)
             && self.task.run.runs_like(&new.task.run)
             && self.task.ids == new.task.ids
+            && self.task.details == new.task.details
             && made_from(self) == made_from(new)
             && !lead_elsewhere(had, has)
     }

@@ -78,6 +78,7 @@ fn order(generation: u64) -> TaskOrder {
             limits: Default::default(),
             run: Box::default(),
             ids: None,
+            details: Box::default(),
         },
     }
 }

@@ -215,6 +215,7 @@ impl Node {
             limits: Default::default(),
             run: Box::default(),
             ids: None,
+            details: Box::default(),
         }
     }
 

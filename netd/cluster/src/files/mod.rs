@@ -1,9 +1,13 @@
 //! Secrets and configs as managers hold them, and the files that a task gets from them.
 
+pub(crate) mod go_template;
 mod task_context;
 pub(crate) mod template;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use model::{
     ApiError, Code, EndpointId, Intent, Map, Name, NodeId, ServiceSpec, Shared,
@@ -13,8 +17,9 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-pub(crate) use task_context::MAX_GROWTH;
+use go_template::Sources;
 pub use task_context::TaskContext;
+pub(crate) use task_context::{MAX_GROWTH, is_simple_setting};
 use template::Term;
 
 /// Most bytes in the files of one task. They travel in one message.
@@ -62,25 +67,43 @@ impl Files {
         })
     }
 
-    /// The files of a task, if `intent` places it on `node`.
+    /// The files of a task, if `intent` places it on `node`. Without the id of a `run`, templates name the slot.
     pub fn deliver(
         &self,
         intent: &Intent,
         node: NodeId,
         id: &EndpointId,
         generation: u64,
+        run: Option<&str>,
     ) -> Result<TaskFiles, ApiError> {
         let (service, slot, spec) = placed_task(intent, node, id, generation)?;
-        self.of_task(&TaskContext {
+        let task = TaskContext {
             intent,
             service: &service,
             spec,
             slot,
             node,
-        })
+            run,
+        };
+        let mut files = self.of_task(&task, true)?;
+        if run.is_none() && spec.run().image.is_some() && self.templates(spec).next().is_some() {
+            let run = Some(TaskContext::SAMPLE_RUN);
+            files.per_run = self.of_task(&TaskContext { run, ..task }, true)? != files;
+        }
+        Ok(files)
     }
 
-    pub(crate) fn of_task(&self, task: &TaskContext<'_>) -> Result<TaskFiles, ApiError> {
+    fn templates<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a FileSpec> {
+        let files = references(spec).filter_map(|(kind, reference)| self.of(kind).get(&reference.source));
+        files.map(|file| &*file.spec).filter(|file| file.template)
+    }
+
+    pub(crate) fn has_go_templates(&self, spec: &ServiceSpec) -> bool {
+        self.templates(spec).any(|file| !template::is_simple(&file.data.0))
+    }
+
+    /// Without `run_go`, templates with more than substitutions give nothing.
+    pub(crate) fn of_task(&self, task: &TaskContext<'_>, run_go: bool) -> Result<TaskFiles, ApiError> {
         let (mut files, mut room) = (Vec::new(), MAX_PER_TASK);
         // Once for all terms: a long template may expand to nothing, so `room` would not bound the work.
         let env: BTreeMap<_, _> = task
@@ -90,10 +113,19 @@ impl Files {
             .map(|(name, text)| (name, task.fill(text)))
             .collect();
         let value = |term| self.value(task, &env, term);
+        let mut for_go = None;
         for (kind, reference) in references(task.spec) {
             let name = &reference.source;
             let spec = &self.get(kind, name)?.spec;
             let data = match spec.template {
+                true if !template::is_simple(&spec.data.0) => match run_go {
+                    true => {
+                        let (data, sources) = for_go.get_or_insert_with(|| self.for_go_templates(task));
+                        let text = go_template::run(&spec.data.0, data, Some(sources), room);
+                        text.map_err(|e| e.of_file(kind, name))?.into_bytes()
+                    }
+                    false => Vec::new(),
+                },
                 true => template::expand(&spec.data.0, room, value).map_err(|e| e.of(kind, name))?,
                 false => spec.data.0.clone(),
             };
@@ -112,7 +144,35 @@ impl Files {
         Ok(TaskFiles {
             files,
             registry_auth: self.registry_auth(task.spec)?,
+            per_run: false,
         })
+    }
+
+    fn for_go_templates(&self, task: &TaskContext<'_>) -> (gotmpl::Value, Arc<Sources>) {
+        let slot_name = EndpointId::task(task.service, task.slot);
+        let run = Some(task.run.unwrap_or(slot_name.as_str()));
+        let task = TaskContext { run, ..*task };
+        let mut sources = Sources {
+            env: task
+                .spec
+                .env
+                .iter()
+                .map(|(name, text)| (name.clone(), task.fill(text)))
+                .collect(),
+            ..Sources::default()
+        };
+        // Targets come last, so they win over names.
+        let by_name = references(task.spec).map(|(kind, r)| (kind, &r.source, &r.source));
+        let by_target =
+            references(task.spec).map(|(kind, r)| (kind, r.target.as_ref().unwrap_or(&r.source), &r.source));
+        for (kind, key, name) in by_name.chain(by_target) {
+            let files = match kind {
+                FileKind::Secret => &mut sources.secrets,
+                FileKind::Config => &mut sources.configs,
+            };
+            files.extend(self.of(kind).get(name).map(|file| (key.clone(), file.spec.clone())));
+        }
+        (task.data(), Arc::new(sources))
     }
 
     /// The content of `run.registry_secret`.
@@ -136,11 +196,11 @@ impl Files {
                 return Some(self.of(kind).get(&reference.source)?.spec.data.0.clone());
             }
             Term::Text(text) => return Some(text.into_bytes()),
-            Term::TaskName => task.value(Term::TaskId),
+            Term::TaskName if task.run.is_none() => task.value(Term::TaskId),
             Term::Env(name) => env.get(&name).cloned(),
             other => task.value(other),
         };
-        // The files outlast a run, so they name the slot in its place.
+        // Without a run, the slot stands in its place.
         let id = EndpointId::task(task.service, task.slot);
         Some(
             text.unwrap_or_default()

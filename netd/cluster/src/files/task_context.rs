@@ -1,28 +1,48 @@
 //! The values of a task's templates. A container gets Swarm's; a process keeps those of release 0.1.
 
 use model::{
-    Intent, Name, NodeId, ServiceSpec,
+    ApiError, Intent, Name, NodeId, ServiceSpec,
     api::TaskIds,
     intent::ObjectKey,
     spec::template::{self as plain, Fill},
 };
 
-use super::template::{Term, expand};
+use super::{
+    go_template::{self, Failure, map, string},
+    template::{Term, expand, sample},
+};
 
 /// Most bytes that fields add to one setting, and labels to all: `MAX_ARG_STRLEN` of linux/binfmts.h.
 pub(crate) const MAX_GROWTH: usize = 128 << 10;
 
+/// Differs from [`TaskContext::SAMPLE_RUN`] in every character.
+const OTHER_RUN: &str = "z012345678901234567890123";
+
+/// Whether a setting has only the substitutions of release 0.2.
+pub(crate) fn is_simple_setting(spec: &ServiceSpec, text: &str) -> bool {
+    match spec.run().image {
+        _ if !text.contains("{{") => true,
+        Some(_) => sample(text).is_ok(),
+        None => plain::check(text).is_ok(),
+    }
+}
+
 /// A task as templates see it.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct TaskContext<'a> {
     pub intent: &'a Intent,
     pub service: &'a Name,
     pub spec: &'a ServiceSpec,
     pub slot: u32,
     pub node: NodeId,
+    /// The id of a container's run, if it is known.
+    pub run: Option<&'a str>,
 }
 
 impl TaskContext<'_> {
+    /// An id without a repeated character.
+    pub(crate) const SAMPLE_RUN: &'static str = "abcdefghijklmnopqrstuvwxy";
+
     /// `None` for a process.
     pub fn ids(&self) -> Option<TaskIds> {
         self.spec.run().image.as_ref()?;
@@ -39,6 +59,103 @@ impl TaskContext<'_> {
 
     /// Expands a setting, except for the id of a container's run. An invalid template stays unchanged.
     pub fn fill(&self, text: &str) -> String {
+        self.try_fill(text).unwrap_or_else(|_| text.to_owned())
+    }
+
+    /// The settings with more than substitutions.
+    pub(crate) fn go_settings(&self) -> impl Iterator<Item = &String> {
+        let spec = self.spec;
+        let mounts = spec.run().mounts.iter().filter(|_| spec.run().image.is_some());
+        let of_mounts = mounts.flat_map(|m| {
+            m.labels
+                .values()
+                .chain(m.driver_options.values())
+                .chain([&m.source, &m.target])
+        });
+        let all = spec.env.values().chain(&spec.hostname).chain(of_mounts);
+        all.filter(|text| !is_simple_setting(spec, text))
+    }
+
+    /// Fails if a template of this task does, which may depend on its slot or node.
+    pub fn check_settings(&self) -> Result<(), ApiError> {
+        self.go_settings().try_for_each(|text| self.try_fill(text).map(drop))
+    }
+
+    pub(crate) fn try_fill(&self, text: &str) -> Result<String, ApiError> {
+        match is_simple_setting(self.spec, text) {
+            true => Ok(self.substitute(text)),
+            false => self.evaluate(text).map_err(|e| e.of_setting(text)),
+        }
+    }
+
+    /// Only the runner knows the id of the run. Two trial ids show where its characters go.
+    fn evaluate(&self, text: &str) -> Result<String, Failure> {
+        let with = |run| {
+            let data = TaskContext { run, ..*self }.data();
+            go_template::run(text.as_bytes(), &data, None, text.len() + MAX_GROWTH)
+        };
+        if self.run.is_some() || self.spec.run().image.is_none() {
+            return with(self.run);
+        }
+        let (one, other) = (with(Some(Self::SAMPLE_RUN))?, with(Some(OTHER_RUN))?);
+        let depends = || Failure::new("a setting may insert .Task.ID or a part of it, but not change or test it");
+        if one.len() != other.len() {
+            return Err(depends());
+        }
+        let mut out = String::new();
+        for pair in one.chars().zip(other.chars()) {
+            if pair.0 == pair.1 {
+                out.push(pair.0);
+                continue;
+            }
+            let index = Self::SAMPLE_RUN
+                .chars()
+                .zip(OTHER_RUN.chars())
+                .position(|of_ids| of_ids == pair);
+            out += &TaskIds::run_character_placeholder(index.ok_or_else(depends)?);
+        }
+        let whole: String = (0..OTHER_RUN.len()).map(TaskIds::run_character_placeholder).collect();
+        Ok(out.replace(&whole, TaskIds::RUN_PLACEHOLDER))
+    }
+
+    /// The fields for Go's templates.
+    pub(super) fn data(&self) -> gotmpl::Value {
+        let field = |term| string(&self.value(term).unwrap_or_default());
+        let labels = self
+            .spec
+            .labels
+            .iter()
+            .map(|(key, value)| (key.as_str(), string(value)));
+        let service = [
+            ("ID", field(Term::ServiceId)),
+            ("Name", string(self.name())),
+            ("Labels", map(labels)),
+        ];
+        let platform = map([("OS", field(Term::Os)), ("Architecture", field(Term::Architecture))]);
+        let node = [
+            ("ID", field(Term::NodeId)),
+            ("Hostname", string(self.plain().hostname)),
+            ("Platform", platform),
+        ];
+        let task = [
+            ("ID", field(Term::TaskId)),
+            ("Name", field(Term::TaskName)),
+            ("Slot", field(Term::TaskSlot)),
+        ];
+        let slot = gotmpl::Value::Int(self.slot.into());
+        map([
+            ("Service", map(service)),
+            ("Node", map(node)),
+            ("Task", map(task)),
+            ("Slot", slot),
+        ])
+    }
+
+    fn name(&self) -> &str {
+        self.spec.spelling(self.service)
+    }
+
+    fn substitute(&self, text: &str) -> String {
         if self.spec.run().image.is_none() {
             return plain::fill(text, &self.plain());
         }
@@ -54,7 +171,7 @@ impl TaskContext<'_> {
         let text = self.spec.hostname.as_deref()?;
         Some(match self.spec.run().image {
             Some(_) => self.fill(text),
-            None => plain::hostname(text, &self.plain()),
+            None => plain::hostname(&self.fill(text), &self.plain()),
         })
     }
 
@@ -69,9 +186,11 @@ impl TaskContext<'_> {
 
     pub(super) fn value(&self, term: Term) -> Option<String> {
         let machine = self.intent.nodes.get(&self.node).map(|node| &node.machine);
+        let run = self.run.unwrap_or(TaskIds::RUN_PLACEHOLDER);
         Some(match (term, self.ids()) {
             (Term::File(..) | Term::Env(_), _) => return None,
             (Term::Text(text), _) => text,
+            (Term::Field(field), Some(_)) if field.starts_with("{{.Service") => self.name().to_owned(),
             (Term::Field(field), _) => plain::fill(&field, &self.plain()),
             (Term::Label(name), _) => self.spec.labels.get(&name)?.clone(),
             (Term::Labels, _) => {
@@ -83,8 +202,8 @@ impl TaskContext<'_> {
             (Term::ServiceId, Some(ids)) => ids.service,
             (Term::NodeId, Some(ids)) => ids.node,
             (Term::TaskSlot, Some(ids)) => ids.slot,
-            (Term::TaskId, Some(_)) => TaskIds::RUN_PLACEHOLDER.to_owned(),
-            (Term::TaskName, Some(ids)) => format!("{}.{}.{}", self.service, ids.slot, TaskIds::RUN_PLACEHOLDER),
+            (Term::TaskId, Some(_)) => run.to_owned(),
+            (Term::TaskName, Some(ids)) => format!("{}.{}.{run}", self.name(), ids.slot),
             (Term::ServiceId, None) => self.service.to_string(),
             (Term::NodeId, None) => self.node.plain(),
             (Term::TaskSlot, None) => self.slot.to_string(),

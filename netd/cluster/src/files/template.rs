@@ -1,4 +1,6 @@
 //! Templates in secrets, configs and the settings of containers: the substitutions of Go's text/template, with Swarm's fields and functions.
+//!
+//! `apply` runs this code, so it must accept the same templates for ever. `go_template` runs all others.
 
 use model::{ApiError, BadValue, Code, api::FileKind};
 
@@ -77,6 +79,11 @@ pub(crate) fn expand(
     }
     out.extend_from_slice(rest.as_bytes());
     Ok(out)
+}
+
+/// Whether the template has only substitutions.
+pub(crate) fn is_simple(template: &[u8]) -> bool {
+    expand(template, usize::MAX, |_| Some(Vec::new())).is_ok()
 }
 
 /// Checks the template of a container's setting. Returns it with `x` for each field.

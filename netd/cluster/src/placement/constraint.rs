@@ -6,7 +6,9 @@ use std::{borrow::Cow, net::IpAddr};
 use ipnet::IpNet;
 use model::{
     NodeId,
+    api::EngineDescription,
     intent::{Node, Role},
+    spec::image::kernel_architecture as arch,
 };
 use regex_lite::{Regex, RegexBuilder};
 
@@ -14,6 +16,9 @@ use regex_lite::{Regex, RegexBuilder};
 const MAX_TEXT: usize = 512;
 /// Maximum size of a compiled regex, in bytes. Bounds the cost of a match.
 const MAX_REGEX: usize = 64 << 10;
+
+/// Start of the key for a label of the node's Docker engine.
+pub const ENGINE_LABELS: &str = "engine.labels.";
 
 /// Why an expression is invalid.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,10 +51,15 @@ pub enum NodeAttribute {
     Arch,
     /// `node.labels.NAME`.
     Label(String),
+    /// `engine.labels.NAME`.
+    EngineLabel(String),
 }
 
 impl NodeAttribute {
     pub fn parse(text: &str) -> Result<NodeAttribute, BadExpr> {
+        if let Some(label) = text.strip_prefix(ENGINE_LABELS).filter(|label| !label.is_empty()) {
+            return Ok(NodeAttribute::EngineLabel(label.to_owned()));
+        }
         Ok(match text {
             "node.id" => NodeAttribute::Id,
             "node.hostname" => NodeAttribute::Hostname,
@@ -59,18 +69,13 @@ impl NodeAttribute {
             "node.platform.arch" => NodeAttribute::Arch,
             _ => match text.strip_prefix("node.labels.") {
                 Some(label) if !label.is_empty() => NodeAttribute::Label(label.to_owned()),
-                _ => {
-                    return Err(bad(
-                        format!("{text:?} is nothing that a node has"),
-                        "node.labels.NAME, node.hostname, node.id, node.role, node.address, node.platform.os or node.platform.arch",
-                    ));
-                }
+                _ => return Err(unknown_key(text)),
             },
         })
     }
 
     /// The node's value, or `None` if it is unset or not yet reported.
-    pub fn of<'n>(&self, id: NodeId, node: &'n Node) -> Option<Cow<'n, str>> {
+    pub fn of<'n>(&self, id: NodeId, node: &'n Node, engine: Option<&'n EngineDescription>) -> Option<Cow<'n, str>> {
         let told = |s: &'n str| (!s.is_empty()).then_some(Cow::Borrowed(s));
         match self {
             NodeAttribute::Id => Some(id.plain().into()),
@@ -83,8 +88,16 @@ impl NodeAttribute {
             NodeAttribute::Os => told(&node.machine.os),
             NodeAttribute::Arch => told(&node.machine.arch),
             NodeAttribute::Label(label) => node.labels.get(label).map(|v| v.as_str().into()),
+            NodeAttribute::EngineLabel(label) => engine?.labels.get(label).map(|v| v.as_str().into()),
         }
     }
+}
+
+pub(crate) fn unknown_key(text: &str) -> BadExpr {
+    bad(
+        format!("{text:?} is nothing that a node has"),
+        "node.labels.NAME, engine.labels.NAME, node.hostname, node.id, node.role, node.address, node.platform.os or node.platform.arch",
+    )
 }
 
 /// The right side of a constraint.
@@ -131,13 +144,15 @@ impl Constraint {
         })
     }
 
-    /// Evaluates the constraint. A missing attribute equals no value.
-    pub fn holds(&self, id: NodeId, node: &Node) -> bool {
+    /// Evaluates the constraint. A missing attribute equals no value. `any_case` does not apply to patterns.
+    pub fn holds(&self, id: NodeId, node: &Node, engine: Option<&EngineDescription>, any_case: bool) -> bool {
         let same = match &self.value {
             Value::Net(net) => node.machine.address.is_some_and(|a| net.contains(&a)),
-            value => self.key.of(id, node).is_some_and(|has| match value {
+            value => self.key.of(id, node, engine).is_some_and(|has| match value {
                 Value::Text(text) => {
-                    has == text.as_str() || (self.key == NodeAttribute::Arch && arch(&has) == arch(text))
+                    has == text.as_str()
+                        || (any_case && has.eq_ignore_ascii_case(text))
+                        || (self.key == NodeAttribute::Arch && arch(&has) == arch(text))
                 }
                 Value::Glob(pattern) => glob(pattern.as_bytes(), has.as_bytes()),
                 Value::Regex(regex) => regex.is_match(&has),
@@ -175,15 +190,6 @@ fn value_of(key: &NodeAttribute, value: &str) -> Result<Value, BadExpr> {
     }
     let id = NodeId::certain(value).filter(|_| *key == NodeAttribute::Id);
     Ok(Value::Text(id.map_or_else(|| value.to_owned(), NodeId::plain)))
-}
-
-/// Maps the architecture names of container images to the kernel's.
-fn arch(text: &str) -> &str {
-    match text {
-        "amd64" => "x86_64",
-        "arm64" => "aarch64",
-        other => other,
-    }
 }
 
 /// Matches with `*` (any sequence) and `?` (any byte). Takes at most the product of both lengths in steps.
@@ -260,9 +266,12 @@ mod tests {
             ("node.labels.rack==1", false),
             ("node.labels.rack!=1", true),
             ("node.labels.rack==*", false),
+            ("node.labels.zone==A", false),
+            ("engine.labels.zone==a", false),
+            ("engine.labels.zone!=a", true),
         ] {
             let c = Constraint::parse(text).unwrap();
-            assert_eq!(c.holds(NodeId(3), &node()), holds, "{text}");
+            assert_eq!(c.holds(NodeId(3), &node(), None, false), holds, "{text}");
         }
     }
 
@@ -274,7 +283,7 @@ mod tests {
             ("node.hostname=a", "neither == nor !="),
             ("node.hostname==", "with nothing"),
             ("node.labels.==a", "nothing that a node has"),
-            ("engine.labels.x==a", "nothing that a node has"),
+            ("engine.labels.==a", "nothing that a node has"),
             ("node.role==boss", "manager or a worker"),
             ("node.address==db", "neither an address nor a prefix"),
             ("node.id==/(/", "no regular expression"),

@@ -58,6 +58,8 @@ fn hint(filter: Filter, ask: &PlacementRequest<'_>) -> String {
             Some(o) => format!("netctl service ps {}", o.name),
             None => "netctl service ls".into(),
         },
+        Filter::Platform => "use an image for the nodes' architecture, or add a node of the image's".into(),
+        Filter::Generic => "use fewer tasks, or add node-generic-resources to daemon.json on more nodes".into(),
         Filter::Untold => "netctl node inspect NODE".into(),
         Filter::Limits => "use larger nodes, or a smaller --limit-cpu or --limit-memory".into(),
         Filter::Cpu => "use more nodes, or a smaller --reserve-cpu; what is free shows netctl node inspect NODE".into(),

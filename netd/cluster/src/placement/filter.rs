@@ -4,7 +4,7 @@ use std::fmt;
 
 use model::NodeId;
 use model::intent::{Availability, Node};
-use model::spec::Resources;
+use model::spec::{Resources, image::runs_on};
 
 use super::{CandidateNode, PlacementRequest, constraint::Constraint};
 use crate::fault_injection::{self, Mutant};
@@ -20,6 +20,8 @@ pub enum Filter {
     Avoid,
     /// A constraint does not hold.
     Constraint(usize),
+    /// The image does not run on its platform.
+    Platform,
     /// A service that it should be near is not there.
     Near(usize),
     /// A service that it should be apart from is there.
@@ -40,13 +42,18 @@ pub enum Filter {
     Memory,
     /// The machine is smaller than a task's limits.
     Limits,
+    /// Too few generic resources are left.
+    Generic,
 }
 
 impl Filter {
     /// Whether this filter defines the service's intended nodes. A global service is not missing a task on nodes that
     /// it excludes.
     pub(super) fn is_meant(self) -> bool {
-        matches!(self, Filter::Health | Filter::Availability | Filter::Constraint(_))
+        matches!(
+            self,
+            Filter::Health | Filter::Availability | Filter::Constraint(_) | Filter::Platform
+        )
     }
 }
 
@@ -100,10 +107,20 @@ impl<'a> Filters<'a> {
         self.broken(id, node).is_none()
     }
 
-    /// The first constraint that does not hold.
-    fn broken(&self, id: NodeId, node: &Node) -> Option<usize> {
-        let fails = |c: &Option<Constraint>| c.as_ref().is_none_or(|c| !c.holds(id, node));
-        self.constraints.iter().position(fails)
+    /// The first constraint that does not hold, or else the platform.
+    fn broken(&self, id: NodeId, node: &Node) -> Option<Filter> {
+        let (engine, any_case) = (self.ask.engines.get(&id), self.ask.any_case);
+        let fails = |c: &Option<Constraint>| c.as_ref().is_none_or(|c| !c.holds(id, node, engine, any_case));
+        let platform = (self.ask.platforms_evict && !self.has_platform(node)).then_some(Filter::Platform);
+        self.constraints
+            .iter()
+            .position(fails)
+            .map(Filter::Constraint)
+            .or(platform)
+    }
+
+    fn has_platform(&self, node: &Node) -> bool {
+        runs_on(&self.ask.platforms, &node.machine.os, &node.machine.arch)
     }
 
     /// The capacity of a node that now has `had` slots.
@@ -121,7 +138,7 @@ impl<'a> Filters<'a> {
             return nothing(Filter::Availability);
         }
         let paused = node.availability != Availability::Active;
-        let constraint = self.broken(host.id, node).map(Filter::Constraint);
+        let constraint = self.broken(host.id, node);
         let taken = self.ask.taken.get(&host.id);
         let taken = taken.is_some_and(|t| !t.is_disjoint(&self.ask.host_ports));
         // These filters evict slots even from a paused node.
@@ -129,7 +146,9 @@ impl<'a> Filters<'a> {
         if let Some(limit) = leaves {
             return nothing(if paused { Filter::Availability } else { limit });
         }
-        let keeps = had.min(self.own.0);
+        let generic = self.ask.generic.as_ref();
+        let generic = generic.map(|rooms| rooms.get(&host.id).copied().unwrap_or_default());
+        let keeps = had.min(self.own.0).min(generic.map_or(u32::MAX, |room| room.keeps));
         let no_more = |limit| NodeCapacity {
             keeps,
             cap: keeps,
@@ -140,6 +159,9 @@ impl<'a> Filters<'a> {
         }
         if host.avoid {
             return no_more(Filter::Avoid);
+        }
+        if !self.has_platform(node) {
+            return no_more(Filter::Platform);
         }
         let there = |o: &super::OtherService<'_>| o.placed.is_some_and(|p| p.contains_key(&host.id));
         if let Some(at) = self.ask.near.iter().position(|o| !there(o)) {
@@ -176,6 +198,9 @@ impl<'a> Filters<'a> {
         if self.ask.limits.exceed(node.machine.capacity) {
             least(0, Filter::Limits);
         }
+        if let Some(room) = generic {
+            least(u64::from(room.takes), Filter::Generic);
+        }
         NodeCapacity { keeps, cap, limit }
     }
 }
@@ -205,6 +230,11 @@ impl fmt::Display for FilterMessage<'_> {
                 let text = ask.spec.constraints.get(at).map_or("", String::as_str);
                 write!(f, "constraint {text}")
             }
+            Filter::Platform => {
+                let platforms: Vec<&str> = ask.platforms.iter().map(String::as_str).collect();
+                write!(f, "unsupported platform (the image has {})", platforms.join(" "))
+            }
+            Filter::Generic => f.write_str("generic resources"),
             Filter::Near(at) => write!(f, "near {}", other(&ask.near, at)),
             Filter::Apart(at) => write!(f, "apart {}", other(&ask.apart, at)),
             Filter::HostPorts => {

@@ -5,7 +5,7 @@
 //! 1. *health*: the node is not down. Otherwise its slots move.
 //! 2. *availability*: the node is active. Slots move off a drained node and stay on a paused one.
 //! 3. *avoid*: the service has not used up its restarts there. New slots only.
-//! 4. *constraints*: all hold. Otherwise the slots move.
+//! 4. *constraints* and *platform*: all hold, and the image runs there. Otherwise the slots move.
 //! 5. *near* and *apart*: the named services are present, or absent. New slots only. A service that is apart from
 //!    itself gets one slot per node.
 //! 6. *host ports*: no other service holds them. Otherwise the slots move. One slot per node.
@@ -14,6 +14,7 @@
 //! 9. *reservations*: the node has reported its capacity and has enough left, counting slots that are moving away. New
 //!    slots only.
 //! 10. *limits*: the machine is at least as large as the limits of one task. New slots only.
+//! 11. *generic resources*: the node's engine has enough left. The excess moves.
 //!
 //! Slots are first spread over the values of the labels in `spread`, in order. Nodes without a label form one more
 //! group. Then the **strategy** chooses:
@@ -26,6 +27,7 @@
 //! the emptiest; *random*: the highest overall). The cost grows with nodes and ranges, not tasks, except for *random*.
 
 pub mod constraint;
+mod engines;
 mod even_spread;
 mod explanation;
 mod filter;
@@ -40,10 +42,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, NodeId,
+    api::EngineDescription,
     intent::{Node, Placed, PortKey, SlotSet},
     spec::{Limits, Mode, PlacementSpec, Resources},
 };
 
+pub use engines::{GenericRoom, nodes_within_constraints, uses_engines};
 pub use explanation::problem;
 pub use filter::Filter;
 pub use rebalance::rebalance;
@@ -121,6 +125,16 @@ pub struct PlacementRequest<'a> {
     pub host_ports: BTreeSet<PortKey>,
     /// Ports that other services hold on nodes.
     pub taken: BTreeMap<NodeId, BTreeSet<PortKey>>,
+    /// Values of constraints match in any case.
+    pub any_case: bool,
+    /// Platforms of the image; empty: any.
+    pub platforms: BTreeSet<String>,
+    /// Whether slots leave nodes of other platforms. If no node has one, an update to such an image would stop all tasks.
+    pub platforms_evict: bool,
+    /// The nodes' engines, if the service depends on them.
+    pub engines: BTreeMap<NodeId, EngineDescription>,
+    /// Present if the service reserves generic resources. A missing node has no room.
+    pub generic: Option<BTreeMap<NodeId, GenericRoom>>,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -138,6 +152,11 @@ impl<'a> PlacementRequest<'a> {
             after: Vec::new(),
             host_ports: BTreeSet::new(),
             taken: BTreeMap::new(),
+            any_case: false,
+            platforms: BTreeSet::new(),
+            platforms_evict: false,
+            engines: BTreeMap::new(),
+            generic: None,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! `place` evaluates every node for one service. A death takes a slot or two from hundreds of services at once, so they
 //! share one `NodeBoard` instead. The result equals that of `place`, which still handles the difficult cases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     NodeId,
@@ -22,8 +22,11 @@ const FEW: u32 = 8;
 pub struct NodeBoard {
     nodes: Vec<BoardNode>,
     /// Caches which nodes satisfy each set of constraints.
-    holds: BTreeMap<Vec<String>, Vec<bool>>,
+    holds: BTreeMap<NodeRules, Vec<bool>>,
 }
+
+/// The constraints, whether they match in any case, and the platforms.
+type NodeRules = (Vec<String>, bool, BTreeSet<String>);
 
 #[derive(Debug)]
 struct BoardNode {
@@ -85,11 +88,13 @@ impl NodeBoard {
         let spec = ask.spec;
         let tied = !ask.near.is_empty() || !ask.apart.is_empty() || !ask.after.is_empty() || !ask.host_ports.is_empty();
         let even = spec.strategy == Strategy::Spread && spec.spread.is_empty();
-        if ask.mode != Mode::Replicated || tied || !even {
+        if ask.mode != Mode::Replicated || tied || !even || ask.generic.is_some() {
             return None;
         }
         let filters = Filters::new(ask);
-        let holds = self.holds.entry(spec.constraints.clone());
+        let holds = self
+            .holds
+            .entry((spec.constraints.clone(), ask.any_case, ask.platforms.clone()));
         let holds = &*holds.or_insert_with(|| nodes.iter().map(|(id, n)| filters.holds(*id, n)).collect());
 
         let (mut own, mut lost, mut gone) = (vec![0; self.nodes.len()], Vec::new(), Vec::new());

@@ -59,7 +59,8 @@ fn over(
     };
     let mut groups: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
     for i in nodes {
-        let value = key.of(fills[i].host.id, fills[i].host.node);
+        let host = fills[i].host;
+        let value = key.of(host.id, host.node, ask.engines.get(&host.id));
         groups.entry(value.map(|v| v.into_owned())).or_default().push(i);
     }
     let mut bins: Vec<Bin> = groups

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use model::{Annotations, intent::ObjectKey};
+use model::{Annotations, api::EngineDescription, intent::ObjectKey};
 
 use super::{Applied, Command, CommandRefusal, State};
+use crate::placement::uses_engines;
 
 /// Most bytes of keys and values.
 fn limit(key: &ObjectKey) -> usize {
@@ -14,6 +15,13 @@ fn limit(key: &ObjectKey) -> usize {
         ObjectKey::File(..) => 4 << 10,
         ObjectKey::Cluster | ObjectKey::Node(_) | ObjectKey::Network(_) => 64 << 10,
     }
+}
+
+/// Whether an object's annotations stay within its limit with one more, or with a new value for it.
+pub fn has_room_for(key: &ObjectKey, annotations: &Annotations, name: &str, value: &str) -> bool {
+    let mut all = annotations.clone();
+    all.insert(name.to_owned(), value.to_owned());
+    check(key, &[&all]).is_ok()
 }
 
 pub(super) fn check(key: &ObjectKey, maps: &[&Annotations]) -> Result<(), CommandRefusal> {
@@ -77,6 +85,11 @@ impl State {
             && let Some(file) = self.files.of_mut(*kind).get_mut(name)
         {
             file.changed = index;
+        }
+        if matches!(key, ObjectKey::Node(_)) && patch.contains_key(EngineDescription::ANNOTATION) {
+            let users = self.intent.services.iter().filter(|(_, s)| uses_engines(&s.spec));
+            let names: Vec<_> = users.map(|(name, _)| name.clone()).collect();
+            self.place_all(index, names);
         }
         Ok(if applied == Applied::Unchanged {
             Applied::Done

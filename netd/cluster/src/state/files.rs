@@ -8,7 +8,7 @@ use model::{
 };
 
 use super::{Applied, Cause, Command, CommandRefusal, Resource, State, nodes::listed};
-use crate::files::{self, Files, StoredFile, TaskContext, template};
+use crate::files::{self, Files, StoredFile, TaskContext, go_template, template};
 
 /// Most bytes of all secrets and configs with their labels. A backup with them must fit into one answer.
 const MAX_TOTAL: usize = 32 << 20;
@@ -50,7 +50,10 @@ impl State {
         name: &str,
         spec: &FileSpec,
     ) -> Result<Applied, CommandRefusal> {
-        check_file(kind, name, spec)?;
+        check_form(kind, name, spec)?;
+        if spec.template && !self.intent.fields.cluster.extended_syntax {
+            template::expand(&spec.data.0, usize::MAX, |_| Some(Vec::new())).map_err(|e| e.of(kind, name))?;
+        }
         if self.files.of(kind).contains_key(name) {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", kind.noun(), name),
@@ -74,7 +77,7 @@ impl State {
         if spec.labels == old.spec.labels {
             return Ok(Applied::Unchanged);
         }
-        check_file(kind, name, &spec)?;
+        check_form(kind, name, &spec)?;
         self.store_file(index, kind, name, spec, old.created)
     }
 
@@ -133,13 +136,15 @@ impl State {
     /// Refuses a service whose tasks could not get their files.
     pub(super) fn check_references(&self, service: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         check_targets(spec)?;
-        self.files.of_task(&TaskContext {
+        let task = TaskContext {
             intent: &self.intent,
             service,
             spec,
             slot: 1,
             node: NodeId(1),
-        })?;
+            run: None,
+        };
+        self.files.of_task(&task, false)?;
         Ok(())
     }
 }
@@ -150,6 +155,14 @@ fn label_bytes(spec: &FileSpec) -> usize {
 
 /// Validates a secret or config by itself.
 pub fn check_file(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), CommandRefusal> {
+    check_form(kind, name, spec)?;
+    if spec.template && !template::is_simple(&spec.data.0) {
+        go_template::check_syntax(&spec.data.0).map_err(|e| e.of_file(kind, name))?;
+    }
+    Ok(())
+}
+
+fn check_form(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), CommandRefusal> {
     name.parse::<FileName>().map_err(ApiError::from)?;
     if !(1..=kind.max_size()).contains(&spec.data.0.len()) {
         let how = if spec.data.0.is_empty() { "empty" } else { "too large" };
@@ -163,9 +176,6 @@ pub fn check_file(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), Com
             format!("the labels of the {kind} {name} exceed {MAX_LABELS} bytes, or one has no name"),
             "--label NAME=VALUE",
         ));
-    }
-    if spec.template {
-        template::expand(&spec.data.0, usize::MAX, |_| Some(Vec::new())).map_err(|e| e.of(kind, name))?;
     }
     Ok(())
 }

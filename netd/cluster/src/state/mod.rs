@@ -7,6 +7,8 @@ mod annotations;
 mod avoided_nodes;
 mod command;
 pub mod etag;
+pub mod extended_syntax;
+mod field_check;
 mod fields;
 mod files;
 mod graceful_move;
@@ -55,6 +57,7 @@ use crate::{
     placement::NodeLoad,
 };
 
+pub use annotations::has_room_for;
 pub use command::{
     Applied, CodecError, Command, Envelope, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate, Retired,
     RolloutEnd, Secret,

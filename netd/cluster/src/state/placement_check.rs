@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use model::{Name, spec::PlacementSpec};
 
 use super::{CommandRefusal, State};
-use crate::placement::constraint::{BadExpr, Constraint, NodeAttribute};
+use crate::placement::constraint::{BadExpr, Constraint, ENGINE_LABELS, NodeAttribute, unknown_key};
 
 /// Per service. Also limits the services in `near`, `apart` and `after`.
 const MAX_CONSTRAINTS: usize = 64;
@@ -40,6 +40,15 @@ impl State {
         }
         for key in &spec.spread {
             NodeAttribute::parse(key)?;
+        }
+        // With the extended syntax, these keys do not get here.
+        let mut keys = spec
+            .constraints
+            .iter()
+            .chain(&spec.spread)
+            .map(|text| text.trim_start());
+        if let Some(text) = keys.find(|text| text.starts_with(ENGINE_LABELS)) {
+            return Err(unknown_key(text.split(['=', '!']).next().unwrap_or(text).trim()).into());
         }
         if spec.max_per_node == Some(0) {
             return Err(CommandRefusal::invalid(

@@ -35,6 +35,8 @@ impl State {
         let index = copy.applied + 1;
         match proposal {
             Proposal::Spec(spec) => {
+                super::extended_syntax::of_service(&copy.intent, &copy.files, name, spec)?;
+                copy.change(index).fields.apply(&super::extended_syntax::patch());
                 let old = copy.intent.services.get(name).cloned();
                 copy.put_service(index, name, (**spec).clone(), old)?
             }

@@ -87,7 +87,10 @@ impl State {
         let left =
             |net: &Name| !spec.networks.contains(net) && old.as_ref().is_some_and(|o| o.spec.networks.contains(net));
         spec.aliases.retain(|net, _| !left(net));
-        self.check(name, &spec)?;
+        match self.intent.fields.cluster.extended_syntax {
+            true => self.check(name, &super::extended_syntax::reduced(&spec))?,
+            false => self.check(name, &spec)?,
+        }
         if let Some(old) = old.as_ref().filter(|o| o.spec == spec) {
             return Ok(Applied::Service { index: old.index });
         }
@@ -112,8 +115,12 @@ impl State {
         if rerun {
             self.unplace(index, name);
         }
-        let replan =
-            rerun || rollout.is_some() || hosts_change || old_spec.is_none_or(|o| placing(o) != placing(&spec));
+        let fields_change = old_spec.is_some_and(|o| super::field_check::places_otherwise(o, &spec));
+        let replan = rerun
+            || rollout.is_some()
+            || hosts_change
+            || fields_change
+            || old_spec.is_none_or(|o| placing(o) != placing(&spec));
         let reserve = old_spec.map_or(spec.placement.reserve, |o| o.placement.reserve);
         if let Some(old) = &old {
             for (net, vip) in old.vips.iter().filter(|(n, _)| !vips.contains_key(*n)) {
@@ -146,7 +153,12 @@ impl State {
             };
             let before = tasks(self);
             self.place_all(index, [name.clone()]);
-            if rerun || hosts_change || tasks(self) < before || reserve != self.service(name)?.spec.placement.reserve {
+            if rerun
+                || hosts_change
+                || fields_change
+                || tasks(self) < before
+                || reserve != self.service(name)?.spec.placement.reserve
+            {
                 self.place_missing(index);
             }
         }
@@ -235,6 +247,7 @@ impl State {
         super::traffic::check(name, &spec.traffic)?;
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
+        super::field_check::check(spec)?;
         self.check_placement(name, &spec.placement)?;
         self.check_job(name, spec)?;
         self.check_references(name, spec)?;

@@ -63,6 +63,7 @@ impl State {
         let spec = &service.spec;
         let mut ask = PlacementRequest::new(name, &spec.placement, spec.replicas);
         ask.limits = spec.limits;
+        ask.add_engines(&self.intent, spec);
         ask.mode = spec.mode;
         if !spec.has_tasks() {
             // There is nothing that netd could start: an orchestrator attaches the endpoints.

@@ -143,8 +143,11 @@ fn resources(resources: &Resources) -> Result<()> {
             &format!("invalid memory value {memory}: Must be at least 4MiB"),
         )?;
         require(
-            amounts.generic_resources.is_empty(),
-            "netd's nodes have no generic resources; use a node label and a constraint",
+            amounts
+                .generic_resources
+                .iter()
+                .all(|r| r.discrete_resource_spec.as_ref().is_some_and(|spec| spec.value >= 0)),
+            "a generic resource needs a DiscreteResourceSpec with a value of 0 or more; write --generic-resource gpu=1",
         )?;
     }
     Ok(())
@@ -196,10 +199,6 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
         (
             binds.any(|bind| bind.create_mountpoint || bind.read_only_non_recursive),
             "netd ignores the bind options CreateMountpoint and ReadOnlyNonRecursive",
-        ),
-        (
-            task.container_spec.env.iter().any(|entry| !entry.contains('=')),
-            "a variable without a value does not unset the image's; to empty it, write NAME=",
         ),
     ];
     all.into_iter()

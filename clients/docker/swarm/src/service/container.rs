@@ -1,6 +1,9 @@
 //! `ContainerSpec` in both directions.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use model::{
     ServiceSpec,
@@ -15,6 +18,8 @@ use super::{
 };
 use crate::{Error, Result};
 
+const HOST_GATEWAY: &str = "host-gateway";
+
 pub(super) fn to_netd(container: ContainerSpec) -> Result<ServiceSpec> {
     let dns = container.dns_config.unwrap_or_default();
     let privileges = container.privileges.unwrap_or_default();
@@ -26,7 +31,7 @@ pub(super) fn to_netd(container: ContainerSpec) -> Result<ServiceSpec> {
         .configs
         .into_iter()
         .map(|c| file_to_netd("config", c.config_name, c.file));
-    let ulimit = |wire::Ulimit { name, soft, hard }| (name, Ulimit { soft, hard });
+    let ulimit = |wire::Ulimit { name, soft, hard }| (name.to_ascii_lowercase(), Ulimit { soft, hard });
     let run = RunSpec {
         image: Some(container.image),
         entrypoint: given(container.command),
@@ -72,6 +77,7 @@ pub(super) fn to_netd(container: ContainerSpec) -> Result<ServiceSpec> {
         run: Some(Box::new(run)),
         ..ServiceSpec::default()
     };
+    spec.fields.gateway_hosts = gateway_hosts(&container.hosts);
     // netd hides its own variables, so the annotation must hold a client's copy.
     spec.unmark();
     policies::health_to_netd(container.healthcheck.unwrap_or_default(), &mut spec)?;
@@ -83,10 +89,29 @@ fn address(field: &str, text: &str) -> Result<IpAddr> {
         .map_err(|_| Error::invalid_argument(format!("ContainerSpec: {text:?} in {field} is not an IP address")))
 }
 
+/// The variables that have no `=` and no value in another entry.
+pub(super) fn unset_variables(env: &[String]) -> BTreeSet<String> {
+    let set: BTreeSet<&str> = env.iter().filter_map(|entry| Some(entry.split_once('=')?.0)).collect();
+    let is_unset = |entry: &&String| !entry.is_empty() && !entry.contains('=') && !set.contains(entry.as_str());
+    env.iter().filter(is_unset).cloned().collect()
+}
+
+fn is_gateway(line: &str) -> bool {
+    line.split_whitespace().next() == Some(HOST_GATEWAY)
+}
+
+fn gateway_hosts(lines: &[String]) -> BTreeSet<String> {
+    let lines = lines.iter().filter(|line| is_gateway(line));
+    lines
+        .flat_map(|line| line.split_whitespace().skip(1))
+        .map(str::to_owned)
+        .collect()
+}
+
 /// Reads lines of hosts(5).
 fn hosts(lines: &[String]) -> Result<BTreeMap<String, Vec<IpAddr>>> {
     let mut hosts = BTreeMap::<_, Vec<_>>::new();
-    for line in lines {
+    for line in lines.iter().filter(|line| !is_gateway(line)) {
         let mut words = line.split_whitespace();
         let address = address("Hosts", words.next().unwrap_or_default())?;
         words.for_each(|name| hosts.entry(name.to_owned()).or_default().push(address));
@@ -100,6 +125,12 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> ContainerSpec {
         .hosts
         .iter()
         .flat_map(|(name, all)| all.iter().map(move |address| format!("{address} {name}")));
+    let hosts = hosts.chain(
+        spec.fields
+            .gateway_hosts
+            .iter()
+            .map(|name| format!("{HOST_GATEWAY} {name}")),
+    );
     let secrets = run.secrets.into_iter().map(|s| SecretReference {
         file: Some(file_to_swarm(&s)),
         secret_name: s.source,
@@ -116,7 +147,10 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> ContainerSpec {
         command: run.entrypoint.unwrap_or_default(),
         args: spec.command.clone(),
         hostname: spec.hostname.clone().unwrap_or_default(),
-        env: env.map(|(name, value)| format!("{name}={value}")).collect(),
+        env: env
+            .map(|(name, value)| format!("{name}={value}"))
+            .chain(spec.fields.unset_env.iter().cloned())
+            .collect(),
         dir: run.workdir.unwrap_or_default(),
         user: run.user.unwrap_or_default(),
         groups: run.groups,

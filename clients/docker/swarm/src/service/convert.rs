@@ -28,6 +28,7 @@ pub(super) fn is_implicit(network: &Name) -> bool {
 
 pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     let task = swarm.task_template;
+    let generic_resources = placement::generic_resources(task.resources.as_ref());
     let (placement, limits) = placement::to_netd(
         task.placement.unwrap_or_default(),
         task.resources.unwrap_or_default(),
@@ -44,6 +45,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         monitor_overlaps: true,
         ..container::to_netd(task.container_spec)?
     };
+    spec.fields.generic_resources = generic_resources;
     let log = task.log_driver.unwrap_or_default();
     spec.run_mut().log_driver = given(log.name);
     spec.run_mut().log_options = log.options;

@@ -8,6 +8,7 @@ mod container;
 mod convert;
 mod credentials;
 mod defaults;
+mod doubts;
 mod merge;
 mod mounts;
 mod networks;

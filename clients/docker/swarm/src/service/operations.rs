@@ -8,8 +8,9 @@ use netd_client::Client;
 use serde_json::Value;
 
 use super::{
-    check,
+    check, container,
     credentials::{self, credentials_of},
+    doubts::{self, Doubts},
     networks, render, request,
     wire::Spec,
 };
@@ -34,6 +35,8 @@ pub struct Options {
     pub version: Option<u64>,
     /// Lets netd check the image and pin its digest, which takes up to 4 s.
     pub resolve_image: bool,
+    /// Accepts a service whose tasks cannot start yet, as Swarm does, and warns of it.
+    pub lenient: bool,
 }
 
 pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
@@ -76,7 +79,7 @@ pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)>
         Err(e) if e.status == 404 => None,
         stored => Some(stored?),
     };
-    let spec = specification(netd, &name, &swarm, stored.as_ref()).await?;
+    let (spec, _) = specification(netd, &name, &swarm, stored.as_ref(), false).await?;
     Ok((name, spec))
 }
 
@@ -124,7 +127,7 @@ async fn write(
 ) -> Result<Outcome> {
     let networks = network::list(netd).await?;
     request::resolve_networks(&mut swarm, &networks)?;
-    let mut spec = specification(netd, name, &swarm, stored).await?;
+    let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
@@ -142,8 +145,8 @@ async fn write(
             .flat_map(|stored| credentials_of(&stored.service))
             .cloned(),
     );
-    let result = send(netd, name, spec, stored, options).await;
-    let mut warnings = check::warnings(&swarm);
+    let result = send_with_any_mounts(netd, name, spec, stored, options, &mut warnings).await;
+    warnings.extend(check::warnings(&swarm));
     warnings.extend(of_networks);
     warnings.extend(credentials::release(netd, name, secrets).await);
     let answer = match result {
@@ -161,15 +164,57 @@ async fn write(
     })
 }
 
-/// Reads the nodes only for a service that depends on them.
-async fn specification(netd: &Client, name: &Name, swarm: &Spec, stored: Option<&ServiceInfo>) -> Result<ServiceSpec> {
-    let task = &swarm.task_template;
-    let reserves = !task.resources.iter().flat_map(|r| &r.reservations).all(is_default);
-    let nodes = match reserves || !task.placement.iter().all(is_default) {
-        true => netd.list("/v1/nodes").await?.items,
-        false => Vec::new(),
+/// Returns its warnings too. Reads the nodes only for a service that depends on them.
+async fn specification(
+    netd: &Client,
+    name: &Name,
+    swarm: &Spec,
+    stored: Option<&ServiceInfo>,
+    lenient: bool,
+) -> Result<(ServiceSpec, Vec<String>)> {
+    let (task, stored) = (&swarm.task_template, stored.map(|stored| &stored.service));
+    let plain = task
+        .resources
+        .iter()
+        .flat_map(|r| r.limits.iter().chain(&r.reservations))
+        .all(is_default)
+        && task.placement.iter().all(is_default)
+        && container::unset_variables(&task.container_spec.env).is_empty();
+    let nodes = match plain {
+        true => Vec::new(),
+        false => netd.list("/v1/nodes").await?.items,
     };
-    request::specification(name, swarm, stored.map(|stored| &stored.service), &nodes)
+    let spec = request::specification(name, swarm, stored, &nodes)?;
+    let Doubts { serious, warnings } = doubts::find(swarm, &spec, stored, &nodes);
+    match serious.first() {
+        Some(refusal) if !lenient => Err(Error::invalid_argument(refusal)),
+        _ => Ok((spec, [serious, warnings].concat())),
+    }
+}
+
+/// If `options.lenient`, turns netd's refusal of a mount into a warning.
+async fn send_with_any_mounts(
+    netd: &Client,
+    name: &Name,
+    spec: ServiceSpec,
+    stored: Option<&ServiceInfo>,
+    options: &Options,
+    warnings: &mut Vec<String>,
+) -> Result<ChangeAnswer, ApiError> {
+    let refusal = match send(netd, name, spec.clone(), stored, options, "").await {
+        Err(e) if e.code == Code::Invalid && options.lenient && !spec.run().mounts.is_empty() => e,
+        result => return result,
+    };
+    match send(netd, name, spec, stored, options, "&check_mounts=false").await {
+        // A leader of release 0.2 lacks the parameter.
+        Err(e) if e.message.contains("check_mounts") => Err(refusal),
+        result => result.inspect(|_| {
+            warnings.push(format!(
+                "tasks are rejected until this changes: {}; {}",
+                refusal.message, refusal.hint
+            ))
+        }),
+    }
 }
 
 async fn send(
@@ -178,8 +223,9 @@ async fn send(
     mut spec: ServiceSpec,
     stored: Option<&ServiceInfo>,
     options: &Options,
+    further_query: &str,
 ) -> Result<ChangeAnswer, ApiError> {
-    let query = format!("resolve_image={}", options.resolve_image);
+    let query = format!("resolve_image={}{further_query}", options.resolve_image);
     let Some(ServiceInfo { service, .. }) = stored else {
         let netd = netd.with_header("if-none-match", "*");
         return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;
@@ -226,6 +272,8 @@ async fn port_conflict(netd: &Client, name: &str, key: &str) -> Option<Error> {
     };
     Some(Error::invalid_argument(format!(
         "port '{}' is already in use by service '{}' ({}) as {kind} port",
-        port.published, holder.name, holder.meta.id
+        port.published,
+        render::name(&holder.name, &holder.service.spec),
+        holder.meta.id
     )))
 }

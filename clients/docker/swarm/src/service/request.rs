@@ -4,7 +4,7 @@ use model::{Name, ServiceSpec, api::NetworkInfo, intent::Service};
 use serde_json::Value;
 
 use super::{
-    check, convert, defaults,
+    check, container, convert, defaults, doubts,
     merge::merge,
     placement::{self, Node},
     spec_annotation,
@@ -20,7 +20,12 @@ pub fn translate(body: &Value) -> Result<(Name, ServiceSpec, Vec<String>)> {
     let swarm = read_with_network_names(body)?;
     let name = check::name(&swarm.name)?;
     let spec = specification(&name, &swarm, None, &[])?;
-    Ok((name, spec, check::warnings(&swarm)))
+    let doubts = doubts::find(&swarm, &spec, None, &[]);
+    Ok((
+        name,
+        spec,
+        [check::warnings(&swarm), doubts.warnings, doubts.serious].concat(),
+    ))
 }
 
 /// Takes each network but `host` and `bridge` for the name of an overlay, which need not exist.
@@ -62,12 +67,16 @@ pub(super) fn specification(
     stored: Option<&Service>,
     nodes: &[Node],
 ) -> Result<ServiceSpec> {
+    let swarm = &with_known_words(swarm.clone());
     check::spec(swarm)?;
-    let mut spec = convert::to_netd(swarm.clone(), nodes)?;
-    let reserve = spec.placement.reserve;
-    if stored.is_none_or(|stored| stored.spec.placement.reserve != reserve) {
-        placement::check_reservation(reserve, swarm.task_template.placement.as_ref(), nodes)?;
+    let upgraded =
+        placement::all_upgraded(nodes) || stored.is_some_and(|stored| !json::is_default(&stored.spec.fields));
+    let mut wanted = swarm.clone();
+    if let Some(placement) = wanted.task_template.placement.as_mut().filter(|_| upgraded) {
+        // They go into their own field, and not into constraints.
+        placement.platforms.clear();
     }
+    let mut spec = convert::to_netd(wanted, nodes)?;
     if let Some(stored) = stored {
         if !swarm.name.eq_ignore_ascii_case(name.as_str()) {
             return Err(Error::unimplemented("renaming services is not supported"));
@@ -85,6 +94,44 @@ pub(super) fn specification(
             spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
         }
     }
+    if upgraded {
+        set_newer_fields(&mut spec, swarm, stored);
+    }
+    // Only at the creation: the name may be part of a volume's.
+    if stored.is_none() && swarm.name != name.as_str() {
+        spec.annotations
+            .insert(ServiceSpec::SPELLING.into(), swarm.name.clone());
+    }
     spec_annotation::store(name.as_str(), &mut spec, swarm);
     Ok(spec)
+}
+
+fn with_known_words(mut swarm: Spec) -> Spec {
+    for port in swarm.endpoint_spec.iter_mut().flat_map(|endpoint| &mut endpoint.ports) {
+        doubts::replace_unknown_words(port);
+    }
+    swarm
+}
+
+/// Sets the fields without which release 0.2 has run such a service too.
+fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Service>) {
+    let task = &swarm.task_template;
+    spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
+    let unset = |swarm: &Spec| container::unset_variables(&swarm.task_template.container_spec.env);
+    // A service from release 0.2 must not lose its tasks to this field when it is only scaled.
+    let keeps_tasks =
+        |old: &ServiceSpec| !old.replaces(spec) && unset(&spec_annotation::restore("", old)) == unset(swarm);
+    if !stored.is_some_and(|stored| keeps_tasks(&stored.spec)) {
+        spec.fields.unset_env = unset(swarm);
+    }
+    let rules = |spec: &ServiceSpec| {
+        (
+            spec.placement.constraints.clone(),
+            spec.limits.cpu_milli,
+            spec.limits.memory,
+        )
+    };
+    if stored.is_none_or(|stored| rules(&stored.spec) != rules(spec)) {
+        spec.fields.swarm_placement = !json::is_default(&rules(spec));
+    }
 }

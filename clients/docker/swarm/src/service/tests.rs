@@ -30,6 +30,7 @@ const CONVERTED: &[[&str; 3]] = &[
     [TASK, r#""Placement":{"Constraints":["node.labels.big==1"]},"Resources":{"Reservations":{"NanoCPUs":99000000000}}"#,
         r#""placement":{"constraints":["node.labels.big==1"],"reserve":{"cpu_milli":99000}}"#],
     [TASK, r#""Networks":[{"Target":"b","Aliases":["x"]},{"Target":"a"}]"#, r#""networks":["b","a"],"aliases":{"b":["x"]}"#],
+    [TASK, r#""Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}}]}}"#, r#""generic_resources":{"gpu":2}"#],
     [TASK, r#""LogDriver":{"Name":"syslog","Options":{"tag":"t"}}"#, r#""run":{"log_driver":"syslog","log_options":{"tag":"t"}}"#],
     [CONTAINER, r#""Command":["sh"],"Args":["-c"],"Env":["A=1=2"],"Hostname":"h","Dir":"/d","Labels":{"a":"b"}"#,
         r#""command":["-c"],"env":{"A":"1=2"},"hostname":"h","run":{"entrypoint":["sh"],"workdir":"/d","container_labels":{"a":"b"}}"#],
@@ -70,6 +71,11 @@ const KEPT: &[[&str; 3]] = &[
     [TASK, r#""Placement":{"Platforms":[{"Architecture":"arm64"}],"Constraints":["Node.Role == Manager","node.id==abc","node.labels.os==v1.x"]}"#,
         r#""placement":{"constraints":["node.role==manager","node.id==n1","node.labels.os==/(?i)^v1\\.x$/","node.platform.arch!=x86_64"]}"#],
     [TASK, r#""Networks":[{"Target":"a","Aliases":["X"],"DriverOpts":{"o":"1"}}]"#, r#""networks":["a"],"aliases":{"a":["x"]}"#],
+    [TASK, r#""Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu"}}]}}"#, ""],
+    [TASK, r#""Placement":{"Constraints":["Engine.Labels.Disk==ssd","colour!=red"],"Preferences":[{"Spread":{"SpreadDescriptor":"colour"}}]}"#,
+        r#""placement":{"constraints":["engine.labels.Disk==ssd","node.id==<unknown key colour>"]}"#],
+    [CONTAINER, r#""Hosts":["host-gateway h","192.0.2.1 db"],"Ulimits":[{"Name":"noFile","Soft":1,"Hard":1}]"#,
+        r#""gateway_hosts":["h"],"run":{"hosts":{"db":["192.0.2.1"]},"ulimits":{"nofile":{"soft":1,"hard":1}}}"#],
     [CONTAINER, r#""Init":false,"DNSConfig":{},"Privileges":{"NoNewPrivileges":false},"StopGracePeriod":10000000000"#, ""],
     [CONTAINER, r#""Env":["B=1","UNSET","A=","B=2"]"#, r#""env":{"A":"","B":"2"}"#],
     [CONTAINER, r#""Healthcheck":{"Test":["CMD-SHELL","a b"],"StartInterval":5000000}"#,
@@ -117,12 +123,17 @@ fn web() -> Name {
 }
 
 fn write(body: &Value, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
+    write_on("0.2.0", body, stored)
+}
+
+/// `version` is that of the only node.
+fn write_on(version: &str, body: &Value, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
     let meta = Meta {
         id: "abc".into(),
         ..Meta::default()
     };
     let machine = json!({"os": "linux", "arch": "x86_64", "capacity": {"cpu_milli": 2000, "memory": 1 << 30}});
-    let node = json!({"id": 1, "meta": meta, "hostname": "h", "role": "manager", "labels": {"os": "V1.X"}, "machine": machine});
+    let node = json!({"id": 1, "meta": meta, "hostname": "h", "role": "manager", "labels": {"os": "V1.X"}, "machine": machine, "version": version});
     let stored = stored.cloned().map(|spec| Service {
         spec,
         ..Service::default()
@@ -165,14 +176,47 @@ fn an_update_between_any_two_rows_equals_a_creation() {
     };
     let replicated = || bodies().filter(|body| body["Mode"]["Replicated"].is_object());
     for before in replicated() {
+        let write = |body: &Value, stored: Option<&ServiceSpec>| write_on("0.3.0", body, stored);
         let stored = write(&before, None).unwrap();
-        for after in replicated() {
+        for after in replicated().filter(|after| after["Name"] == before["Name"]) {
             let mut updated = write(&after, Some(&stored)).unwrap();
             let forced = before["TaskTemplate"]["ForceUpdate"] != after["TaskTemplate"]["ForceUpdate"];
             assert_eq!(updated.env.remove(ServiceSpec::RESTART).is_some(), forced);
             assert_eq!(updated, write(&after, None).unwrap(), "from {before}");
         }
     }
+}
+
+#[test]
+fn newer_fields_wait_until_all_nodes_know_them() {
+    let platforms = r#""Placement":{"Platforms":[{"Architecture":"arm64","OS":"linux"},{"Architecture":"unknown","OS":"unknown"}]}"#;
+    for (place, given, meaning) in [
+        (TASK, platforms, r#""platforms":["linux/arm64"]"#),
+        (
+            TASK,
+            r#""Resources":{"Limits":{"MemoryBytes":9000000}}"#,
+            r#""limits":{"memory":9000000},"swarm_placement":true"#,
+        ),
+        (
+            CONTAINER,
+            r#""Env":["GONE","SET","SET=1"]"#,
+            r#""env":{"SET":"1"},"unset_env":["GONE"]"#,
+        ),
+    ] {
+        let body = swarm(place, given);
+        assert_eq!(write(&body, None).unwrap().fields, Default::default());
+        let mut spec = write_on("0.3.0", &body, None).unwrap();
+        assert_eq!(read(&spec), body);
+        spec.annotations.clear();
+        assert_eq!(spec, netd(meaning));
+    }
+}
+
+#[test]
+fn only_a_new_service_gets_its_capitals() {
+    let body = swarm(SPEC, r#""Name":"Web""#);
+    assert_eq!(write(&body, None).unwrap().spelling(&web()), "Web");
+    assert_eq!(write(&body, Some(&netd(""))).unwrap().spelling(&web()), "web");
 }
 
 #[test]
@@ -229,7 +273,7 @@ fn refusals_have_swarms_statuses_and_words() {
         (SPEC, r#""EndpointSpec":{"Ports":[{"PublishedPort":1},{"PublishedPort":1}]}"#, 400, "duplicate published ports"),
         (SPEC, r#""EndpointSpec":{"Mode":"dnsrr","Ports":[{"TargetPort":1}]}"#, 400, "can't be used with dnsrr"),
         (TASK, r#""Resources":{"Limits":{"MemoryBytes":1}}"#, 400, "invalid memory value 1: Must be at least 4MiB"),
-        (TASK, r#""Resources":{"Reservations":{"NanoCPUs":99000000000}}"#, 400, "can reserve 99 CPUs"),
+        (TASK, r#""Resources":{"Reservations":{"GenericResources":[{"NamedResourceSpec":{}}]}}"#, 400, "needs a DiscreteResourceSpec"),
         (TASK, r#""RestartPolicy":{"Condition":"bad"}"#, 400, r#"invalid RestartCondition: "bad""#),
         (TASK, r#""Placement":{"Constraints":["a=b"]}"#, 500, "expected one operator"),
         (CONTAINER, r#""Image":"Bad Image""#, 400, "not a valid repository/tag"),
@@ -255,7 +299,16 @@ fn a_setting_that_netd_changes_gets_a_warning() {
         (CONTAINER, health(r#""Interval":1000000"#), "100 ms"),
         (CONTAINER, health(r#""StartInterval":1000000"#), "start interval"),
         (CONTAINER, health(r#""Timeout":90000000000000"#), "a day"),
-        (CONTAINER, r#""Env":["A"]"#.into(), "unset"),
+        (
+            SPEC,
+            r#""EndpointSpec":{"Ports":[{"PublishMode":"overlay"}]}"#.into(),
+            "so it uses ingress",
+        ),
+        (
+            TASK,
+            r#""Placement":{"Constraints":["colour!=red"]}"#.into(),
+            "no task starts",
+        ),
         (TASK, r#""RestartPolicy":{"MaxAttempts":1001}"#.into(), "unlimited"),
     ] {
         assert!(warnings(place, &fields).contains(words), "{fields}");

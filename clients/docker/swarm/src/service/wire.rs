@@ -116,7 +116,9 @@ objects! {
         swap_bytes: Option<i64>,
         memory_swappiness: Option<i64>,
     };
-    Amounts { nano_cpus "NanoCPUs": u64, memory_bytes: u64, pids: i64, generic_resources: Vec<Value> };
+    Amounts { nano_cpus "NanoCPUs": u64, memory_bytes: u64, pids: i64, generic_resources: Vec<GenericResource> };
+    GenericResource { discrete_resource_spec: Option<DiscreteResource> };
+    DiscreteResource { kind: String, value: i64 };
     RestartPolicy { condition: String, delay: Option<i64>, window: Option<i64> } always { max_attempts: u64 };
     Placement { constraints: Vec<String>, preferences: Vec<Preference>, max_replicas: u32, platforms: Vec<Platform> };
     Preference {} always { spread: Spread };

@@ -47,7 +47,7 @@ impl<'a> Tasks<'a> {
                 && filters.any("_up-to-date", |_| task.is_up_to_date())
                 && filters.any("runtime", |wanted| matches!(wanted, "" | "container"))
                 && filters.any("id", |wanted| task.id().starts_with(wanted))
-                && filters.any("name", |wanted| task.name().starts_with(&wanted.to_lowercase()))
+                && (filters.values("name").is_empty() || filters.prefix("name", &task.name()))
         };
         Ok(services
             .into_iter()

@@ -45,7 +45,7 @@ impl<'a> Task<'a> {
             0 => self.node_id().to_owned(),
             slot => slot.to_string(),
         };
-        format!("{}.{place}.{}", self.service.name, self.id())
+        format!("{}.{place}.{}", self.spec().spelling(&self.service.name), self.id())
     }
 
     pub fn node_id(&self) -> &'a str {

@@ -42,7 +42,7 @@ pub(super) struct RunListFlags {
     sysctl_rm: Vec<String>,
     /// Add an entry of /etc/hosts.
     #[arg(long, value_name = "NAME:ADDRESS", value_parser = run_values::host)]
-    host_add: Vec<(String, IpAddr)>,
+    host_add: Vec<run_values::HostEntry>,
     /// Remove an entry of /etc/hosts.
     #[arg(long, value_name = "NAME[:ADDRESS]")]
     host_rm: Vec<String>,
@@ -96,14 +96,14 @@ impl RunListFlags {
         self.mount_rm
             .iter()
             .try_for_each(|target| remove_mount(name, run, target))?;
-        self.host_rm
-            .iter()
-            .try_for_each(|entry| remove_host(name, run, entry))?;
         run.ulimits.extend(self.ulimit_add.iter().cloned());
         run.sysctls
             .extend(self.sysctl_add.iter().cloned().map(|Pair(k, v)| (k, v)));
         add_mounts(run, &self.mount_add);
-        add_hosts(run, &self.host_add);
+        self.host_rm
+            .iter()
+            .try_for_each(|entry| remove_host(name, spec, entry))?;
+        add_hosts(spec, &self.host_add);
         spec.run.take_if(|run| **run == RunSpec::default());
         Ok(())
     }
@@ -124,10 +124,19 @@ fn remove_mount(name: &Name, run: &mut RunSpec, target: &str) -> Result<(), ApiE
     Ok(())
 }
 
-fn remove_host(name: &Name, run: &mut RunSpec, entry: &str) -> Result<(), ApiError> {
-    let Ok((host, address)) = run_values::host(entry) else {
-        return remove(name, "hosts entry", &mut run.hosts, entry);
+fn remove_host(name: &Name, spec: &mut ServiceSpec, entry: &str) -> Result<(), ApiError> {
+    let gateways = &mut spec.fields.gateway_hosts;
+    let (host, address) = match run_values::host(entry) {
+        Ok((host, Some(address))) => (host, address),
+        Ok((host, None)) if gateways.remove(&host) => return Ok(()),
+        Ok(_) => return Err(missing(name, "hosts entry", &entry, gateways.iter().cloned().collect())),
+        Err(_) => {
+            let was_gateway = gateways.remove(entry);
+            let removed = remove(name, "hosts entry", &mut spec.run_mut().hosts, entry);
+            return if was_gateway { Ok(()) } else { removed };
+        }
     };
+    let run = spec.run_mut();
     let what = format!("hosts entry {host} with");
     change(name, &what, run.hosts.entry(host).or_default(), &[address], &[])?;
     run.hosts.retain(|_, addresses| !addresses.is_empty());

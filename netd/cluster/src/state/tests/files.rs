@@ -26,7 +26,13 @@ fn remove(name: &str) -> Command {
 fn deliver(log: &Log, node: u64, generation: u64) -> Option<TaskFiles> {
     log.state
         .files
-        .deliver(&log.state.intent, NodeId(node), &"web.1".parse().unwrap(), generation)
+        .deliver(
+            &log.state.intent,
+            NodeId(node),
+            &"web.1".parse().unwrap(),
+            generation,
+            None,
+        )
         .ok()
 }
 

@@ -2,6 +2,8 @@
 
 mod conditions;
 #[cfg(debug_assertions)]
+mod engines;
+mod extended;
 mod fields;
 mod files;
 mod jobs;

@@ -14,7 +14,7 @@ use crate::{
     shell_words::quoted,
 };
 
-/// The labels of the swarm's node on the same host. Those of its engine get the prefix `engine.`.
+/// The labels of the swarm's node on the same host.
 pub(super) fn node_labels(inputs: Inputs, own: &NodeView) -> BTreeMap<String, Option<String>> {
     let on_host = |node: &&Value| inputs.twin(node).is_some_and(|twin| twin.id == own.id);
     // A host that left the swarm and joined again is listed twice.
@@ -22,12 +22,8 @@ pub(super) fn node_labels(inputs: Inputs, own: &NodeView) -> BTreeMap<String, Op
     let node = nodes
         .max_by_key(|node| text(&node["CreatedAt"]))
         .unwrap_or(&Value::Null);
-    let of_engine =
-        pairs(&node["Description"]["Engine"]["Labels"]).map(|(key, value)| (format!("engine.{key}"), value));
-    let of_node = pairs(&node["Spec"]["Labels"]).map(|(key, value)| (key.clone(), value));
-    of_engine
-        .chain(of_node)
-        .map(|(key, value)| (key, Some(value.to_owned())))
+    pairs(&node["Spec"]["Labels"])
+        .map(|(key, value)| (key.clone(), Some(value.to_owned())))
         .collect()
 }
 

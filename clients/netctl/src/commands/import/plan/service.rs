@@ -246,7 +246,7 @@ fn labelled(mut body: Value, origin: String) -> Value {
     body
 }
 
-/// The specification with names for the swarm's ids, and node labels for those of its engines.
+/// The specification with names for the swarm's ids.
 fn portable_spec(inputs: Inputs, original: &Original) -> Value {
     let mut spec = original.spec.clone();
     spec["EndpointSpec"]["Ports"] = original.ports.clone().into();
@@ -267,10 +267,6 @@ fn portable_spec(inputs: Inputs, original: &Original) -> Value {
             *constraint = portable.into();
         }
     }
-    for preference in items_at(&mut spec, "/TaskTemplate/Placement/Preferences") {
-        let label = &mut preference["Spread"]["SpreadDescriptor"];
-        *label = text(label).replace("engine.labels.", "node.labels.engine.").into();
-    }
     spec
 }
 
@@ -282,9 +278,6 @@ fn portable_constraint(inputs: Inputs, constraint: &str) -> Option<String> {
     let (key, value) = constraint
         .split_once(operator)
         .map(|(key, value)| (key.trim(), value.trim()))?;
-    if let Some(label) = key.strip_prefix("engine.labels.") {
-        return Some(format!("node.labels.engine.{label}{operator}{value}"));
-    }
     let node = inputs.node(value);
     let name = inputs.twin(node).map_or(hostname(node), |twin| &twin.hostname);
     let names_node = matches!(key.to_lowercase().as_str(), "node.id" | "node.hostname") && !node.is_null();

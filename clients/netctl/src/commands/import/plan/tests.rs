@@ -16,7 +16,7 @@ fn shop() -> Swarm {
     };
     let port = json!({"Protocol": "tcp", "PublishedPort": 30001, "TargetPort": 80, "PublishMode": "ingress"});
     Swarm {
-        nodes: vec![json!({"ID": "b", "Description": {"Hostname": "beta", "Engine": {"Labels": {"disk": "ssd"}}}})],
+        nodes: vec![json!({"ID": "b", "Description": {"Hostname": "beta"}, "Spec": {"Labels": {"disk": "ssd"}}})],
         networks: vec![json!({"Id": "net", "Name": "shop", "Driver": "overlay"})],
         services: vec![
             service("web", json!([]), json!([port])),
@@ -85,7 +85,7 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
 fn a_hand_over_continues_after_any_step() {
     let whole = [
         "create network shop, with a new subnet",
-        "label node beta: engine.disk=ssd home.db=true",
+        "label node beta: disk=ssd home.db=true",
         "create service db: shop:1, replicas 0, node.labels.home.db==true",
         "create service web: shop:1, replicas 1, port auto:80",
         "STOP db in the swarm",
@@ -134,8 +134,7 @@ fn a_copy_follows_its_original_without_the_swarms_ids() {
     }
     swarm.services[0].spec["TaskTemplate"]["Placement"] =
         json!({"Constraints": ["node.id == b", "engine.labels.disk != hdd"]});
-    let update =
-        "update service web: shop:1, replicas 1, port auto:80, node.hostname==beta, node.labels.engine.disk!=hdd";
+    let update = "update service web: shop:1, replicas 1, port auto:80, node.hostname==beta, engine.labels.disk!=hdd";
     assert_eq!(lines(&swarm, &cluster, &choices), [update]);
 }
 

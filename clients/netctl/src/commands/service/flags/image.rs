@@ -41,6 +41,12 @@ pub(super) struct ImageFlags {
     /// Run the containers in their host's network namespace.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     host_network: Option<bool>,
+    /// Variable of the image that the containers do not get; may be repeated; replaces the former ones; "" removes all.
+    #[arg(long, value_name = "NAME")]
+    env_unset: Vec<String>,
+    /// Docker's flag; Linux has only the default.
+    #[arg(long = "isolation", hide = true, value_parser = ["default"])]
+    _isolation: Option<String>,
 }
 
 impl ImageFlags {
@@ -53,6 +59,13 @@ impl ImageFlags {
             }
             Some(image) => run.image = Some(image.to_owned()),
             None => {}
+        }
+        if run.image != spec.run().image {
+            // netd fills them in when it pins the image.
+            spec.fields.platforms.clear();
+        }
+        if !self.env_unset.is_empty() {
+            spec.fields.unset_env = self.env_unset.iter().filter(|name| !name.is_empty()).cloned().collect();
         }
         if let Some(line) = &self.entrypoint {
             let unclosed = || {

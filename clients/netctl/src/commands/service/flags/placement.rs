@@ -43,6 +43,19 @@ pub(super) struct PlacementFlags {
     /// Memory to reserve for each task during placement, e.g. 512M or 2G; 0: none.
     #[arg(long, value_name = "SIZE", value_parser = size)]
     reserve_memory: Option<u64>,
+    /// Amount of the engine's node-generic-resources to reserve for each container, e.g. gpu=1; may be repeated; 0: none.
+    #[arg(long, alias = "generic-resource-add", value_name = "KIND=N", value_parser = generic_resource)]
+    generic_resource: Vec<(String, u64)>,
+    /// Place tasks as Swarm does: values of constraints match in any case, and limits exclude no small machine.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    swarm_placement: Option<bool>,
+}
+
+fn generic_resource(text: &str) -> Result<(String, u64), String> {
+    let parsed = text
+        .split_once('=')
+        .and_then(|(kind, count)| Some((kind.to_owned(), count.parse().ok()?)));
+    parsed.ok_or_else(|| format!("{text:?} is not KIND=N; use gpu=1"))
 }
 
 /// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which managers of every release accept.
@@ -107,7 +120,7 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
 
 /// `zone` stands for `node.labels.zone`.
 pub(crate) fn key(text: &str) -> String {
-    match text.starts_with("node.") {
+    match text.starts_with("node.") || text.starts_with("engine.labels.") {
         true => text.to_owned(),
         false => format!("node.labels.{text}"),
     }
@@ -152,6 +165,10 @@ impl PlacementFlags {
         }
         p.reserve.cpu_milli = self.reserve_cpu.unwrap_or(p.reserve.cpu_milli);
         p.reserve.memory = self.reserve_memory.unwrap_or(p.reserve.memory);
+        let fields = &mut spec.fields;
+        fields.generic_resources.extend(self.generic_resource.iter().cloned());
+        fields.generic_resources.retain(|_, count| *count > 0);
+        fields.swarm_placement = self.swarm_placement.unwrap_or(fields.swarm_placement);
         Ok(())
     }
 }

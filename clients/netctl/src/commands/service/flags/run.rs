@@ -10,7 +10,7 @@ use model::{
 
 use super::{
     placement::{cpus, size},
-    run_values,
+    run_values::{self, HostEntry},
     task::Pair,
 };
 
@@ -65,9 +65,9 @@ pub(super) struct RunFlags {
     /// Give each task a terminal.
     #[arg(short, long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tty: Option<bool>,
-    /// Entry for the tasks' /etc/hosts; may be repeated.
+    /// Entry for the tasks' /etc/hosts; the address host-gateway stands for their host; may be repeated.
     #[arg(long = "host", value_name = "NAME:ADDRESS", value_parser = run_values::host)]
-    hosts: Vec<(String, IpAddr)>,
+    hosts: Vec<HostEntry>,
     /// DNS server for names outside the cluster; may be repeated; default: the host's.
     #[arg(long, value_name = "ADDRESS")]
     dns: Vec<IpAddr>,
@@ -85,6 +85,7 @@ impl RunFlags {
         limits.cpu_milli = self.limit_cpu.unwrap_or(limits.cpu_milli);
         limits.memory = self.limit_memory.unwrap_or(limits.memory);
         limits.pids = self.limit_pids.unwrap_or(limits.pids);
+        add_hosts(spec, &self.hosts);
         let run = spec.run_mut();
         self.set_values(run);
         self.extend_lists(run);
@@ -114,7 +115,6 @@ impl RunFlags {
         add(&mut run.dns_search, &self.dns_search);
         add(&mut run.dns_options, &self.dns_option);
         add_mounts(run, &self.mount);
-        add_hosts(run, &self.hosts);
         run.ulimits.extend(self.ulimit.iter().cloned());
         run.sysctls.extend(self.sysctl.iter().cloned().map(|Pair(k, v)| (k, v)));
     }
@@ -150,8 +150,11 @@ pub(crate) fn add_mounts(run: &mut RunSpec, mounts: &[Mount]) {
     add(&mut run.mounts, mounts);
 }
 
-pub(crate) fn add_hosts(run: &mut RunSpec, hosts: &[(String, IpAddr)]) {
+pub(crate) fn add_hosts(spec: &mut ServiceSpec, hosts: &[HostEntry]) {
     for (name, address) in hosts {
-        add(run.hosts.entry(name.clone()).or_default(), &[*address]);
+        match address {
+            Some(address) => add(spec.run_mut().hosts.entry(name.clone()).or_default(), &[*address]),
+            None => drop(spec.fields.gateway_hosts.insert(name.clone())),
+        }
     }
 }

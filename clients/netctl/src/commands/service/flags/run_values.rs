@@ -101,15 +101,19 @@ pub(crate) fn ulimit(text: &str) -> Result<(String, Ulimit), String> {
     let parsed = text.split_once('=').and_then(|(name, values)| {
         let (soft, hard) = values.split_once(':').unwrap_or((values, values));
         let (soft, hard) = (number(soft)?, number(hard)?);
-        Some((name.to_owned(), Ulimit { soft, hard }))
+        Some((name.to_ascii_lowercase(), Ulimit { soft, hard }))
     });
     parsed.ok_or_else(|| format!("{text:?} is not NAME=SOFT[:HARD]; use nofile=1024:4096"))
 }
 
-pub(crate) fn host(text: &str) -> Result<(String, IpAddr), String> {
-    let parsed = text
-        .split_once([':', '='])
-        .and_then(|(name, address)| Some((name.to_owned(), address.trim_matches(['[', ']']).parse().ok()?)));
+/// A name and its address; none stands for `host-gateway`.
+pub(crate) type HostEntry = (String, Option<IpAddr>);
+
+pub(crate) fn host(text: &str) -> Result<HostEntry, String> {
+    let parsed = text.split_once([':', '=']).and_then(|(name, address)| match address {
+        "host-gateway" => Some((name.to_owned(), None)),
+        _ => Some((name.to_owned(), Some(address.trim_matches(['[', ']']).parse().ok()?))),
+    });
     parsed.ok_or_else(|| format!("{text:?} is not NAME:ADDRESS; use db:192.0.2.7"))
 }
 

@@ -1,0 +1,91 @@
+//! Describes the engine to netd: its version, labels, plug-ins and generic resources.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    time::Duration,
+};
+
+use model::api::{Done, EngineDescription};
+use netd_client::Client;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::engine::Engine;
+use crate::docker::within;
+
+/// As in Swarm. dockerd executes several programs for each answer.
+const INTERVAL: Duration = Duration::from_secs(20);
+/// Pause while dockerd or netd is away.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// A part of the answer to `GET /info`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Info {
+    server_version: String,
+    labels: Option<Vec<String>>,
+    plugins: BTreeMap<String, Option<BTreeSet<String>>>,
+    generic_resources: Option<Vec<Value>>,
+}
+
+impl Info {
+    fn description(self) -> EngineDescription {
+        let mut engine = EngineDescription::default();
+        engine.version = self.server_version;
+        let labels = self.labels.iter().flatten().filter_map(|label| label.split_once('='));
+        engine.labels = labels.map(|(key, value)| (key.into(), value.into())).collect();
+        engine.plugins = self
+            .plugins
+            .into_iter()
+            .filter_map(|(kind, names)| Some((kind, names?)))
+            .collect();
+        for entry in self.generic_resources.iter().flatten() {
+            let spec = entry.get("NamedResourceSpec").unwrap_or(&entry["DiscreteResourceSpec"]);
+            let Some(kind) = spec["Kind"].as_str() else {
+                continue;
+            };
+            let resource = engine.resources.entry(kind.to_owned()).or_default();
+            resource.count = resource
+                .count
+                .saturating_add(spec["Value"].as_u64().unwrap_or(u64::from(spec["Value"].is_string())));
+            resource.names.extend(spec["Value"].as_str().map(str::to_owned));
+        }
+        engine
+    }
+}
+
+/// A request would start a stopped dockerd through `docker.socket`.
+fn dockerd_runs() -> bool {
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|process| fs::read(process.path().join("comm")).is_ok_and(|name| name.starts_with(b"dockerd")))
+}
+
+impl Engine {
+    /// Runs for ever. It repeats an unchanged description, since a restarted netd has forgotten it.
+    pub(crate) async fn report_description(self, netd: Client) {
+        let mut refusal = None;
+        loop {
+            let info = match self.docker.is_installed() && spawn_blocking(dockerd_runs).await.unwrap_or(false) {
+                true => within(INTERVAL, self.docker.get::<Info>("/info")).await.ok(),
+                false => None,
+            };
+            let answer = match info {
+                Some(info) => Some(netd.put::<Done>("/v1/engine", &info.description()).await),
+                None => None,
+            };
+            let pause = match answer {
+                Some(Ok(_)) => INTERVAL,
+                Some(Err(e)) if !e.retryable => {
+                    if refusal.replace(e.message.clone()).as_ref() != Some(&e.message) {
+                        tracing::warn!("netd does not take the description of Docker's engine: {e}");
+                    }
+                    INTERVAL
+                }
+                _ => RETRY,
+            };
+            sleep(pause).await;
+        }
+    }
+}

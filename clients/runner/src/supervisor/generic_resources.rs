@@ -1,0 +1,71 @@
+//! Gives each container named generic resources, such as GPUs, that no other container of this node has.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use model::{EndpointId, api::Assignment};
+use tokio::time::sleep;
+
+use super::Supervisor;
+use crate::{
+    messages::{SupervisorMessage, send},
+    secret_files::PrepareError,
+};
+
+const RETRY: Duration = Duration::from_millis(250);
+
+impl Supervisor {
+    /// Returns `false` if the start must wait, because a stopping task still has the resources. It is then tried again.
+    pub(super) fn claim_resources(&mut self, id: &EndpointId, task: &Assignment) -> bool {
+        let run = self.slots.get(id).and_then(|slot| slot.run.as_ref());
+        // A start that the previous netd-run began keeps its choice.
+        if task.details.resources.is_empty() || run.is_some_and(|run| !run.resources.is_empty()) {
+            return true;
+        }
+        match self.free_resources(task) {
+            Ok(chosen) => {
+                if let Some(run) = self.slots.get_mut(id).and_then(|slot| slot.run.as_mut()) {
+                    run.resources = chosen;
+                }
+                self.save(id, None);
+                true
+            }
+            Err(why) => {
+                let (id, sender) = (id.clone(), self.sender.clone());
+                tokio::spawn(async move {
+                    sleep(RETRY).await;
+                    let error = PrepareError { why, retryable: true };
+                    send(&sender, SupervisorMessage::NotPrepared(id, error)).await;
+                });
+                false
+            }
+        }
+    }
+
+    /// The values of the task's variables by kind: names, or one number.
+    fn free_resources(&self, task: &Assignment) -> Result<BTreeMap<String, Vec<String>>, String> {
+        let holders = self.slots.values().filter(|slot| slot.container.is_some());
+        let runs = holders.filter_map(|slot| slot.run.as_ref());
+        let mut chosen = BTreeMap::new();
+        for (kind, wanted) in &task.details.resources {
+            if wanted.names.is_empty() {
+                chosen.insert(kind.clone(), vec![wanted.count.to_string()]);
+                continue;
+            }
+            let held: Vec<_> = runs
+                .clone()
+                .filter_map(|run| run.resources.get(kind))
+                .flatten()
+                .collect();
+            let count = usize::try_from(wanted.count).unwrap_or(usize::MAX);
+            let free = wanted.names.iter().filter(|name| !held.contains(name));
+            let names: Vec<_> = free.take(count).cloned().collect();
+            if names.len() < count {
+                return Err(format!(
+                    "waiting for {count} of the generic resource {kind}, which other tasks still have"
+                ));
+            }
+            chosen.insert(kind.clone(), names);
+        }
+        Ok(chosen)
+    }
+}
