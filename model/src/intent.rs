@@ -62,7 +62,7 @@ pub struct Intent {
     pub trust: Trust,
     #[serde(default)]
     pub settings: ClusterSettings,
-    /// Jobs with a slot that has ended.
+    /// Jobs and other services with a slot that has ended for good.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[serde(with = "crate::json_only")]
     pub jobs: Map<Name, JobProgress>,

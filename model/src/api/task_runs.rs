@@ -32,6 +32,9 @@ pub struct TaskRun {
     pub updated_ms: u64,
     /// Whether the runner is draining or stopping it.
     pub stopping: bool,
+    /// For an additional task of a start-first update: the slot that it stands in for. netd fills it in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stands_for: Option<u32>,
     /// Its addresses by network. netd fills them in.
     pub addresses: BTreeMap<Name, Vec<IpAddr>>,
 }
@@ -93,9 +96,12 @@ pub struct TaskHistory {
     pub desired: bool,
     /// The last status of each run, the newest first.
     pub runs: Vec<TaskStatus>,
+    /// Most runs to show for the slot on all nodes together; 0: not reported.
+    #[serde(default)]
+    pub limit: u32,
 }
 
-/// The progress of a job in which a slot has ended. Its key in a watch is its name.
+/// The slots of a job, or of another service, that have ended for good. Its key in a watch is its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct JobInfo {

@@ -248,6 +248,9 @@ pub struct Assignment {
     pub hostname: Option<String>,
     /// Restart policy.
     pub restart: Restart,
+    /// Whether the delay between restarts stays the same, instead of doubling.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub constant_delay: bool,
     /// Health check that decides when it gets new flows. Default: it gets them when it listens on its published ports.
     pub health: Option<Health>,
     /// Time between SIGTERM and SIGKILL, in milliseconds.

@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::SlotSet;
 use crate::ids::NodeId;
 
-/// The slots of a job's current run that have ended for good. They are no longer placed.
+/// The slots of a service that have ended for good. Those of a job are no longer placed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobProgress {
     pub completed: SlotSet,
     /// The restart policy has given these up.
     pub failed: SlotSet,
-    /// The nodes that have the logs of the highest [`JobProgress::LISTED`] of these slots.
+    /// The nodes that have the logs of the highest [`JobProgress::LISTED`] of a job's slots, and of all of another
+    /// service's.
     pub ran_on: BTreeMap<NodeId, SlotSet>,
 }
 

@@ -134,6 +134,21 @@ json! {
         /// Variables of the image that the containers do not get.
         #[since(0, 3)]
         pub unset_env: BTreeSet<String>,
+        /// Whether a task that moves to another node ends before its successor starts. Default: `update.order` for a
+        /// service from Docker's API or with a writable volume or bind mount, else `start-first`.
+        #[since(0, 3)]
+        pub move_order: Option<super::Order>,
+        /// What happens to a task that must leave its node while no other can take it. Default: `stop` for a service from
+        /// Docker's API, else `keep`.
+        #[since(0, 3)]
+        pub unplaced: Option<super::Unplaced>,
+        /// What the restart policy's limit applies to. Default: `slot` for a service from Docker's API, else `node`.
+        /// Setting `slot` lifts the upper limits of `restart`.
+        #[since(0, 3)]
+        pub restart_scope: Option<super::RestartScope>,
+        /// How the delay between restarts develops. Default: `constant` for a service from Docker's API, else `double`.
+        #[since(0, 3)]
+        pub restart_backoff: Option<super::RestartBackoff>,
     }
 }
 

@@ -9,11 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct Restart {
     /// Ends after which the task is restarted. Default: any.
     pub condition: Condition,
-    /// Delay before a restart, ms; 0 to a day. Default: 100. It doubles after each restart whose task ends within 10 s,
-    /// up to 30 s, or to `delay_ms` if that is longer.
+    /// Delay before a restart, ms; 0 to a day. Default: 100. See the service's `restart_backoff`.
     pub delay_ms: u64,
-    /// Restarts on one node within `window_ms` after which the slot moves to another node, 1 to 1,000. Default: no
-    /// limit.
+    /// Most restarts within `window_ms`, 1 to 1,000. The service's `restart_scope` says what follows. Default: no limit.
     pub max_attempts: Option<u32>,
     /// Period in which `max_attempts` counts, ms. Default: 0, which counts all restarts.
     pub window_ms: u64,

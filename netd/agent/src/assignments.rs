@@ -26,6 +26,11 @@ pub struct AssignmentWatch {
     newest: Mutex<LatestAssignments>,
 }
 
+/// Whether a runner has got assignments since the host started.
+pub(crate) fn were_sent(run_dir: &Path) -> bool {
+    run_dir.join(FILE).exists()
+}
+
 impl AssignmentWatch {
     /// Reads what an earlier netd left in the run folder.
     pub fn open(run_dir: &Path) -> AssignmentWatch {

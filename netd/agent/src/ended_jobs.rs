@@ -1,7 +1,10 @@
-//! The last reports of jobs' tasks on this node, on disk.
+//! The last reports of this node's slots that have ended for good, on disk.
 //!
 //! They keep a task from running again if the node reboots before the managers have heard of its end. They also name
 //! its log after the runner has forgotten it.
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
@@ -10,10 +13,15 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use model::{EndpointId, Intent, NodeId, api::TaskStatus, intent::JobProgress};
+use cluster::job;
+use model::{
+    EndpointId, Intent, NodeId,
+    api::{TaskState, TaskStatus},
+    intent::{JobProgress, Service},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::local_tasks::is_placed_on;
+use crate::{local_tasks::is_placed_on, task_history_file::interrupted};
 
 /// In the state folder.
 pub const FILE: &str = "ended-jobs.json";
@@ -22,68 +30,197 @@ pub const FILE: &str = "ended-jobs.json";
 struct Stored {
     cluster: String,
     tasks: BTreeMap<EndpointId, TaskStatus>,
+    /// Tasks that may run only once, and have begun.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    begun: BTreeMap<EndpointId, TaskStatus>,
+    /// For the tasks of lasting services. Scaling can bring their slots back with the same generation.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    stays: BTreeMap<EndpointId, Stay>,
+}
+
+/// The revisions between which a slot was on this node. After a reboot the intent may be older than either.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Stay {
+    from: u64,
+    until: Option<u64>,
+}
+
+/// Why the file cannot be read.
+#[derive(Debug)]
+struct Damage {
+    why: String,
+    /// The slots whose ends it may have held, with their generations.
+    doubted: BTreeMap<EndpointId, u64>,
 }
 
 #[derive(Debug)]
 pub struct EndedJobs {
     file: PathBuf,
     stored: Mutex<Stored>,
+    damage: Option<Damage>,
 }
 
 impl EndedJobs {
-    pub(crate) fn open(state_dir: &Path, cluster: &str) -> EndedJobs {
+    /// `rebooted`: no task has run since the host started.
+    pub(crate) fn open(state_dir: &Path, cluster: &str, intent: &Intent, me: NodeId, rebooted: bool) -> EndedJobs {
         let file = state_dir.join(FILE);
-        let stored: Option<Stored> = std::fs::read(&file)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let tasks = stored
-            .filter(|stored| stored.cluster == cluster)
-            .unwrap_or_default()
-            .tasks;
-        EndedJobs {
-            file,
-            stored: Mutex::new(Stored {
-                cluster: cluster.to_owned(),
-                tasks,
-            }),
+        let (mut stored, damage) = match read(&file) {
+            Ok(stored) if stored.cluster == cluster => (stored, None),
+            Ok(_) => (Stored::default(), None),
+            Err(e) => {
+                let (why, doubted) = (e.to_string(), can_end(intent, me));
+                (Stored::default(), Some(Damage { why, doubted }))
+            }
+        };
+        stored.cluster = cluster.to_owned();
+        if rebooted {
+            let begun = std::mem::take(&mut stored.begun).into_iter();
+            stored.tasks.extend(begun.map(|(id, status)| (id, interrupted(status))));
         }
+        let ended = EndedJobs {
+            file,
+            stored: Mutex::new(stored),
+            damage,
+        };
+        if rebooted && !ended.lock().stays.is_empty() {
+            ended.write_or_warn(&ended.lock());
+        }
+        ended
     }
 
     fn lock(&self) -> MutexGuard<'_, Stored> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last report of a slot that has ended here in its job's current run.
+    /// The last report of a slot that has ended here, and has not been asked to run again.
     pub fn get(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
-        self.lock()
-            .tasks
-            .get(id)
-            .filter(|status| is_final(intent, id, status))
-            .cloned()
+        let stored = self.lock();
+        let left = stored.stays.get(id).and_then(|stay| stay.until);
+        let status = stored.tasks.get(id).filter(|status| is_final(intent, id, status));
+        status.filter(|_| left.is_none_or(|at| intent.revision < at)).cloned()
     }
 
-    /// Stores a report if it ends a job's slot.
+    /// Whether the unreadable file may have held this slot's end.
+    pub(crate) fn is_doubted(&self, id: &EndpointId, generation: u64) -> bool {
+        self.damage
+            .as_ref()
+            .is_some_and(|damage| damage.doubted.get(id) == Some(&generation))
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        let (why, file) = (&self.damage.as_ref()?.why, self.file.display());
+        Some(format!(
+            "{file} cannot be read: {why}; tasks that may have ended here are not started; \
+             hint: restore the file, or delete it to let them run, then restart netd"
+        ))
+    }
+
+    /// Stores a report if it ends a slot, or begins one that may run only once.
     pub(crate) fn record(&self, intent: &Intent, me: NodeId, id: &EndpointId, status: &TaskStatus) -> io::Result<()> {
-        if !is_final(intent, id, status) {
+        let Some((service, slot)) = service_of(intent, id) else {
+            return Ok(());
+        };
+        let mut stored = self.lock();
+        let lasting = service.spec.job.is_none();
+        let begins = matches!(status.state, TaskState::Starting | TaskState::Running)
+            && status.generation == service.generation
+            && job::runs_at_most_once(service, slot);
+        if job::is_final(service, slot, status) {
+            stored.begun.remove(id);
+            stored.tasks.insert(id.clone(), status.clone());
+        } else if begins
+            && stored
+                .begun
+                .get(id)
+                .is_none_or(|known| (known.state, known.generation) != (status.state, status.generation))
+        {
+            stored.tasks.remove(id);
+            stored.begun.insert(id.clone(), status.clone());
+        } else if lasting && !status.state.is_end() && stored.tasks.remove(id).is_some() {
+            // The slot was asked to run again. A rollback must not find the old end.
+            stored.stays.remove(id);
+            return self.write(&stored);
+        } else {
             return Ok(());
         }
-        let mut stored = self.lock();
-        stored.tasks.insert(id.clone(), status.clone());
-        // After a reboot the intent may be older than a report.
-        stored
-            .tasks
-            .retain(|id, status| status.generation > intent.revision || is_final(intent, id, status));
-        let logged = stored.tasks.iter().filter(|(id, _)| !is_placed_on(intent, me, id));
-        let mut logged: Vec<_> = logged.map(|(id, status)| (status.at, id.clone())).collect();
-        logged.sort_unstable();
-        for (_, oldest) in logged.iter().rev().skip(JobProgress::LISTED as usize) {
-            stored.tasks.remove(oldest);
+        if lasting {
+            let from = intent.revision;
+            stored.stays.insert(id.clone(), Stay { from, until: None });
         }
-        netd_config::write_atomic(&self.file, &serde_json::to_vec(&*stored)?, 0o600)
+        stored.prune(intent, me);
+        self.write(&stored)
+    }
+
+    /// Notes the slots of lasting services that have left this node.
+    pub(crate) fn follow(&self, intent: &Intent, me: NodeId) {
+        let mut stored = self.lock();
+        let Stored { stays, begun, .. } = &mut *stored;
+        let mut changed = false;
+        for (id, stay) in stays {
+            if stay.until.is_none() && stay.from <= intent.revision && !is_placed_on(intent, me, id) {
+                stay.until = Some(intent.revision);
+                begun.remove(id);
+                changed = true;
+            }
+        }
+        if changed {
+            self.write_or_warn(&stored);
+        }
+    }
+
+    fn write(&self, stored: &Stored) -> io::Result<()> {
+        match self.damage {
+            // A new file would hide the loss from the next netd.
+            Some(_) => Ok(()),
+            None => netd_config::write_atomic(&self.file, &serde_json::to_vec(stored)?, 0o600),
+        }
+    }
+
+    fn write_or_warn(&self, stored: &Stored) {
+        if let Err(e) = self.write(stored) {
+            tracing::warn!("{} cannot be written: {e}", self.file.display());
+        }
     }
 }
 
+impl Stored {
+    fn prune(&mut self, intent: &Intent, me: NodeId) {
+        // After a reboot the intent may be older than a report.
+        self.tasks
+            .retain(|id, status| status.generation > intent.revision || is_final(intent, id, status));
+        let logged = self.tasks.iter().filter(|(id, _)| !is_placed_on(intent, me, id));
+        let mut logged: Vec<_> = logged.map(|(id, status)| (status.at, id.clone())).collect();
+        logged.sort_unstable();
+        for (_, oldest) in logged.iter().rev().skip(JobProgress::LISTED as usize) {
+            self.tasks.remove(oldest);
+        }
+        self.stays
+            .retain(|id, _| self.tasks.contains_key(id) || self.begun.contains_key(id));
+    }
+}
+
+fn read(file: &Path) -> io::Result<Stored> {
+    match std::fs::read(file) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Stored::default()),
+        Err(e) => Err(e),
+    }
+}
+
+/// This node's slots that can end for good, with their generations.
+fn can_end(intent: &Intent, me: NodeId) -> BTreeMap<EndpointId, u64> {
+    let slots = intent.tasks_on(me).filter_map(|(name, service, slot)| {
+        let (spec, generation) = service.template(slot);
+        (job::can_complete(spec) || job::can_fail(spec)).then(|| (EndpointId::task(name, slot), generation))
+    });
+    slots.collect()
+}
+
+fn service_of<'a>(intent: &'a Intent, id: &EndpointId) -> Option<(&'a Service, u32)> {
+    let (name, slot) = id.slot()?;
+    Some((intent.services.get(&name)?, slot))
+}
+
 fn is_final(intent: &Intent, id: &EndpointId, status: &TaskStatus) -> bool {
-    let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
-    service.is_some_and(|service| cluster::job::is_final(service, status))
+    service_of(intent, id).is_some_and(|(service, slot)| job::is_final(service, slot, status))
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
+mod abandoned_endpoints;
 pub mod address;
 pub mod assignments;
 mod attach;
@@ -34,6 +35,7 @@ mod row_publisher;
 pub mod runner_presence;
 pub mod runner_socket;
 mod task_check;
+pub mod task_history_file;
 mod task_logs;
 pub mod task_tracker;
 
@@ -209,8 +211,10 @@ impl Agent {
         let view = LocalView::new(me, intent, facts);
         let endpoints = Arc::new(LocalEndpoints::new(endpoints));
         let datapath = DatapathHandle::new(reconciler);
-        let ended_jobs = EndedJobs::open(&state, &credentials.cluster);
-        let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs);
+        let rebooted = !assignments::were_sent(&config.node.run_dir);
+        let ended_jobs = EndedJobs::open(&state, &credentials.cluster, &view.intent(), me, rebooted);
+        let history = task_history_file::History::load(&state, rebooted);
+        let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs, history);
         let agent = Arc::new(Agent {
             me,
             config: config.clone(),
@@ -243,6 +247,8 @@ impl Agent {
         self.spawn_with(|a| async move { a.names.keep_namespaces(&a.endpoints, &a.datapath).await });
         self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
         self.spawn(manager_outages::log(self.to_manager.connected()));
+        self.spawn_with(|a| async move { a.tasks.keep_history(&a.config.node.state_dir).await });
+        self.spawn_with(abandoned_endpoints::remove);
         let keeper = self.credentials.keeper(
             credentials,
             &self.view,

@@ -9,14 +9,18 @@ use model::{
 };
 use netd_rpc::task_reports::{PastTasks, follows, unix_s};
 
-/// Maximum ended tasks in a report to the managers. The newest are sent.
+use crate::task_history_file::History;
+
+/// Most ended tasks in a report whose slots have left this node. The newest are sent.
 const MAX_REPORTED_ENDS: usize = 256;
+/// Most ended tasks in a report whose slots are here. With about 600 bytes each they fit into one message.
+const MAX_REPORTED_HISTORY: usize = 2048;
 /// Slots of a job whose logs stay reachable.
 const MAX_JOB_LOGS: usize = JobProgress::LISTED as usize;
 /// Maximum length of a status message, in characters.
 const MAX_MESSAGE_LENGTH: usize = 300;
 
-/// Held only in memory; the runner reports again after a restart.
+/// The runner reports the current tasks again after a restart of netd.
 #[derive(Debug, Default)]
 pub(crate) struct LocalTasks {
     current: BTreeMap<EndpointId, TaskStatus>,
@@ -26,6 +30,34 @@ pub(crate) struct LocalTasks {
 }
 
 impl LocalTasks {
+    pub(crate) fn restored(history: History) -> LocalTasks {
+        LocalTasks {
+            past: history.past,
+            ..LocalTasks::default()
+        }
+    }
+
+    pub(crate) fn history(&self) -> History {
+        let running = self
+            .current
+            .iter()
+            .filter(|(_, status)| status.state == TaskState::Running);
+        // Results of health checks would cause a write each.
+        let plain = |status: &TaskStatus| TaskStatus {
+            message: String::new(),
+            health: None,
+            ..status.clone()
+        };
+        History {
+            past: self.past.clone(),
+            running: running.map(|(id, status)| (id.clone(), plain(status))).collect(),
+        }
+    }
+
+    pub(crate) fn last_end(&self, id: &EndpointId) -> Option<&TaskStatus> {
+        self.past.get(id)?.front()
+    }
+
     /// The last reported status.
     pub(crate) fn get(&self, id: &EndpointId) -> Option<&TaskStatus> {
         self.current.get(id)
@@ -87,7 +119,9 @@ impl LocalTasks {
         }
         if status.state.is_end() {
             let past = self.past.entry(id.clone()).or_default();
-            if before.is_some_and(|b| b.at == status.at && b.state == status.state) {
+            // After a restart of netd the runner repeats its last report.
+            let repeated = before.or(past.front().filter(|last| last.restarts == status.restarts));
+            if repeated.is_some_and(|b| b.at == status.at && b.state == status.state) {
                 past.pop_front();
             }
             past.push_front(status.clone());
@@ -143,15 +177,18 @@ impl LocalTasks {
                 now.insert(id, status);
             }
         }
-        let mut past: Vec<(&EndpointId, &TaskStatus)> = self
-            .past
-            .iter()
-            .flat_map(|(id, p)| p.iter().map(move |s| (id, s)))
-            .collect();
-        past.sort_by_key(|(_, s)| std::cmp::Reverse(s.at));
+        let keep = usize::try_from(intent.settings.task_history_limit).unwrap_or(usize::MAX);
+        let (mut here, mut left) = (Vec::new(), Vec::new());
+        for (id, ends) in &self.past {
+            let list = if now.contains_key(id) { &mut here } else { &mut left };
+            list.extend(ends.iter().take(keep).map(|status| (id, status)));
+        }
         let mut reported = PastTasks::new();
-        for (id, status) in past.into_iter().take(MAX_REPORTED_ENDS) {
-            reported.entry(id.clone()).or_default().push(status.clone());
+        for (mut ends, most) in [(here, MAX_REPORTED_HISTORY), (left, MAX_REPORTED_ENDS)] {
+            ends.sort_by_key(|(_, s)| std::cmp::Reverse(s.at));
+            for (id, status) in ends.into_iter().take(most) {
+                reported.entry(id.clone()).or_default().push(status.clone());
+            }
         }
         (now, reported)
     }
@@ -241,6 +278,31 @@ mod tests {
         assert_eq!(reported, [Failed, Accepted]);
         tasks.prune(&intent, NodeId(1));
         assert!(tasks.report(&intent, NodeId(1)).1.is_empty(), "its service is gone");
+    }
+
+    #[test]
+    fn a_restarted_netd_has_the_history_and_a_reboot_ends_what_ran() {
+        let dir = std::env::temp_dir().join(format!("netd-history-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let id: EndpointId = "web.1".parse().unwrap();
+        let failed = TaskStatus {
+            at: 7,
+            ..status(Failed, 0, "exit status 3")
+        };
+        let mut tasks = LocalTasks::default();
+        tasks.record(&id, failed.clone(), 5).unwrap();
+        tasks.history().save(&dir).unwrap();
+        let mut tasks = LocalTasks::restored(History::load(&dir, false));
+        tasks.record(&id, failed, 5).unwrap();
+        tasks.record(&id, status(Running, 1, ""), 5).unwrap();
+        tasks.history().save(&dir).unwrap();
+        let messages = |rebooted| -> Vec<String> {
+            let ends = &History::load(&dir, rebooted).past[&id];
+            ends.iter().map(|end| end.message.clone()).collect()
+        };
+        assert_eq!(messages(false), ["exit status 3"]);
+        assert_eq!(messages(true), ["its node restarted", "exit status 3"]);
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]

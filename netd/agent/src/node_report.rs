@@ -30,6 +30,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(agent.tasks.missing_runners(&placed, current.keys().cloned()));
         problems.extend(runners.problems());
         problems.extend(addresses.borrow().problem.clone());
+        problems.extend(agent.tasks.disk_problem());
         problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());

@@ -1,9 +1,9 @@
 //! The runners' side of the API: the assignments of each, and their task reports.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::extract::{Path, State};
-use cluster::files::TaskContext;
+use cluster::{files::TaskContext, moves::Moves, rows::Facts};
 use model::{
     Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{
@@ -11,11 +11,12 @@ use model::{
         TaskDetails, TaskStatus,
     },
     intent::{ObjectKey, Service},
-    spec::Limits,
+    spec::{Limits, RestartBackoff},
 };
 use netd_agent::{
     assignments::AssignmentWatch,
     runner_presence::{RunnerGuard, RunnerName, Runners},
+    task_tracker::Withheld,
 };
 use netd_lifecycle::ClusterMember;
 
@@ -26,6 +27,9 @@ use crate::{
     caller::Caller,
 };
 
+/// Interval of checks whether a task on another node has ended.
+const RECHECK: Duration = Duration::from_millis(100);
+
 /// One runner's watch. The runner counts as present until this is dropped.
 pub(crate) struct RunnerWatch {
     runner: RunnerName,
@@ -35,6 +39,8 @@ pub(crate) struct RunnerWatch {
     sent: Option<Assignments>,
     /// Its slots that another runner has not released yet.
     withheld: BTreeMap<EndpointId, RunnerName>,
+    /// The facts behind its tasks, while a change of them can start or stop one.
+    facts: Option<Arc<Facts>>,
     /// A caller that may only read is no runner.
     _presence: Option<RunnerGuard>,
 }
@@ -51,6 +57,7 @@ impl RunnerWatch {
             plain_tasks_only,
             sent: None,
             withheld: BTreeMap::new(),
+            facts: None,
         }
     }
 
@@ -61,6 +68,7 @@ impl RunnerWatch {
     /// Returns the next line if the runner's tasks have changed.
     pub(crate) fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         self.withheld.clear();
+        self.facts = None;
         let intent = c.map(|c| c.intent());
         let now = match c.zip(intent.as_deref()) {
             // The intent is missing, or older than before the restart. That must not look like an empty assignment.
@@ -85,13 +93,28 @@ impl RunnerWatch {
         serde_json::to_vec(self.sent.insert(now)).ok()
     }
 
-    /// Waits until a withheld slot is free.
+    /// Waits until a withheld slot may be free.
     pub(crate) async fn released(&self, c: &ClusterMember) {
-        c.tasks().slot_released(&self.withheld).await;
+        tokio::select! {
+            () = c.tasks().slot_released(&self.withheld) => {}
+            () = self.facts_changed(c), if self.facts.is_some() => {}
+        }
+    }
+
+    async fn facts_changed(&self, c: &ClusterMember) {
+        loop {
+            tokio::time::sleep(RECHECK).await;
+            if self.facts.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, &c.facts())) {
+                return;
+            }
+        }
     }
 
     fn assignments(&mut self, c: &ClusterMember, intent: &Intent) -> Assignments {
-        let mut tasks = Vec::new();
+        let (mut tasks, facts) = (Vec::new(), c.facts());
+        let mut moves = Moves::new(intent, &facts);
+        let sent = self.sent.iter().flat_map(|sent| &sent.tasks);
+        let sent: BTreeMap<&EndpointId, &Assignment> = sent.map(|task| (&task.id, task)).collect();
         for (name, service, slot) in intent.tasks_on(c.me) {
             let spec = service.template(slot).0;
             let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
@@ -100,8 +123,20 @@ impl RunnerWatch {
                 continue;
             }
             let task = assignment(c.me, intent, name, service, slot);
-            if c.tasks().job_has_ended(intent, &task.id) {
-                continue;
+            let had = sent.get(&task.id).copied();
+            let withheld = c.tasks().withheld(intent, &mut moves, &task.id, had.is_some());
+            let awaits_upgrade = moves.is_leaving(name, c.me, slot) && moves.always_start_first();
+            if awaits_upgrade || matches!(withheld, Some(Withheld::Behind(_))) {
+                self.facts = Some(facts.clone());
+            }
+            match withheld {
+                None => {}
+                Some(Withheld::Ended) if spec.job.is_none() => {
+                    // The runner that saw the end keeps the slot, and so its log. Any change could start it again.
+                    tasks.extend(had.cloned());
+                    continue;
+                }
+                Some(_) => continue,
             }
             match c.tasks().slot_holder(&task.id).filter(|holder| *holder != self.runner) {
                 Some(holder) => drop(self.withheld.insert(task.id, holder)),
@@ -155,6 +190,7 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         hostname: task.hostname(),
         // Monitoring, restart and stop settings are not part of the template: the newest ones apply.
         restart: cluster::job::restart_policy(&service.spec),
+        constant_delay: service.spec.policies().restart_backoff == RestartBackoff::Constant,
         health: spec.health.clone(),
         stop_grace_ms: service.spec.stop_grace_ms,
         drain_timeout_ms: service.spec.drain_timeout_ms,

@@ -81,7 +81,8 @@ async fn views_of(c: &ClusterMember, sources: Sources, ids: Vec<NodeId>) -> Vec<
                 applied: told.map(|p| p.applied),
                 tasks: u32::try_from(load.tasks)
                     .unwrap_or(u32::MAX)
-                    .saturating_add(ending(&intent, &facts, *id)),
+                    .saturating_add(ending(&intent, &facts, *id))
+                    .saturating_sub(stopped(&intent, &facts, *id)),
                 labels: n.labels.clone(),
                 max_tasks: n.max_tasks,
                 machine: n.machine.clone(),
@@ -107,6 +108,21 @@ fn ending(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
         _ => false,
     });
     u32::try_from(ending.count()).unwrap_or(u32::MAX)
+}
+
+/// Counts the slots that are listed as leaving a node although their tasks have stopped there.
+fn stopped(intent: &Intent, facts: &Facts, node: NodeId) -> u32 {
+    let moves = cluster::moves::Moves::new(intent, facts);
+    let leaving = intent
+        .leaving
+        .iter()
+        .filter_map(|(name, nodes)| Some((name, nodes.get(&node)?)));
+    let slots = leaving.flat_map(|(name, slots)| slots.iter().map(move |slot| (name, slot)));
+    let stopped = slots.filter(|(name, slot)| {
+        let key = model::RowKey::Endpoint(model::EndpointId::task(name, *slot));
+        moves.must_stop(name, node, *slot) && facts.rows.get(&node).is_none_or(|rows| !rows.contains_key(&key))
+    });
+    u32::try_from(stopped.count()).unwrap_or(u32::MAX)
 }
 
 /// The load of each node, including slots that are moving away.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{Path, State};
 use cluster::{
+    placement::slots,
     rollout::Rollouts,
     rows::Facts,
     state::{Applied, Command, etag},
@@ -59,7 +60,7 @@ async fn explain(c: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) 
         if let Some(told) = told.remove(&v.name) {
             v.failing = told.reason().or(v.failing.take());
             if v.service.spec.job.is_none() {
-                v.complete = told.complete;
+                v.complete = v.complete.max(told.complete);
             }
         }
     }
@@ -80,13 +81,17 @@ pub(crate) fn seen(
         .jobs
         .get(name)
         .map_or((0, 0), |job| (job.completed.len(), job.failed.len()));
+    // The ended slots of a lasting service stay placed as long as their nodes can keep them.
+    let ran_on = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
+    let still_placed = ran_on.filter_map(|(node, ended)| Some(slots::common(ended, intent.slots(name, *node)?).len()));
+    let still_placed: u32 = still_placed.sum();
     let wanted = match service.spec.mode {
         _ if !service.spec.has_tasks() => 0,
         Mode::Replicated => service.spec.replicas,
         // Surge slots do not count as desired.
         Mode::Global => {
             let surge = service.rollout.as_ref().map_or(0, |r| r.surge.len());
-            placed.saturating_sub(surge) + complete + failed
+            placed.saturating_sub(surge + still_placed) + complete + failed
         }
     };
     let units: BTreeSet<_> = backends.iter().map(|b| b.unit(name)).collect();
@@ -95,13 +100,14 @@ pub(crate) fn seen(
     Some(ServiceView {
         meta: intent.meta(&ObjectKey::Service(name.clone())),
         name: name.clone(),
+        // Reports explain the failures of other services.
+        failed: if service.spec.job.is_some() { failed } else { 0 },
         service,
         wanted,
         ready,
         backends,
         stuck: stuck.get(name).cloned(),
         complete,
-        failed,
         failing: (failed > 0).then(|| format!("{failed} of {wanted} tasks have failed; try: netctl service ps {name}")),
     })
 }

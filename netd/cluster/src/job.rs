@@ -1,10 +1,10 @@
-//! The rules by which a job's task ends for good. Nodes and the leader apply the same ones.
+//! The rules by which a slot ends for good. Nodes and the leader apply the same ones.
 
 use model::{
-    ServiceSpec,
+    Intent, Name, ServiceSpec,
     api::{TaskState, TaskStatus},
     intent::Service,
-    spec::{Condition, Restart},
+    spec::{Condition, Restart, RestartScope},
 };
 
 /// The restart policy for the runner. A job's task that succeeded is never restarted.
@@ -16,10 +16,94 @@ pub fn restart_policy(spec: &ServiceSpec) -> Restart {
     policy
 }
 
-/// Whether `service` is a job, and `status` the last report of a slot in its current run.
-pub fn is_final(service: &Service, status: &TaskStatus) -> bool {
-    let given_up = status.exhausted || service.spec.restart.condition == Condition::None;
-    service.spec.job.is_some()
-        && status.generation == service.generation
-        && (status.state == TaskState::Complete || (status.state.is_failure() && given_up))
+/// Whether a task that succeeds ends its slot.
+pub fn can_complete(spec: &ServiceSpec) -> bool {
+    spec.job.is_some() || spec.restart.condition != Condition::Any
+}
+
+/// Whether failures can end a slot.
+pub fn can_fail(spec: &ServiceSpec) -> bool {
+    let limited = || spec.restart.max_attempts.is_some() && spec.policies().restart_scope == RestartScope::Slot;
+    spec.job.is_some() || spec.restart.condition == Condition::None || limited()
+}
+
+/// Whether a drain, a reboot or the death of its node ends a slot whose task has begun.
+pub fn runs_at_most_once(service: &Service, slot: u32) -> bool {
+    let spec = &service.spec;
+    // An update has asked for another run of the slots that it has not reached.
+    let rolls = |r: &model::intent::Rollout| r.is_pending(slot) || r.surge.contains(slot);
+    spec.job.is_none()
+        && spec.restart.condition == Condition::None
+        && spec.policies().restart_scope == RestartScope::Slot
+        && !service.rollout.as_ref().is_some_and(rolls)
+}
+
+/// Whether `status` is the last report of a slot, until its service changes.
+pub fn is_final(service: &Service, slot: u32, status: &TaskStatus) -> bool {
+    let (spec, generation) = service.template(slot);
+    let given_up = || can_fail(spec) && (status.exhausted || spec.restart.condition == Condition::None);
+    status.generation == generation
+        && !service.rollout.as_ref().is_some_and(|r| r.surge.contains(slot))
+        && match status.state {
+            TaskState::Complete => can_complete(spec),
+            state => state.is_failure() && given_up(),
+        }
+}
+
+/// Like [`is_final`], for a task on the node that its slot is leaving.
+pub fn is_final_on_old_node(service: &Service, slot: u32, status: &TaskStatus) -> bool {
+    let stopped = status.state == TaskState::Shutdown && status.generation == service.generation;
+    is_final(service, slot, status) || (stopped && runs_at_most_once(service, slot))
+}
+
+/// How a slot has ended for good, according to the log.
+pub fn logged_end(intent: &Intent, name: &Name, slot: u32) -> Option<TaskState> {
+    let ends = intent.jobs.get(name).filter(|ends| ends.has_ended(slot))?;
+    Some(match ends.completed.contains(slot) {
+        true => TaskState::Complete,
+        false => TaskState::Failed,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use TaskState::{Complete, Failed, Rejected, Running, Shutdown};
+
+    use super::*;
+
+    #[test]
+    fn the_ends_that_are_final() {
+        let none = r#""restart":{"condition":"none"}"#;
+        let on_failure = r#""restart":{"condition":"on-failure"}"#;
+        let limited = r#""restart":{"max_attempts":2}"#;
+        let per_slot = |restart| format!(r#"{restart},"restart_scope":"slot""#);
+        // The fields, the state, whether the restarts are used up; final where it is placed, and on a node that it leaves.
+        for (fields, state, exhausted, expected) in [
+            (String::new(), Complete, false, [false; 2]),
+            (none.into(), Complete, false, [true; 2]),
+            (none.into(), Rejected, false, [true; 2]),
+            (none.into(), Shutdown, false, [false; 2]),
+            (per_slot(none), Shutdown, false, [false, true]),
+            (per_slot(none), Running, false, [false; 2]),
+            (on_failure.into(), Complete, false, [true; 2]),
+            (per_slot(on_failure), Failed, false, [false; 2]),
+            (limited.into(), Failed, true, [false; 2]),
+            (per_slot(limited), Failed, false, [false; 2]),
+            (per_slot(limited), Failed, true, [true; 2]),
+            (format!(r#"{limited},"job":{{}}"#), Failed, true, [true; 2]),
+        ] {
+            let mut service = Service {
+                spec: serde_json::from_str(&format!("{{{fields}}}")).unwrap(),
+                ..Service::default()
+            };
+            let status = TaskStatus {
+                exhausted,
+                ..TaskStatus::of(state)
+            };
+            let both = |service: &Service| [is_final, is_final_on_old_node].map(|rule| rule(service, 1, &status));
+            assert_eq!(both(&service), expected, "{fields} {state:?}");
+            service.generation += 1;
+            assert_eq!(both(&service), [false; 2]);
+        }
+    }
 }

@@ -12,6 +12,7 @@ pub mod job;
 pub mod key_rotation;
 pub mod log;
 pub mod membership;
+pub mod moves;
 pub mod node_monitor;
 pub mod placement;
 pub mod raft;

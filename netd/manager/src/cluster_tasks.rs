@@ -200,7 +200,11 @@ impl ClusterTasks {
         for (node, tasks) in reported {
             for (id, status) in tasks.iter().filter(|(_, t)| t.exhausted) {
                 if let Some((name, slot)) = id.slot()
-                    && self.seen.services.get(&name).is_none_or(|s| !job::is_final(s, status))
+                    && self
+                        .seen
+                        .services
+                        .get(&name)
+                        .is_none_or(|s| !job::is_final(s, slot, status))
                     && self.seen.slots(&name, *node).is_some_and(|s| s.contains(slot))
                 {
                     out.entry((name, *node)).or_default().push(slot);
@@ -275,7 +279,7 @@ impl ClusterTasks {
                     {
                         status.message = format!("{}; {why}", status.message);
                     }
-                    if !desired && status.message.is_empty() {
+                    if !desired && !status.state.is_end() && status.message.is_empty() {
                         status.message = "keeps running until it is ready elsewhere".to_owned();
                     }
                     if status.state == TaskState::Running && status.message.is_empty() {
@@ -295,13 +299,14 @@ impl ClusterTasks {
             .flat_map(|past| past.range(range.clone()))
         {
             let lines = lines.entry(*slot).or_default();
+            let current = lines.len();
             for line in past {
                 let known = |t: &TaskView| {
                     t.state.is_end()
                         && (t.node, t.state, t.restarts) == (line.node, line.status.state, line.status.restarts)
                 };
                 // A task that ended without a restart is already its slot's current row.
-                if lines.len() < limit && !lines.iter().any(|t| t.desired && known(t)) {
+                if lines.len() < limit && !lines[..current].iter().any(known) {
                     lines.push(shown(name, *slot, line.node, &line.hostname, &line.status, false));
                 }
             }
@@ -326,7 +331,7 @@ fn image(intent: &Intent, task: &TaskView) -> Option<String> {
     spec.run().image.clone()
 }
 
-/// Adds the ended slots of a job that no report names any more.
+/// Adds the slots that have ended for good, if no report names them any more.
 fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, lines: &mut BTreeMap<u32, Vec<TaskView>>) {
     let (Some(job), Some(service)) = (intent.jobs.get(name), intent.services.get(name)) else {
         return;
@@ -336,10 +341,11 @@ fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, lines
         for slot in slots.iter().filter(|slot| range.contains(slot)) {
             let (failed, generation) = (job.failed.contains(slot), service.generation);
             let lines = lines.entry(slot).or_default();
-            if !lines
-                .iter()
-                .any(|t| (t.node, t.generation, t.state.is_failure()) == (*node, generation, failed))
-            {
+            let tells_the_end = |t: &TaskView| match service.spec.job {
+                Some(_) => (t.generation, t.state.is_failure()) == (generation, failed),
+                None => t.desired || t.state.is_end(),
+            };
+            if !lines.iter().any(|t| t.node == *node && tells_the_end(t)) {
                 let state = if failed { TaskState::Failed } else { TaskState::Complete };
                 let status = TaskStatus {
                     generation,

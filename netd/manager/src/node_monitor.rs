@@ -75,9 +75,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         let now = now - started;
         // This comes first, or the completed slots of a dead node would be placed again.
         if let Err(e) = jobs::record_ends(&m, &intent).await {
-            tracing::warn!("cannot record the end of a job's tasks: {}", e.message);
+            tracing::warn!("cannot record the end of tasks: {}", e.message);
         }
-        if let Err(e) = mark_nodes(&m, monitor.handle_health(now, &intent, view)).await {
+        if let Err(e) = mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await {
             tracing::warn!("cannot mark a node as up or down: {}", e.message);
         }
         if let Err(e) = machines(&m, &intent).await {
@@ -166,7 +166,7 @@ async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiErr
 }
 
 /// Records in the log which nodes may have tasks.
-async fn mark_nodes(m: &Manager, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
+async fn mark_nodes(m: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
     for action in actions {
         match action {
             MonitorAction::LogHealth { node, health } => tracing::info!(%node, ?health, "a node's health changed"),
@@ -174,6 +174,9 @@ async fn mark_nodes(m: &Manager, actions: Vec<MonitorAction>) -> Result<(), ApiE
                 tracing::warn!(%node, "the node gets no tasks: neither netd-run nor another runner runs there");
             }
             MonitorAction::SetDown { node, down } => {
+                if down {
+                    jobs::record_lost(m, intent, node).await?;
+                }
                 m.propose(Command::SetNodeDown { node, down }).await?;
             }
         }

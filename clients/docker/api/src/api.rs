@@ -6,7 +6,7 @@ use netd_client::Client;
 
 use crate::{
     config_contents::ConfigContents, departed_nodes::DepartedNodes, dockerd::Dockerd, event_log::EventLog,
-    mirror::Mirror, orphaned_credentials, rendered_services::RenderedServices,
+    mirror::Mirror, orphaned_credentials, removed_services::RemovedServices, rendered_services::RenderedServices,
 };
 
 #[derive(Clone)]
@@ -16,6 +16,7 @@ pub(crate) struct Api {
     pub(crate) mirror: Mirror,
     pub(crate) events: EventLog,
     pub(crate) services: RenderedServices,
+    pub(crate) removed: RemovedServices,
     pub(crate) configs: ConfigContents,
     pub(crate) departed: DepartedNodes,
     /// The path of the socket that requests arrive on.
@@ -39,6 +40,7 @@ impl Api {
             mirror,
             events,
             services: RenderedServices::default(),
+            removed: RemovedServices::default(),
             configs: ConfigContents::default(),
             departed,
             socket,

@@ -22,6 +22,7 @@ mod networks;
 mod nodes;
 mod orphaned_credentials;
 mod overlay_twins;
+mod removed_services;
 mod rendered_services;
 mod routes;
 mod services;

@@ -127,7 +127,9 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
 
 pub(crate) async fn remove(api: &Api, reference: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    service::remove(&api.netd, find(&cluster, reference)?).await?;
+    let info = find(&cluster, reference)?;
+    service::remove(&api.netd, info).await?;
     sync(api).await;
+    api.removed.add(&cluster, info);
     Ok(Response::empty(200))
 }

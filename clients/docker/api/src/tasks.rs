@@ -23,11 +23,13 @@ pub(crate) fn of(cluster: &Cluster) -> Tasks<'_> {
 
 pub(crate) async fn list(api: &Api, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let tasks = of(&cluster).select(&Filters::parse(request.query.text("filters"), FILTERS)?)?;
+    let filters = Filters::parse(request.query.text("filters"), FILTERS)?;
+    let tasks = of(&cluster).select(&filters)?;
+    let removed = api.removed.tasks(&cluster, &filters)?;
     Ok(Response::bytes(
         200,
         "application/json",
-        of(&cluster).to_docker_list(&tasks, &*cluster),
+        of(&cluster).to_docker_list(&tasks, &removed, &*cluster),
     ))
 }
 

@@ -10,7 +10,7 @@ pub(super) const LONGEST: Duration = Duration::from_secs(30);
 pub(super) const SOUND: Duration = Duration::from_secs(10);
 /// Base of the backoff if the service sets no delay.
 const LEAST: Duration = Duration::from_millis(100);
-/// Equals the largest attempt limit that a spec may set.
+/// Most times of restarts that are kept apart.
 const REMEMBERED: usize = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,23 +28,24 @@ pub(super) enum AfterEnd {
 pub(super) struct RestartPolicy {
     /// Consecutive early exits.
     soon: u32,
-    /// When restarts were decided on.
-    restarts: VecDeque<Duration>,
+    /// When restarts were decided on, and how many. Beyond `REMEMBERED` the oldest count at the time of the next.
+    restarts: VecDeque<(Duration, u32)>,
 }
 
 impl RestartPolicy {
     /// Restores the history from a previous run. Its restarts count as having happened now.
     pub(super) fn found(now: Duration, recent: u32) -> RestartPolicy {
-        let recent = usize::try_from(recent).unwrap_or(REMEMBERED).min(REMEMBERED);
         RestartPolicy {
             soon: 0,
-            restarts: std::iter::repeat_n(now, recent).collect(),
+            restarts: VecDeque::from([(now, recent)]),
         }
     }
 
     /// The number of restarts that count towards the limit.
     pub(super) fn recent(&self) -> u32 {
-        u32::try_from(self.restarts.len()).unwrap_or(u32::MAX)
+        self.restarts
+            .iter()
+            .fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
     /// Decides what follows an exit after running for `ran`. `well` means status 0.
@@ -59,27 +60,31 @@ impl RestartPolicy {
         }
         if rules.window_ms > 0 {
             let window = Duration::from_millis(rules.window_ms);
-            while self.restarts.front().is_some_and(|at| *at + window <= now) {
+            while self.restarts.front().is_some_and(|(at, _)| *at + window <= now) {
                 self.restarts.pop_front();
             }
         }
-        let used = self.restarts.len();
-        if rules
-            .max_attempts
-            .is_some_and(|max| used >= usize::try_from(max).unwrap_or(usize::MAX))
-        {
+        if rules.max_attempts.is_some_and(|max| self.recent() >= max) {
             return AfterEnd::UsedUp;
         }
-        if used == REMEMBERED {
-            self.restarts.pop_front();
+        if self.restarts.len() == REMEMBERED
+            && let Some((_, oldest)) = self.restarts.pop_front()
+            && let Some((_, next)) = self.restarts.front_mut()
+        {
+            *next = next.saturating_add(oldest);
         }
-        self.restarts.push_back(now);
+        self.restarts.push_back((now, 1));
         self.soon = match ran >= SOUND {
             true => 1,
             false => self.soon.saturating_add(1),
         };
         AfterEnd::Again(pause(rules, self.soon))
     }
+}
+
+/// Cuts a delay that has doubled back to the service's own. Tasks that keep ending at once still get a short pause.
+pub(super) fn constant(rules: &Restart, doubled: Duration) -> Duration {
+    doubled.min(Duration::from_millis(rules.delay_ms).max(LEAST))
 }
 
 /// The delay after `soon` consecutive early exits, counted from 1.
@@ -156,6 +161,18 @@ mod tests {
             (0..3000).for_each(|_| {
                 p.ended(&rules, s(99), s(0), false);
             });
+        }
+    }
+
+    #[test]
+    fn a_constant_delay_and_thousands_of_attempts() {
+        for (delay, first, later) in [(0, 0, 100), (500, 500, 500)] {
+            let (mut p, rules) = (RestartPolicy::default(), rules(Condition::Any, delay, Some(2_500), 0));
+            let pauses = (0..3_000).map_while(|at| match p.ended(&rules, s(at), s(0), false) {
+                AfterEnd::Again(pause) => Some(constant(&rules, pause).as_millis()),
+                _ => None,
+            });
+            assert!(pauses.eq([first].into_iter().chain([later; 2_499])));
         }
     }
 

@@ -7,7 +7,7 @@ use model::api::TaskState;
 use super::{
     Backoff, KILL_AGAIN, Phase, ProcessEnd, Task, TaskAction, TaskEvent,
     checks::{CheckResult, Checks},
-    policy::AfterEnd,
+    policy::{self, AfterEnd},
 };
 
 impl Task {
@@ -152,7 +152,11 @@ impl Task {
             return self.detach(out);
         };
         self.open = false;
-        let next = self.policy.ended(&order.task.restart, now, ran, end.succeeded());
+        let rules = &order.task.restart;
+        let next = match self.policy.ended(rules, now, ran, end.succeeded()) {
+            AfterEnd::Again(pause) if order.task.constant_delay => AfterEnd::Again(policy::constant(rules, pause)),
+            next => next,
+        };
         let how = &end.how;
         let (state, message) = match next {
             AfterEnd::Again(pause) if pause.is_zero() => (failure, format!("{how}, tried again at once")),

@@ -67,6 +67,7 @@ fn order(generation: u64) -> TaskOrder {
             env: BTreeMap::new(),
             hostname: None,
             restart: Restart::default(),
+            constant_delay: false,
             health: None,
             stop_grace_ms: 3000,
             drain_timeout_ms: 1000,

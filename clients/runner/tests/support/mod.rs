@@ -204,6 +204,7 @@ impl Node {
             env: BTreeMap::from([("FIFO".to_owned(), self.folder().join("fifo").display().to_string())]),
             hostname: None,
             restart: Restart::default(),
+            constant_delay: false,
             health: None,
             stop_grace_ms: 10_000,
             drain_timeout_ms: 10_000,

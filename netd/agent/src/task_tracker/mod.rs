@@ -1,15 +1,17 @@
 //! Takes the runners' reports, and knows the state and the runner of each task on this node.
 
 mod handover;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
+use cluster::moves::Moves;
 use handover::desired_runner;
 use model::{
     ApiError, Code, EndpointId, Intent,
@@ -18,6 +20,7 @@ use model::{
 };
 use netd_rpc::task_reports::{LogFrom, PastTasks};
 use tokio::sync::watch;
+pub use withheld::Withheld;
 
 use crate::{
     ended_jobs::EndedJobs,
@@ -26,8 +29,11 @@ use crate::{
     local_view::LocalView,
     row_publisher::RowPublisher,
     runner_presence::{RunnerName, Runners, missing_runner_hint, runner_label},
+    task_history_file::{self, History},
 };
 
+/// Shortest time between two writes of the history.
+const SAVE_HISTORY_AFTER: Duration = Duration::from_secs(1);
 /// Most bytes in the texts of a run, which every report repeats.
 const MAX_RUN_TEXT: usize = 1024;
 
@@ -46,12 +52,13 @@ impl TaskTracker {
         runners: Runners,
         endpoints: Arc<LocalEndpoints>,
         ended_jobs: EndedJobs,
+        history: History,
     ) -> Self {
         TaskTracker {
             view,
             runners,
             endpoints,
-            statuses: watch::Sender::new(LocalTasks::default()),
+            statuses: watch::Sender::new(LocalTasks::restored(history)),
             ended_jobs,
         }
     }
@@ -64,9 +71,25 @@ impl TaskTracker {
         self.statuses.subscribe()
     }
 
-    /// Whether a slot has ended here in its job's current run.
-    pub fn job_has_ended(&self, intent: &Intent, id: &EndpointId) -> bool {
-        self.ended_jobs.get(intent, id).is_some()
+    /// Writes the history whenever it has changed.
+    pub(crate) async fn keep_history(&self, state_dir: &Path) {
+        let mut changes = self.changes();
+        let mut saved = History::default();
+        while changes.changed().await.is_ok() {
+            let history = changes.borrow_and_update().history();
+            if history != saved {
+                // Not in another thread, whose write could follow the wipe of a node that leaves.
+                match history.save(state_dir) {
+                    Ok(()) => saved = history,
+                    Err(e) => tracing::warn!("{} cannot be written: {e}", task_history_file::FILE),
+                }
+            }
+            tokio::time::sleep(SAVE_HISTORY_AFTER).await;
+        }
+    }
+
+    pub(crate) fn disk_problem(&self) -> Option<String> {
+        self.ended_jobs.problem()
     }
 
     /// The current and the ended tasks, for the managers. Marks `changes`, from [`Self::changes`], as seen.
@@ -83,9 +106,13 @@ impl TaskTracker {
             false
         });
         let (mut current, past) = changes.borrow_and_update().report(intent, me);
+        self.ended_jobs.follow(intent, me);
+        let facts = self.view.facts();
+        let mut moves = Moves::new(intent, &facts);
         for (id, status) in &mut current {
-            match self.ended_jobs.get(intent, id) {
+            match self.end_of(intent, id) {
                 Some(end) => *status = end,
+                None if self.explain_withheld(intent, &mut moves, id, status) => {}
                 None => self.explain_wait(intent, id, status, now),
             }
         }
@@ -115,13 +142,14 @@ impl TaskTracker {
         }
     }
 
-    /// One problem for each runner that is needed here but missing, and those that the runners report.
+    /// One problem for each runner that is needed here but missing, those that the runners report, and lost ends.
     pub fn runner_problems(&self) -> Vec<String> {
         let intent = self.view.intent();
         let tasks = intent
             .tasks_on(self.view.me())
             .map(|(name, _, slot)| EndpointId::task(name, slot));
-        [self.missing_runners(&intent, tasks), self.runners.problems()].concat()
+        let disk = Vec::from_iter(self.disk_problem());
+        [self.missing_runners(&intent, tasks), self.runners.problems(), disk].concat()
     }
 
     pub(crate) fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
@@ -180,7 +208,7 @@ impl TaskTracker {
         }
         self.ended_jobs
             .record(&self.view.intent(), self.view.me(), &id, &status)
-            .map_err(|e| ApiError::internal("storing the end of a job's task", e))
+            .map_err(|e| ApiError::internal("storing the end of a task", e))
     }
 
     /// Checks a report's run, and adds the task's addresses.
@@ -213,6 +241,12 @@ impl TaskTracker {
             Some((endpoint.network, both.into_iter().flatten().collect()))
         });
         run.addresses = addresses.collect();
+        run.stands_for = service.zip(id.slot()).and_then(|(service, (_, slot))| {
+            let rollout = service.rollout.as_ref()?;
+            let nth = rollout.surge.iter().position(|extra| extra == slot)?;
+            let pending = cluster::placement::slots::all(rollout.pending.iter().map(|group| &group.slots));
+            pending.iter().take(nth + 1).last()
+        });
         Ok(())
     }
 

@@ -106,7 +106,8 @@ fn history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object
             .max(1),
     );
     // After a restart or an election, the former object stays until the runner has reported again.
-    let version = u64::from(runs.first()?.generation > 0 || runs.len() > 1);
+    let first = runs.first()?;
+    let version = u64::from(first.generation > 0 || (runs.len() > 1 && first.state != TaskState::Accepted));
     let history = TaskHistory {
         id: id.clone(),
         service_id,
@@ -114,6 +115,7 @@ fn history(now: &Sources, id: &EndpointId, node: NodeId) -> Option<Shared<Object
         node,
         desired,
         runs,
+        limit: u32::try_from(intent.settings.task_history_limit).unwrap_or(u32::MAX),
     };
     let mut object = Object::encode(&history, &service.spec.labels, version);
     object.incarnation = service.index;

@@ -110,7 +110,7 @@ pub struct PlacementRequest<'a> {
     pub mode: Mode,
     /// Slots, if it is replicated.
     pub replicas: u32,
-    /// Slots of a job that must not be placed again.
+    /// Slots that have ended for good, and must not be placed again.
     pub ended: SlotSet,
     pub spec: &'a PlacementSpec,
     /// Limits of each task.
@@ -320,6 +320,11 @@ pub fn place(before: &Placed, hosts: &[CandidateNode<'_>], ask: &PlacementReques
 pub fn may_have(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>, had: u32, want: u32) -> bool {
     let verdict = filter::Filters::new(ask).node_capacity(host, had);
     verdict.keeps.max(verdict.cap) >= want
+}
+
+/// Whether a node may keep a slot that it has.
+pub fn may_keep(host: &CandidateNode<'_>, ask: &PlacementRequest<'_>) -> bool {
+    filter::Filters::new(ask).node_capacity(host, 1).keeps > 0
 }
 
 /// Places one slot on each eligible node, numbered by the node's id.

@@ -20,11 +20,12 @@ use std::{
 
 use model::{
     Map, Name, NodeId,
-    api::TaskState,
+    api::{TaskState, TaskStatus},
     intent::{Service, SlotSet},
+    spec::Order,
 };
 
-use crate::state::Command;
+use crate::{job, state::Command};
 use slot_watch::{PreviousTask, SlotWatch, patience};
 
 /// Time for a new task to become ready, on top of the service's drain, stop and start periods. After that it has
@@ -65,6 +66,17 @@ pub struct ObservedTask {
     pub message: String,
 }
 
+impl ObservedTask {
+    /// As much of its report as the rules in [`job`] read.
+    fn status(&self) -> TaskStatus {
+        TaskStatus {
+            generation: self.generation,
+            exhausted: self.over,
+            ..TaskStatus::of(self.state)
+        }
+    }
+}
+
 /// The commands to propose, and the next deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RolloutStep {
@@ -78,6 +90,8 @@ pub struct RolloutStep {
 #[derive(Debug, Default)]
 pub struct Rollouts {
     services: BTreeMap<Name, RolloutMemory>,
+    /// See [`crate::moves::always_start_first`].
+    pub always_start_first: bool,
 }
 
 /// The leader's observations of one rollout.
@@ -124,8 +138,9 @@ impl Rollouts {
     /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node, including
     /// surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
+        let stops_first = service.spec.policies().move_order == Order::StopFirst && !self.always_start_first;
         let mut step = RolloutStep {
-            commands: released(name, service, slot_nodes),
+            commands: released(name, service, slot_nodes, stops_first),
             next: None,
         };
         let Some(rollout) = service.rollout.as_ref().filter(|r| r.is_moving()) else {
@@ -140,7 +155,9 @@ impl Rollouts {
                 ..RolloutMemory::default()
             };
         }
-        let slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
+        let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
+        // Such a move waits for its batch, so the batch must not wait for the move.
+        slots.iter_mut().for_each(|slot| slot.leaving &= !stops_first);
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
     }
@@ -165,6 +182,8 @@ struct SlotStatus {
     tested: bool,
     /// Its update failed.
     failed: bool,
+    /// Its task has ended for good, so no other needs to stand in for it.
+    ended: bool,
 }
 
 impl RolloutMemory {
@@ -215,6 +234,7 @@ impl RolloutMemory {
                 settled: false,
                 tested: false,
                 failed: false,
+                ended: current.is_some_and(|s| job::is_final(service, p.slot, &s.status())),
             };
             if pending {
                 self.note_before(now, p);
@@ -246,8 +266,8 @@ impl RolloutMemory {
     }
 }
 
-/// Releases slots from their old nodes once they are ready on the new ones.
-fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> Vec<Command> {
+/// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
+fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
     let ready = |p: &&SlotNode| {
         let current = |s: &ObservedTask| s.generation == service.template(p.slot).1;
         let seen = p.seen.as_ref().filter(|_| p.alive && !p.leaving);
@@ -255,9 +275,22 @@ fn released(name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> Vec<Comm
     };
     let moves: BTreeSet<u32> = slot_nodes.iter().filter(|p| p.leaving).map(|p| p.slot).collect();
     let candidates = slot_nodes.iter().filter(|p| moves.contains(&p.slot));
+    let placed: BTreeSet<u32> = candidates.clone().filter(|p| !p.leaving).map(|p| p.slot).collect();
     let ready: BTreeSet<u32> = candidates.filter(ready).map(|p| p.slot).collect();
+    let stopped = |p: &SlotNode| {
+        // A final end must reach the log before a successor can start.
+        let idle = |s: &ObservedTask| {
+            (s.state.is_end() || s.state == TaskState::Accepted)
+                && !s.fit
+                && !job::is_final_on_old_node(service, p.slot, &s.status())
+        };
+        stops_first && placed.contains(&p.slot) && p.seen.as_ref().is_some_and(idle)
+    };
     let mut out: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
-    for p in slot_nodes.iter().filter(|p| p.leaving && ready.contains(&p.slot)) {
+    for p in slot_nodes
+        .iter()
+        .filter(|p| p.leaving && (ready.contains(&p.slot) || stopped(p)))
+    {
         out.entry(p.node).or_default().push(p.slot);
     }
     let release = |(node, slots): (NodeId, Vec<u32>)| Command::Release {

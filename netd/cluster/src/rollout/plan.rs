@@ -121,8 +121,9 @@ fn next_batch(slots: &[SlotStatus], rules: &RollingUpdate, no_room: bool, at_onc
     let tried = no_room || slots.iter().any(|s| s.surge && !s.pending);
     let start_first = rules.order == Order::StartFirst && (helps || !tried);
     if start_first && !helps {
-        // Wait for the surge slots first.
-        return Vec::new();
+        // All others wait for the surge slots first.
+        let ended = main().filter(|s| s.pending && s.ended && s.alive);
+        return ended.map(|s| s.slot).take(at_once).collect();
     }
     // Keep the desired number of tasks ready, minus tolerated failures.
     let needed = main().filter(|s| !s.failed).count();
@@ -157,7 +158,11 @@ fn surge(
     slots: &[SlotStatus],
     at_once: usize,
 ) -> SlotSet {
-    let open: Vec<u32> = slots.iter().filter(|s| !s.surge && s.pending).map(|s| s.slot).collect();
+    let open: Vec<u32> = slots
+        .iter()
+        .filter(|s| !s.surge && s.pending && !s.ended)
+        .map(|s| s.slot)
+        .collect();
     let new = slots.iter().filter(|s| s.surge && !s.pending).count();
     let needed = slots.iter().filter(|s| !s.surge && !s.failed).count();
     let mut ready = slots.iter().filter(|s| s.ready).count();

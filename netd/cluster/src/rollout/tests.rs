@@ -351,6 +351,46 @@ fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
 }
 
 #[test]
+fn a_stop_first_move_is_released_once_its_task_has_stopped_but_not_for_good() {
+    use TaskState::{Complete, Running, Shutdown};
+    let service = model::intent::Service {
+        spec: serde_json::from_str(r#"{"move_order":"stop-first","restart":{"condition":"on-failure"}}"#).unwrap(),
+        ..Default::default()
+    };
+    for (state, always_start_first, released) in [
+        (Running, false, false),
+        (Shutdown, false, true),
+        (Shutdown, true, false),
+        (Complete, false, false),
+    ] {
+        let task = ObservedTask {
+            state,
+            generation: 0,
+            ready: false,
+            fit: false,
+            restarts: 0,
+            process: None,
+            declined: false,
+            over: false,
+            message: String::new(),
+        };
+        let slot_nodes = [(1, Some(task)), (2, None)].map(|(node, seen)| SlotNode {
+            slot: 1,
+            node: NodeId(node),
+            leaving: seen.is_some(),
+            alive: true,
+            seen,
+        });
+        let mut leader = Rollouts {
+            always_start_first,
+            ..Rollouts::default()
+        };
+        let step = leader.step(Duration::ZERO, &"web".parse().unwrap(), &service, &slot_nodes);
+        assert_eq!(!step.commands.is_empty(), released, "{state:?} {always_start_first}");
+    }
+}
+
+#[test]
 fn a_delay_lies_between_batches() {
     let rule = RollingUpdate {
         delay_ms: 3_000,

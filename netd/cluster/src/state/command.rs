@@ -254,6 +254,12 @@ pub enum Command {
         #[serde(deserialize_with = "inner_command::<2, _, _>")]
         command: Option<Box<Command>>,
     },
+    /// Keeps slots of a lasting service from running again. Has no effect on another generation. Since release 0.3.
+    EndTasks {
+        service: Name,
+        generation: u64,
+        ends: JobEnds,
+    },
 }
 
 impl Command {
@@ -365,6 +371,7 @@ impl Command {
             | Command::LabelFile { .. }
             | Command::RemoveFile { .. }
             | Command::EndJobTasks { .. }
+            | Command::EndTasks { .. }
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -380,6 +387,11 @@ impl Command {
                 release: Release(0, 3),
                 field: "patch",
             })),
+            // Older nodes would start the slots all the same.
+            Command::EndTasks { .. } => Some(Requirement {
+                release: Release(0, 3),
+                field: "ends",
+            }),
             _ => None,
         }
     }

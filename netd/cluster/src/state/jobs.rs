@@ -31,7 +31,7 @@ impl State {
         }
     }
 
-    /// Narrows a job's request to the slots that may run now.
+    /// Narrows a request to the slots that may run now.
     pub(super) fn limit_job<'a>(&'a self, ask: &mut PlacementRequest<'a>, spec: &ServiceSpec) {
         if let Some(progress) = self.intent.jobs.get(ask.service) {
             ask.ended = slots::union(&progress.completed, &progress.failed);
@@ -44,6 +44,9 @@ impl State {
                 let over = other.placed.is_none() && job.problem.is_none();
                 let progress = self.intent.jobs.get(other.name);
                 other.placed = progress.filter(|p| over && p.failed.is_empty()).map(|p| &p.ran_on);
+            } else if other.placed.is_none() {
+                // A lasting service whose tasks have all ended may have lost its nodes since.
+                other.placed = self.intent.jobs.get(other.name).map(|p| &p.ran_on);
             }
         }
     }

@@ -6,6 +6,7 @@
 mod annotations;
 mod avoided_nodes;
 mod command;
+mod ended_slots;
 pub mod etag;
 pub mod extended_syntax;
 mod field_check;
@@ -315,6 +316,11 @@ impl State {
                 generation,
                 ends,
             } => self.end_job_tasks(index, service, *generation, ends),
+            Command::EndTasks {
+                service,
+                generation,
+                ends,
+            } => self.end_tasks(index, service, *generation, ends),
             Command::SetFields { patch, command } => self.set_fields(index, patch, command.as_deref()),
         }
     }

@@ -13,6 +13,7 @@ impl State {
         let service = self.intent.services.get(name).filter(|s| s.spec.job.is_none())?;
         let rolls = |r: &model::intent::Rollout| r.is_open() || !r.surge.is_empty() || !r.pending.is_empty();
         let busy = service.problem.is_some() || service.rollout.as_ref().is_some_and(rolls);
+        let busy = busy || self.intent.jobs.contains_key(name);
         if busy || self.intent.leaving.contains_key(name) || fault_injection::on(Mutant::PlaceTwice) {
             return None;
         }

@@ -173,11 +173,13 @@ impl State {
         // A regular slot must not become a surge slot: its task would be stopped when the rollout ends.
         let mine = self.intent.placements.get(name);
         let taken = minus(&all(mine.into_iter().flat_map(|p| p.values())), &rollout.surge);
-        rollout.surge = minus(surge, &taken);
+        rollout.surge = minus(&minus(surge, &taken), &self.ended_slots(name));
         if rollout == before {
             return Ok(Applied::Unchanged);
         }
         let dropped = minus(&before.surge, &rollout.surge);
+        let reached = crate::placement::slots::common(slots, &all(before.pending.iter().map(|p| &p.slots)));
+        self.revive(index, name, &reached);
         if let Some(s) = self.change(index).services.get_mut(name) {
             s.rollout = Some(rollout);
         }

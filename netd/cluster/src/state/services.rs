@@ -116,7 +116,11 @@ impl State {
             self.unplace(index, name);
         }
         let fields_change = old_spec.is_some_and(|o| super::field_check::places_otherwise(o, &spec));
+        let revised = old
+            .as_ref()
+            .is_some_and(|old| self.revise_ends(index, name, old, &spec));
         let replan = rerun
+            || revised
             || rollout.is_some()
             || hosts_change
             || fields_change

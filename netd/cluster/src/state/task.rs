@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use model::{
     BadValue, Name, ServiceSpec,
-    spec::{Health, Probe, Restart, template},
+    spec::{Health, Probe, Restart, RestartScope, template},
 };
 
 use super::CommandRefusal;
@@ -54,7 +54,10 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
             "--label NAME=VALUE",
         ));
     }
-    restart(&spec.restart)?;
+    match spec.fields.restart_scope {
+        Some(RestartScope::Slot) => restart_of_slot(&spec.restart)?,
+        _ => restart(&spec.restart)?,
+    }
     spec.health.as_ref().map_or(Ok(()), health)
 }
 
@@ -120,6 +123,17 @@ fn inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
             "insert fewer or shorter labels, or use a config",
         )),
     }
+}
+
+/// Swarm's limits. They need a field of release 0.3, since older managers refuse such values.
+fn restart_of_slot(r: &Restart) -> Result<(), CommandRefusal> {
+    if r.delay_ms.max(r.window_ms) > 300 * 365 * DAY_MS || r.max_attempts == Some(0) {
+        return Err(CommandRefusal::invalid(
+            "a restart's delay or window is longer than 300 years, or the limit of restarts is 0",
+            "--restart-delay 5s --restart-max-attempts 3",
+        ));
+    }
+    Ok(())
 }
 
 fn restart(r: &Restart) -> Result<(), CommandRefusal> {

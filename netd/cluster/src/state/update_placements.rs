@@ -28,7 +28,13 @@ impl State {
     /// Describes every node as a candidate for this service, in id order. `beside` holds its slots that take capacity
     /// regardless of this placement: separately placed ones and leaving ones. Walks each map once, so a million tasks
     /// cost a few thousand steps.
-    fn hosts(&self, name: &Name, own: [&Placed; 2], beside: &Placed, each: Resources) -> Vec<CandidateNode<'_>> {
+    pub(super) fn hosts(
+        &self,
+        name: &Name,
+        own: [&Placed; 2],
+        beside: &Placed,
+        each: Resources,
+    ) -> Vec<CandidateNode<'_>> {
         let mut own = own.map(|placed| placed.iter().peekable());
         let mut loads = self.loads.iter().peekable();
         let nodes = self.intent.nodes.iter();
@@ -109,7 +115,14 @@ impl State {
         name: &Name,
         how: impl FnOnce(&Placed, &[CandidateNode<'_>], &PlacementRequest<'_>) -> PlacementPlan,
     ) -> PlacementOutcome {
-        let before = self.intent.placements.get(name).cloned().unwrap_or_default();
+        self.evict_ended(index, name);
+        let whole = self.intent.placements.get(name).cloned().unwrap_or_default();
+        // Ended slots stay where they are.
+        let (mut before, ended) = (whole.clone(), self.ended_slots(name));
+        let pinned = match ended.is_empty() {
+            true => Placed::new(),
+            false => graceful_move::take(&mut before, &ended),
+        };
         let left = self.intent.leaving.get(name).cloned().unwrap_or_default();
         let Some(service) = self.intent.services.get(name) else {
             let gained = false;
@@ -170,9 +183,10 @@ impl State {
             *last = slots;
         }
         let leaving = going(&placed);
-        let gained = placed.keys().any(|id| !before.contains_key(id));
+        graceful_move::join(&mut placed, pinned);
+        let gained = placed.keys().any(|id| !whole.contains_key(id));
         let said = service.problem != problem;
-        self.count(&before, &placed, each);
+        self.count(&whole, &placed, each);
         self.count(&left, &leaving, each);
         self.keep_placed(index, name, placed, leaving, &surge);
         if said && let Some(s) = self.change(index).services.get_mut(name) {
@@ -189,6 +203,7 @@ impl State {
         let before = self.intent.placements.get(name).cloned().unwrap_or_default();
         let surge = service.rollout.as_ref().map(|r| r.surge.clone()).unwrap_or_default();
         let others = slots::minus(&slots::minus(&slots::all(before.values()), &surge), &dropped);
+        let others = slots::union(&others, &self.ended_slots(name));
         if service.spec.mode == Mode::Replicated {
             slots::take_lowest(&mut dropped, service.spec.replicas.saturating_sub(others.len()));
         }

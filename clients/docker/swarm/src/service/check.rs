@@ -184,7 +184,7 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
         ),
         (
             ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first"),
-            "tasks are replaced stop-first, because only one task on a node can hold a port in host mode",
+            "only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first",
         ),
         (
             task.networks.iter().any(|network| !network.driver_opts.is_empty()),
@@ -204,6 +204,6 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     all.into_iter()
         .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
-        .chain(policies::warnings(task.restart_policy.as_ref(), health))
+        .chain(policies::warnings(health))
         .collect()
 }

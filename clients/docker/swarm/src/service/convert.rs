@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use model::{
     Name, PortSpec, PublishMode, ServiceSpec,
-    spec::{Job, Mode, Order},
+    spec::{Job, Mode},
 };
 
 use super::{
@@ -46,6 +46,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         ..container::to_netd(task.container_spec)?
     };
     spec.fields.generic_resources = generic_resources;
+    policies::allow_large_restart(&mut spec);
     let log = task.log_driver.unwrap_or_default();
     spec.run_mut().log_driver = given(log.name);
     spec.run_mut().log_options = log.options;
@@ -96,9 +97,6 @@ fn set_endpoint(spec: &mut ServiceSpec, endpoint: &EndpointSpec) -> Result<()> {
             mode: from_word(&port.publish_mode, "invalid PublishMode")?,
             ..PortSpec::new(port.published_port, port.target_port, port.protocol.parse()?)
         };
-        if port.mode == PublishMode::Host {
-            (spec.update.order, spec.rollback.order) = (Order::StopFirst, Order::StopFirst);
-        }
         if !spec.run().host_network && !spec.publish.contains(&port) {
             spec.publish.push(port);
         }

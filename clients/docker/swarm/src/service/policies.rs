@@ -2,12 +2,12 @@
 
 use model::{
     ServiceSpec,
-    spec::{Health, Probe, Restart, RollingUpdate},
+    spec::{Health, Probe, Restart, RestartScope, RollingUpdate},
 };
 
 use super::{
     defaults::{self, HEALTH_NS, HEALTH_RETRIES, MONITOR_NS, RESTART_DELAY_NS},
-    wire::{Healthcheck, RestartPolicy, UpdateConfig, from_word, given, to_ms, to_ns, to_word},
+    wire::{Healthcheck, RestartPolicy, TaskTemplate, UpdateConfig, from_word, given, to_ms, to_ns, to_word},
 };
 use crate::{Error, Result};
 
@@ -18,20 +18,10 @@ const MAX_MS: u64 = 24 * 3600 * 1000;
 const MIN_INTERVAL_MS: u64 = 100;
 
 /// Names the values that netd's limits change.
-pub(super) fn warnings(restart: Option<&RestartPolicy>, health: Option<&Healthcheck>) -> Vec<String> {
-    let restart = restart.cloned().unwrap_or_else(defaults::restart_policy);
+pub(super) fn warnings(health: Option<&Healthcheck>) -> Vec<String> {
     let health = health.cloned().unwrap_or_default();
-    let times = [
-        health.interval,
-        health.timeout,
-        health.start_period,
-        restart.window.unwrap_or(0),
-    ];
+    let times = [health.interval, health.timeout, health.start_period];
     let all = [
-        (
-            restart.max_attempts > MAX_ATTEMPTS.into(),
-            format!("more than {MAX_ATTEMPTS} restart attempts count as unlimited"),
-        ),
         (
             health.retries > MAX_RETRIES,
             format!("the health check gets only {MAX_RETRIES} retries; for a slow start, set a start period"),
@@ -46,7 +36,7 @@ pub(super) fn warnings(restart: Option<&RestartPolicy>, health: Option<&Healthch
         ),
         (
             times.into_iter().any(|ns| to_ms(ns) > MAX_MS),
-            "health times and the restart window are cut to a day".into(),
+            "health times are cut to a day".into(),
         ),
     ];
     all.into_iter()
@@ -59,11 +49,50 @@ pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> 
     Ok(Restart {
         condition: from_word(&policy.condition, "invalid RestartCondition")?,
         delay_ms: to_ms(policy.delay.unwrap_or(RESTART_DELAY_NS)),
-        max_attempts: u32::try_from(policy.max_attempts)
-            .ok()
-            .filter(|n| (1..=MAX_ATTEMPTS).contains(n)),
-        window_ms: policy.window.map_or(0, to_ms).min(MAX_MS),
+        max_attempts: given(u32::try_from(policy.max_attempts).unwrap_or(u32::MAX)),
+        window_ms: policy.window.map_or(0, to_ms),
     })
+}
+
+/// Large values need a field that release 0.2 lacks, so no other service gets it.
+pub(super) fn allow_large_restart(spec: &mut ServiceSpec) {
+    if spec.restart != cut(&spec.restart) {
+        spec.fields.restart_scope = Some(RestartScope::Slot);
+    }
+}
+
+/// Undoes [`allow_large_restart`] for a cluster with nodes of release 0.2. Returns the warning.
+pub(super) fn cut_large_restart(spec: &mut ServiceSpec) -> String {
+    spec.restart = cut(&spec.restart);
+    spec.fields.restart_scope = None;
+    format!(
+        "a node runs netd 0.2, so more than {MAX_ATTEMPTS} restart attempts count as unlimited, and the restart delay \
+         and window are cut to a day"
+    )
+}
+
+/// The policy within the limits of release 0.2.
+pub(super) fn cut(restart: &Restart) -> Restart {
+    Restart {
+        condition: restart.condition,
+        delay_ms: restart.delay_ms.min(MAX_MS),
+        max_attempts: restart.max_attempts.filter(|n| *n <= MAX_ATTEMPTS),
+        window_ms: restart.window_ms.min(MAX_MS),
+    }
+}
+
+/// Whether Swarm replaces the tasks for a change that netd would apply to the running ones.
+pub(super) fn need_new_tasks(before: &TaskTemplate, after: &TaskTemplate) -> bool {
+    let parts = |task: &TaskTemplate| {
+        let aliases = task.networks.iter().flat_map(|network| network.aliases.clone());
+        (
+            task.force_update,
+            restart_to_netd(task.restart_policy.clone()).ok(),
+            task.container_spec.healthcheck.clone().unwrap_or_default(),
+            aliases.collect::<std::collections::BTreeSet<_>>(),
+        )
+    };
+    parts(before) != parts(after)
 }
 
 pub(super) fn restart_to_swarm(restart: &Restart) -> Option<RestartPolicy> {

@@ -7,7 +7,7 @@ use super::{
     check, container, convert, defaults, doubts,
     merge::merge,
     placement::{self, Node},
-    spec_annotation,
+    policies, spec_annotation,
     wire::Spec,
 };
 use crate::{
@@ -85,7 +85,7 @@ pub(super) fn specification(
             return Err(Error::unimplemented("service mode change is not allowed"));
         }
         let shown = spec_annotation::restore(name.as_str(), &stored.spec);
-        let forced = shown.task_template.force_update != swarm.task_template.force_update;
+        let forced = policies::need_new_tasks(&shown.task_template, &swarm.task_template);
         let mut shown = convert::to_netd(shown, nodes)?;
         // Constraints depend on the nodes, which may have changed since.
         shown.placement.constraints = placement::respell(&stored.spec.placement.constraints)?;

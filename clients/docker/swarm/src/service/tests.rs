@@ -65,8 +65,9 @@ const KEPT: &[[&str; 3]] = &[
     [SPEC, r#""Name":"Web","EndpointSpec":null"#, ""],
     [SPEC, r#""RollbackConfig":{"Parallelism":2,"FailureAction":"pause","MaxFailureRatio":0.0,"Order":"start-first"},
         "EndpointSpec":{"Ports":[{"Name":"n","Protocol":"tcp","TargetPort":1,"PublishedPort":2,"PublishMode":"host"}]}"#,
-        r#""rollback":{"parallelism":2},"publish":[{"published":2,"target":1,"proto":"tcp","mode":"host"}]"#],
-    [TASK, r#""ForceUpdate":7,"Resources":{"Limits":{}},"RestartPolicy":{"Condition":"any","MaxAttempts":99999}"#, ""],
+        r#""rollback":{"parallelism":2,"order":"start-first"},"publish":[{"published":2,"target":1,"proto":"tcp","mode":"host"}]"#],
+    [TASK, r#""ForceUpdate":7,"Resources":{"Limits":{}},"RestartPolicy":{"Condition":"any","MaxAttempts":99999}"#,
+        r#""restart":{"max_attempts":99999},"restart_scope":"slot""#],
     [TASK, r#""Placement":{"Platforms":[{"Architecture":"amd64","OS":"linux"}]}"#, ""],
     [TASK, r#""Placement":{"Platforms":[{"Architecture":"arm64"}],"Constraints":["Node.Role == Manager","node.id==abc","node.labels.os==v1.x"]}"#,
         r#""placement":{"constraints":["node.role==manager","node.id==n1","node.labels.os==/(?i)^v1\\.x$/","node.platform.arch!=x86_64"]}"#],
@@ -180,7 +181,14 @@ fn an_update_between_any_two_rows_equals_a_creation() {
         let stored = write(&before, None).unwrap();
         for after in replicated().filter(|after| after["Name"] == before["Name"]) {
             let mut updated = write(&after, Some(&stored)).unwrap();
-            let forced = before["TaskTemplate"]["ForceUpdate"] != after["TaskTemplate"]["ForceUpdate"];
+            let parts = [
+                "ForceUpdate",
+                "RestartPolicy",
+                "ContainerSpec/Healthcheck",
+                "Networks/0/Aliases",
+            ];
+            let mut parts = parts.iter().map(|part| format!("/TaskTemplate/{part}"));
+            let forced = parts.any(|part| before.pointer(&part) != after.pointer(&part));
             assert_eq!(updated.env.remove(ServiceSpec::RESTART).is_some(), forced);
             assert_eq!(updated, write(&after, None).unwrap(), "from {before}");
         }
@@ -309,7 +317,6 @@ fn a_setting_that_netd_changes_gets_a_warning() {
             r#""Placement":{"Constraints":["colour!=red"]}"#.into(),
             "no task starts",
         ),
-        (TASK, r#""RestartPolicy":{"MaxAttempts":1001}"#.into(), "unlimited"),
     ] {
         assert!(warnings(place, &fields).contains(words), "{fields}");
     }

@@ -16,14 +16,15 @@ use crate::{
 };
 
 impl Tasks<'_> {
-    /// A JSON array. It translates each specification once.
-    pub fn to_docker_list(self, tasks: &[Task<'_>], ids: &impl Ids) -> String {
+    /// A JSON array, which ends with `more`. It translates each specification once.
+    pub fn to_docker_list(self, tasks: &[Task<'_>], more: &[Value], ids: &impl Ids) -> String {
         let (mut specs, mut items) = (BTreeMap::new(), Vec::new());
         for task in tasks {
             let spec = specs.entry((&task.service.name, task.generation()));
             let spec = spec.or_insert_with(|| task_template(task.spec(), ids));
             items.push(self.with_spec(task, spec.clone()).to_string());
         }
+        items.extend(more.iter().map(Value::to_string));
         format!("[{}]\n", items.join(","))
     }
 

@@ -2,11 +2,16 @@
 
 mod json;
 mod query;
+mod removed;
 mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{borrow::Cow, collections::BTreeSet};
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use model::{
     Map, NodeId,
@@ -16,6 +21,7 @@ use model::{
 use serde_json::{Value, json};
 
 pub use query::FILTERS;
+pub use removed::RemovedService;
 pub use status::Task;
 
 /// Most listed tasks of a service that wait for a node.
@@ -55,9 +61,34 @@ impl<'a> Tasks<'a> {
         let (mut tasks, spec) = (self.all(info), &info.service.spec);
         if spec.mode == Mode::Replicated && spec.job.is_none() {
             let slots: BTreeSet<u32> = tasks.iter().filter(|task| task.current).map(|task| task.slot).collect();
-            tasks.retain(|task| slots.contains(&task.slot));
+            let ended = |slot| {
+                self.job(info)
+                    .is_some_and(|ends| ends.completed.contains(slot) || ends.failed.contains(slot))
+            };
+            tasks.retain(|task| slots.contains(&task.slot) || ended(task.slot));
+            self.limit_history(info, &mut tasks);
         }
         tasks
+    }
+
+    /// Each node keeps the whole limit for a slot. Swarm counts all nodes together.
+    fn limit_history(self, info: &'a ServiceInfo, tasks: &mut Vec<Task<'a>>) {
+        let Some(limit) = self
+            .histories_of(info)
+            .map(|history| history.limit)
+            .filter(|limit| *limit > 0)
+            .max()
+        else {
+            return;
+        };
+        let begun = |task: &Task<'a>| task.run().map(|run| run.created_ms);
+        tasks.sort_by_key(|task| (task.slot, !task.current, Reverse(begun(task))));
+        let mut counts = BTreeMap::<u32, u32>::new();
+        tasks.retain(|task| {
+            let count = counts.entry(task.slot).or_default();
+            *count += 1;
+            *count <= limit || !task.status.state.is_end()
+        });
     }
 
     fn all(self, info: &'a ServiceInfo) -> Vec<Task<'a>> {
@@ -67,11 +98,16 @@ impl<'a> Tasks<'a> {
         tasks
     }
 
-    fn reported(self, info: &'a ServiceInfo) -> impl Iterator<Item = Task<'a>> {
+    fn histories_of(self, info: &ServiceInfo) -> impl Iterator<Item = &'a TaskHistory> + use<'a> {
         let prefix = format!("{}.", info.name);
         let histories = self.histories.after(Some(prefix.clone()));
         let histories = histories.take_while(move |(key, _)| key.starts_with(&prefix));
-        histories.flat_map(move |(_, history)| self.runs(info, history))
+        histories.map(|(_, history)| history)
+    }
+
+    fn reported(self, info: &'a ServiceInfo) -> impl Iterator<Item = Task<'a>> {
+        self.histories_of(info)
+            .flat_map(move |history| self.runs(info, history))
     }
 
     fn runs(self, info: &'a ServiceInfo, history: &'a TaskHistory) -> impl Iterator<Item = Task<'a>> {
@@ -80,10 +116,10 @@ impl<'a> Tasks<'a> {
         let runs = history.runs.iter().filter(move |_| known).enumerate();
         runs.map(move |(at, status)| Task {
             service: info,
-            slot: history.slot,
+            slot: failed_for(info, status).unwrap_or(history.slot),
             node,
             status: Cow::Borrowed(status),
-            current: history.desired && at == 0,
+            current: history.desired && at == 0 && failed_for(info, status).is_none(),
         })
     }
 
@@ -92,7 +128,11 @@ impl<'a> Tasks<'a> {
         let Some(job) = self.job(info) else {
             return Vec::new();
         };
-        let known = reported.iter().filter(|task| task.generation() == job.generation);
+        // A lasting service keeps its ends when only the rules for running tasks change.
+        let lasting = info.service.spec.job.is_none();
+        let known = reported
+            .iter()
+            .filter(|task| lasting || task.generation() == job.generation);
         let known = known
             .filter(|task| task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot));
         let known: BTreeSet<u32> = known.map(|task| task.slot).collect();
@@ -153,4 +193,10 @@ impl<'a> Tasks<'a> {
     fn node(self, id: NodeId) -> Option<&'a NodeInfo> {
         self.nodes.get(&id.0.to_string())
     }
+}
+
+/// The slot that a failed additional task of a start-first update stood in for. Swarm lists the failure there.
+fn failed_for(info: &ServiceInfo, status: &TaskStatus) -> Option<u32> {
+    let counts = status.state.is_failure() && info.service.spec.mode == Mode::Replicated;
+    status.run.as_ref()?.stands_for.filter(|_| counts)
 }

@@ -21,8 +21,15 @@ const STATES: &str = "new pending assigned accepted preparing ready starting run
     rejected remove orphaned";
 
 impl<'a> Tasks<'a> {
-    /// The tasks of a service vanish with it, all at once. `docker stack rm` would never end if they went one by one.
     pub fn select(self, filters: &Filters) -> Result<Vec<Task<'a>>> {
+        self.select_desired(filters, Task::desired_state)
+    }
+
+    pub(super) fn select_desired(
+        self,
+        filters: &Filters,
+        desired: fn(&Task<'a>) -> &'static str,
+    ) -> Result<Vec<Task<'a>>> {
         let is_state = |word: &str| STATES.split(' ').any(|state| state.eq_ignore_ascii_case(word));
         if let Some(word) = filters.values("desired-state").iter().find(|word| !is_state(word)) {
             return Err(Error::invalid(format!("Invalid desired-state filter: '{word}'")));
@@ -41,9 +48,7 @@ impl<'a> Tasks<'a> {
         services.retain(|info| filters.labels("label", &info.service.spec.labels));
         let matches = |task: &Task<'a>| {
             (nodes.is_empty() || task.node.is_some_and(|node| nodes.contains(&node.id)))
-                && filters.any("desired-state", |wanted| {
-                    wanted.eq_ignore_ascii_case(task.desired_state())
-                })
+                && filters.any("desired-state", |wanted| wanted.eq_ignore_ascii_case(desired(task)))
                 && filters.any("_up-to-date", |_| task.is_up_to_date())
                 && filters.any("runtime", |wanted| matches!(wanted, "" | "container"))
                 && filters.any("id", |wanted| task.id().starts_with(wanted))

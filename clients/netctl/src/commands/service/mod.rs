@@ -126,6 +126,14 @@ pub(crate) enum Verb {
     Unpublish(publish::Ports),
 }
 
+/// A service with the policies in effect, which its specification has only if somebody set them.
+#[derive(serde::Serialize)]
+struct Inspected {
+    #[serde(flatten)]
+    view: ServiceView,
+    policies: model::spec::Policies,
+}
+
 /// `web=5`.
 #[derive(Debug, Clone)]
 pub(crate) struct ScaleTo {
@@ -163,7 +171,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Logs { args, name } => logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await,
         Verb::Inspect { name } => {
             let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
-            cx.out.one(view.name.as_str(), &view)
+            let policies = view.service.spec.policies();
+            cx.out.one(name.as_str(), &Inspected { view, policies })
         }
         Verb::Update(args) => update::update(cx, *args).await,
         Verb::Restart(args) => update::restart(cx, args).await,

@@ -303,6 +303,16 @@ mod tests {
     }
 
     #[test]
+    fn policies_are_set_and_unset() {
+        let flags = "--move-order stop-first --unplaced stop --restart-scope slot --restart-backoff constant";
+        assert_eq!(
+            serde_json::to_string(&apply(&format!("web {flags}")).unwrap().policies()).unwrap(),
+            r#"{"move_order":"stop-first","unplaced":"stop","restart_scope":"slot","restart_backoff":"constant"}"#
+        );
+        assert_eq!(apply("web --move-order default").unwrap().fields.move_order, None);
+    }
+
+    #[test]
     fn traffic_by_parts() {
         let s = apply("web --idle-timeout tcp=usual,tcp-fin=9s").unwrap();
         let t = s.traffic.timeouts;

@@ -1,6 +1,7 @@
 //! Table and property tests of the state machine, and their fixtures.
 
 mod conditions;
+mod ended_slots;
 #[cfg(debug_assertions)]
 mod engines;
 mod extended;
@@ -230,12 +231,10 @@ fn check(state: &State) {
             surge.iter().all(|s| unique.contains(&s)),
             "a surge that is placed nowhere"
         );
-        let asked = slots.len() as u32 - surge.len();
         let ended = i.jobs.get(name).cloned().unwrap_or_default();
-        assert!(
-            !slots.iter().any(|slot| ended.has_ended(*slot)),
-            "an ended slot is placed"
-        );
+        let pinned = slots.iter().filter(|slot| ended.has_ended(**slot)).count() as u32;
+        assert!(pinned == 0 || s.spec.job.is_none(), "an ended slot of a job is placed");
+        let asked = slots.len() as u32 - surge.len() - pinned;
         let at_once = s
             .spec
             .job

@@ -7,6 +7,7 @@ mod health;
 mod image;
 mod job;
 mod placement;
+mod policies;
 mod publish;
 mod rolling;
 mod run;
@@ -29,6 +30,8 @@ pub(super) struct SpecFlags {
     #[command(flatten)]
     task: task::TaskFlags,
     #[command(flatten)]
+    policies: policies::PolicyFlags,
+    #[command(flatten)]
     publish: publish::PublishFlags,
     #[command(flatten)]
     traffic: traffic::TrafficFlags,
@@ -50,6 +53,7 @@ impl SpecFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         self.image.apply(spec)?;
         self.task.apply(spec)?;
+        self.policies.apply(spec);
         self.publish.apply(spec)?;
         self.traffic.apply(spec)?;
         self.run.apply(spec);

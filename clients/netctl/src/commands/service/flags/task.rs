@@ -8,7 +8,7 @@ use model::{ApiError, Name, ServiceSpec, spec::Condition};
 use super::{aliases::Alias, env_file, health::HealthFlag, twice};
 use crate::context::duration;
 
-const LIFECYCLE: &str = "Health, restarts and stopping";
+pub(super) const LIFECYCLE: &str = "Health, restarts and stopping";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Service")]
@@ -48,10 +48,10 @@ pub(super) struct TaskFlags {
     /// When to restart a task that has exited; default: any.
     #[arg(long, value_enum, value_name = "WHEN", help_heading = LIFECYCLE)]
     restart_condition: Option<When>,
-    /// Delay before a restart; doubles up to 30s while tasks keep exiting early; default: 100ms.
+    /// Delay before a restart, see --restart-backoff; default: 100ms.
     #[arg(long, value_parser = duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_delay: Option<Duration>,
-    /// Number of restarts on one node before another node is tried; default: 0 (no limit).
+    /// Most restarts of a task, see --restart-scope; default: 0 (no limit).
     #[arg(long, value_name = "N", help_heading = LIFECYCLE)]
     restart_max_attempts: Option<u32>,
     /// Time window in which restarts are counted; default: 0s (unlimited).

@@ -1,0 +1,120 @@
+//! The policies of moves and restarts whose default depends on the service.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Mount, MountKind, Order, ServiceSpec};
+
+/// What happens to a task that must leave its node while no other node can take it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Unplaced {
+    /// It runs on until a node can take it.
+    Keep,
+    /// It stops.
+    Stop,
+}
+
+/// What the restart policy's limit applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum RestartScope {
+    /// After `max_attempts` the slot moves to another node.
+    Node,
+    /// After `max_attempts` the slot stays down. With the condition `none`, so does one whose task was interrupted.
+    Slot,
+}
+
+/// How the delay between restarts develops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum RestartBackoff {
+    /// It doubles up to 30 s while tasks end within 10 s.
+    Double,
+    /// It stays the same.
+    Constant,
+}
+
+/// The policies in effect: a service's fields of these names, or their defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Policies {
+    pub move_order: Order,
+    pub unplaced: Unplaced,
+    pub restart_scope: RestartScope,
+    pub restart_backoff: RestartBackoff,
+}
+
+impl ServiceSpec {
+    /// Services from Docker's API default to Swarm's policies. They store no field for that, so that a cluster with nodes
+    /// of release 0.2 accepts them.
+    pub fn policies(&self) -> Policies {
+        // Docker's API sets both, and netctl neither.
+        let defaults = match self.ports_optional && self.monitor_overlaps {
+            true => Policies {
+                move_order: self.update.order,
+                unplaced: Unplaced::Stop,
+                restart_scope: RestartScope::Slot,
+                restart_backoff: RestartBackoff::Constant,
+            },
+            false => Policies {
+                move_order: match self.writes_data() {
+                    true => self.update.order,
+                    false => Order::StartFirst,
+                },
+                unplaced: Unplaced::Keep,
+                restart_scope: RestartScope::Node,
+                restart_backoff: RestartBackoff::Double,
+            },
+        };
+        let set = &self.fields;
+        Policies {
+            move_order: match self.job {
+                Some(_) => Order::StopFirst,
+                None => set.move_order.unwrap_or(defaults.move_order),
+            },
+            unplaced: set.unplaced.unwrap_or(defaults.unplaced),
+            restart_scope: set.restart_scope.unwrap_or(defaults.restart_scope),
+            restart_backoff: set.restart_backoff.unwrap_or(defaults.restart_backoff),
+        }
+    }
+
+    /// Whether a task can write to a folder that another task may have too.
+    fn writes_data(&self) -> bool {
+        let shared = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.source.is_empty();
+        self.run().mounts.iter().any(|mount| shared(mount) && !mount.read_only)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writer_and_a_service_from_docker_move_in_the_order_of_their_updates() {
+        use Order::{StartFirst, StopFirst};
+        let docker = r#""ports_optional":true,"monitor_overlaps":true"#;
+        let mount = |fields| format!(r#""run":{{"mounts":[{{"target":"/d",{fields}}}]}}"#);
+        let volume = mount(r#""source":"data""#);
+        let start_first = r#""update":{"order":"start-first"}"#;
+        for (fields, order) in [
+            (String::new(), StartFirst),
+            (r#""move_order":"stop-first""#.into(), StopFirst),
+            (r#""job":{}"#.into(), StopFirst),
+            (docker.into(), StopFirst),
+            (format!("{docker},{start_first}"), StartFirst),
+            (volume.clone(), StopFirst),
+            (format!("{volume},{start_first}"), StartFirst),
+            (format!(r#"{volume},"move_order":"start-first""#), StartFirst),
+            (mount(r#""type":"bind","source":"/d""#), StopFirst),
+            (mount(r#""type":"bind","source":"/d","read_only":true"#), StartFirst),
+            (mount(r#""type":"volume""#), StartFirst),
+            (mount(r#""type":"tmpfs""#), StartFirst),
+        ] {
+            let spec: ServiceSpec = serde_json::from_str(&format!("{{{fields}}}")).unwrap();
+            assert_eq!(spec.policies().move_order, order, "{fields}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Decides which of this node's slots no runner may start.
+
+use cluster::{
+    job,
+    moves::{Moves, Predecessor},
+};
+use model::{
+    EndpointId, Intent,
+    api::{TaskState, TaskStatus},
+    spec::Unplaced,
+};
+
+use super::TaskTracker;
+
+/// Why a slot that this node holds must not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Withheld {
+    /// It has ended for good.
+    Ended,
+    /// It is leaving this node.
+    Leaving,
+    /// The record of its end may be lost.
+    Doubted,
+    /// It waits for this task to end.
+    Behind(Predecessor),
+}
+
+impl TaskTracker {
+    /// The last status of a slot that has ended for good.
+    pub(super) fn end_of(&self, intent: &Intent, id: &EndpointId) -> Option<TaskStatus> {
+        self.ended_jobs.get(intent, id).or_else(|| {
+            let (name, slot) = id.slot().filter(|_| !intent.jobs.is_empty())?;
+            let state = job::logged_end(intent, &name, slot)?;
+            Some(TaskStatus {
+                generation: intent.services.get(&name)?.template(slot).1,
+                ..TaskStatus::of(state)
+            })
+        })
+    }
+
+    /// `assigned`: its runner has the slot already. A task that has begun waits for nothing.
+    pub fn withheld(
+        &self,
+        intent: &Intent,
+        moves: &mut Moves<'_>,
+        id: &EndpointId,
+        assigned: bool,
+    ) -> Option<Withheld> {
+        let (me, (name, slot)) = (self.view.me(), id.slot()?);
+        let service = intent.services.get(&name)?;
+        if self.end_of(intent, id).is_some() {
+            return Some(Withheld::Ended);
+        }
+        if moves.must_stop(&name, me, slot) {
+            return Some(Withheld::Leaving);
+        }
+        let leaving = moves.is_leaving(&name, me, slot);
+        // The endpoint of a task that is still stopping, or that a reboot has ended, does not count.
+        let attached = || {
+            self.endpoints
+                .table()
+                .get(id)
+                .is_some_and(|e| !e.draining && e.netns.exists())
+        };
+        if assigned || attached() {
+            return None;
+        }
+        if leaving && service.spec.policies().unplaced == Unplaced::Stop {
+            return Some(Withheld::Leaving);
+        }
+        if self.ended_jobs.is_doubted(id, service.template(slot).1) {
+            return Some(Withheld::Doubted);
+        }
+        moves.predecessor(&name, me, slot).map(Withheld::Behind)
+    }
+
+    /// Puts the reason into the status of a slot that no runner has got. Returns whether there is one.
+    pub(super) fn explain_withheld(
+        &self,
+        intent: &Intent,
+        moves: &mut Moves<'_>,
+        id: &EndpointId,
+        status: &mut TaskStatus,
+    ) -> bool {
+        // A slot that returns to this node still has the status of its last task here.
+        if !matches!(status.state, TaskState::Accepted | TaskState::Shutdown) {
+            return false;
+        }
+        let message = match self.withheld(intent, moves, id, false) {
+            None | Some(Withheld::Ended) => return false,
+            Some(Withheld::Leaving) => {
+                if status.state == TaskState::Accepted {
+                    let last = self.statuses.borrow().last_end(id).cloned();
+                    *status = last.unwrap_or_else(|| TaskStatus::of(TaskState::Shutdown));
+                }
+                return true;
+            }
+            Some(Withheld::Doubted) => "not started, since it may have ended here; try: netctl status".to_owned(),
+            Some(Withheld::Behind(Predecessor { slot, node })) => {
+                let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);
+                format!("waits for the task of slot {slot} to end on {hostname}")
+            }
+        };
+        let service = id
+            .slot()
+            .and_then(|(name, slot)| Some((intent.services.get(&name)?, slot)));
+        *status = TaskStatus {
+            message,
+            generation: service.map_or(0, |(service, slot)| service.template(slot).1),
+            ..TaskStatus::of(TaskState::Accepted)
+        };
+        true
+    }
+}
