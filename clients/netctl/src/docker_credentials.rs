@@ -1,4 +1,5 @@
 //! Reads the credentials that `docker login` has stored, in its config.json or with a credential helper.
+//! `DOCKER_AUTH_CONFIG` comes before both.
 
 use std::{
     env, fs,
@@ -17,11 +18,23 @@ use model::{
 };
 use serde_json::{Value, json};
 
+use crate::output::stderr;
+
 /// Docker Hub's key in a store of credentials.
 const HUB_ADDRESS: &str = "https://index.docker.io/v1/";
 
 /// Returns Docker's `AuthConfig` for one registry.
 pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
+    let address = if registry == DOCKER_HUB { HUB_ADDRESS } else { registry };
+    if let Some(text) = env::var("DOCKER_AUTH_CONFIG").ok().filter(|text| !text.is_empty()) {
+        match text.parse::<Value>().map(|config| from_auths(&config, address)) {
+            Ok(Some(login)) => return Ok(Some(login)),
+            Ok(None) => {}
+            Err(e) => stderr(&format!(
+                "note: DOCKER_AUTH_CONFIG is ignored, because it is not JSON: {e}\n"
+            )),
+        }
+    }
     let home = || env::home_dir().unwrap_or_default().join(".docker");
     let path = env::var_os("DOCKER_CONFIG")
         .map_or_else(home, PathBuf::from)
@@ -30,19 +43,36 @@ pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
     };
-    let address = if registry == DOCKER_HUB { HUB_ADDRESS } else { registry };
-    let entry = |key: &str| Some(config[key].as_object()?.iter().find(|(a, _)| server(a) == registry)?.1);
-    match entry("credHelpers").unwrap_or(&config["credsStore"]).as_str() {
-        None | Some("") => Ok(entry("auths").and_then(|entry| from_entry(entry, address))),
+    let helper = entry(&config["credHelpers"], address).unwrap_or(&config["credsStore"]);
+    match helper.as_str() {
+        None | Some("") => Ok(from_auths(&config, address)),
         Some(helper) => from_helper(&format!("docker-credential-{helper}"), address),
     }
 }
 
-fn from_entry(entry: &Value, address: &str) -> Option<Value> {
-    if let Some(token) = entry["identitytoken"].as_str() {
-        return Some(json!({"identitytoken": token, "serveraddress": address}));
+/// The exact key, or else another spelling of it, such as a URL.
+fn entry<'a>(entries: &'a Value, address: &str) -> Option<&'a Value> {
+    let similar = || {
+        entries
+            .as_object()?
+            .iter()
+            .find(|(key, _)| server(key) == server(address))
+    };
+    entries.get(address).or_else(|| Some(similar()?.1))
+}
+
+fn from_auths(config: &Value, address: &str) -> Option<Value> {
+    let entry = entry(&config["auths"], address)?;
+    let field = |key: &str| entry[key].as_str().filter(|text| !text.is_empty());
+    for key in ["identitytoken", "registrytoken"] {
+        if let Some(token) = field(key) {
+            return Some(json!({key: token, "serveraddress": address}));
+        }
     }
-    let pair = String::from_utf8(STANDARD.decode(entry["auth"].as_str()?).ok()?).ok()?;
+    let pair = match field("auth") {
+        Some(encoded) => String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?,
+        None => format!("{}:{}", field("username")?, field("password")?),
+    };
     let (user, password) = pair.split_once(':')?;
     Some(json!({"username": user, "password": password, "serveraddress": address}))
 }
@@ -82,4 +112,34 @@ pub(crate) fn registry_auth(image: &str) -> Result<Option<String>, ApiError> {
     let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
     let login = find(registry).map_err(unreadable)?;
     Ok(login.map(|login| URL_SAFE.encode(login.to_string())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_read_as_the_docker_command_reads_them() {
+        let plain = |user| json!({"username": user, "password": "p:q"});
+        for (auths, user) in [
+            (json!({"r.example": plain("a")}), Some("a")),
+            (json!({"https://r.example/v1/": plain("url")}), Some("url")),
+            (
+                json!({"https://r.example": plain("url"), "r.example": plain("exact")}),
+                Some("exact"),
+            ),
+            (
+                json!({"r.example": {"auth": STANDARD.encode("b:p:q"), "username": "a"}}),
+                Some("b"),
+            ),
+            (
+                json!({"r.example": {"auth": "", "username": "a", "password": "p:q"}}),
+                Some("a"),
+            ),
+            (json!({"r.example": {}, "other.example": plain("a")}), None),
+        ] {
+            let expected = user.map(|user| json!({"username": user, "password": "p:q", "serveraddress": "r.example"}));
+            assert_eq!(from_auths(&json!({"auths": auths}), "r.example"), expected, "{auths}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ mod context;
 mod crash_loop;
 mod docker_credentials;
 mod hint;
+mod local_image;
 mod output;
 mod progress;
 mod shell_words;

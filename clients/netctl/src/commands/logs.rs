@@ -69,7 +69,7 @@ pub(crate) async fn run(cx: &Context, path: &str, args: &LogArgs) -> Run {
         piece.problems.iter().for_each(|p| note(&mut printed, p));
         ask.after = piece.after;
         // Tasks that come later are read from their beginning.
-        ask.tail = ask.tail.filter(|_| ask.after.is_empty());
+        ask.tail = ask.tail.filter(|_| ask.after.is_empty() || piece.more);
         if piece.more {
             continue;
         }

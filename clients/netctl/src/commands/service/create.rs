@@ -78,6 +78,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> Run {
     args.registry.store_credentials(cx, &mut spec).await?;
     let path = format!("/v1/services/{}{}", args.name, args.registry.query());
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
+    args.registry.compare_image(cx, &args.name, &spec).await;
     let given = match spec.publish.iter().any(PortSpec::is_auto) {
         true => publish::given(cx, &args.name).await?,
         false => String::new(),

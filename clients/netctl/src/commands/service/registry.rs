@@ -2,10 +2,14 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
-use model::{ApiError, Code, ServiceSpec, api::ChangeAnswer, spec::image};
+use model::{
+    ApiError, Code, Name, ServiceSpec,
+    api::{ChangeAnswer, ServiceInfo},
+    spec::image,
+};
 use serde_json::{Value, json};
 
-use crate::{context::Context, docker_credentials, output::stderr};
+use crate::{context::Context, docker_credentials, local_image, output::stderr};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Registry")]
@@ -24,6 +28,17 @@ impl RegistryFlags {
             "?resolve_image=false"
         } else {
             ""
+        }
+    }
+
+    /// Call once the service is stored. `sent` is the specification of the request.
+    pub(super) async fn compare_image(&self, cx: &Context, name: &Name, sent: &ServiceSpec) {
+        let is_tag = sent.run().image.as_ref().is_some_and(|image| !image.contains('@'));
+        if is_tag
+            && !self.no_resolve_image
+            && let Ok(stored) = cx.client.get::<ServiceInfo>(&format!("/v1/services/{name}")).await
+        {
+            local_image::note_difference(&stored.service.spec).await;
         }
     }
 

@@ -77,8 +77,9 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
     }
     args.registry.store_credentials(cx, &mut spec).await?;
     let path = format!("{path}/update{}", args.registry.query());
-    let body = Replace::new(&view.service, spec);
+    let body = Replace::new(&view.service, spec.clone());
     let done: ChangeAnswer = cx.client.post(&path, &body).await?;
+    args.registry.compare_image(cx, &args.name, &spec).await;
     let sentence = format!("service {} updated", args.name);
     settle(cx, &args.wait, &args.name, &done, &sentence, RolloutTarget::Update).await
 }

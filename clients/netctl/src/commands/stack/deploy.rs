@@ -17,7 +17,7 @@ use crate::{
     Run,
     commands::service::tasks_ended,
     context::{Context, WaitArgs},
-    docker_credentials,
+    docker_credentials, local_image,
     progress::Progress,
     wait::{self, RolloutTarget},
 };
@@ -132,6 +132,9 @@ async fn apply(
             .await
             .map_err(about("service", name))?;
         let now: ServiceInfo = netd.get(&format!("/v1/services/{name}")).await?;
+        if options.resolve_image {
+            local_image::note_difference(&now.service.spec).await;
+        }
         let action = match stored {
             _ if outcome.created => "created",
             Some(before) if before.service.spec == now.service.spec => "unchanged",

@@ -1,0 +1,54 @@
+//! Tells the user who has rebuilt an image that the tasks run the registry's.
+
+use std::time::Duration;
+
+use model::{ServiceSpec, spec::image::without_digest};
+use netd_client::Client;
+use serde_json::Value;
+
+use crate::output::stderr;
+
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+
+/// Prints a note if this host's Docker has another image under the tag that netd has pinned.
+pub(crate) async fn note_difference(stored: &ServiceSpec) {
+    let Some(pinned) = stored.run().image.as_deref().filter(|image| image.contains('@')) else {
+        return;
+    };
+    let docker = Client::new(DOCKER_SOCKET).with_timeout(Duration::from_secs(2));
+    let local = docker.get(&format!("/images/{}/json", without_digest(pinned))).await;
+    if let Some(note) = local.ok().and_then(|local| difference(pinned, &local)) {
+        stderr(&note);
+    }
+}
+
+fn difference(pinned: &str, local: &Value) -> Option<String> {
+    let (tag, digest) = pinned.split_once('@')?;
+    let mut digests = local["RepoDigests"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    (!digests.any(|known| known.ends_with(digest))).then(|| {
+        format!(
+            "note: {tag} on this host differs from the registry's ({digest:.19}), which the tasks run; \
+             if you have rebuilt it, try: docker push {tag}\n"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_another_image_gets_a_note() {
+        let note = |digests| difference("r/a:1@sha256:aa", &json!({"RepoDigests": digests}));
+        assert_eq!(note(json!(["r/b@sha256:bb", "r/a@sha256:aa"])), None);
+        for rebuilt in [json!(["r/a@sha256:bb"]), json!([])] {
+            assert!(note(rebuilt).unwrap().contains("r/a:1 on this host differs"));
+        }
+    }
+}
