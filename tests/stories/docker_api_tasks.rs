@@ -147,7 +147,7 @@ fn history_and_logs(n1: &Host, first: &Value) -> Result<()> {
     for (flags, expected) in [
         (old.to_owned(), format!("one\nshop_web-{old}")),
         (format!("--tail 1 {old}"), format!("shop_web-{old}")),
-        ("--tail 1 shop_web".into(), format!("shop_web-{new}")),
+        ("--tail 1 shop_web".into(), format!("shop_web-{old}\nshop_web-{new}")),
         (
             format!("--since {} shop_web", text(&second["CreatedAt"])),
             format!("one\nshop_web-{new}"),

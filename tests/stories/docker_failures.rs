@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{Host, REGISTRY_PASSWORD, REGISTRY_USER, eventually, until};
+use lab::{Engine, Host, REGISTRY_PASSWORD, REGISTRY_USER, eventually, until};
 use model::api::{TaskState, TaskView};
 use tests::containers::{container_ids, form_docker_cluster, wait_for_containers};
 use tests::{all_answered, in_lab, inspect_service, known, no_problems, status, tasks_of};
@@ -90,6 +90,12 @@ fn bad_input_is_refused_and_ends_are_explained() {
             "service create web -d --no-resolve-image --image lab:1 --constraint node.hostname==n1 --init -- sleep 999",
         )?;
         task_says(n1, "web", "netd-run setup-docker")?;
+        let findings = n1.netctl("doctor")?.all();
+        ensure!(findings.contains("Docker lacks netd's runtime"), "{findings}");
+        if Engine::of_environment()? == Engine::V28 {
+            let astray = n1.sh("netd-run setup-docker --bin-dir /run/astray")?;
+            ensure!(!astray.success() && astray.all().contains("PATH lacks"), "{astray:?}");
+        }
         shell(n1, "netd-run setup-docker")?;
         known(lab, "web", 1)?;
         netctl(

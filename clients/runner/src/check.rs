@@ -25,6 +25,11 @@ pub(crate) struct TaskChecker {
 
 impl TaskChecker {
     pub(crate) async fn check(self, task: TaskCheck) -> CheckAnswer {
+        if task.engine_only {
+            let unfit = self.engine.unfitness().await;
+            let verdict = unfit.map_or(CheckVerdict::Unknown, |why| CheckVerdict::Refused { why: why.into() });
+            return verdict.into();
+        }
         let permit = THREADS.acquire().await;
         let checked = tokio::task::spawn_blocking(move || {
             let _permit = permit;

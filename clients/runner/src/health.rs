@@ -11,7 +11,10 @@ use std::{
 };
 
 use kernel::netns::{self, Netns, Process};
-use model::spec::{Health, Probe};
+use model::{
+    api::ProbeRun,
+    spec::{Health, Probe},
+};
 use nix::{
     fcntl::OFlag,
     sys::{signal::Signal, stat::Mode},
@@ -28,6 +31,7 @@ use crate::{
     container,
     docker::Docker,
     process::{command_beside, why},
+    run::unix_ms,
     task::TaskOrder,
 };
 
@@ -75,8 +79,28 @@ impl Default for Checker {
 
 impl Checker {
     /// Runs one probe. The error describes the failure.
-    pub(crate) async fn ask(&self, health: &Health, at: CheckedTask) -> Result<(), String> {
-        let limit = Duration::from_millis(health.timeout_ms);
+    pub(crate) async fn ask(&self, health: &Health, at: CheckedTask) -> (Result<(), String>, ProbeRun) {
+        let (start_ms, limit) = (unix_ms(), Duration::from_millis(health.timeout_ms));
+        let (answer, exit_code, output) = match (&health.probe, &at.container) {
+            (Probe::Command(words), Some((docker, name))) => {
+                let end = Box::pin(container::probe(docker, name, words, limit)).await;
+                (end.verdict(), end.exit_code, end.output)
+            }
+            _ => match self.ask_from_host(health, at, limit).await {
+                Ok(()) => (Ok(()), 0, String::new()),
+                Err(why) => (Err(why.clone()), 1, why),
+            },
+        };
+        let run = ProbeRun {
+            start_ms,
+            end_ms: unix_ms(),
+            exit_code,
+            output,
+        };
+        (answer, run)
+    }
+
+    async fn ask_from_host(&self, health: &Health, at: CheckedTask, limit: Duration) -> Result<(), String> {
         let late = || format!("no answer within {} s", limit.as_secs_f64());
         match &health.probe {
             Probe::Tcp { port } => timeout(limit, connect(&at, *port))
@@ -87,9 +111,6 @@ impl Checker {
                 .await
                 .unwrap_or_else(|_| Err(late())),
             Probe::Command(words) => {
-                if let Some((docker, name)) = &at.container {
-                    return Box::pin(container::probe(docker, name, words, limit)).await;
-                }
                 let permit = self.commands.clone().acquire_owned().await;
                 let words = words.clone();
                 let ran = tokio::task::spawn_blocking(move || {

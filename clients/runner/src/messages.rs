@@ -3,7 +3,7 @@
 use kernel::netns::Process;
 use model::{
     EndpointId, NodeId,
-    api::{Assignments, EndpointView},
+    api::{Assignments, EndpointView, ProbeRun},
 };
 use netd_client::{Client, WatchEvent};
 use tokio::sync::mpsc;
@@ -32,6 +32,8 @@ pub(crate) enum SupervisorMessage {
     /// Answer to the start of a container.
     Launched(EndpointId, Result<Box<Launched>, String>),
     ContainerEnded(EndpointId, ProcessEnd),
+    /// The event of a probe's result, and its details.
+    Probed(EndpointId, TaskEvent, ProbeRun),
     /// An event that goes straight to the task's state machine.
     Task(EndpointId, TaskEvent),
 }

@@ -13,11 +13,14 @@ use crate::ids::{EndpointId, NodeId};
 #[serde(deny_unknown_fields, default)]
 pub struct LogsRequest {
     /// Number of last lines to return of each task. Default: all that the node still has. Ignored for a task that
-    /// `after` names.
+    /// `after` names. Repeat it while the answers have `more`.
     pub tail: Option<u64>,
     /// Return lines written at this time or later, in milliseconds since 1970 by each node's clock. Lines without a
     /// known time count as written when their log was last changed. Ignored for a task that `after` names.
     pub since_ms: Option<u64>,
+    /// With `tail`: take the last lines written before this time. Nodes of 0.2 ignore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tail_before_ms: Option<u64>,
     /// `after` of the previous answer: return only what follows it. Empty in the first request.
     pub after: LogCursor,
     /// Hold back a last line that has no line end yet, because its task may still be writing it.

@@ -20,6 +20,9 @@ pub struct TaskCheck {
     pub skip_image: bool,
     /// Asks for the image's platforms. A node of another platform then does not pull the image.
     pub wants_platforms: bool,
+    /// Asks only whether the node's Docker engine, if one answers, reaches netd's runtime.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    pub engine_only: bool,
     pub run: Box<RunSpec>,
     pub limits: Limits,
 }

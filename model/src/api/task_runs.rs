@@ -35,6 +35,12 @@ pub struct TaskRun {
     /// For an additional task of a start-first update: the slot that it stands in for. netd fills it in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stands_for: Option<u32>,
+    /// Whether it has been running and healthy at some time; null: not reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub came_up: Option<bool>,
+    /// The attributes that the options of its log driver add to each line.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub log_attributes: BTreeMap<String, String>,
     /// Its addresses by network. netd fills them in.
     pub addresses: BTreeMap<Name, Vec<IpAddr>>,
 }

@@ -8,7 +8,7 @@ use super::{DockerNetwork, GenericResource, TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
-use crate::spec::{Health, Limits, PortSpec, Resources, Restart, RunSpec};
+use crate::spec::{DockerHealth, Health, Limits, PortSpec, Resources, Restart, RunSpec};
 
 /// Most tasks in an answer to `GET /v1/tasks`.
 pub const MAX_TASKS: usize = 10_000;
@@ -195,6 +195,19 @@ impl TaskStatus {
         self.state == TaskState::Running && self.message.starts_with(DECLINED)
     }
 
+    /// Message of a task whose health check has failed, but not often enough. `failures` of them count.
+    pub fn undecided(failures: u32, retries: u32, why: &str) -> String {
+        match failures {
+            0 => format!("not healthy yet: {why}"),
+            n => format!("check failed {n} of {retries} times: {why}"),
+        }
+    }
+
+    /// Whether a message comes from [`TaskStatus::undecided`].
+    pub fn is_undecided(message: &str) -> bool {
+        message.starts_with("not healthy yet: ") || message.starts_with("check failed ")
+    }
+
     /// A report of a state without details.
     pub fn of(state: TaskState) -> TaskStatus {
         TaskStatus {
@@ -253,6 +266,15 @@ pub struct Assignment {
     pub constant_delay: bool,
     /// Health check that decides when it gets new flows. Default: it gets them when it listens on its published ports.
     pub health: Option<Health>,
+    /// The health settings of a service from Docker's API. Completed by the image's, they replace `health`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_health: Option<Box<DockerHealth>>,
+    /// Whether containers follow Swarm: in their default host name, their pulls, and in staying after their end.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub swarm_containers: bool,
+    /// With `swarm_containers`: most containers that a slot keeps, the current one included.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_limit: Option<u64>,
     /// Time between SIGTERM and SIGKILL, in milliseconds.
     pub stop_grace_ms: u64,
     /// How long established flows may continue when the task is stopped, in milliseconds.

@@ -1,5 +1,6 @@
 //! Specifications from users: networks, services, published ports.
 
+mod docker_health;
 mod file_kind;
 mod health;
 pub mod image;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Vni;
 
+pub use docker_health::DockerHealth;
 pub use file_kind::FileKind;
 pub use health::{Health, Probe};
 pub use job::Job;

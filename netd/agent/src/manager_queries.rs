@@ -11,7 +11,7 @@ use model::EndpointId;
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
-    task_reports::LogFrom,
+    task_reports::{LogFrom, LogPart},
 };
 use tokio::sync::oneshot;
 
@@ -40,11 +40,17 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
         if let NodeQuery::Logs {
             from,
             since_ms,
+            tail_before_ms,
             max,
             follow,
         } = query
         {
-            let limits = ReadLimits { since_ms, max, follow };
+            let limits = ReadLimits {
+                since_ms,
+                tail_before_ms,
+                max,
+                follow,
+            };
             // Reading logs may be slow and must not block the next request.
             tokio::spawn(read_logs(tasks.log_paths(from), limits, reply));
             continue;
@@ -69,6 +75,11 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
     }
 }
 
+/// Bytes of lines after which the other logs wait for the next request.
+const MAX_LOG_ANSWER: usize = 2 << 20;
+/// Bytes of JSON around a line's text.
+const LINE_OVERHEAD: usize = 40;
+
 async fn read_logs(
     wanted: Vec<(EndpointId, LogFrom, Option<PathBuf>)>,
     limits: ReadLimits,
@@ -79,15 +90,24 @@ async fn read_logs(
         ..limits
     };
     let read = tokio::task::spawn_blocking(move || {
-        let mut parts = BTreeMap::new();
+        let mut parts = BTreeMap::<EndpointId, LogPart>::new();
         let mut problems = BTreeMap::new();
+        // Each log gives some lines however small its share is, so many logs would exceed a message.
+        let mut room = limits.max.saturating_mul(16).clamp(1, MAX_LOG_ANSWER);
         for (id, from, path) in wanted {
+            if room == 0 {
+                parts.values_mut().take(1).for_each(|part| part.more = true);
+                break;
+            }
             let part = match path {
                 Some(path) => task_logs::read(&path, from, each).map_err(|e| format!("{}: {e}", path.display())),
                 None => Err("its runner has not reported a log file".to_owned()),
             };
             match part {
-                Ok(part) => drop(parts.insert(id, part)),
+                Ok(part) => {
+                    room = room.saturating_sub(part.lines.iter().map(|line| line.text.len() + LINE_OVERHEAD).sum());
+                    parts.insert(id, part);
+                }
                 Err(why) => drop(problems.insert(id, why)),
             }
         }
@@ -103,5 +123,40 @@ pub(crate) fn routes_answer(routes: Result<BTreeSet<IpNet>, impl std::fmt::Displ
             subnets: r.into_iter().collect(),
         },
         Err(e) => NodeAnswer::Failed { why: e.to_string() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_thousand_logs_come_whole_in_bounded_answers() {
+        let log = std::env::temp_dir().join(format!("netd-many-logs-{}", std::process::id()));
+        std::fs::write(&log, format!("{:4999}\n", "line").repeat(3)).unwrap();
+        let limits = ReadLimits {
+            since_ms: None,
+            tail_before_ms: None,
+            max: 512 << 10,
+            follow: false,
+        };
+        let task = |slot| (EndpointId::task(&"web".parse().unwrap(), slot), LogFrom::Tail(2));
+        let mut from: BTreeMap<_, _> = (1..=1000).map(task).collect();
+        let (mut lines, mut more) = (0, true);
+        while more {
+            let (reply, answer) = oneshot::channel();
+            let wanted = from.iter().map(|(id, from)| (id.clone(), *from, Some(log.clone())));
+            read_logs(wanted.collect(), limits, reply).await;
+            let answer = answer.await.unwrap();
+            assert!(serde_json::to_vec(&answer).unwrap().len() < netd_rpc::MAX_UP);
+            let NodeAnswer::Logs { parts, .. } = answer else {
+                panic!("{answer:?}");
+            };
+            more = parts.values().any(|part| part.more);
+            lines += parts.values().map(|part| part.lines.len()).sum::<usize>();
+            from.extend(parts.into_iter().map(|(id, part)| (id, LogFrom::At(part.position))));
+        }
+        assert_eq!(lines, 2000);
+        std::fs::remove_file(log).unwrap();
     }
 }

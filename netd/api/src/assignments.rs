@@ -11,7 +11,7 @@ use model::{
         TaskDetails, TaskStatus,
     },
     intent::{ObjectKey, Service},
-    spec::{Limits, RestartBackoff},
+    spec::{DockerHealth, Limits, RestartBackoff},
 };
 use netd_agent::{
     assignments::AssignmentWatch,
@@ -192,6 +192,10 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         restart: cluster::job::restart_policy(&service.spec),
         constant_delay: service.spec.policies().restart_backoff == RestartBackoff::Constant,
         health: spec.health.clone(),
+        docker_health: DockerHealth::of(spec).map(Box::new),
+        // Only Docker's API and stack files set this field.
+        swarm_containers: spec.monitor_overlaps,
+        history_limit: spec.monitor_overlaps.then_some(intent.settings.task_history_limit),
         stop_grace_ms: service.spec.stop_grace_ms,
         drain_timeout_ms: service.spec.drain_timeout_ms,
         generation,

@@ -21,8 +21,8 @@ use crate::Manager;
 
 /// Approximate size of one response, in bytes.
 const PIECE: usize = 512 << 10;
-/// Maximum tasks per request, including past ones on any node.
-const MAX_TASKS: usize = 500;
+/// Maximum tasks per request, including past ones on any node. Their positions must fit into the next request.
+const MAX_TASKS: usize = 10_000;
 /// How long a node has to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -61,6 +61,7 @@ impl Manager {
             let question = NodeQuery::Logs {
                 from: ids.iter().map(|id| (id.clone(), from(id))).collect(),
                 since_ms: ask.since_ms,
+                tail_before_ms: ask.tail_before_ms,
                 max: each,
                 follow: ask.follow,
             };

@@ -227,6 +227,9 @@ pub enum NodeQuery {
         /// For logs that are not being continued: the earliest time to include, in ms since 1970.
         #[serde(default)]
         since_ms: Option<u64>,
+        /// For a tail: the time before which its lines were written.
+        #[serde(default)]
+        tail_before_ms: Option<u64>,
         /// Approximate limit of the total size, in bytes.
         max: usize,
         /// Holds back an unterminated last line.

@@ -7,6 +7,7 @@ use netd_client::Client;
 use crate::{
     config_contents::ConfigContents, departed_nodes::DepartedNodes, dockerd::Dockerd, event_log::EventLog,
     mirror::Mirror, orphaned_credentials, removed_services::RemovedServices, rendered_services::RenderedServices,
+    task_containers::HealthFiles,
 };
 
 #[derive(Clone)]
@@ -21,11 +22,12 @@ pub(crate) struct Api {
     pub(crate) departed: DepartedNodes,
     /// The path of the socket that requests arrive on.
     pub(crate) socket: Arc<Path>,
+    pub(crate) health: HealthFiles,
 }
 
 impl Api {
     /// Neither daemon needs to run yet.
-    pub(crate) fn start(netd: Client, dockerd: Dockerd, socket: Arc<Path>) -> Api {
+    pub(crate) fn start(netd: Client, dockerd: Dockerd, socket: Arc<Path>, health: HealthFiles) -> Api {
         let events = EventLog::default();
         let departed = DepartedNodes::default();
         let (log, gone) = (events.clone(), departed.clone());
@@ -44,6 +46,7 @@ impl Api {
             configs: ConfigContents::default(),
             departed,
             socket,
+            health,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Swarm's events, made from the differences between versions of the mirror.
+//! Swarm's events, made from the differences between versions of the mirror, and the health events of tasks.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,14 +33,19 @@ pub(crate) struct Event {
 
 impl Event {
     pub(crate) fn to_docker(&self) -> Value {
-        json!({
+        let mut event = json!({
             "Type": self.kind,
             "Action": self.action,
             "Actor": {"ID": self.id, "Attributes": self.attributes},
             "scope": self.scope,
             "time": self.nanos / NANOS_PER_SECOND,
             "timeNano": self.nanos,
-        })
+        });
+        if self.kind == "container" {
+            (event["status"], event["id"]) = (json!(self.action), json!(self.id));
+            event["from"] = json!(self.attributes.get("image"));
+        }
+        event
     }
 }
 
@@ -139,6 +144,23 @@ impl EventLog {
             kind,
             action,
             id: actor.id.clone(),
+            attributes,
+            nanos: now_nanos(),
+        });
+    }
+
+    /// Takes dockerd's description of the container.
+    pub(crate) fn record_of_container(&self, action: &'static str, container: &Value) {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let labels = container["Config"]["Labels"].as_object().into_iter().flatten();
+        let mut attributes: BTreeMap<_, _> = labels.map(|(key, value)| (key.clone(), text(value))).collect();
+        attributes.insert("image".into(), text(&container["Config"]["Image"]));
+        attributes.insert("name".into(), text(&container["Name"]).replace('/', ""));
+        self.append(Event {
+            scope: "local",
+            kind: "container",
+            action,
+            id: text(&container["Id"]),
             attributes,
             nanos: now_nanos(),
         });

@@ -1,7 +1,7 @@
 //! The logs of services and tasks, read from netd a piece at a time as the client takes them.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     time::{Duration, UNIX_EPOCH},
 };
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use model::{
     Name,
-    api::{LogLine, Logs, LogsRequest, ServiceInfo},
+    api::{ClusterView, LogLine, Logs, LogsRequest, ServiceInfo},
 };
 use netd_swarm::{Error, Result, task::Task, time};
 use tokio::time::sleep;
@@ -18,12 +18,14 @@ use tokio::time::sleep;
 use crate::{
     api::Api,
     http::{Answer, Request, Response},
-    mirror::Kind,
+    mirror::{Cluster, Kind},
     tasks,
 };
 
 /// Pause between two reads of a followed log.
 const POLL: Duration = Duration::from_millis(200);
+/// Requests for the tails of former tasks that are in flight at once.
+const TAILS_AT_ONCE: usize = 8;
 const NANOS_PER_MS: u64 = 1_000_000;
 /// The first byte of a frame. The client ends with the text of an `ERROR`.
 const STDOUT: u8 = 1;
@@ -32,7 +34,11 @@ const ERROR: u8 = 3;
 
 pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let reader = Reader::new(api, &request, tasks::of(&cluster).service(term)?)?;
+    let info = tasks::of(&cluster).service(term)?;
+    let mut reader = Reader::new(api, &request, info)?;
+    let settings = api.netd.get::<ClusterView>("/v1/cluster").await?.settings;
+    reader.history_limit = settings.task_history_limit;
+    reader.read_former_tails(&cluster, info).await;
     reader.respond(request.minor()).await
 }
 
@@ -69,10 +75,17 @@ impl Format {
         let nanos = line.at_ms.unwrap_or(0).saturating_mul(NANOS_PER_MS);
         let time = self.timestamps.then(|| time::format_nanos(nanos) + " ");
         let details = self.details.then(|| {
-            let (node, service, task) = (task.node_id(), &task.service.meta.id, task.id());
-            format!(
-                "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
-            )
+            let (node, service, id) = (task.node_id(), task.service.meta.id.as_str(), task.id());
+            let own = task.run().into_iter().flat_map(|run| &run.log_attributes);
+            let mut all: BTreeMap<&str, &str> = own.map(|(key, value)| (key.as_str(), value.as_str())).collect();
+            all.insert("com.docker.swarm.node.id", node);
+            all.insert("com.docker.swarm.service.id", service);
+            all.insert("com.docker.swarm.task.id", &id);
+            let escape = |text: &str| String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()));
+            let pairs = all
+                .iter()
+                .map(|(key, value)| format!("{}={}", escape(key), escape(value)));
+            Vec::from_iter(pairs).join(",") + " "
         });
         let end = if self.tty { "\r\n" } else { "\n" };
         let text = format!(
@@ -106,6 +119,10 @@ struct Reader {
     next: LogsRequest,
     /// The last lines of an ended run need not be the last of its log, so netd cannot select them.
     own_tail: Option<u64>,
+    /// The slot's tail does not count for the runs that precede another, which have their own. By their ids.
+    former: BTreeSet<String>,
+    /// A slot with this many runs has forgotten older ones, and their lines with them.
+    history_limit: u64,
     frames: VecDeque<Vec<u8>>,
     /// Whether netd has further lines already.
     more: bool,
@@ -140,9 +157,58 @@ impl Reader {
             format,
             next,
             own_tail: None,
+            former: BTreeSet::new(),
+            history_limit: u64::MAX,
             frames: VecDeque::new(),
             more: true,
         })
+    }
+
+    /// `tail` counts for each task, but all runs of a slot on a node share one log.
+    async fn read_former_tails(&mut self, cluster: &Cluster, info: &ServiceInfo) {
+        let Some(tail) = self.next.tail.filter(|tail| *tail > 0) else {
+            return;
+        };
+        let mut asks = Vec::new();
+        for history in cluster.tasks.values().filter(|h| h.service_id == info.meta.id) {
+            let runs: Vec<_> = history.runs.iter().filter_map(|status| status.run.as_deref()).collect();
+            for (next, run) in runs.iter().zip(runs.iter().skip(1)) {
+                let ask = LogsRequest {
+                    tail: Some(tail),
+                    since_ms: self.next.since_ms.max(Some(run.created_ms)),
+                    tail_before_ms: Some(next.created_ms + 1),
+                    ..LogsRequest::default()
+                };
+                asks.push((run.id.clone(), format!("/v1/tasks/{}/logs", history.id), ask));
+            }
+        }
+        let netd = self.api.netd.clone();
+        let answers = stream::iter(asks).map(move |(run, path, ask)| {
+            let netd = netd.clone();
+            async move { (run, netd.post::<Logs>(&path, &ask).await) }
+        });
+        let answers: Vec<_> = answers.buffered(TAILS_AT_ONCE).collect().await;
+        let mut frames = Vec::new();
+        // A leader of 0.2 refuses these requests. The slot's tail then stands for all its runs.
+        for (run, logs) in answers.into_iter().filter_map(|(run, logs)| Some((run, logs.ok()?))) {
+            for line in &logs.lines {
+                let task = tasks::of(cluster).writer(info, line).filter(|task| task.id() == run);
+                frames.extend(task.and_then(|task| Some((line.at_ms, self.format.line(&task, line)?))));
+            }
+            self.former.insert(run);
+        }
+        frames.sort_by_key(|(at_ms, _)| *at_ms);
+        self.frames.extend(frames.into_iter().map(|(_, frame)| frame));
+    }
+
+    fn shows(&self, cluster: &Cluster, task: &Task<'_>, line: &LogLine) -> bool {
+        let is_older = task.run().zip(line.at_ms).is_some_and(|(run, at)| at <= run.created_ms);
+        let is_full = || {
+            let history = cluster.tasks.get(&format!("{}{}", line.task, line.node));
+            history.is_some_and(|history| history.runs.len() as u64 >= self.history_limit)
+        };
+        let id = task.id();
+        self.run.as_ref().is_none_or(|run| *run == id) && !self.former.contains(&*id) && !(is_older && is_full())
     }
 
     async fn respond(mut self, minor: u32) -> Answer {
@@ -192,7 +258,7 @@ impl Reader {
         logs.lines.sort_by_key(|line| line.at_ms);
         for line in &logs.lines {
             let task = tasks::of(&cluster).writer(info, line);
-            let task = task.filter(|task| self.run.as_ref().is_none_or(|run| *run == task.id()));
+            let task = task.filter(|task| self.shows(&cluster, task, line));
             self.frames.extend(task.and_then(|task| self.format.line(&task, line)));
             if self.own_tail.is_some_and(|tail| self.frames.len() as u64 > tail) {
                 self.frames.pop_front();
@@ -206,7 +272,8 @@ impl Reader {
             self.next.since_ms = self.next.since_ms.max(Some(asked_ms));
         }
         // Tasks that start later show all their lines.
-        (self.next.after, self.next.tail, self.more) = (logs.after, None, logs.more);
+        self.next.tail.take_if(|_| !logs.more);
+        (self.next.after, self.more) = (logs.after, logs.more);
         if !(self.more || self.next.follow || logs.problems.is_empty()) {
             self.frames.push_back(self.format.error(&logs.problems.join("; ")));
         }

@@ -30,6 +30,7 @@ mod socket_mounts;
 mod sockets;
 mod swarm;
 mod system;
+mod task_containers;
 mod tasks;
 
 use std::path::{PathBuf, absolute};
@@ -39,7 +40,9 @@ use clap::Parser;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use crate::{all_nodes::AllNodes, api::Api, audit::AuditLog, dockerd::Dockerd, sockets::Server};
+use crate::{
+    all_nodes::AllNodes, api::Api, audit::AuditLog, dockerd::Dockerd, sockets::Server, task_containers::HealthFiles,
+};
 
 /// Serves Docker's Engine API, with netd in Swarm's place
 #[derive(Parser)]
@@ -91,7 +94,9 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Client::new(&cli.socket),
         Dockerd::new(&cli.docker_socket),
         absolute(&cli.listen)?.into(),
+        HealthFiles::beside(&cli.socket),
     );
+    HealthFiles::record_events(api.clone());
     tokio::spawn(events::record_task_networks(api.clone()));
     tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());

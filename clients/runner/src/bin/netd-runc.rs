@@ -16,12 +16,15 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 
-/// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations.
+/// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations. Further
+/// lines are the words of the engine's default runtime, unless that is runc.
 const NETNS: &str = "NETD_NETNS=";
 /// Docker adds interfaces of its own to this container's namespace.
 const DOCKER_NETWORKS: &str = "NETD_DOCKER_NETWORKS=1";
 /// The folder in a bundle where this program stands in for the shim's `runc`.
 const SHIM_PATH: &str = "netd-bin";
+/// The file in a bundle with the runtime's words, a line each. Calls after `create` do not name the bundle.
+const RUNTIME_FILE: &str = "netd-runtime";
 
 fn main() -> ExitCode {
     let mut args = env::args_os();
@@ -29,7 +32,7 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = args.collect();
     let command = match name.file_name().and_then(|name| name.to_str()) {
         Some("containerd-shim-netd-v2") => shim(&args),
-        Some("runc") => runc_with_systemd(),
+        Some("runc") => runc_for_shim(),
         _ => runc(&args),
     };
     let message = match command {
@@ -55,35 +58,59 @@ fn option<'a>(args: &'a [OsString], name: &str) -> Option<&'a Path> {
 
 fn runc(args: &[OsString]) -> anyhow::Result<Command> {
     if args.iter().any(|arg| arg == "create") {
-        rewrite(option(args, "--bundle").unwrap_or(Path::new(".")))?;
+        let bundle = option(args, "--bundle").unwrap_or(Path::new("."));
+        let (_, words) = rewrite(bundle)?;
+        fs::write(bundle.join(RUNTIME_FILE), &words)?;
+        return Ok(runtime(&words));
     }
-    Ok(Command::new("runc"))
+    // The shim keeps the runtime's log in the bundle.
+    let file = option(args, "--log").map(|log| log.with_file_name(RUNTIME_FILE));
+    let words = file.and_then(|file| fs::read_to_string(file).ok());
+    Ok(runtime(&words.unwrap_or_default()))
+}
+
+fn runtime(words: &str) -> Command {
+    let mut words = words.lines();
+    let mut command = Command::new(words.next().unwrap_or("runc"));
+    command.args(words);
+    command
 }
 
 fn shim(args: &[OsString]) -> anyhow::Result<Command> {
     let mut command = Command::new("containerd-shim-runc-v2");
-    if args.last().is_none_or(|verb| verb != "start") {
-        return Ok(command);
-    }
-    let bundle = env::current_dir()?;
-    if uses_systemd(&rewrite(&bundle)?) {
-        // Docker passes no options to a shim that is chosen by name, so runc would not learn the cgroup driver.
-        let folder = bundle.join(SHIM_PATH);
-        fs::create_dir_all(&folder)?;
-        match symlink(env::current_exe()?, folder.join("runc")) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-            linked => linked?,
+    let bundle = env::current_dir().unwrap_or_default();
+    let folder = bundle.join(SHIM_PATH);
+    if args.last().is_some_and(|verb| verb == "start") {
+        // Docker passes no options to a shim that is chosen by name: neither the runtime nor the cgroup driver.
+        let (config, mut words) = rewrite(&bundle)?;
+        if uses_systemd(&config) {
+            words += "\n--systemd-cgroup";
         }
+        if words != "runc" {
+            fs::create_dir_all(&folder)?;
+            fs::write(bundle.join(RUNTIME_FILE), words)?;
+            match symlink(env::current_exe()?, folder.join("runc")) {
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
+                linked => linked?,
+            }
+        }
+    }
+    if folder.is_absolute() && folder.exists() {
         command.env("PATH", env::join_paths([folder].into_iter().chain(search_path()))?);
     }
     Ok(command)
 }
 
-fn runc_with_systemd() -> anyhow::Result<Command> {
+fn runc_for_shim() -> anyhow::Result<Command> {
     let (own, others): (Vec<_>, Vec<_>) = search_path().into_iter().partition(|f| f.ends_with(SHIM_PATH));
-    ensure!(!own.is_empty(), "it must not be installed under the name runc");
-    let mut command = Command::new("runc");
-    command.env("PATH", env::join_paths(others)?).arg("--systemd-cgroup");
+    let folder = own.first().context("it must not be installed under the name runc")?;
+    let words = match fs::read_to_string(folder.with_file_name(RUNTIME_FILE)) {
+        // Release 0.2 stood in for this reason only.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => "runc\n--systemd-cgroup".to_owned(),
+        words => words?,
+    };
+    let mut command = runtime(&words);
+    command.env("PATH", env::join_paths(others)?);
     Ok(command)
 }
 
@@ -97,24 +124,63 @@ fn uses_systemd(config: &Value) -> bool {
     !cgroup.starts_with('/') && cgroup.split(':').count() == 3
 }
 
-fn rewrite(bundle: &Path) -> anyhow::Result<Value> {
+/// Returns the new configuration, and the words of the runtime.
+fn rewrite(bundle: &Path) -> anyhow::Result<(Value, String)> {
     let path = bundle.join("config.json");
     let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut config = serde_json::from_slice(&text)?;
-    join_namespace(&mut config)?;
+    let words = join_namespace(&mut config)?;
+    protect_submounts(&mut config, || knows_rro(&words));
     fs::write(&path, config.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(config)
+    Ok((config, words))
 }
 
-fn join_namespace(config: &mut Value) -> anyhow::Result<()> {
+/// Makes read-only binds read-only throughout. dockerd does so only from release 25 on, and only for runtimes that its
+/// configuration lists.
+fn protect_submounts(config: &mut Value, knows_rro: impl FnOnce() -> bool) {
+    let is_exposed = |mount: &&mut Value| {
+        let has = |option: &str| {
+            mount["options"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|o| o == option))
+        };
+        has("rbind")
+            && has("ro")
+            && mount["source"]
+                .as_str()
+                .is_some_and(|source| Path::new(source).is_dir())
+    };
+    let exposed: Vec<_> = list(config, "/mounts")
+        .into_iter()
+        .flatten()
+        .filter(is_exposed)
+        .collect();
+    if !exposed.is_empty() && knows_rro() {
+        let options = exposed.into_iter().filter_map(|mount| mount["options"].as_array_mut());
+        options.for_each(|options| options.push("rro".into()));
+    }
+}
+
+/// runc has the mount option `rro` from release 1.1 on.
+fn knows_rro(words: &str) -> bool {
+    let output = runtime(words).arg("features").output().map(|output| output.stdout);
+    let features: Value = serde_json::from_slice(&output.unwrap_or_default()).unwrap_or_default();
+    features["mountOptions"]
+        .as_array()
+        .is_some_and(|all| all.iter().any(|option| option == "rro"))
+}
+
+/// Returns the words of the runtime.
+fn join_namespace(config: &mut Value) -> anyhow::Result<String> {
     let env = list(config, "/process/env")?;
     let path = |entry: &Value| Some(entry.as_str()?.strip_prefix(NETNS)?.to_owned());
     let netns = env.iter().find_map(path);
     let netns =
         netns.context("this runtime is only for netd's tasks; try: netctl service create NAME --image IMAGE")?;
+    let (netns, words) = netns.split_once('\n').unwrap_or((&netns, "runc"));
     ensure!(
-        Path::new(&netns).exists(),
-        "Docker sees no network namespace at {netns}"
+        Path::new(netns).exists(),
+        "Docker sees no network namespace at {netns}; hint: if the task has ended, its container cannot start again"
     );
     let has_docker_networks = env.iter().any(|entry| entry == DOCKER_NETWORKS);
     env.retain(|entry| path(entry).is_none() && entry != DOCKER_NETWORKS);
@@ -125,7 +191,7 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<()> {
     if let Ok(hooks) = list(config, "/hooks/prestart") {
         hooks.retain(|hook| has_docker_networks || hook["args"][0] != "libnetwork-setkey");
     }
-    Ok(())
+    Ok(words.to_owned())
 }
 
 fn list<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {

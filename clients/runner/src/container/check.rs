@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{
     engine::{Engine, OWNER_LABEL},
-    image::{Image, ImageConfig},
+    image::{Image, ImageConfig, Refresh},
     launch::NO_DOCKER,
 };
 use crate::docker::{DockerError, Method, escape, within};
@@ -123,7 +123,10 @@ impl Engine {
             return found;
         }
         let flaw = async {
-            let image = match self.image(pinned.as_deref().unwrap_or(reference), auth, drop).await {
+            let image = match self
+                .image(pinned.as_deref().unwrap_or(reference), auth, Refresh::Never, drop)
+                .await
+            {
                 Err(DockerError::Refused { message, .. }) => return Some(message),
                 image => image.ok()?,
             };

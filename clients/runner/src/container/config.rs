@@ -9,7 +9,7 @@ use std::{
 use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
 use serde_json::{Value, json};
 
-use super::{engine::OWNER_LABEL, runtime::EngineInfo};
+use super::{engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, runtime::EngineInfo};
 use crate::task::TaskOrder;
 
 /// Everything that a container is made from. It has no `Debug`, because it holds credentials.
@@ -29,7 +29,13 @@ pub(super) fn is_device_sysctl(key: &str) -> bool {
 }
 
 impl ContainerStart {
-    fn hostname(&self) -> String {
+    /// The host name of the container with this id.
+    pub(crate) fn hostname(&self, container_id: &str) -> String {
+        self.chosen_hostname().unwrap_or_else(|| format!("{container_id:.12}"))
+    }
+
+    /// `None` leaves it to Docker, which takes the container's short id.
+    fn chosen_hostname(&self) -> Option<String> {
         let task = &self.order.task;
         let default = || format!("{:.52}-{}", task.service.as_str(), task.slot);
         let fit = |c: char| {
@@ -39,18 +45,16 @@ impl ContainerStart {
                 '-'
             }
         };
-        task.hostname
+        let name = task
+            .hostname
             .clone()
-            .unwrap_or_else(default)
-            .chars()
-            .map(fit)
-            .take(MAX_HOSTNAME)
-            .collect()
+            .or_else(|| (!task.swarm_containers).then(default))?;
+        Some(name.chars().map(fit).take(MAX_HOSTNAME).collect())
     }
 
     /// The text of its `/etc/hosts`.
-    pub(super) fn hosts(&self) -> String {
-        let hostname = self.hostname();
+    pub(super) fn hosts(&self, container_id: &str) -> String {
+        let hostname = self.hostname(container_id);
         let own = match hostname.split_once('.') {
             Some((short, _)) => format!("{hostname} {short}"),
             None => hostname,
@@ -62,17 +66,22 @@ impl ContainerStart {
         text
     }
 
-    pub(super) fn config(&self, info: &EngineInfo, owner: &str, hosts: &Path) -> Value {
+    pub(super) fn config(&self, info: &EngineInfo, owner: &str, folder: &Path) -> Value {
+        let hosts = &folder.join("hosts");
         let (task, run) = (&self.order.task, &self.order.task.run);
         let mut env = self.order.environment();
         if !run.host_network {
-            // netd-runc reads and removes it.
-            env.insert("NETD_NETNS".into(), self.netns.display().to_string());
+            // netd-runc reads and removes it. A second variable could come from an image, if a release did not set it.
+            let netns = own_files::netns_link(folder).display().to_string();
+            let lines = [vec![netns.as_str()], info.default_runtime().unwrap_or_default()].concat();
+            env.insert("NETD_NETNS".into(), lines.join("\n"));
         }
         let mut labels = run.container_labels.clone();
         labels.insert(OWNER_LABEL.into(), owner.into());
         labels.insert("netd.service".into(), task.service.to_string());
         labels.insert("netd.task".into(), task.id.to_string());
+        labels.remove(HISTORY_LABEL);
+        labels.extend(task.swarm_containers.then(|| (HISTORY_LABEL.into(), String::new())));
         // One empty word clears the image's entry point.
         let cleared = vec![String::new()];
         // Docker takes a name without `=` as an order to unset it.
@@ -87,7 +96,7 @@ impl ContainerStart {
             "Entrypoint": run.entrypoint.as_ref().map(|words| if words.is_empty() { &cleared } else { words }),
             "Cmd": (!task.command.is_empty()).then_some(&task.command),
             "Env": env.iter().map(|(name, value)| format!("{name}={value}")).chain(unset).collect::<Vec<_>>(),
-            "Hostname": self.hostname(),
+            "Hostname": self.chosen_hostname(),
             "Labels": labels,
             "User": run.user,
             "WorkingDir": run.workdir,
@@ -112,7 +121,7 @@ impl ContainerStart {
     fn use_host_network(&self, config: &mut Value) {
         let (task, run) = (&self.order.task, &self.order.task.run);
         config["NetworkDisabled"] = json!(false);
-        config["Hostname"] = json!(task.hostname.as_ref().map(|_| self.hostname()));
+        config["Hostname"] = json!(task.hostname.as_ref().and(self.chosen_hostname()));
         let hosts = run
             .hosts
             .iter()
@@ -181,16 +190,27 @@ impl ContainerStart {
 }
 
 /// Drivers that send the output elsewhere keep a readable copy.
-fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
-    let driver = run.log_driver.as_deref().unwrap_or(match info.logging_driver.as_str() {
+pub(super) fn log_driver<'a>(run: &'a RunSpec, info: &'a EngineInfo) -> &'a str {
+    run.log_driver.as_deref().unwrap_or(match info.logging_driver.as_str() {
         "none" => "json-file",
         default => default,
-    });
-    let mut options = run.log_options.clone();
-    if driver == "json-file" {
+    })
+}
+
+/// Docker adds its own `log-opts` where these set nothing.
+fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
+    let (driver, mut options) = (log_driver(run, info), run.log_options.clone());
+    let engine_sets = |key| {
+        info.json_file_options
+            .get()
+            .is_some_and(|options| options.get(key).is_some())
+    };
+    if driver == "json-file" && !engine_sets("max-size") {
         // By default it grows without bound. With one file, a rotation drops lines that are not copied yet.
         options.entry("max-size".into()).or_insert_with(|| "16m".into());
-        options.entry("max-file".into()).or_insert_with(|| "2".into());
+        if !engine_sets("max-file") {
+            options.entry("max-file".into()).or_insert_with(|| "2".into());
+        }
     }
     json!({"Type": driver, "Config": options})
 }

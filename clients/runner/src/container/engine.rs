@@ -10,12 +10,14 @@ use std::{
     time::Duration,
 };
 
+use model::api::{ContainerHealth, container_health_folder};
+use netd_client::Client;
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Notify, Semaphore, watch},
     time::Instant,
 };
 
-use super::{forgotten, runtime::EngineInfo};
+use super::{forgotten, history::ServiceKey, runtime::EngineInfo};
 use crate::docker::{Docker, DockerError};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
@@ -26,6 +28,8 @@ pub(super) const RETRY: Duration = Duration::from_millis(500);
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// Most containers that start at once.
 const STARTS: usize = 16;
+/// Longest wait of the sweep for netd.
+const ASK_NETD: Duration = Duration::from_secs(2);
 
 /// The host's Docker engine, which may be absent.
 #[derive(Debug, Clone)]
@@ -44,6 +48,9 @@ pub(super) struct Shared {
     pub(super) pull_timeout: Duration,
     /// The socket of netd-docker-api, which may be absent.
     pub(super) api_socket: PathBuf,
+    pub(super) health_folder: PathBuf,
+    pub(super) netd: Client,
+    pub(super) paused: watch::Sender<Vec<String>>,
     pub(super) starts: Semaphore,
     pub(super) released: Notify,
     state: Mutex<EngineState>,
@@ -56,17 +63,30 @@ pub(super) struct EngineState {
     pub(super) away_since: Option<Instant>,
     /// Names of the containers in use, each with its current problem.
     pub(super) claimed: BTreeMap<String, Option<String>>,
-    /// One lock for each image that is being pulled.
-    pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// One lock for each image that is being pulled. It holds the start of the last pull.
+    pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<Option<Instant>>>>,
+    /// When any pull last received or unpacked data.
+    pub(super) last_transfer: Option<Instant>,
+    /// `None` until an assignment names it.
+    pub(super) history_limit: Option<u64>,
+    /// The services that have only ended containers here.
+    pub(super) dormant: BTreeSet<ServiceKey>,
     /// Combinations of image, command and user that have passed their check.
     pub(super) checked: BTreeSet<String>,
 }
 
-/// Keeps a container. Once this is dropped, the sweep removes it.
+/// Keeps a container. Once this is dropped, the sweep removes it unless it joins the history.
 #[derive(Debug)]
 pub(crate) struct Claim {
     engine: Engine,
     pub(crate) name: String,
+}
+
+impl Claim {
+    /// The health that an earlier run has published.
+    pub(crate) fn health(&self) -> Option<ContainerHealth> {
+        self.engine.read_health(&self.name)
+    }
 }
 
 impl Drop for Claim {
@@ -89,6 +109,9 @@ impl Engine {
             folder: state_dir.join("containers"),
             pull_timeout,
             api_socket: std::path::absolute(netd_socket.with_file_name("docker.sock"))?,
+            health_folder: container_health_folder(netd_socket.parent().unwrap_or(netd_socket)),
+            netd: Client::new(netd_socket).with_timeout(ASK_NETD),
+            paused: watch::Sender::default(),
             starts: Semaphore::new(STARTS),
             released: Notify::new(),
             state: Mutex::default(),

@@ -19,7 +19,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::runtime::{EngineInfo, RUNTIME, SHIM_PROGRAM};
+use super::{
+    runtime::{EngineInfo, RUNTIME, SHIM, SHIM_PROGRAM},
+    runtime_trial::reaches_wrapper,
+};
 use crate::docker::Docker;
 
 /// Time for dockerd to reload its configuration.
@@ -109,12 +112,28 @@ impl EngineSetup {
         Ok(())
     }
 
+    async fn try_runtime(&self, docker: &Docker, runtime: &str) -> anyhow::Result<()> {
+        let reached = reaches_wrapper(docker, runtime).await;
+        match reached.context("netd's runtime is installed, but Docker cannot start a container to try it")? {
+            true => Ok(()),
+            false if runtime == SHIM => bail!(
+                "containerd does not find {SHIM_PROGRAM}, because its PATH lacks {}; try: netd-run setup-docker --bin-dir /usr/bin",
+                self.bin_dir.display()
+            ),
+            false => bail!(
+                "Docker's runtime {RUNTIME} does not lead to netd-runc; hint: remove it from {}, reload dockerd, and repeat this",
+                self.daemon_json.display()
+            ),
+        }
+    }
+
     async fn confirm(&self, docker: &Docker) -> anyhow::Result<()> {
         let deadline = Instant::now() + RELOAD;
         while Instant::now() < deadline {
             let info: EngineInfo = docker.get("/info").await?;
             if (info.finds_shims() || info.lists_runtime()) && (info.live_restore_enabled || !self.live_restore) {
-                info.runtime().map_err(anyhow::Error::msg)?;
+                self.try_runtime(docker, info.runtime().map_err(anyhow::Error::msg)?)
+                    .await?;
                 println!("Docker can run netd's tasks");
                 if !info.live_restore_enabled {
                     println!("note: a restart of dockerd stops them; try: netd-run setup-docker --live-restore");

@@ -23,8 +23,9 @@ const STOPPED: Duration = Duration::from_secs(2);
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct ContainerState {
+    /// Docker's whole description of the container.
     #[serde(skip)]
-    pub(super) id: String,
+    pub(super) inspected: Value,
     pub(super) status: String,
     /// 0 unless it runs.
     pub(super) pid: u32,
@@ -44,23 +45,26 @@ fn failure(how: &str) -> ProcessEnd {
 
 impl Engine {
     pub(super) async fn container_state(&self, name: &str) -> Result<ContainerState, DockerError> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Container {
-            id: String,
-            state: ContainerState,
-        }
-        let container: Container = self.docker.get(&format!("/containers/{name}/json")).await?;
-        Ok(ContainerState {
-            id: container.id,
-            ..container.state
-        })
+        let inspected: Value = self.docker.get(&format!("/containers/{name}/json")).await?;
+        let state = ContainerState::deserialize(&inspected["State"]);
+        let state = state.map_err(|e| DockerError::Away(format!("unreadable answer: {e}")))?;
+        Ok(ContainerState { inspected, ..state })
     }
 
     /// Signals a container's first process. Only real-time signals need Docker.
     pub(crate) fn signal(&self, name: &str, process: &Process, signal: &str) {
         if process.ended(Duration::ZERO).unwrap_or(false) {
             return;
+        }
+        // A frozen process acts on no signal.
+        let is_paused = self.shared.paused.borrow().iter().any(|paused| paused == name);
+        if is_paused {
+            let (docker, path) = (self.docker.clone(), format!("/containers/{name}/unpause"));
+            tokio::spawn(async move {
+                if let Err(e) = docker.post::<()>(&path, &()).await {
+                    tracing::warn!("{path} failed, and is tried again with SIGKILL: {e}");
+                }
+            });
         }
         if let Some(signal) = parse_signal(signal) {
             // It may have exited just now.

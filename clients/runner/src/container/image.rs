@@ -3,19 +3,49 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::spec::{
-    Health, Probe,
+    DockerHealth,
     image::{platform, registry, server, without_digest},
 };
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout, timeout_at},
+};
 
 use super::engine::Engine;
 use crate::docker::{DockerError, Method, Stream, escape};
+
+/// How long a registry may be silent before a start takes the node's copy. dockerd gives up on most after 15 s.
+const REFRESH_PATIENCE: Duration = Duration::from_secs(30);
+
+/// When a start pulls a tag that the node has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refresh {
+    Never,
+    /// Spares an image that was built or loaded here, and never pushed.
+    IfPulled,
+    /// Swarm's way. It still spares such an image with a bare name, which nobody can push.
+    AlsoBuiltHere,
+}
+
+impl Refresh {
+    fn applies(self, reference: &str, local: &Image) -> bool {
+        let is_id = (reference.len() >= 12 && local.id.contains(reference)) || reference.starts_with("sha256:");
+        let pulled = local.repo_digests.as_ref().is_some_and(|digests| !digests.is_empty());
+        match self {
+            _ if is_id || reference.contains('@') => false,
+            Refresh::Never => false,
+            Refresh::IfPulled => pulled,
+            Refresh::AlsoBuiltHere => pulled || reference.contains('/'),
+        }
+    }
+}
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -34,7 +64,6 @@ pub(super) struct ImageConfig {
     pub(super) user: String,
     pub(super) working_dir: String,
     pub(super) stop_signal: Option<String>,
-    shell: Option<Vec<String>>,
     healthcheck: Option<Healthcheck>,
 }
 
@@ -46,31 +75,31 @@ struct Healthcheck {
     interval: u64,
     timeout: u64,
     start_period: u64,
+    start_interval: u64,
     retries: u32,
 }
 
 impl ImageConfig {
     /// The image's `HEALTHCHECK`.
-    pub(super) fn health(&self) -> Option<Health> {
-        let check = self.healthcheck.as_ref()?;
-        let (kind, words) = check.test.split_first()?;
-        let mut command = match kind.as_str() {
-            "CMD" => Vec::new(),
-            "CMD-SHELL" => self
-                .shell
-                .clone()
-                .unwrap_or_else(|| vec!["/bin/sh".into(), "-c".into()]),
-            _ => return None,
+    pub(super) fn health(&self) -> DockerHealth {
+        let Some(check) = &self.healthcheck else {
+            return DockerHealth::default();
         };
-        command.extend_from_slice(words);
-        let ms = |ns: u64| if ns == 0 { 30_000 } else { (ns / 1_000_000).max(100) };
-        Some(Health {
-            probe: Probe::Command(command),
+        let command = match check.test.split_first() {
+            Some((kind, words)) if kind == "CMD" => words.to_vec(),
+            // Docker does not pass the image's `SHELL` on to its containers.
+            Some((kind, words)) if kind == "CMD-SHELL" => [&["/bin/sh".to_owned(), "-c".to_owned()], words].concat(),
+            _ => Vec::new(),
+        };
+        let ms = |ns: u64| ns.div_ceil(1_000_000);
+        DockerHealth {
+            command,
             interval_ms: ms(check.interval),
             timeout_ms: ms(check.timeout),
-            retries: if check.retries == 0 { 3 } else { check.retries },
-            start_period_ms: check.start_period / 1_000_000,
-        })
+            start_period_ms: ms(check.start_period),
+            start_interval_ms: ms(check.start_interval),
+            retries: check.retries,
+        }
     }
 }
 
@@ -94,6 +123,31 @@ fn failed(message: String) -> DockerError {
     DockerError::Refused { status: 500, message }
 }
 
+fn stalled(limit: Duration) -> DockerError {
+    failed(format!("no progress for {} s", limit.as_secs()))
+}
+
+/// Drops the context that precedes the cause of a failed pull. A task's message has room for 300 characters.
+fn cause(message: &str, reference: &str) -> String {
+    let (repository, version) = split(reference);
+    let is_context = |part: &str| {
+        let starts = [
+            "failed to ",
+            "Head \"",
+            "Get \"",
+            "httpReadSeeker",
+            "failed open",
+            "unknown",
+        ];
+        starts.iter().any(|start| part.starts_with(start)) || (part.contains(repository) && !part.contains(' '))
+    };
+    let mut rest = message;
+    while let Some((_, after)) = rest.split_once(": ").filter(|(part, _)| is_context(part)) {
+        rest = after;
+    }
+    rest.replace(version, &format!("{version:.19}"))
+}
+
 impl Engine {
     pub(super) async fn local_image(&self, reference: &str) -> Result<Option<Image>, DockerError> {
         match self.docker.get(&format!("/images/{}/json", escape(reference))).await {
@@ -102,29 +156,43 @@ impl Engine {
         }
     }
 
-    /// Returns the image, pulled if this node lacks it. Calls `progress` with messages for the user.
+    /// Returns the image, pulled if this node lacks it or by `refresh`. Calls `progress` with messages for the user.
     pub(super) async fn image(
         &self,
         reference: &str,
         auth: Option<&[u8]>,
+        refresh: Refresh,
         progress: impl Fn(String),
     ) -> Result<Image, DockerError> {
-        if let Some(image) = self.local_image(reference).await? {
-            return Ok(image);
+        let (asked, name) = (Instant::now(), without_digest(reference));
+        match self.local_image(reference).await? {
+            Some(image) if !refresh.applies(reference, &image) => return Ok(image),
+            Some(_) => {}
+            None => progress(format!("pulling {name}")),
         }
-        let name = without_digest(reference);
-        progress(format!("pulling {name}"));
         // Registries count pulls, so the tasks of a node share one.
         let lock = self.pull_lock(reference);
-        let _turn = lock.lock().await;
-        if let Some(image) = self.local_image(reference).await? {
-            return Ok(image);
+        let mut last_pull = lock.lock().await;
+        let local = match self.local_image(reference).await? {
+            Some(image) if *last_pull >= Some(asked) || !refresh.applies(reference, &image) => return Ok(image),
+            local => local,
+        };
+        let began = Instant::now();
+        let pulled = self.pull(reference, auth, local.is_some(), |bytes| {
+            progress(format!("pulling {name}: {bytes}"))
+        });
+        let pulled = pulled.await;
+        *last_pull = Some(began);
+        match (pulled, local) {
+            (Err(DockerError::Refused { message, .. }), Some(local)) => {
+                tracing::warn!("cannot pull {name}, so this node's copy runs: {message}");
+                return Ok(local);
+            }
+            (Err(DockerError::Refused { message, .. }), None) => {
+                return Err(failed(format!("{} (cannot pull {name})", cause(&message, reference))));
+            }
+            (pulled, _) => pulled?,
         }
-        let pulled = self.pull(reference, auth, |bytes| progress(format!("pulling {name}: {bytes}")));
-        pulled.await.map_err(|e| match e {
-            DockerError::Refused { message, .. } => failed(format!("cannot pull {name}: {message}")),
-            away => away,
-        })?;
         let image = self.local_image(reference).await?;
         image.ok_or_else(|| failed(format!("the image {name} is missing after its pull")))
     }
@@ -149,7 +217,7 @@ impl Engine {
         Ok((format!("{repository}:{tag}@{digest}"), platforms.collect()))
     }
 
-    fn pull_lock(&self, reference: &str) -> Arc<Mutex<()>> {
+    fn pull_lock(&self, reference: &str) -> Arc<Mutex<Option<Instant>>> {
         let pulls = &mut self.state().pulls;
         pulls.retain(|_, lock| lock.strong_count() > 0);
         let lock = pulls.get(reference).and_then(Weak::upgrade).unwrap_or_default();
@@ -157,25 +225,49 @@ impl Engine {
         lock
     }
 
-    async fn pull(&self, reference: &str, auth: Option<&[u8]>, progress: impl Fn(String)) -> Result<(), DockerError> {
+    async fn pull(
+        &self,
+        reference: &str,
+        auth: Option<&[u8]>,
+        has_copy: bool,
+        progress: impl Fn(String),
+    ) -> Result<(), DockerError> {
         let (repository, version) = split(reference);
         let path = format!(
             "/images/create?fromImage={}&tag={}",
             escape(repository),
             escape(version)
         );
-        let limit = self.shared.pull_timeout;
-        let stalled = |_| failed(format!("no progress for {} s", limit.as_secs()));
-        let opened = timeout(
-            limit,
-            self.ask_registry(Method::POST, &path, credentials(reference, auth)),
-        );
-        let mut lines = opened.await.map_err(stalled)??;
+        let limit = match has_copy {
+            true => self.shared.pull_timeout.min(REFRESH_PATIENCE),
+            false => self.shared.pull_timeout,
+        };
+        // The answer begins with the manifest, which waits in no queue.
+        let opened = self.ask_registry(Method::POST, &path, credentials(reference, auth));
+        let mut lines = timeout(limit, opened).await.map_err(|_| stalled(limit))??;
         let mut layers = Layers::default();
-        while timeout(limit, layers.advance(&mut lines)).await.map_err(stalled)?? {
-            progress(format!("{} MB", layers.downloaded.values().sum::<u64>() / 1_000_000));
+        while let Some(transfers) = self.unless_stalled(layers.advance(&mut lines)).await? {
+            if transfers {
+                self.state().last_transfer = Some(Instant::now());
+            }
+            if !has_copy || !layers.downloaded.is_empty() {
+                progress(format!("{} MB", layers.downloaded.values().sum::<u64>() / 1_000_000));
+            }
         }
         Ok(())
+    }
+
+    /// dockerd downloads three layers at a time, so the progress of the other pulls counts too.
+    async fn unless_stalled<T>(&self, step: impl Future<Output = Result<T, DockerError>>) -> Result<T, DockerError> {
+        let (limit, mut since) = (self.shared.pull_timeout, Instant::now());
+        let mut step = std::pin::pin!(step);
+        loop {
+            if let Ok(result) = timeout_at(since + limit, &mut step).await {
+                return result;
+            }
+            let later = self.state().last_transfer.filter(|at| *at > since);
+            since = later.ok_or_else(|| stalled(limit))?;
+        }
     }
 
     async fn ask_registry(&self, method: Method, path: &str, auth: Option<&[u8]>) -> Result<Stream, DockerError> {
@@ -192,8 +284,8 @@ struct Layers {
 }
 
 impl Layers {
-    /// Reads up to a line with news, since some engines repeat their lines. Returns `false` at the end.
-    async fn advance(&mut self, lines: &mut Stream) -> Result<bool, DockerError> {
+    /// Reads up to a line with news, since some engines repeat their lines. Returns whether data moved; `None` at the end.
+    async fn advance(&mut self, lines: &mut Stream) -> Result<Option<bool>, DockerError> {
         while let Some(line) = lines.line().await? {
             let line: Value = serde_json::from_slice(&line).unwrap_or_default();
             if let Some(error) = line["errorDetail"]["message"].as_str() {
@@ -204,17 +296,82 @@ impl Layers {
                 let bytes = line["progressDetail"]["current"].as_u64();
                 self.downloaded.insert(layer.clone(), bytes.unwrap_or_default());
             }
+            let transfers = line["status"] == "Downloading" || line["status"] == "Extracting";
             if self.last_line.insert(layer, line.clone()) != Some(line) {
-                return Ok(true);
+                return Ok(Some(transfers));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use model::spec::Probe;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::UnixListener,
+    };
+
     use super::*;
+    use crate::docker::Docker;
+
+    #[test]
+    fn the_cause_of_a_failed_pull_comes_first() {
+        let digest = format!("sha256:{}", "0".repeat(64));
+        let resolve = format!("failed to resolve reference \"r:5000/a@{digest}\"");
+        let url = format!("https://r:5000/v2/a/manifests/{digest}");
+        for (message, expected) in [
+            (format!("{resolve}: r:5000/a@{digest}: not found"), "not found"),
+            (
+                format!("{resolve}: failed to do request: Head \"{url}\": dial tcp r:5000: connection refused"),
+                "dial tcp r:5000: connection refused",
+            ),
+            (
+                format!("unknown: {resolve}: unexpected status from HEAD request to {url}: 403 Forbidden"),
+                "unexpected status from HEAD request to https://r:5000/v2/a/manifests/sha256:000000000000: 403 Forbidden",
+            ),
+        ] {
+            assert_eq!(cause(&message, &format!("r:5000/a:1@{digest}")), expected);
+        }
+    }
+
+    /// An engine that downloads the image `slow` for 3 s, while any other waits in its queue. `stuck` never leaves it.
+    async fn serve_pulls(listener: UnixListener) {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut head = [0; 1024];
+                let length = stream.read(&mut head).await.unwrap();
+                let head = String::from_utf8_lossy(&head[..length]).into_owned();
+                stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").await.unwrap();
+                for bytes in 0..if head.contains("stuck") { 600 } else { 30 } {
+                    let status = if head.contains("slow") {
+                        "Downloading"
+                    } else {
+                        "Waiting"
+                    };
+                    let bytes = head.contains("slow").then_some(bytes);
+                    let line = serde_json::json!({"id": "a", "status": status, "progressDetail": {"current": bytes}});
+                    let _ = stream.write_all(format!("{line}\n").as_bytes()).await;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn a_queued_pull_waits_while_another_one_advances() {
+        let folder = std::env::temp_dir().join(format!("netd-pulls-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let socket = folder.join("engine.sock");
+        tokio::spawn(serve_pulls(UnixListener::bind(&socket).unwrap()));
+        let limit = Duration::from_secs(2);
+        let engine = Engine::new(Docker::new(socket), &folder, limit, &folder.join("netd.sock")).unwrap();
+        let pull = |image| engine.pull(image, None, false, drop);
+        let ends = tokio::join!(pull("slow"), pull("queued"), pull("stuck"));
+        assert_eq!(ends, (Ok(()), Ok(()), Err(stalled(limit))));
+        std::fs::remove_dir_all(folder).unwrap();
+    }
 
     #[test]
     fn credentials_go_only_to_their_registry() {
@@ -233,9 +390,15 @@ mod tests {
 
     #[test]
     fn an_images_check_has_dockers_defaults() {
-        let health = |json| serde_json::from_str::<ImageConfig>(json).unwrap().health();
+        let health = |json| {
+            serde_json::from_str::<ImageConfig>(json)
+                .unwrap()
+                .health()
+                .with_defaults()
+        };
         assert_eq!(health(r#"{"Healthcheck":{"Test":["NONE"]},"Cmd":null}"#), None);
-        let check = health(r#"{"Healthcheck":{"Test":["CMD-SHELL","a b"],"Interval":2000000000}}"#).unwrap();
+        let check =
+            health(r#"{"Shell":["bash"],"Healthcheck":{"Test":["CMD-SHELL","a b"],"Interval":2000000000}}"#).unwrap();
         assert_eq!(
             check.probe,
             Probe::Command(["/bin/sh", "-c", "a b"].map(String::from).into())

@@ -1,23 +1,25 @@
 //! Starts a container. Every step may be repeated, because the container's name is fixed beforehand.
 
-use std::{fs, io, time::Duration};
+use std::{collections::BTreeMap, fs, io, time::Duration};
 
 use kernel::netns::{self, Netns, Process};
 use model::spec::Health;
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
 use super::{
-    config::{ContainerStart, is_device_sysctl},
+    config::{ContainerStart, is_device_sysctl, log_driver},
     engine::{Engine, PATIENCE, RETRY},
     exit::{ContainerState, stop_requested},
-    image::Image,
+    image::{Image, Refresh},
+    log_options, own_files,
     runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
 };
-use crate::{docker::DockerError, files, process};
+use crate::{docker::DockerError, files, process, task::CheckRules};
 
 pub(super) const NO_DOCKER: &str =
     "Docker is not installed on this node; hint: install it, or keep the service off this node with --constraint";
@@ -34,11 +36,22 @@ pub(crate) struct ContainerRecord {
     pub(crate) stop_signal: Option<String>,
     /// The image's health check, unless the service ignores it.
     pub(crate) health: Option<Health>,
+    pub(crate) start_interval_ms: u64,
+}
+
+impl ContainerRecord {
+    pub(crate) fn image_check(&self) -> Option<CheckRules> {
+        Some(CheckRules {
+            health: self.health.clone()?,
+            start_interval_ms: self.start_interval_ms,
+        })
+    }
 }
 
 pub(crate) struct Launched {
     pub(crate) record: ContainerRecord,
     pub(crate) container_id: String,
+    pub(crate) log_attributes: BTreeMap<String, String>,
     /// The container's first process; `None` if it has exited already.
     pub(crate) process: Option<Process>,
 }
@@ -94,8 +107,7 @@ impl Engine {
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, String> {
-        self.write_files(name, start)
-            .map_err(|e| format!("cannot write to {}: {e}", self.folder(name).display()))?;
+        self.write_files(name, start).map_err(|e| self.unwritable(name, &e))?;
         set_device_sysctls(start).map_err(|e| process::why(e.as_ref()))?;
         let mut away_since = self.state().away_since;
         loop {
@@ -119,9 +131,18 @@ impl Engine {
         }
     }
 
+    fn unwritable(&self, name: &str, error: &io::Error) -> String {
+        format!("cannot write to {}: {error}", self.folder(name).display())
+    }
+
     fn write_files(&self, name: &str, start: &ContainerStart) -> io::Result<()> {
         fs::create_dir_all(self.folder(name))?;
-        files::put(&self.folder(name).join("hosts"), &start.hosts())?;
+        own_files::link(&start.netns, &own_files::netns_link(&self.folder(name)))?;
+        // Its text follows once the container has an id.
+        fs::File::options()
+            .append(true)
+            .create(true)
+            .open(self.folder(name).join("hosts"))?;
         match start.order.task.run.log_driver.as_deref() {
             Some("none") => Ok(()),
             _ => self.begin_log(name, &start.log, start.order.task.run.tty),
@@ -143,18 +164,25 @@ impl Engine {
         let (info, image) = prepared?;
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, &info).await?;
-        let ContainerState { pid, id, .. } = self.container_state(name).await?;
+        let ContainerState { pid, inspected, .. } = self.container_state(name).await?;
         if !start.order.task.run.host_network && process::lives_elsewhere(pid, &start.netns) {
             let why = "the container is outside its task's network; hint: run netd-run in the host's PID namespace";
             return Err(StartError::Failed(why.into()));
         }
         let (run, image) = (&start.order.task.run, image.config.unwrap_or_default());
+        let check = image.health();
+        if start.order.task.swarm_containers {
+            // The slot's oldest container may now exceed the history.
+            self.shared.released.notify_one();
+        }
         Ok(Launched {
-            container_id: id,
+            container_id: inspected["Id"].as_str().unwrap_or_default().to_owned(),
+            log_attributes: log_options::attributes(&inspected),
             process: Process::open(pid).map_err(|e| StartError::Failed(process::why(&e)))?,
             record: ContainerRecord {
                 name: name.to_owned(),
-                health: image.health().filter(|_| !run.no_healthcheck),
+                health: check.with_defaults().filter(|_| !run.no_healthcheck),
+                start_interval_ms: check.start_interval_ms,
                 stop_signal: run.stop_signal.clone().or(image.stop_signal),
             },
         })
@@ -175,23 +203,43 @@ impl Engine {
         }
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
         let progress = |why| drop(delay.send_replace(Delay { why, move_away: false }));
-        Ok((info, self.image(reference, start.auth.as_deref(), progress).await?))
+        let refresh = match start.order.task.swarm_containers {
+            true => Refresh::AlsoBuiltHere,
+            false => Refresh::IfPulled,
+        };
+        let image = self.image(reference, start.auth.as_deref(), refresh, progress).await?;
+        if log_driver(&start.order.task.run, &info) == "json-file" {
+            self.learn_log_options(&info, &image.id).await?;
+        }
+        Ok((info, image))
     }
 
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
-        let config = start.config(info, &self.shared.owner, &self.folder(name).join("hosts"));
+        let (owner, folder) = (&self.shared.owner, self.folder(name));
+        let mut config = start.config(info, owner, &folder);
+        own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
+            .map_err(|e| StartError::Failed(self.unwritable(name, &e)))?;
         let path = format!("/containers/create?name={name}");
         self.create_networks(&start.order.task).await?;
         match self
             .docker
             .for_release(info.major())
-            .post::<IgnoredAny>(&path, &config)
+            .post::<Value>(&path, &config)
             .await
         {
-            Ok(_) => Ok(self.start(name, start).await?),
+            Ok(created) => {
+                self.write_hosts(name, start, &created)?;
+                Ok(self.start(name, start).await?)
+            }
             Err(e) if e.is(409) => self.resume(name, start).await,
             Err(e) => Err(e.into()),
         }
+    }
+
+    fn write_hosts(&self, name: &str, start: &ContainerStart, container: &Value) -> Result<(), StartError> {
+        let text = start.hosts(container["Id"].as_str().unwrap_or_default());
+        let path = self.folder(name).join("hosts");
+        files::put(&path, &text).map_err(|e| StartError::Failed(self.unwritable(name, &e)))
     }
 
     async fn start(&self, name: &str, start: &ContainerStart) -> Result<(), DockerError> {
@@ -208,6 +256,7 @@ impl Engine {
         if state.status != "created" {
             return Ok(());
         }
+        self.write_hosts(name, start, &state.inspected)?;
         match self.start(name, start).await {
             // containerd may hold remains of that try under the container's id. This is no failure of the task.
             Err(DockerError::Refused { message, .. }) => {

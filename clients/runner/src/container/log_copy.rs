@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use model::stamps::STDERR_MARK;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -108,7 +109,17 @@ impl Engine {
         };
         let since = cursor.position.since();
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
-        let mut stream = self.docker.stream(Method::GET, &query, &[]).await?;
+        let mut stream = match self.docker.stream(Method::GET, &query, &[]).await {
+            // The driver keeps no copy, so no later call would succeed.
+            Err(e) if e.is(501) => {
+                let why = format!("no output of {name} can be shown: {e}; hint: remove the log option cache-disabled");
+                tracing::warn!("{why}");
+                let line = format!("netd-run: {why}{}\n", char::from(STDERR_MARK));
+                cursor.append(&path, line.as_bytes(), cursor.position)?;
+                return Ok(fs::remove_file(path)?);
+            }
+            stream => stream?,
+        };
         let mut decoder = LogDecoder::new(cursor.position, cursor.tty);
         loop {
             let chunk = stream.chunk().await?;

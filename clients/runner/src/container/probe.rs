@@ -22,8 +22,32 @@ struct Exec {
     pid: u32,
 }
 
-/// Returns the command's verdict. Waits while dockerd or containerd is away, so the task keeps its last health.
-pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> Result<(), String> {
+/// How a health command ended.
+pub(crate) struct ProbeEnd {
+    /// -1 if it did not start or end. `output` is then the reason.
+    pub(crate) exit_code: i32,
+    pub(crate) output: String,
+}
+
+impl ProbeEnd {
+    fn failed(output: impl Into<String>) -> ProbeEnd {
+        let output = output.into();
+        ProbeEnd { exit_code: -1, output }
+    }
+
+    pub(crate) fn verdict(&self) -> Result<(), String> {
+        let line = self.output.trim_end().lines().last().unwrap_or_default().trim();
+        match (self.exit_code, &line[..line.floor_char_boundary(TAIL)]) {
+            (0, _) => Ok(()),
+            (-1, why) => Err(why.to_owned()),
+            (code, "") => Err(format!("exit status {code}")),
+            (code, line) => Err(format!("exit status {code}: {line}")),
+        }
+    }
+}
+
+/// Waits while dockerd or containerd is away or the container is paused, so the task keeps its last health.
+pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> ProbeEnd {
     loop {
         match try_probe(docker, name, command, limit).await {
             Some(verdict) => return verdict,
@@ -32,32 +56,34 @@ pub(crate) async fn probe(docker: &Docker, name: &str, command: &[String], limit
     }
 }
 
-async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> Option<Result<(), String>> {
+async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Duration) -> Option<ProbeEnd> {
     let body = json!({"Cmd": command, "AttachStdout": true, "AttachStderr": true});
     let created: Value = match docker.post(&format!("/containers/{name}/exec"), &body).await {
-        Err(e) if e.is(409) && e.to_string().contains("paused") => return Some(Err("its container is paused".into())),
-        Err(e) if e.is(404) => return Some(Err("its container was removed".into())),
-        Err(e) if e.is(400) => return Some(Err(e.to_string())),
+        Err(e) if e.is(404) => return Some(ProbeEnd::failed("its container was removed")),
+        Err(e) if e.is(400) => return Some(ProbeEnd::failed(e.to_string())),
         created => created.ok()?,
     };
     let path = format!("/exec/{}", created["Id"].as_str()?);
     let mut output = docker.hijack(&format!("{path}/start"), &json!({})).await.ok()?;
-    let mut reading = std::pin::pin!(last_line(&mut output));
+    let mut reading = std::pin::pin!(last_output(&mut output));
     loop {
-        let line = timeout(limit, &mut reading).await.ok();
+        let output = timeout(limit, &mut reading).await.ok();
         let exec: Exec = docker.get(&format!("{path}/json")).await.ok()?;
-        return match (exec.exit_code, line) {
-            (Some(0), _) => Some(Ok(())),
+        return match (exec.exit_code, output) {
             // It did not start. Only runc's refusal says something about the container.
-            (Some(_), line) if exec.pid == 0 => line.filter(|line| line.contains("container process")).map(Err),
-            (Some(code), Some(line)) if !line.is_empty() => Some(Err(format!("exit status {code}: {line}"))),
-            (Some(code), _) => Some(Err(format!("exit status {code}"))),
+            (Some(code), output) if code != 0 && exec.pid == 0 => output
+                .filter(|text| text.contains("container process"))
+                .map(ProbeEnd::failed),
+            (Some(exit_code), output) => {
+                let output = output.unwrap_or_default();
+                Some(ProbeEnd { exit_code, output })
+            }
             (None, Some(_)) => None,
             // The time went to Docker, not to the command.
             (None, None) if exec.pid == 0 => continue,
             (None, None) => {
                 Process::open(exec.pid).ok()??.signal(Signal::SIGKILL).ok()?;
-                Some(Err(format!(
+                Some(ProbeEnd::failed(format!(
                     "it did not end within {} s and was killed",
                     limit.as_secs_f64()
                 )))
@@ -66,13 +92,11 @@ async fn try_probe(docker: &Docker, name: &str, command: &[String], limit: Durat
     }
 }
 
-async fn last_line(output: &mut Hijacked) -> String {
+async fn last_output(output: &mut Hijacked) -> String {
     let mut tail = Vec::new();
     while let Ok(Some((_, data))) = read_frame(output).await {
         tail.extend(data);
         tail.drain(..tail.len().saturating_sub(4096));
     }
-    let text = String::from_utf8_lossy(&tail);
-    let line = text.trim_end().lines().last().unwrap_or_default().trim();
-    line[..line.floor_char_boundary(TAIL)].to_owned()
+    String::from_utf8_lossy(&tail).into_owned()
 }

@@ -1,8 +1,10 @@
 //! The engine's properties, and the name under which it finds netd-runc.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::OnceCell;
 
 /// netd-runc's key among the `runtimes` of daemon.json.
 pub(super) const RUNTIME: &str = "netd";
@@ -16,12 +18,24 @@ pub(super) const NO_WRAPPER: &str = "Docker lacks netd's runtime on this node; t
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct EngineInfo {
     server_version: String,
-    runtimes: BTreeMap<String, IgnoredAny>,
+    runtimes: BTreeMap<String, Runtime>,
+    default_runtime: String,
     security_options: Option<Vec<String>>,
     pub(super) logging_driver: String,
     pub(super) live_restore_enabled: bool,
     #[serde(rename = "NCPU")]
     cpus: u64,
+    /// The engine's `log-opts` for json-file, once they are known.
+    #[serde(skip)]
+    pub(super) json_file_options: Arc<OnceCell<Value>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Runtime {
+    /// Empty for a shim of containerd.
+    path: String,
+    runtime_args: Option<Vec<String>>,
 }
 
 impl EngineInfo {
@@ -48,11 +62,32 @@ impl EngineInfo {
         self.runtimes.contains_key(RUNTIME)
     }
 
+    pub(super) fn has_selinux(&self) -> bool {
+        self.security_options.iter().flatten().any(|o| o == "name=selinux")
+    }
+
+    /// The command of `default-runtime`, which netd-runc executes; empty for runc. `None` for a shim of containerd.
+    pub(super) fn default_runtime(&self) -> Option<Vec<&str>> {
+        if ["", "runc", "io.containerd.runc.v2", RUNTIME, SHIM].contains(&self.default_runtime.as_str()) {
+            return Some(Vec::new());
+        }
+        let runtime = self
+            .runtimes
+            .get(&self.default_runtime)
+            .filter(|r| !r.path.is_empty())?;
+        let words = [&runtime.path].into_iter().chain(runtime.runtime_args.iter().flatten());
+        Some(words.map(String::as_str).collect())
+    }
+
     /// The runtime to ask for, or the reason why this engine cannot run tasks.
     pub(super) fn runtime(&self) -> Result<&'static str, &'static str> {
         let mut options = self.security_options.iter().flatten();
         if options.any(|o| o == "name=userns" || o == "name=rootless") {
             Err("Docker runs rootless or with userns-remap on this node, so containers cannot join netd's networks")
+        } else if self.default_runtime().is_none() {
+            Err(
+                "Docker's default-runtime is a shim of containerd, under which tasks cannot run; hint: give it a path in daemon.json",
+            )
         } else if self.lists_runtime() {
             Ok(RUNTIME)
         } else if self.finds_shims() {
@@ -92,6 +127,10 @@ mod tests {
             (r#"{"ServerVersion":"28.5.2","SecurityOptions":null}"#, Some(SHIM)),
             (r#"{"ServerVersion":"28.5.2","Runtimes":{"netd":{}}}"#, Some(RUNTIME)),
             (r#"{"ServerVersion":"28.5.2","SecurityOptions":["name=userns"]}"#, None),
+            (
+                r#"{"ServerVersion":"28.5.2","DefaultRuntime":"kata","Runtimes":{"kata":{}}}"#,
+                None,
+            ),
         ] {
             assert_eq!(
                 serde_json::from_str::<EngineInfo>(info).unwrap().runtime().ok(),

@@ -1,8 +1,9 @@
-//! Removes the containers that no task claims, and watches whether the engine answers.
+//! Removes the containers that no task claims and no history keeps, and watches whether the engine answers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    path::PathBuf,
     time::Duration,
 };
 
@@ -13,24 +14,39 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::engine::{Engine, OWNER_LABEL};
+use super::{
+    engine::{Engine, OWNER_LABEL},
+    history::Candidate,
+    own_files,
+};
 use crate::docker::{DockerError, Method, escape, within};
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay of a second sweep, which finds a container whose creation Docker finished after we had given up.
 const SWEEP_AGAIN: Duration = Duration::from_secs(30);
+/// Interval at which netd is asked about the services that have only ended containers here.
+const ORPHANS: Duration = Duration::from_secs(4);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+pub(super) struct Listed {
+    state: String,
+    mounts: Option<Vec<ListedMount>>,
     names: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedMount {
+    #[serde(default)]
+    source: PathBuf,
+}
+
 impl Listed {
     /// A task's container has the name that its label gives.
-    fn task_name(&self) -> Option<String> {
+    pub(super) fn task_name(&self) -> Option<String> {
         let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
         let named = !name.contains('/') && self.names.as_ref()?.contains(&format!("/{name}"));
         named.then(|| name.clone())
@@ -43,7 +59,11 @@ impl Engine {
     /// Without containers it leaves Docker alone after the first sweep.
     pub(crate) async fn tend(self, problems: watch::Sender<Vec<String>>) {
         let (mut dirty, mut again) = (true, None);
+        let mut asked = Instant::now();
         loop {
+            if !dirty && asked.elapsed() >= ORPHANS {
+                (dirty, asked) = (self.has_orphans().await, Instant::now());
+            }
             dirty |= again.take_if(|at| *at <= Instant::now()).is_some();
             let in_use = !self.state().claimed.is_empty();
             let mut found = Vec::new();
@@ -88,28 +108,73 @@ impl Engine {
         answer.map(drop)
     }
 
-    /// Removes all unclaimed containers of this netd-run, after copying their last output.
+    /// Removes all unclaimed containers of this netd-run but those of the history, after copying their last output.
     pub(crate) async fn sweep(&self) -> Result<(), DockerError> {
         let filter = json!({"label": [format!("{OWNER_LABEL}={}", self.shared.owner)]});
         let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
-        let listed: Vec<Listed> = self.docker.get(&path).await?;
+        // A container that ends during the listing may be listed as running. Its release starts another sweep.
+        let mut claimed: BTreeSet<String> = self.state().claimed.keys().cloned().collect();
+        let mut listed: Vec<Listed> = self.docker.get(&path).await?;
+        for container in &mut listed {
+            // The list learns of an end a moment after `wait`.
+            if container.state == "running"
+                && let Some(name) = container.task_name().filter(|name| !claimed.contains(name))
+                && let Ok(state) = self.container_state(&name).await
+            {
+                container.state = state.status;
+            }
+        }
         // The label alone proves nothing: an image from `docker commit` passes it on to other people's containers.
         let names = listed.iter().flat_map(|c| c.names.iter().flatten());
         let mut names: BTreeSet<String> = names.filter_map(|name| own_name(name)).map(str::to_owned).collect();
         names.extend(listed.iter().filter_map(Listed::task_name));
         let folders = fs::read_dir(&self.shared.folder).into_iter().flatten().flatten();
         names.extend(folders.filter_map(|folder| folder.file_name().into_string().ok()));
-        names.retain(|name| !self.state().claimed.contains_key(name));
+        claimed.extend(self.state().claimed.keys().cloned());
+        names.retain(|name| !claimed.contains(name));
+        let kept = self.keep_history(&listed, &claimed).await;
         let mut result = Ok(());
         for name in names {
             self.finish_log(&name).await;
+            if kept.contains(&name) {
+                continue;
+            }
             match self.remove(&name).await {
-                Ok(()) => drop(fs::remove_dir_all(self.folder(&name))),
+                Ok(()) => {
+                    self.write_health(&name, None);
+                    drop(fs::remove_dir_all(self.folder(&name)));
+                }
                 Err(e @ DockerError::Away(_)) => return Err(e),
                 Err(e) => result = Err(e),
             }
         }
         result
+    }
+
+    /// Returns the names of the ended containers that stay. Docker lists the newest first.
+    async fn keep_history(&self, listed: &[Listed], claimed: &BTreeSet<String>) -> BTreeSet<String> {
+        let candidate = |container: &Listed| {
+            let name = container.task_name()?;
+            let is_claimed = claimed.contains(&name);
+            let labels = container
+                .labels
+                .as_ref()
+                .filter(|_| is_claimed || container.state == "exited")?;
+            Candidate::new(name, labels, is_claimed)
+        };
+        let candidates: Vec<Candidate> = listed.iter().filter_map(candidate).collect();
+        let mut kept = self.history(&candidates).await;
+        for container in listed {
+            let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {
+                continue;
+            };
+            let sources = container.mounts.iter().flatten().map(|mount| mount.source.as_path());
+            if let Err(e) = own_files::retire(&self.folder(&name), sources) {
+                tracing::warn!("{name} is removed, since it cannot be cut off from its task's files: {e}");
+                kept.remove(&name);
+            }
+        }
+        kept
     }
 }
 

@@ -126,7 +126,18 @@ impl Docker {
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), DockerError> {
-        self.call(Method::DELETE, path, Bytes::new()).await
+        let answer = self.call::<serde::de::IgnoredAny>(Method::DELETE, path, Bytes::new());
+        answer.await.map(drop)
+    }
+
+    /// Posts an archive, and waits for the end of the answer.
+    pub(crate) async fn upload(&self, path: &str, archive: &'static [u8]) -> Result<(), DockerError> {
+        let call = async {
+            Stream::new(self.send(Method::POST, path, &[], archive.into()).await?)
+                .bytes()
+                .await
+        };
+        within(CALL, call).await.map(drop)
     }
 
     /// Posts `body`, and takes over the connection.

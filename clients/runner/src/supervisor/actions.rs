@@ -65,8 +65,11 @@ impl Supervisor {
                 if status.at == 0 {
                     status.at = slot.since(status.state, status.restarts);
                 }
-                let changed = slot.health != status.health;
-                slot.health = status.health;
+                // The next run learns of a pause from Docker.
+                let changed = slot.health != status.health && !slot.task.is_paused();
+                if changed {
+                    slot.health = status.health;
+                }
                 self.reports.push(id.clone(), status);
                 if changed {
                     self.save_running(&id);
@@ -108,12 +111,9 @@ impl Supervisor {
         };
         let (checker, sender) = (self.checker.clone(), self.sender.clone());
         slot.probe = Some(tokio::spawn(async move {
-            let answer = checker.ask(&health, at).await;
-            send(
-                &sender,
-                SupervisorMessage::Task(id, TaskEvent::Probed { number, answer }),
-            )
-            .await;
+            let (answer, run) = checker.ask(&health, at).await;
+            let event = TaskEvent::Probed { number, answer };
+            send(&sender, SupervisorMessage::Probed(id, event, run)).await;
         }));
     }
 

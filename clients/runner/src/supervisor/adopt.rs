@@ -45,7 +45,7 @@ impl Supervisor {
             attached: netns_id.is_some(),
             health: record.health,
             draining: record.draining,
-            image_check: record.container.as_ref().and_then(|c| c.health.clone()),
+            image_check: record.container.as_ref().and_then(|c| c.image_check()),
             done: record.done.clone().filter(|_| pid.is_none()),
         };
         let mut slot = TaskSlot::new(Task::found(self.now(), found_so));

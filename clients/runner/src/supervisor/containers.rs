@@ -98,6 +98,7 @@ impl Supervisor {
             record,
             process,
             container_id,
+            log_attributes,
         } = match launched {
             Ok(launched) => *launched,
             Err(why) => {
@@ -106,13 +107,14 @@ impl Supervisor {
                 return self.feed(id, TaskEvent::NotStarted(why));
             }
         };
-        let (pid, check) = (process.as_ref().map_or(0, Process::pid), record.health.clone());
+        let (pid, check) = (process.as_ref().map_or(0, Process::pid), record.image_check());
         tracing::info!(task = %id, pid, container = record.name, "{id}: started");
         if let Some(container) = &mut slot.container {
             container.record = record;
         }
         if let Some(run) = &mut slot.run {
             run.details.container_id = container_id;
+            run.details.log_attributes = log_attributes;
             run.enter(TaskState::Running);
         }
         slot.process = process;
@@ -152,6 +154,7 @@ impl Supervisor {
             let end = tokio::select! {
                 end = ended => end,
                 never = engine.follow_log(&name) => match never {},
+                never = report_pauses(&id, &name, engine.paused(), &sender) => match never {},
                 never = engine.renew_api_mounts(&name, leader, sockets) => match never {},
             };
             engine.finish_log(&name).await;
@@ -193,4 +196,22 @@ async fn report_delays(
         }
         sleep(DELAYS_APART).await;
     }
+}
+
+async fn report_pauses(
+    id: &EndpointId,
+    name: &String,
+    mut paused: watch::Receiver<Vec<String>>,
+    sender: &mpsc::Sender<SupervisorMessage>,
+) -> Infallible {
+    let mut is_paused = false;
+    while paused.wait_for(|names| names.contains(name) != is_paused).await.is_ok() {
+        is_paused = !is_paused;
+        send(
+            sender,
+            SupervisorMessage::Task(id.clone(), TaskEvent::Paused(is_paused)),
+        )
+        .await;
+    }
+    std::future::pending().await
 }

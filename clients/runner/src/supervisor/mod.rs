@@ -5,6 +5,7 @@ mod adopt;
 mod containers;
 mod generic_resources;
 mod processes;
+mod shown_health;
 mod shutdown;
 mod slot;
 
@@ -19,7 +20,7 @@ use anyhow::Context as _;
 use kernel::netns::Process;
 use model::{
     EndpointId, NodeId,
-    api::{Assignments, EndpointView},
+    api::{Assignments, EndpointView, ProbeRun},
 };
 use netd_client::Client;
 use slot::TaskSlot;
@@ -111,6 +112,7 @@ impl Supervisor {
         tokio::spawn(report_problems(self.client.clone(), problems.subscribe()));
         tokio::spawn(self.engine.clone().tend(problems));
         tokio::spawn(self.engine.clone().report_description(self.client.clone()));
+        tokio::spawn(self.engine.clone().follow_events());
         let mut tend = tokio::time::interval(TEND);
         loop {
             tokio::select! {
@@ -197,6 +199,7 @@ impl Supervisor {
             SupervisorMessage::Ended(id) => self.ended(&id),
             SupervisorMessage::Launched(id, launched) => self.container_launched(&id, launched),
             SupervisorMessage::ContainerEnded(id, end) => self.container_ended(&id, end),
+            SupervisorMessage::Probed(id, event, run) => self.feed_with(&id, event, Some(run)),
             SupervisorMessage::Task(id, event) => self.feed(&id, event),
         }
     }
@@ -205,6 +208,9 @@ impl Supervisor {
     fn assigned(&mut self, a: Assignments) {
         tracing::info!(revision = a.revision, node = %a.node, tasks = a.tasks.len(), "assignments");
         let node: NodeId = a.node;
+        if let Some(limit) = a.tasks.iter().find_map(|task| task.history_limit) {
+            self.engine.set_history_limit(limit);
+        }
         let wanted: BTreeMap<EndpointId, TaskOrder> = a
             .tasks
             .into_iter()
@@ -258,11 +264,16 @@ impl Supervisor {
 
     /// Feeds an event to a task's state machine and executes its actions.
     fn feed(&mut self, id: &EndpointId, event: TaskEvent) {
+        self.feed_with(id, event, None);
+    }
+
+    fn feed_with(&mut self, id: &EndpointId, event: TaskEvent, probed: Option<ProbeRun>) {
         let now = self.now();
         let Some(slot) = self.slots.get_mut(id) else {
             return;
         };
         let actions = slot.task.handle(now, event);
+        slot.show_health(&self.engine, probed);
         if let Some(container) = slot.container.as_ref().filter(|_| slot.task.waits_in_vain()) {
             container.stop.send_replace(true);
         }

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::PathBuf};
 
 use kernel::netns::{NetnsId, Process};
-use model::api::{TaskState, TaskStatus};
+use model::api::{ContainerHealth, TaskState, TaskStatus};
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
@@ -14,11 +14,13 @@ use crate::{
     task::{Task, TaskOrder},
 };
 
-/// A task's container. It is removed once this is dropped.
+/// A task's container. Once this is dropped, it is removed or joins the history.
 pub(super) struct Container {
     pub(super) record: ContainerRecord,
     /// Set when the task should stop, which ends any wait for Docker.
     pub(super) stop: watch::Sender<bool>,
+    /// As last published.
+    pub(super) health: Option<ContainerHealth>,
     _claim: Claim,
 }
 
@@ -30,6 +32,7 @@ impl Container {
                 ..known
             },
             stop: watch::Sender::new(false),
+            health: claim.health(),
             _claim: claim,
         }
     }
@@ -113,6 +116,8 @@ impl TaskSlot {
         if let Some(run) = &mut self.run {
             run.enter(status.state);
             run.details.stopping = self.task.is_stopping();
+            let is_up = status.state == TaskState::Running && self.task.is_up();
+            run.details.came_up = Some(is_up || run.details.came_up == Some(true));
             status.run = Some(Box::new(run.details.clone()));
         }
     }

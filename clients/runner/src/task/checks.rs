@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use model::spec::Health;
+use model::api::TaskStatus;
+
+use super::CheckRules;
 
 /// Delay of the first probe, and the base of the backoff until the first success.
 const SOON: Duration = Duration::from_millis(50);
+/// Longest pause in the start period unless the rules set one. Docker's default.
+const START_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CheckResult {
@@ -20,7 +24,9 @@ pub(super) enum CheckResult {
 /// The check of one running task.
 #[derive(Debug, Clone)]
 pub(super) struct Checks {
-    rules: Health,
+    rules: CheckRules,
+    /// The end of the start period.
+    starting_until: Duration,
     /// When the next probe is due; `None` while one is in flight.
     due: Option<Duration>,
     /// The number of the current probe. Results with other numbers are stale.
@@ -35,12 +41,18 @@ pub(super) struct Checks {
 
 impl Checks {
     /// Checks for a task started at `now`. `healthy` carries over the result from a previous netd-run.
-    pub(super) fn new(rules: Health, now: Duration, healthy: bool) -> Checks {
-        let interval = Duration::from_millis(rules.interval_ms);
-        let start = Duration::from_millis(rules.start_period_ms);
+    pub(super) fn new(rules: impl Into<CheckRules>, now: Duration, healthy: bool) -> Checks {
+        let rules = rules.into();
+        let interval = Duration::from_millis(rules.health.interval_ms);
+        let start = Duration::from_millis(rules.health.start_period_ms);
+        let first = match rules.start_interval_ms {
+            ms if ms > 0 && !start.is_zero() && !healthy => Duration::from_millis(ms),
+            _ => SOON,
+        };
         Checks {
             rules,
-            due: Some(now + SOON),
+            starting_until: now + start,
+            due: Some(now + first),
             number: 0,
             pause: SOON,
             // The start period ends with the first success.
@@ -51,7 +63,7 @@ impl Checks {
     }
 
     /// New checks that run alongside `other`, with distinct probe numbers.
-    pub(super) fn beside(other: Option<&Checks>, rules: Health, now: Duration) -> Checks {
+    pub(super) fn beside(other: Option<&Checks>, rules: CheckRules, now: Duration) -> Checks {
         const HALF: u32 = 1 << 31;
         Checks {
             number: other.map_or(HALF, |o| !o.number & HALF),
@@ -59,8 +71,19 @@ impl Checks {
         }
     }
 
-    pub(super) fn rules(&self) -> &Health {
+    pub(super) fn rules(&self) -> &CheckRules {
         &self.rules
+    }
+
+    pub(super) fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Drops a probe's result, and schedules the next probe.
+    pub(super) fn discard(&mut self, now: Duration, number: u32) {
+        if self.due.is_none() && number == self.number {
+            self.due = Some(now + Duration::from_millis(self.rules.health.interval_ms));
+        }
     }
 
     /// When the next probe is due.
@@ -80,7 +103,7 @@ impl Checks {
         if self.due.is_some() || number != self.number {
             return None;
         }
-        let interval = Duration::from_millis(self.rules.interval_ms);
+        let interval = Duration::from_millis(self.rules.health.interval_ms);
         let Err(why) = answer else {
             self.healthy = true;
             self.failures = 0;
@@ -93,19 +116,18 @@ impl Checks {
             self.counts_from = now + interval;
         }
         // Probe a starting task often. A healthy one keeps the normal interval, even after a failure.
-        let pause = match self.healthy {
-            true => interval,
-            false => self.pause,
+        let pause = match self.rules.start_interval_ms {
+            _ if self.healthy => interval,
+            _ if now >= self.starting_until => self.pause,
+            0 => self.pause.min(START_INTERVAL),
+            ms => Duration::from_millis(ms),
         };
         self.pause = (self.pause * 2).min(interval);
         self.due = Some(now + pause);
-        if self.failures >= self.rules.retries {
+        if self.failures >= self.rules.health.retries {
             return Some(CheckResult::Unhealthy(why));
         }
-        let why = match self.failures {
-            0 => format!("not healthy yet: {why}"),
-            n => format!("check failed {n} of {} times: {why}", self.rules.retries),
-        };
+        let why = TaskStatus::undecided(self.failures, self.rules.health.retries, &why);
         Some(match self.healthy {
             true => CheckResult::Healthy(Some(why)),
             false => CheckResult::NotYet(why),
@@ -115,7 +137,7 @@ impl Checks {
 
 #[cfg(test)]
 mod tests {
-    use model::spec::Probe;
+    use model::spec::{Health, Probe};
 
     use super::*;
 
@@ -194,6 +216,24 @@ mod tests {
                 (6050, "unhealthy")
             ]
         );
+    }
+
+    #[test]
+    fn the_start_period_has_its_own_pace() {
+        let times = |start_interval_ms, end| {
+            let health = rules(60_000, 3, 30_000);
+            let mut c = Checks::new(
+                CheckRules {
+                    health,
+                    start_interval_ms,
+                },
+                ms(0),
+                false,
+            );
+            Vec::from_iter(run(&mut c, end, |_| false).into_iter().map(|(at, _)| at))
+        };
+        assert_eq!(times(2000, 7000), [2000, 4000, 6000]);
+        assert!(times(0, 20_000).ends_with(&[3200, 6400, 11_400, 16_400]));
     }
 
     #[test]

@@ -9,6 +9,8 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::CheckRules;
+
 /// A task assigned to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskOrder {
@@ -58,7 +60,9 @@ pub(crate) enum TaskEvent {
         move_away: bool,
     },
     /// The health check of the task's image. Comes before `Started`.
-    ImageCheck(Option<Box<Health>>),
+    ImageCheck(Option<Box<CheckRules>>),
+    /// Its container was paused, or goes on.
+    Paused(bool),
     Started {
         /// 0 if the process has exited already.
         pid: u32,
@@ -119,7 +123,7 @@ pub(crate) struct Leftover {
     /// Its endpoint is being drained.
     pub(crate) draining: bool,
     /// The health check of its image.
-    pub(crate) image_check: Option<Health>,
+    pub(crate) image_check: Option<CheckRules>,
     /// The final status, if the task must not restart here.
     pub(crate) done: Option<TaskStatus>,
 }

@@ -48,7 +48,7 @@ impl Task {
         let Phase::Running { pid, checks, trial, .. } = &mut self.phase else {
             return;
         };
-        let (pid, has) = (*pid, &wanted.task.health.clone().or(self.image_check.clone()));
+        let (pid, has) = (*pid, &wanted.check_rules(self.image_check.as_ref()));
         let bound = checks.as_ref().map(Checks::rules) == has.as_ref();
         let same = current.serves(wanted);
         if same && bound && trial.is_none() {
@@ -74,7 +74,8 @@ impl Task {
         *trial = None;
         if !bound {
             let fit = checks.is_none() || self.health == Some(true);
-            self.health = has.as_ref().and(fit.then_some(true));
+            // netd knows nothing of an image's check, so it would take a missing result for a good one.
+            self.health = has.as_ref().and((fit || wanted.task.health.is_none()).then_some(fit));
             *checks = has.clone().map(|r| Checks::new(r, now, fit));
         } else if has.is_none() {
             self.health = None;

@@ -10,9 +10,11 @@
 
 mod adopt;
 mod backoff;
+mod check_rules;
 mod checks;
 mod events;
 mod follow;
+mod pause;
 mod policy;
 mod results;
 mod shutdown;
@@ -25,10 +27,10 @@ use std::time::Duration;
 use model::{
     EndpointId,
     api::{EndpointCreate, TaskState, TaskStatus},
-    spec::Health,
 };
 
 pub(crate) use backoff::Backoff;
+pub(crate) use check_rules::CheckRules;
 use checks::Checks;
 pub(crate) use events::{Leftover, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
 use follow::Trial;
@@ -98,8 +100,10 @@ pub(crate) struct Task {
     /// The last task started has not ended.
     open: bool,
     health: Option<bool>,
-    /// Applies if the service has no health check.
-    image_check: Option<Health>,
+    /// Applies where the service sets nothing.
+    image_check: Option<CheckRules>,
+    /// Its container is frozen.
+    paused: bool,
     /// The final status, once the task will not restart here.
     finished: Option<TaskStatus>,
     /// The namespace is known and believed to be usable.
@@ -126,6 +130,7 @@ impl Task {
             open: false,
             health: None,
             image_check: None,
+            paused: false,
             finished: None,
             attached: false,
             asking: false,
@@ -201,6 +206,7 @@ impl Task {
             }
             TaskEvent::HostStops => self.stop_with_host(now, &mut out),
             TaskEvent::Reconnected => self.reconnected(now, &mut out),
+            TaskEvent::Paused(paused) => self.set_paused(paused, &mut out),
             TaskEvent::Tick => self.tick(now, &mut out),
             other => self.answered(now, other, &mut out),
         }
@@ -291,7 +297,7 @@ impl Task {
                 {
                     out.push(TaskAction::Probe {
                         number: checks.ask(),
-                        health: Box::new(checks.rules().clone()),
+                        health: Box::new(checks.rules().health.clone()),
                     });
                 }
                 if attach_at.is_some_and(|t| t <= now) {
@@ -372,6 +378,7 @@ impl Task {
         self.open();
         self.phase = Phase::Starting;
         self.image_check = None;
+        self.paused = false;
         self.report(TaskState::Starting, "", None, out);
         out.push(TaskAction::Start {
             order: Box::new(order),

@@ -62,6 +62,10 @@ impl Task {
                 };
                 out.push(TaskAction::Kill);
             }
+            (Phase::Running { checks, trial, .. }, TaskEvent::Probed { number, .. }) if self.paused => {
+                let both = checks.iter_mut().chain(trial.as_mut().map(|trial| &mut trial.checks));
+                both.for_each(|checks| checks.discard(now, number));
+            }
             (Phase::Running { .. }, TaskEvent::Probed { number, answer }) => self.probed(now, number, answer, out),
             (Phase::Ending { end, ran, .. }, TaskEvent::Empty) => {
                 let (end, ran) = (end.clone(), *ran);
@@ -96,12 +100,12 @@ impl Task {
     }
 
     fn started(&mut self, now: Duration, pid: u32, out: &mut Vec<TaskAction>) {
-        let rules = self.current.as_ref().and_then(|o| o.task.health.clone());
-        if rules.is_none() && self.image_check.is_some() {
+        let order = self.current.as_ref();
+        let rules = order.and_then(|o| o.check_rules(self.image_check.as_ref()));
+        if rules.is_some() && order.is_some_and(|o| o.task.health.is_none()) {
             // netd knows of no check, so it would take a missing result for a good one.
             self.health = Some(false);
         }
-        let rules = rules.or(self.image_check.clone());
         self.phase = Phase::Running {
             pid,
             since: now,

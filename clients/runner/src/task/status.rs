@@ -2,7 +2,7 @@
 
 use model::api::{TaskState, TaskStatus};
 
-use super::{Phase, Task, TaskAction, TaskOrder};
+use super::{CheckRules, Phase, Task, TaskAction, TaskOrder};
 
 impl Task {
     /// The assignment that the endpoint and process are made for.
@@ -15,6 +15,24 @@ impl Task {
             self.phase,
             Phase::Draining | Phase::Stopping { .. } | Phase::Exiting { .. }
         )
+    }
+
+    /// Whether it runs, and has passed its check if it has one.
+    pub(crate) fn is_up(&self) -> bool {
+        matches!(&self.phase, Phase::Running { checks, .. } if checks.is_none() || self.health == Some(true))
+    }
+
+    /// Whether it is being stopped for failing its check.
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        matches!(self.phase, Phase::Stopping { unhealthy: Some(_), .. })
+    }
+
+    /// A running task's check, whether it has passed, and the failures since.
+    pub(crate) fn check_state(&self) -> Option<(&CheckRules, bool, u32)> {
+        match &self.phase {
+            Phase::Running { checks: Some(c), .. } => Some((c.rules(), self.health == Some(true), c.failures())),
+            _ => None,
+        }
     }
 
     /// The managers move an exhausted task if another node may take it. Otherwise it starts here as soon as it can.
@@ -41,7 +59,8 @@ impl Task {
             Phase::Running { trial: Some(trial), .. } if message.is_empty() => trial.told.clone(),
             _ => message.to_owned(),
         };
-        let status = self.status(state, &message, pid);
+        let mut status = self.status(state, &message, pid);
+        self.show_pause(&mut status);
         self.report_if_changed(status, out);
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct ReadLimits {
     /// The earliest time to include, in ms since 1970. Lines without a timestamp count as older. If a file has no
     /// timestamps at all, its last write decides.
     pub since_ms: Option<u64>,
+    /// A tail ends with the last line written before this time.
+    pub tail_before_ms: Option<u64>,
     /// Approximate limit of the total size, in bytes.
     pub max: usize,
     /// Holds back an unterminated last line.
@@ -152,9 +154,12 @@ fn tail(path: &Path, n: u64, limits: ReadLimits) -> io::Result<LogPart> {
     let wanted = usize::try_from(n).unwrap_or(usize::MAX);
     // Returns a file's last lines, the offset after them, and whether earlier lines may exist.
     let last = |path: &Path, all: bool| -> io::Result<(Vec<ReadLine>, u64, bool)> {
-        let length = LineClock::open(path, cut).length();
+        let clock = LineClock::open(path, cut);
+        let length = limits
+            .tail_before_ms
+            .map_or(clock.length(), |ms| clock.bytes_before(ms));
         let begin = length.saturating_sub(u64::try_from(limits.max).unwrap_or(u64::MAX));
-        let (bytes, _) = read_chunk(path, begin, limits.max)?;
+        let (bytes, _) = read_chunk(path, begin, usize::try_from(length - begin).unwrap_or(limits.max))?;
         let skip = match begin {
             0 => 0,
             _ => bytes.iter().position(|b| *b == b'\n').map_or(0, |p| p + 1),

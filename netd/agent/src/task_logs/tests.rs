@@ -52,6 +52,7 @@ impl Folder {
     fn since(&self, from: LogFrom, since_ms: Option<u64>) -> LogPart {
         let limits = ReadLimits {
             since_ms,
+            tail_before_ms: None,
             max: 1 << 20,
             follow: true,
         };
@@ -139,6 +140,7 @@ fn the_end_of_a_log() {
     }
     let limits = ReadLimits {
         since_ms: None,
+        tail_before_ms: None,
         max: 1 << 20,
         follow: false,
     };
@@ -162,6 +164,7 @@ fn a_long_log_comes_in_pieces_and_endless_lines_are_broken_up() {
     loop {
         let limits = ReadLimits {
             since_ms: None,
+            tail_before_ms: None,
             max: 40_000,
             follow: true,
         };

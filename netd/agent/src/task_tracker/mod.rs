@@ -223,7 +223,12 @@ impl TaskTracker {
             return Ok(());
         };
         let is_id = run.id.len() == 25 && run.id.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
-        if !is_id || run.service_id.len() + run.image.len() + run.container_id.len() > MAX_RUN_TEXT {
+        let text = run.service_id.len() + run.image.len() + run.container_id.len();
+        let attributes = run.log_attributes.iter().map(|(key, value)| key.len() + value.len());
+        if text + attributes.sum::<usize>() > MAX_RUN_TEXT {
+            run.log_attributes.clear();
+        }
+        if !is_id || text > MAX_RUN_TEXT {
             return Err(ApiError::new(
                 Code::Invalid,
                 format!(

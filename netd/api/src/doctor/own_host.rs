@@ -1,14 +1,20 @@
 //! The checks of this host, with the knowledge of its netd.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use cluster::view::node_row;
 use kernel::sockdiag;
-use model::{ApiError, Code, Proto, PublishMode, api::Finding, intent::Availability, row::Datapath};
+use model::{
+    ApiError, Code, Proto, PublishMode,
+    api::{CheckVerdict, Finding, RunnerRequest, TaskCheck},
+    intent::Availability,
+    row::Datapath,
+};
 use netd_agent::{
     address::{RequiredPorts, check_ports_free, check_publishable},
     dns_server::read_resolv_conf,
     host::local_addresses,
+    runner_socket,
 };
 use netd_doctor::{
     Check, assign,
@@ -24,14 +30,18 @@ use crate::{ApiState, cluster::quorum_of};
 const MAX_ADDRESSES: usize = 4;
 /// Naming the holder of a port reads all of /proc.
 const MAX_CONFLICTS: usize = 16;
+/// Time for netd-run to try the runtime of containers.
+const TRIAL: Duration = Duration::from_secs(8);
 
 pub(super) async fn examine(d: ApiState) -> Result<Vec<Finding>, ApiError> {
+    let engine = container_runtime(&d).await;
     blocking(move || {
         let cluster = d.cluster();
         let mut findings = match &cluster {
             Ok(c) => as_member(&d, c),
             Err(why) => alone(&d, why),
         };
+        findings.extend(engine);
         let file = &d.config.dns.resolv_conf;
         findings.push(resolvers::examine(file, &read_resolv_conf(file).servers));
         assign(findings, &d.hostname, cluster.ok().map(|c| c.me))
@@ -150,6 +160,22 @@ fn runner(d: &Daemon) -> Finding {
         "netd-run is not connected, so this node can start no task",
         "systemctl start netd-run",
     )
+}
+
+/// Only a warning, since a node with Docker may be meant for processes alone.
+async fn container_runtime(d: &Daemon) -> Option<Finding> {
+    let trial = RunnerRequest::Check(Box::new(TaskCheck {
+        engine_only: true,
+        ..TaskCheck::default()
+    }));
+    let CheckVerdict::Refused { why } = runner_socket::ask::<CheckVerdict>(&d.config, None, &trial, TRIAL)
+        .await
+        .ok()?
+    else {
+        return None;
+    };
+    let (reason, fix) = model::hint::split(&why);
+    Some(Check::RUNNER.warning(reason, fix))
 }
 
 /// Finds programs that began to listen on a port after it was published.

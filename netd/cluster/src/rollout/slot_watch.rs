@@ -105,6 +105,11 @@ impl RolloutMemory {
         } else if watch.ready_since.take().is_some() {
             (watch.since, watch.until) = (now, now + patience(service));
         }
+        // Only the node knows the times that an image gives to a check, and it ends a task that fails them.
+        let has_images_times = service.spec.monitor_overlaps || service.spec.health.is_none();
+        if has_images_times && !ready && current.is_some_and(|s| model::api::TaskStatus::is_undecided(&s.message)) {
+            watch.until = now + patience(service);
+        }
         if goes_on.is_some() {
             watch.until = watch.until.min(watch.since + ADAPTS_WITHIN);
         }

@@ -112,11 +112,17 @@ fn period(query: &Query, now: u64) -> Result<RangeInclusive<u64>> {
 
 fn matches(event: &Event, filters: &Filters) -> bool {
     let name = event.attributes.get("name").map_or("", String::as_str);
+    let image = event.attributes.get("image").filter(|_| event.kind == "container");
+    // `health_status` stands for all its values, and a repository for all its tags.
+    let names = |text: &str, wanted: &str| {
+        text.strip_prefix(wanted)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '@']))
+    };
     filters.exact("scope", event.scope)
         && filters.exact("type", event.kind)
-        && filters.exact("event", event.action)
+        && filters.any("event", |wanted| names(event.action, wanted))
         && filters.labels("label", &event.attributes)
-        && filters.values("image").is_empty()
+        && filters.any("image", |wanted| image.is_some_and(|image| names(image, wanted)))
         && ACTORS
             .iter()
             .all(|key| filters.prefix(key, &event.id) || filters.prefix(key, name))

@@ -12,6 +12,7 @@ use crate::{
     http::{Answer, Request, Response},
     mirror::{Cluster, Kind},
     overlay_twins,
+    task_containers::{self, OwnFilter},
 };
 
 /// netd-run's label with the id of a task's endpoint.
@@ -21,19 +22,23 @@ const NETWORKS: &str = "/NetworkSettings/Networks";
 pub(crate) async fn inspect(api: &Api, request: Request) -> Answer {
     let mut container = api.dockerd.forward(request).await?.into_json().await?;
     complete(api, slice::from_mut(&mut container)).await?;
+    task_containers::complete_inspected(api, &mut container);
     Ok(Response::ok(&container))
 }
 
 pub(crate) async fn list(api: &Api, mut request: Request) -> Answer {
     let wanted = take_network_filter(&mut request)?;
     let limit = request.query.text("limit").parse().ok().filter(|limit| *limit > 0);
-    let filtered = !wanted.values("network").is_empty();
+    let own = OwnFilter::take(api, &mut request).await?;
+    let filtered = !wanted.values("network").is_empty() || !own.is_empty();
     if filtered && limit.is_some() {
         request.query.remove("limit");
         request.query.set("all", "1");
     }
     let mut containers = fetch(api, request).await?;
+    task_containers::complete_listed(api, &mut containers).await;
     if filtered {
+        containers.retain(|container| own.iter().all(|filter| filter.passes(api, container)));
         containers.retain(|container| wanted.any("network", |term| is_on(container, term)));
         containers.truncate(limit.unwrap_or(usize::MAX));
     }
@@ -104,7 +109,7 @@ async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
 }
 
 /// A stopped container has no addresses: its endpoint's id may belong to its successor.
-fn running_task(container: &Value) -> Option<&str> {
+pub(crate) fn running_task(container: &Value) -> Option<&str> {
     let (labels, state) = match container.get("Config") {
         Some(config) => (&config["Labels"], &container["State"]["Status"]),
         None => (&container["Labels"], &container["State"]),

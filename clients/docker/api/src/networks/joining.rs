@@ -17,7 +17,7 @@ use super::{
 use crate::{
     api::Api,
     http::{Answer, Request, escape},
-    overlay_twins, socket_mounts,
+    overlay_twins, socket_mounts, task_containers,
 };
 
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
@@ -66,6 +66,7 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
 }
 
 pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answer {
+    task_containers::refuse_network_change(api, &mut request, "--network-add").await?;
     let Some(info) = prepare(api, term).await? else {
         return api.dockerd.forward(request).await;
     };
@@ -81,6 +82,7 @@ pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answ
 }
 
 pub(crate) async fn disconnect(api: &Api, mut request: Request, term: &str) -> Answer {
+    task_containers::refuse_network_change(api, &mut request, "--network-rm").await?;
     if let Some(info) = overlay(api, term).await? {
         request.path = format!("/networks/{}/disconnect", network::name(&info));
     }

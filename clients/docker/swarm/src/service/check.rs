@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 
 use model::Name;
 
-use super::{
-    policies,
-    wire::{ContainerSpec, EndpointSpec, Resources, Spec},
-};
+use super::wire::{ContainerSpec, EndpointSpec, Resources, Spec};
 use crate::{Error, Result, file, network::HOST_ID};
 
 pub(super) fn name(text: &str) -> Result<Name> {
@@ -122,6 +119,7 @@ fn durations(spec: &Spec) -> Result<()> {
         ("Interval", health.interval),
         ("Timeout", health.timeout),
         ("StartPeriod", health.start_period),
+        ("StartInterval", health.start_interval),
     ] {
         require(
             ns == 0 || ns >= 1_000_000,
@@ -173,15 +171,10 @@ fn endpoint(endpoint: &EndpointSpec) -> Result<()> {
 /// Names the settings that netd keeps but does not follow.
 pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     let task = &spec.task_template;
-    let health = task.container_spec.healthcheck.as_ref();
     let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     let mut configs = spec.update_config.iter().chain(&spec.rollback_config);
     let mut binds = task.container_spec.mounts.iter().flat_map(|mount| &mount.bind_options);
     let all = [
-        (
-            health.is_some_and(|health| health.test.is_empty() && !crate::json::is_default(health)),
-            "the image's health check keeps its own times and retries; to change them, give the command too",
-        ),
         (
             ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first"),
             "only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first",
@@ -204,6 +197,5 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     all.into_iter()
         .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
-        .chain(policies::warnings(health))
         .collect()
 }

@@ -9,9 +9,6 @@ const SECOND_NS: i64 = 1_000_000_000;
 pub(super) const STOP_GRACE_NS: i64 = 10 * SECOND_NS;
 pub(super) const RESTART_DELAY_NS: i64 = 5 * SECOND_NS;
 pub(super) const MONITOR_NS: i64 = 5 * SECOND_NS;
-/// Both the interval and the timeout of a health check.
-pub(super) const HEALTH_NS: i64 = 30 * SECOND_NS;
-pub(super) const HEALTH_RETRIES: u32 = 3;
 
 pub(super) fn restart_policy() -> RestartPolicy {
     RestartPolicy {

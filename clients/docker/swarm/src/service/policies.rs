@@ -2,47 +2,18 @@
 
 use model::{
     ServiceSpec,
-    spec::{Health, Probe, Restart, RestartScope, RollingUpdate},
+    spec::{DockerHealth, Probe, Restart, RestartScope, RollingUpdate},
 };
 
 use super::{
-    defaults::{self, HEALTH_NS, HEALTH_RETRIES, MONITOR_NS, RESTART_DELAY_NS},
+    defaults::{self, MONITOR_NS, RESTART_DELAY_NS},
     wire::{Healthcheck, RestartPolicy, TaskTemplate, UpdateConfig, from_word, given, to_ms, to_ns, to_word},
 };
 use crate::{Error, Result};
 
 // netd's limits. Swarm has none, and its users write large numbers to say "never".
 const MAX_ATTEMPTS: u32 = 1000;
-const MAX_RETRIES: u32 = 100;
 const MAX_MS: u64 = 24 * 3600 * 1000;
-const MIN_INTERVAL_MS: u64 = 100;
-
-/// Names the values that netd's limits change.
-pub(super) fn warnings(health: Option<&Healthcheck>) -> Vec<String> {
-    let health = health.cloned().unwrap_or_default();
-    let times = [health.interval, health.timeout, health.start_period];
-    let all = [
-        (
-            health.retries > MAX_RETRIES,
-            format!("the health check gets only {MAX_RETRIES} retries; for a slow start, set a start period"),
-        ),
-        (
-            (1..MIN_INTERVAL_MS).contains(&to_ms(health.interval)),
-            format!("the health check's interval is raised to {MIN_INTERVAL_MS} ms"),
-        ),
-        (
-            health.start_interval != 0,
-            "netd ignores the health check's start interval".into(),
-        ),
-        (
-            times.into_iter().any(|ns| to_ms(ns) > MAX_MS),
-            "health times are cut to a day".into(),
-        ),
-    ];
-    all.into_iter()
-        .filter_map(|(applies, text)| applies.then_some(text))
-        .collect()
-}
 
 pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> {
     let policy = policy.unwrap_or_else(defaults::restart_policy);
@@ -132,13 +103,17 @@ pub(super) fn update_to_swarm(update: &RollingUpdate) -> Option<UpdateConfig> {
 }
 
 pub(super) fn health_to_netd(check: Healthcheck, spec: &mut ServiceSpec) -> Result<()> {
-    let mut words = check.test.into_iter();
+    spec.run_mut().no_healthcheck = check.test.first().is_some_and(|kind| kind == "NONE");
+    spec.health = docker_health(&check)?.standalone();
+    Ok(())
+}
+
+/// The settings that the node completes with the image's.
+pub(super) fn docker_health(check: &Healthcheck) -> Result<DockerHealth> {
+    let mut words = check.test.iter().cloned();
     let command = match words.next().as_deref() {
-        None => return Ok(()),
-        Some("NONE") => {
-            spec.run_mut().no_healthcheck = true;
-            return Ok(());
-        }
+        None => Vec::new(),
+        Some("NONE") => return Ok(DockerHealth::default()),
         Some("CMD") => words.collect(),
         Some("CMD-SHELL") => ["/bin/sh".into(), "-c".into()].into_iter().chain(words).collect(),
         Some(other) => {
@@ -146,15 +121,17 @@ pub(super) fn health_to_netd(check: Healthcheck, spec: &mut ServiceSpec) -> Resu
             return Err(Error::invalid_argument(text));
         }
     };
-    let time = |ns| to_ms(given(ns).unwrap_or(HEALTH_NS)).min(MAX_MS);
-    spec.health = Some(Health {
-        probe: Probe::Command(command),
-        interval_ms: time(check.interval).max(MIN_INTERVAL_MS),
-        timeout_ms: time(check.timeout),
-        retries: given(check.retries).unwrap_or(HEALTH_RETRIES).min(MAX_RETRIES),
-        start_period_ms: to_ms(check.start_period).min(MAX_MS),
-    });
-    Ok(())
+    if command.is_empty() && !check.test.is_empty() {
+        return Err(Error::invalid_argument("the health check has no command after CMD"));
+    }
+    Ok(DockerHealth {
+        command,
+        interval_ms: to_ms(check.interval),
+        timeout_ms: to_ms(check.timeout),
+        start_period_ms: to_ms(check.start_period),
+        start_interval_ms: to_ms(check.start_interval),
+        retries: check.retries,
+    })
 }
 
 /// Swarm has no form for netd's HTTP and TCP probes.

@@ -102,6 +102,8 @@ pub(super) fn specification(
         spec.annotations
             .insert(ServiceSpec::SPELLING.into(), swarm.name.clone());
     }
+    let health = swarm.task_template.container_spec.healthcheck.clone();
+    policies::docker_health(&health.unwrap_or_default())?.store(&mut spec);
     spec_annotation::store(name.as_str(), &mut spec, swarm);
     Ok(spec)
 }

@@ -159,7 +159,7 @@ fn each_field_has_its_meaning_and_comes_back_exactly() {
         assert_eq!(read(&spec), body);
         assert_eq!(write(&body, Some(&spec)).unwrap(), spec, "sent again: {given}");
         assert_eq!(
-            std::mem::take(&mut spec.annotations).is_empty(),
+            !std::mem::take(&mut spec.annotations).contains_key("docker.spec"),
             CONVERTED.contains(row),
             "{given}"
         );
@@ -225,6 +225,19 @@ fn only_a_new_service_gets_its_capitals() {
     let body = swarm(SPEC, r#""Name":"Web""#);
     assert_eq!(write(&body, None).unwrap().spelling(&web()), "Web");
     assert_eq!(write(&body, Some(&netd(""))).unwrap().spelling(&web()), "web");
+}
+
+#[test]
+fn health_settings_reach_the_node_as_given_until_netctl_changes_the_check() {
+    let given = r#""Healthcheck":{"Test":["CMD","x"],"Retries":500,"Interval":1000000,"StartInterval":2000000}"#;
+    let mut spec = write(&swarm(CONTAINER, given), None).unwrap();
+    let own = model::spec::DockerHealth::of(&spec).unwrap();
+    assert_eq!(
+        (own.retries, own.interval_ms, own.start_interval_ms, own.timeout_ms),
+        (500, 1, 2, 0)
+    );
+    spec.health.as_mut().unwrap().retries = 2;
+    assert_eq!(model::spec::DockerHealth::of(&spec), None);
 }
 
 #[test]
@@ -301,20 +314,17 @@ fn refusals_have_swarms_statuses_and_words() {
 fn a_setting_that_netd_changes_gets_a_warning() {
     let health = |field| format!(r#""Healthcheck":{{"Test":["CMD","x"],{field}}}"#);
     let warnings = |place, fields: &str| request::translate(&swarm(place, fields)).unwrap().2.concat();
-    assert_eq!(warnings(CONTAINER, &health(r#""Retries":100"#)), "");
+    let unusual = health(r#""Retries":101,"Interval":1000000,"StartInterval":1000000,"Timeout":90000000000000"#);
+    assert_eq!(warnings(CONTAINER, &unusual), "");
     for (place, fields, words) in [
-        (CONTAINER, health(r#""Retries":101"#), "100 retries"),
-        (CONTAINER, health(r#""Interval":1000000"#), "100 ms"),
-        (CONTAINER, health(r#""StartInterval":1000000"#), "start interval"),
-        (CONTAINER, health(r#""Timeout":90000000000000"#), "a day"),
         (
             SPEC,
-            r#""EndpointSpec":{"Ports":[{"PublishMode":"overlay"}]}"#.into(),
+            r#""EndpointSpec":{"Ports":[{"PublishMode":"overlay"}]}"#.to_owned(),
             "so it uses ingress",
         ),
         (
             TASK,
-            r#""Placement":{"Constraints":["colour!=red"]}"#.into(),
+            r#""Placement":{"Constraints":["colour!=red"]}"#.to_owned(),
             "no task starts",
         ),
     ] {

@@ -89,13 +89,15 @@ impl<'a> Task<'a> {
 
     pub(super) fn state(&self) -> &'static str {
         let healthy = || self.status.health.unwrap_or(self.spec().health.is_none());
+        // In Swarm a task that has come up stays "running" to its end, even if it is unhealthy or paused.
+        let came_up = self.run().and_then(|run| run.came_up);
         match self.status.state {
             TaskState::New => "pending",
             TaskState::Assigned => "assigned",
             TaskState::Accepted => "accepted",
             TaskState::Preparing => "preparing",
             TaskState::Ready => "ready",
-            TaskState::Running if healthy() || self.is_stopping() => "running",
+            TaskState::Running if came_up.unwrap_or_else(|| healthy() || self.is_stopping()) => "running",
             TaskState::Starting | TaskState::Running => "starting",
             TaskState::Complete => "complete",
             // netd calls every end before a restart a failure.

@@ -36,7 +36,7 @@ fn an_images_check_holds_back_traffic_until_it_passes() {
     let mut t = starting();
     t.handle(
         ms(2),
-        TaskEvent::ImageCheck(Some(Box::new(Health::of(Probe::Tcp { port: 1 })))),
+        TaskEvent::ImageCheck(Some(Box::new(Health::of(Probe::Tcp { port: 1 }).into()))),
     );
     t.handle(ms(2), TaskEvent::Started { pid: 7 });
     play(
@@ -71,4 +71,29 @@ fn a_dead_task_gets_no_traffic_while_its_status_is_unknown() {
         &mut t,
         &[(7, TaskEvent::Empty, &["Failed: exit status 3, next try in 0.1 s"])],
     );
+}
+
+#[test]
+fn a_paused_task_gets_no_traffic_and_fails_no_check() {
+    let mut t = starting();
+    let check = Health {
+        retries: 1,
+        ..Health::of(Probe::Tcp { port: 1 })
+    };
+    t.handle(ms(2), TaskEvent::ImageCheck(Some(Box::new(check.into()))));
+    t.handle(ms(2), TaskEvent::Started { pid: 7 });
+    t.handle(ms(52), TaskEvent::Tick);
+    t.handle(ms(53), answer(1, Ok(())));
+    t.handle(ms(60), TaskEvent::Paused(true));
+    assert_eq!(reported_health(&t), Some(false));
+    play(
+        &mut t,
+        &[
+            (5053, TaskEvent::Tick, &["probe 2"]),
+            (7053, answer(2, Err("late")), &[]),
+            (8000, TaskEvent::Paused(false), &["Running"]),
+            (12_053, TaskEvent::Tick, &["probe 3"]),
+        ],
+    );
+    assert_eq!(reported_health(&t), Some(true));
 }
