@@ -155,10 +155,10 @@ const IPVSADM: Package = Package {
     purpose: "reading its services, and those that are compared with",
 };
 
-const MMDEBSTRAP: Package = Package {
+pub const MMDEBSTRAP: Package = Package {
     name: "mmdebstrap",
     program: "mmdebstrap",
-    purpose: "a Debian root for the packages",
+    purpose: "roots of Debian for hosts and images",
 };
 
 const TCPDUMP: Package = Package {

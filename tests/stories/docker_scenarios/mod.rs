@@ -20,7 +20,7 @@ const HANDS: usize = 3;
 
 #[test]
 fn netd_equals_swarm_in_a_shared_lab() {
-    in_shared_lab(Orchestrator::Netd).unwrap();
+    in_shared_lab(Orchestrator::Netd, Needs::SharedCluster).unwrap();
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn netd_equals_swarm_in_own_labs_3() {
 #[test]
 #[ignore = "lane docker"]
 fn swarm_answers_as_stored_in_a_shared_lab() {
-    in_shared_lab(Orchestrator::Swarm).unwrap();
+    in_shared_lab(Orchestrator::Swarm, Needs::SharedCluster).unwrap();
 }
 
 #[test]
@@ -50,15 +50,30 @@ fn swarm_answers_as_stored_in_own_labs() {
     in_own_labs(Orchestrator::Swarm, |_| true).unwrap();
 }
 
-fn in_shared_lab(orchestrator: Orchestrator) -> Result<()> {
+#[test]
+#[ignore = "lane docker"]
+fn netd_equals_swarm_with_programs_that_cluster() {
+    in_shared_lab(Orchestrator::Netd, Needs::Programs).unwrap();
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn swarm_answers_as_stored_with_programs_that_cluster() {
+    in_shared_lab(Orchestrator::Swarm, Needs::Programs).unwrap();
+}
+
+fn in_shared_lab(orchestrator: Orchestrator, needs: Needs) -> Result<()> {
     let mut scenarios = Scenario::chosen()?;
-    scenarios.retain(|scenario| scenario.needs == Needs::SharedCluster);
+    scenarios.retain(|scenario| scenario.needs == needs);
     if scenarios.is_empty() {
         return Ok(());
     }
     let (waiting, faults) = (Mutex::new(scenarios.iter()), Mutex::new(Vec::new()));
     in_lab("scenarios", 2, |lab| {
         let stage = Stage::prepare(lab, orchestrator, None)?;
+        if needs == Needs::Programs {
+            stage.import_programs()?;
+        }
         let next = || waiting.lock().unwrap().next();
         std::thread::scope(|scope| {
             for _ in 0..SHARING {
@@ -77,7 +92,7 @@ fn in_shared_lab(orchestrator: Orchestrator) -> Result<()> {
 
 fn in_own_labs(orchestrator: Orchestrator, is_mine: impl Fn(usize) -> bool) -> Result<()> {
     let mut scenarios = Scenario::chosen()?;
-    scenarios.retain(|scenario| scenario.needs != Needs::SharedCluster);
+    scenarios.retain(|scenario| scenario.needs.is_own_lab());
     let mut faults = Vec::new();
     for (_, scenario) in scenarios.iter().enumerate().filter(|(index, _)| is_mine(*index)) {
         in_lab(&scenario.name, scenario.nodes, |lab| {

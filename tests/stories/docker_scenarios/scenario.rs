@@ -13,9 +13,17 @@ const CHOICE: &str = "NETD_LAB_SCENARIOS";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Needs {
     SharedCluster,
+    /// A shared cluster whose nodes have the image `programs:1`.
+    Programs,
     OwnCluster,
     /// The script forms the cluster.
     OwnHosts,
+}
+
+impl Needs {
+    pub(super) fn is_own_lab(self) -> bool {
+        matches!(self, Needs::OwnCluster | Needs::OwnHosts)
+    }
 }
 
 #[derive(Debug)]
@@ -61,13 +69,14 @@ impl Scenario {
         let header = |key: &str| script.lines().find_map(|line| line.strip_prefix(&format!("# {key}: ")));
         let needs = match header("Needs") {
             None => Needs::SharedCluster,
+            Some("programs") => Needs::Programs,
             Some("own cluster") => Needs::OwnCluster,
             Some("own hosts") => Needs::OwnHosts,
-            Some(other) => bail!("{name} needs {other:?}; try: own cluster, or own hosts"),
+            Some(other) => bail!("{name} needs {other:?}; try: programs, own cluster, or own hosts"),
         };
         let (nodes, engine) = (header("Nodes"), header("Engine"));
         ensure!(
-            needs != Needs::SharedCluster || nodes.or(engine).is_none(),
+            needs.is_own_lab() || nodes.or(engine).is_none(),
             "{name} cannot change the shared lab; add: # Needs: own cluster"
         );
         Ok(Scenario {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use lab::{Engine, Host, Lab};
 use serde_json::json;
 use tests::containers::crash;
@@ -80,6 +80,17 @@ impl Stage<'_> {
             lab,
             variables,
         })
+    }
+
+    /// Gives every node the image `programs:1`.
+    pub(super) fn import_programs(&self) -> Result<()> {
+        let made = Command::new(scenario::folder().join("make-image")).output()?;
+        ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        let archive = String::from_utf8(made.stdout)?;
+        for node in self.lab.nodes() {
+            node.run(&["docker", "import", archive.trim(), "programs:1"])?.ok()?;
+        }
+        Ok(())
     }
 
     pub(super) fn run(&self, scenario: &Scenario) -> Result<Run> {
