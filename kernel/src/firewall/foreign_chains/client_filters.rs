@@ -10,11 +10,13 @@ use super::{
 /// Docker and ufw leave these chains to the administrator.
 const USER_CHAINS: [&str; 3] = ["DOCKER-USER", "ufw-user-forward", "ufw6-user-forward"];
 
+/// A chain's name for people, and its rules.
+type Chain = (String, Vec<ForeignRule>);
+
 /// The chains, from `base` on, that lead packets to a refusal by their source or port, or by any rule of a user's chain.
-/// `read` returns a chain's name for people, and its rules.
 pub(super) fn find<E>(
     base: &str,
-    read: &mut dyn FnMut(&str) -> Result<(String, Vec<ForeignRule>), E>,
+    read: &mut dyn FnMut(&str) -> Result<Chain, E>,
 ) -> Result<BTreeSet<String>, E> {
     let (mut found, mut seen) = (BTreeSet::new(), BTreeSet::new());
     // Each with the chain that has selected the packets, if one has.

@@ -336,6 +336,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         held: BTreeMap::new(),
         holds: Holding::default(),
         machine: Default::default(),
+        engine: Default::default(),
         datapath: "because".into(),
         idle: false,
     };
