@@ -8,12 +8,19 @@ use std::{
 
 use ipnet::IpNet;
 use model::{
-    EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, Vni, intent::Service, spec::EndpointMode,
+    EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, ServiceSpec, Vni, intent::Service,
+    spec::EndpointMode,
 };
 
 use crate::name_buffer::NameBuffer;
 
-/// The networks that a namespace may see. A short name resolves in the first one that has it.
+/// Whether a service's names follow Swarm's rules. Docker's API and stack files set both fields, and netctl's flags neither.
+pub fn follows_swarm(spec: &ServiceSpec) -> bool {
+    spec.ports_optional && spec.monitor_overlaps && spec.run().image.is_some()
+}
+
+/// The networks that a namespace may see. A short name resolves in the first one that has it. Without any, it sees
+/// foreign names alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct View {
     pub networks: Vec<Vni>,
@@ -81,6 +88,10 @@ pub(crate) struct ServiceNames {
     pub(crate) itself: bool,
     /// Names also resolve to tasks that are not ready.
     pub(crate) early: bool,
+    /// The reverse name of a task is its container's name.
+    points_to_containers: bool,
+    /// The tasks whose aliases count only because of `early`, as if they were ready.
+    early_rows: Vec<EndpointRow>,
     /// The service's addresses in `NameTable::reverse`, sorted.
     claims: Vec<IpAddr>,
     /// Its keys in `NameTable::service_aliases`.
@@ -97,6 +108,7 @@ impl ServiceNames {
             on.tasks.seal();
             on.slots.values_mut().for_each(Addresses::seal);
         }
+        self.early_rows.sort_unstable_by_key(|row| (row.vni, row.v4, row.v6));
         self.claims.sort_unstable();
         self.claims.dedup();
     }
@@ -251,6 +263,7 @@ impl NameTable {
         let Some(names) = self.services.remove(&**name) else {
             return;
         };
+        names.early_rows.iter().for_each(|row| self.remove_aliases(row));
         for key in names.aliases {
             let services = self.service_aliases.or_default(key.clone());
             services.remove(name);
@@ -274,6 +287,7 @@ impl NameTable {
             ports: of_mesh.map(|p| p.spec).collect(),
             itself: service.spec.endpoint_mode == EndpointMode::Dnsrr,
             early: service.spec.names_before_ready,
+            points_to_containers: follows_swarm(&service.spec),
             ..ServiceNames::default()
         };
         for network in service.spec.networks.iter().chain(service.vips.keys()) {
@@ -293,11 +307,21 @@ impl NameTable {
             };
             names.claims.extend(self.point(Some(vip.v4), vip.v6, &to));
         }
-        for (network, aliases) in &service.spec.aliases {
-            let Some(network) = intent.networks.get(network) else {
-                continue;
-            };
-            for alias in aliases.names() {
+        for (network_name, network) in service.networks().filter_map(|n| intent.networks.get_key_value(n)) {
+            let plain = service
+                .spec
+                .aliases
+                .get(network_name)
+                .into_iter()
+                .flat_map(|all| all.names());
+            let literal = service
+                .spec
+                .fields
+                .literal_aliases
+                .get(network_name)
+                .into_iter()
+                .flatten();
+            for alias in plain.chain(literal) {
                 let key = alias_key(network.vni, alias);
                 self.service_aliases.or_default(key.clone()).insert(name.clone());
                 names.aliases.push(key);
@@ -340,6 +364,12 @@ impl NameTable {
                 on.slots.entry(slot).or_default().add(row.v4, row.v6);
             }
         }
+        if early && row.state == EndpointState::Starting && !row.extras.aliases.names().is_empty() {
+            let state = EndpointState::Ready;
+            let row = EndpointRow { state, ..row.clone() };
+            self.add_aliases(&row);
+            names.early_rows.push(row);
+        }
         let to = Pointer {
             vni: row.vni,
             service: name.clone(),
@@ -366,15 +396,23 @@ impl NameTable {
     }
 
     pub(crate) fn pointer(&self, ip: IpAddr) -> Option<&Pointer> {
-        self.reverse.get(&ip)?.first()
+        let claims = self.reverse.get(&ip)?;
+        let first = claims.first()?;
+        let service = self.services.get(&*first.service);
+        let is_container = matches!(first.form, Form::Slot(_)) && service.is_some_and(|s| s.points_to_containers);
+        let container = claims.iter().find(|to| is_container && to.form == Form::Alias);
+        container.or(Some(first))
     }
 
-    /// Whether external names are forwarded: true if any network of the view is not internal.
+    /// Whether an address lies in one of the cluster's networks.
+    pub fn is_inside(&self, ip: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(&ip))
+    }
+
+    /// Whether external names are forwarded: true unless the view has only internal networks.
     pub(crate) fn forwards(&self, view: &View) -> bool {
-        view.networks
-            .iter()
-            .filter_map(|vni| self.by_vni.get(vni))
-            .any(|n| !n.internal)
+        let mut networks = view.networks.iter().filter_map(|vni| self.by_vni.get(vni));
+        view.networks.is_empty() || networks.any(|n| !n.internal)
     }
 
     /// Whether every network of a view is in the table.

@@ -111,6 +111,11 @@ impl UpstreamQuery {
         }
     }
 
+    /// Keeps the answer from other namespaces, where the same servers' addresses may mean other servers.
+    pub fn scope_to_namespace(&mut self, id: u64) {
+        self.key.0.extend(format!(" @{id}").bytes());
+    }
+
     /// The cache key.
     pub fn key(&self) -> &UpstreamKey {
         &self.key

@@ -45,6 +45,16 @@ impl Aliases {
         Ok(())
     }
 
+    /// Checks an entry of a service's `literal_aliases`, which may have any characters.
+    pub fn check_literal(name: &str) -> Result<(), BadValue> {
+        let is_label = |label: &str| (1..=63).contains(&label.len());
+        if name.len() > MAX_NAME || !name.split('.').all(is_label) || name.bytes().any(|b| b.is_ascii_uppercase()) {
+            let why = "is not a DNS name of at most 189 characters in lower case";
+            return Err(BadValue::new("alias", name, why, "db-1"));
+        }
+        Ok(())
+    }
+
     /// Returns whether the name was present.
     pub fn remove(&mut self, name: &str) -> bool {
         let before = self.0.len();

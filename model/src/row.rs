@@ -168,6 +168,21 @@ pub fn listens(list: &[(Proto, u16)], port: (Proto, u16)) -> bool {
     list.binary_search(&port).is_ok() || may_lack()
 }
 
+/// Tells the user why ports of a task answer nobody. With `on_loopback` the task has bound them to a loopback address.
+pub fn describe_silence(ports: impl IntoIterator<Item = (Proto, u16)>, on_loopback: bool) -> String {
+    let ports: Vec<String> = ports
+        .into_iter()
+        .map(|(proto, port)| format!("{port}/{proto}"))
+        .collect();
+    match on_loopback {
+        true => format!(
+            "the listener on {} is on loopback only (bind it to 0.0.0.0)",
+            ports.join(", ")
+        ),
+        false => format!("nothing listens on {}", ports.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,13 +210,14 @@ mod tests {
             healthy: Some(false),
             ephemeral: true,
             aliases: Aliases::decode(b"a b").unwrap(),
+            loopback: [(Proto::Udp, 53)].into(),
         };
         for (body, bytes) in [
             (body(EndpointExtras::default()), bytes(1, &[])),
             (RowBody::Tombstone, vec![2]),
             (
                 body(all),
-                bytes(3, &[4, 0, 1, 7, 1, 1, 0, 2, 0, 3, 3, b'a', b' ', b'b']),
+                bytes(3, &[5, 0, 1, 7, 1, 1, 0, 2, 0, 3, 3, b'a', b' ', b'b', 4, 3, 17, 0, 53]),
             ),
         ] {
             assert_eq!(postcard::to_allocvec(&body).unwrap(), bytes);

@@ -94,7 +94,7 @@ pub struct OverlayEndpoint {
     /// Path of its namespace.
     pub netns: PathBuf,
     /// The interface's name. The first one in a namespace (`eth0`, `eth1`, `eth10`) with an address family gets that
-    /// family's default route.
+    /// family's default route; those of internal networks come last.
     pub interface: String,
     /// MAC, unique in the cluster.
     pub mac: Mac,

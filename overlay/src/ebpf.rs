@@ -85,8 +85,8 @@ pub(crate) fn tasks(
         }
     }
     for (path, mut endpoints) in by_task {
-        // Docker attaches networks in any order, so an internal one must not take the default route by chance.
-        endpoints.sort_by_key(|(_, ep, network)| (ep.shared && network.internal, ep.interface.len(), &ep.interface));
+        // Clients name networks in any order, and one ordinary network must give a way out.
+        endpoints.sort_by_key(|(_, ep, network)| (network.internal, ep.interface.len(), &ep.interface));
         let first = |v4: bool| {
             let mut able = endpoints.iter().map(|(_, ep, _)| *ep);
             able.find(|ep| ep.addresses().any(|a| a.is_ipv4() == v4))
@@ -114,7 +114,7 @@ pub(crate) fn mtu_of(network: &OverlayNetwork, node: &OverlayNode) -> u32 {
 /// How a namespace's packets leave it.
 #[derive(Clone, Copy)]
 struct DefaultRoutes {
-    /// Network whose device has the default route for IPv4: the first that has it.
+    /// Network whose device has the default route for IPv4: the first that has it, internal ones last.
     v4: Option<model::Vni>,
     /// The same for IPv6.
     v6: Option<model::Vni>,

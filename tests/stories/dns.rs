@@ -112,7 +112,14 @@ fn a_namespace_made_by_hand(n1: &Host) -> anyhow::Result<()> {
     ensure!(seen.stdout.lines().count() == 1, "web in t9: {}", seen.stdout);
 
     n1.make_netns("t10")?;
-    n1.serve_in_netns("t10", "taken", &["lab-tool", "names", "--listen", "127.0.0.11:53"])?;
+    for port in [53, 60] {
+        let listen = format!("127.0.0.11:{port}");
+        n1.serve_in_netns(
+            "t10",
+            &format!("taken{port}"),
+            &["lab-tool", "names", "--listen", &listen],
+        )?;
+    }
     n1.netctl("endpoint add t10 --netns /run/netns/t10 --network app")?
         .ok()?;
     for verb in ["endpoint inspect t10", "status -o json"] {

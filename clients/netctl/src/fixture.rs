@@ -153,6 +153,7 @@ fn backend(slot: u64, state: EndpointState, why: Option<&str>) -> BackendView {
         in_use: why.is_none(),
         why: why.map(str::to_owned),
         listening: vec![(Proto::Tcp, 8080)],
+        loopback: Default::default(),
         silent: Default::default(),
     }
 }

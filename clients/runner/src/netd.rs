@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use model::{
     ApiError, EndpointId,
-    api::{EndpointCreate, EndpointDrain, EndpointView},
+    api::{EndpointCreate, EndpointDns, EndpointDrain, EndpointView},
 };
 use netd_client::Client;
 use tokio::{
@@ -49,6 +49,12 @@ impl Netd {
         let _turn = turn.lock().await;
         let _room = self.room.acquire().await;
         self.client.put(&format!("/v1/endpoints/{id}"), body).await
+    }
+
+    pub(crate) async fn set_dns(&self, id: &EndpointId, body: &EndpointDns) -> Result<(), ApiError> {
+        let _room = self.room.acquire().await;
+        let path = format!("/v1/endpoints/{id}/dns");
+        self.client.put::<EndpointView>(&path, body).await.map(drop)
     }
 
     pub(crate) async fn detach(&self, turn: Turn, id: &EndpointId) -> Result<(), ApiError> {

@@ -49,3 +49,56 @@ fn aliases_stay_on_their_network_yield_to_services_and_leave_nothing_behind() {
     rows.iter().for_each(|row| names.remove_aliases(row));
     assert_eq!(names, table());
 }
+
+fn first_answer(names: &NameTable, name: &str, qtype: RecordType) -> Option<String> {
+    let mut question = query("x.", qtype, None);
+    let labels = name
+        .split('.')
+        .flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
+    question.splice(12..15, labels);
+    let reply = ask(names, &view(&[APP]), &question, Transport::Udp, 0)?;
+    Some(reply.answers.first()?.data.to_string())
+}
+
+#[test]
+fn a_tasks_own_names_follow_its_service() {
+    let web: model::Name = "web".parse().unwrap();
+    for (is_swarms, early, state, address, reverse) in [
+        (false, false, EndpointState::Ready, Some("10.77.1.7"), "7.web.app."),
+        (true, false, EndpointState::Ready, Some("10.77.1.7"), "web.7.run.app."),
+        (true, false, EndpointState::Starting, None, "7.web.app."),
+        (false, true, EndpointState::Starting, Some("10.77.1.7"), "7.web.app."),
+    ] {
+        let mut intent = intent();
+        let spec = &mut intent.services.get_mut(&web).unwrap().spec;
+        spec.run_mut().image = Some("web:1".into());
+        (spec.ports_optional, spec.monitor_overlaps, spec.names_before_ready) = (is_swarms, is_swarms, early);
+        let mut row = endpoint(APP, "web", Some(7), 7, state);
+        row.extras.aliases = vec!["web.7.run".to_owned(), "mq7".to_owned()].try_into().unwrap();
+        let mut names = NameTable::new(&intent, [&row]);
+        for name in ["mq7.", "mq7.app.", "web.7.run.", "web.7.run.app."] {
+            assert_eq!(first_answer(&names, name, RecordType::A).as_deref(), address, "{name}");
+        }
+        let pointer = first_answer(&names, "7.1.77.10.in-addr.arpa.", RecordType::PTR);
+        assert_eq!(pointer.as_deref(), Some(reverse));
+
+        names.remove_aliases(&row);
+        names.follow(&intent, &[web.clone()].into(), []);
+        assert_eq!(names, NameTable::new(&intent, []));
+    }
+}
+
+#[test]
+fn a_star_in_an_alias_matches_only_itself() {
+    let mut intent = intent();
+    let spec = &mut intent
+        .services
+        .get_mut(&"web".parse::<model::Name>().unwrap())
+        .unwrap()
+        .spec;
+    spec.fields.literal_aliases = [("app".parse().unwrap(), ["*.example.test".to_owned()].into())].into();
+    let names = NameTable::new(&intent, []);
+    let answer = |name| first_answer(&names, name, RecordType::A);
+    assert_eq!(answer("*.example.test.").as_deref(), Some("10.77.0.2"));
+    assert_eq!(answer("www.example.test."), None);
+}

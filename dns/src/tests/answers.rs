@@ -100,7 +100,7 @@ fn names_of_services() {
         (&secret, "web.app.", A, "NXDOMAIN"),
         (&secret, "com.", DS, "NXDOMAIN"),
         (&secret, ".", NS, "-"),
-        (&none, "example.com.", A, "NXDOMAIN"),
+        (&none, "example.com.", A, ">"),
         (&view(&[9999]), "example.com.", A, "ServFail"),
         (&view(&[9999, SECRET]), "example.com.", A, "ServFail"),
         (&app, "web.", ANY, "Refused"),

@@ -8,6 +8,10 @@ pub const ABI: u32 = 1;
 /// `SO_MARK` of a listener whose netd keeps the table current. The program yields to any other listener.
 pub const KEEPER_MARK: u32 = 0x6b00_0000 | ABI;
 
+/// netd listens on this port in a task's namespace, which leaves port 53 to the task. IANA has not assigned it, and no
+/// client gets it as its source port.
+pub const LISTENER_PORT: u16 = 60;
+
 /// Entries of the map `names`.
 pub const MAX_NAMES: usize = 262_144;
 /// Entries of the map `views`.

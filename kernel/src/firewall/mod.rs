@@ -10,6 +10,7 @@
 //! A [`Firewall`] refuses a foreign table or chain that has one of netd's names. [`Firewall::changed`] detects foreign
 //! changes to netd's rules, and the next [`Firewall::apply`] repairs them.
 
+pub mod dns_port;
 pub(crate) mod ebpf_table;
 mod error;
 pub mod foreign_chains;

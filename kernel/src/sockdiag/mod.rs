@@ -130,14 +130,27 @@ fn associations(ports: &BTreeSet<(Proto, u16)>) -> usize {
     all.iter().filter(of).count()
 }
 
-/// The ports of [`listeners`]. Call it in an endpoint's namespace.
-pub fn listening_ports() -> Result<BTreeSet<(Proto, u16)>, SockDiagError> {
-    let usable = |l: &Listener| !l.at.ip().is_loopback();
-    Ok(listeners()?
-        .iter()
-        .filter(|l| usable(l))
-        .map(|l| (l.proto, l.at.port()))
-        .collect())
+/// The ports of [`listeners`], by who can reach them.
+#[derive(Debug, Default)]
+pub struct ListeningPorts {
+    pub reachable: BTreeSet<(Proto, u16)>,
+    /// Those that are bound to loopback addresses alone.
+    pub loopback: BTreeSet<(Proto, u16)>,
+}
+
+/// Call it in an endpoint's namespace. Skips the sockets on `resolver`, which are netd's or Docker's.
+pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
+    let mut ports = ListeningPorts::default();
+    for listener in listeners()?.iter().filter(|l| l.at.ip() != resolver) {
+        // Java binds 127.0.0.1 as a mapped address.
+        let kind = match listener.at.ip().to_canonical().is_loopback() {
+            true => &mut ports.loopback,
+            false => &mut ports.reachable,
+        };
+        kind.insert((listener.proto, listener.at.port()));
+    }
+    ports.loopback.retain(|port| !ports.reachable.contains(port));
+    Ok(ports)
 }
 
 /// The remote address in `struct inet_diag_msg`.
@@ -268,9 +281,12 @@ mod tests {
             let connected = UdpSocket::bind("127.0.0.1:9999").unwrap();
             connected.connect("127.0.0.1:5353").unwrap();
             let client = TcpStream::connect("127.0.0.1:8080").unwrap();
-            let ports = listening_ports().unwrap();
+            let resolver = Ipv4Addr::new(127, 0, 0, 11);
+            let further = ["[::ffff:127.0.0.1]:8083", "127.0.0.11:53"].map(|at| TcpListener::bind(at).unwrap());
+            let ports = listening_ports(resolver).unwrap();
+            assert_eq!(ports.loopback, [(Proto::Tcp, 8082), (Proto::Tcp, 8083)].into());
             assert_eq!(
-                ports,
+                ports.reachable,
                 [(Proto::Tcp, 8080), (Proto::Tcp, 8081), (Proto::Udp, 5353)].into()
             );
             let holder = holders(Proto::Tcp, 8082).unwrap();
@@ -290,13 +306,13 @@ mod tests {
             let near = client.local_addr().unwrap().port();
             assert_eq!(
                 ports_in_use().unwrap(),
-                [5353, 8080, 8081, 8082, 9999, near].into(),
+                [53, 5353, 8080, 8081, 8082, 8083, 9999, near].into(),
                 "also the near ends of connections"
             );
-            drop((all, six, own, udp, connected, client));
+            drop((all, six, own, udp, connected, client, further));
             // A child of another test holds copies of the sockets between fork and exec.
             let until = std::time::Instant::now() + std::time::Duration::from_secs(5);
-            while !listening_ports().unwrap().is_empty() {
+            while !listening_ports(resolver).unwrap().reachable.is_empty() {
                 assert!(std::time::Instant::now() < until, "closed sockets still listen");
             }
         })

@@ -1,5 +1,6 @@
 //! Requests and answers about endpoints, those of this node and those of the whole cluster.
 
+use std::net::IpAddr;
 use std::net::Ipv4Addr;
 use std::net::Ipv6Addr;
 
@@ -32,7 +33,7 @@ pub struct EndpointCreate {
     #[serde(default)]
     pub slot: Option<u32>,
     /// Further networks. On each of them the namespace gets an endpoint `ID.NETWORK`, which is created, drained and
-    /// removed together with this one. The default route uses `network`.
+    /// removed together with this one. The default route uses the first network that is not internal.
     #[serde(default)]
     pub further: Vec<Name>,
     /// Share of new flows. Default: 1, or the present weight if the endpoint exists.
@@ -74,6 +75,15 @@ pub struct Reservation {
 pub struct EndpointAliases {
     /// Replaces the endpoint's DNS names.
     pub aliases: Aliases,
+}
+
+/// `PUT /v1/endpoints/ID/dns`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EndpointDns {
+    /// Servers for the names that are not the cluster's. Empty means the host's resolvers.
+    pub servers: Vec<IpAddr>,
 }
 
 /// `PUT /v1/endpoints/ID/health`.

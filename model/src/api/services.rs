@@ -106,16 +106,17 @@ impl ServiceView {
         for b in there {
             let (_, unit) = b.unit(&self.name);
             for port in &b.silent {
-                silent.entry(*port).or_default().insert(unit.clone());
+                let key = (b.loopback.contains(port), *port);
+                silent.entry(key).or_default().insert(unit.clone());
             }
             all.insert(unit);
         }
-        let mut by_tasks = BTreeMap::<_, Vec<String>>::new();
-        for ((proto, port), tasks) in silent {
-            by_tasks.entry(tasks).or_default().push(format!("{port}/{proto}"));
+        let mut by_tasks = BTreeMap::<_, Vec<_>>::new();
+        for ((on_loopback, port), tasks) in silent {
+            by_tasks.entry((tasks, on_loopback)).or_default().push(port);
         }
-        let told = by_tasks.into_iter().map(|(tasks, ports)| {
-            let text = format!("nothing listens on {}", ports.join(", "));
+        let told = by_tasks.into_iter().map(|((tasks, on_loopback), ports)| {
+            let text = crate::row::describe_silence(ports, on_loopback);
             let first: Vec<&str> = tasks.iter().map(EndpointId::as_str).take(3).collect();
             match tasks.len() {
                 n if n == all.len() => text,
@@ -164,10 +165,13 @@ pub struct BackendView {
     pub why: Option<String>,
     /// Ports that its task listens on.
     pub listening: Vec<(Proto, u16)>,
-    /// Target ports of published ports that nothing listens on. Each published port starts to work when its listener
-    /// does.
+    /// Target ports of published ports that nothing listens on. They get new flows only while no other backend listens
+    /// there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub silent: BTreeSet<(Proto, u16)>,
+    /// Those of `silent` that its task has bound to a loopback address.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub loopback: BTreeSet<(Proto, u16)>,
 }
 
 impl BackendView {
@@ -342,6 +346,7 @@ mod tests {
             why: None,
             listening: Vec::new(),
             silent: silent.iter().map(|p| (Proto::Tcp, *p)).collect(),
+            loopback: [(Proto::Tcp, 9000)].into(),
         };
         use EndpointState::{Draining, Ready, Starting};
         let mut view = ServiceView {
@@ -369,6 +374,10 @@ mod tests {
         assert_eq!(
             why([(Ready, &[443]), (Ready, &[80, 443]), (Draining, &[80])], None),
             "nothing listens on 443/tcp; nothing listens on 80/tcp in shop.2"
+        );
+        assert_eq!(
+            why([(Ready, &[443, 9000]); 3], None),
+            "nothing listens on 443/tcp; the listener on 9000/tcp is on loopback only (bind it to 0.0.0.0)"
         );
         let starting: [(_, &[u16]); 3] = [(Ready, &[]), (Starting, &[80]), (Ready, &[])];
         assert_eq!(why(starting, None), "nothing listens on 80/tcp in shop.2");

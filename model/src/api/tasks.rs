@@ -248,7 +248,7 @@ pub struct Assignment {
     pub service: Name,
     /// Slot of the service that it fills.
     pub slot: u32,
-    /// Networks to attach it to. The default route uses the first one.
+    /// Networks to attach it to. The default route uses the first one that is not internal.
     pub networks: Vec<Name>,
     /// Networks of the node's Docker that its container joins too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

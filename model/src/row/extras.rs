@@ -1,11 +1,11 @@
 //! Facts of an endpoint that came after the first release, and their form in a row: a list of tagged fields.
 
-use std::str::FromStr;
+use std::{collections::BTreeSet, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
 use crate::aliases::Aliases;
-use crate::ids::BadValue;
+use crate::ids::{BadValue, Proto};
 
 /// An endpoint's share of its service's new flows, 0 to 100. With 0 it keeps its established flows only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +65,9 @@ pub struct EndpointExtras {
     /// Its own DNS names on its network.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub aliases: Aliases,
+    /// Targets of published ports on which it listens on a loopback address only; at most 8.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub loopback: BTreeSet<(Proto, u16)>,
 }
 
 /// A tag and its value. Readers skip unknown tags, so a new field breaks no node from release 0.2 on.
@@ -74,8 +77,12 @@ const WEIGHT: u16 = 0;
 const HEALTHY: u16 = 1;
 const EPHEMERAL: u16 = 2;
 const ALIASES: u16 = 3;
+const LOOPBACK: u16 = 4;
 
 impl EndpointExtras {
+    /// Most ports in `loopback`. The largest row must still fit into one datagram.
+    pub const MAX_LOOPBACK: usize = 8;
+
     pub fn is_empty(&self) -> bool {
         *self == EndpointExtras::default()
     }
@@ -86,12 +93,14 @@ impl EndpointExtras {
             healthy,
             ephemeral,
             aliases,
+            loopback,
         } = self;
         let fields = [
             (*weight != Weight::default()).then(|| (WEIGHT, vec![weight.0])),
             healthy.map(|healthy| (HEALTHY, vec![healthy.into()])),
             ephemeral.then(|| (EPHEMERAL, Vec::new())),
             aliases.encode().map(|names| (ALIASES, names)),
+            (!loopback.is_empty()).then(|| (LOOPBACK, loopback.iter().flat_map(encode_port).collect())),
         ];
         fields.into_iter().flatten().collect()
     }
@@ -104,10 +113,21 @@ impl EndpointExtras {
                 (HEALTHY, &[healthy @ 0..=1]) => extras.healthy = Some(healthy == 1),
                 (EPHEMERAL, []) => extras.ephemeral = true,
                 (ALIASES, names) => extras.aliases = Aliases::decode(names).ok_or("an alias is invalid")?,
+                (LOOPBACK, ports) => extras.loopback = ports.as_chunks().0.iter().filter_map(decode_port).collect(),
                 (WEIGHT | HEALTHY | EPHEMERAL, _) => return Err("a field of an endpoint has an invalid value"),
                 _ => {}
             }
         }
         Ok(extras)
     }
+}
+
+fn encode_port((proto, port): &(Proto, u16)) -> [u8; 3] {
+    let [high, low] = port.to_be_bytes();
+    [proto.number(), high, low]
+}
+
+fn decode_port(&[number, high, low]: &[u8; 3]) -> Option<(Proto, u16)> {
+    let mut known = [Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter();
+    Some((known.find(|p| p.number() == number)?, u16::from_be_bytes([high, low])))
 }

@@ -149,6 +149,9 @@ json! {
         /// How the delay between restarts develops. Default: `constant` for a service from Docker's API, else `double`.
         #[since(0, 3)]
         pub restart_backoff: Option<super::RestartBackoff>,
+        /// By network, the aliases that `aliases` cannot hold, such as `*.example.org`. Each matches only itself.
+        #[since(0, 3)]
+        pub literal_aliases: BTreeMap<Name, BTreeSet<String>>,
     }
 }
 

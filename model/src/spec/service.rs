@@ -81,7 +81,7 @@ pub struct ServiceSpec {
     /// use ready tasks only.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub names_before_ready: bool,
-    /// Whether a task is ready without listening on a published port. Each port still waits for its listener.
+    /// Whether a task is ready without listening on a published port. Each port still prefers the tasks that listen.
     #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub ports_optional: bool,
     /// Whether the next batch of an update starts after a second, while earlier ones are still being watched.

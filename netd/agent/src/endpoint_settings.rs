@@ -1,8 +1,10 @@
-//! Shows attached endpoints, and changes their health, weight and aliases.
+//! Shows attached endpoints, and changes their health, weight, aliases and DNS servers.
+
+use std::net::IpAddr;
 
 use cluster::view::{Release, known_to_all};
 use model::{
-    ApiError, EndpointId,
+    ApiError, Code, EndpointId,
     api::EndpointView,
     row::{Aliases, EndpointExtras, Weight},
 };
@@ -11,6 +13,9 @@ use crate::{
     Agent,
     endpoints::{Endpoint, endpoint_mac, not_found},
 };
+
+/// Most DNS servers of an endpoint. A query may wait for each in turn.
+const MAX_DNS_SERVERS: usize = 32;
 
 impl Agent {
     pub fn endpoint_views(&self) -> Vec<EndpointView> {
@@ -63,6 +68,24 @@ impl Agent {
             known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
         }
         self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())
+    }
+
+    /// Returns once the endpoint's queries for foreign names go to these servers.
+    pub async fn set_dns(&self, id: &EndpointId, servers: &[IpAddr]) -> Result<EndpointView, ApiError> {
+        if servers.len() > MAX_DNS_SERVERS {
+            let message = format!("endpoint {id} cannot have {} DNS servers", servers.len());
+            return Err(ApiError::new(
+                Code::Invalid,
+                message,
+                format!("at most {MAX_DNS_SERVERS}"),
+            ));
+        }
+        let differs = self.endpoints.require_primary(id)?.dns != servers;
+        let view = self.change_endpoint(id, |e| e.dns = servers.to_vec())?;
+        if differs {
+            self.names.sync_namespaces(&self.endpoints).await;
+        }
+        Ok(view)
     }
 
     /// Refuses a weight that some node would not honour.

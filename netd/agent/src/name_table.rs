@@ -97,9 +97,13 @@ pub fn served_namespaces(
             address: if e.docker { ADDRESS } else { address },
             servers: e.dns.clone(),
             docker: e.docker,
+            host_stands_in: !e.follows_swarm,
         };
         let (_, view) = out.entry(&e.netns).or_insert((namespace, dns::View::default()));
-        view.networks.push(e.vni);
+        // Under Swarm, a service without a network resolves no other.
+        if !(e.follows_swarm && e.primary.is_none() && e.network.as_str() == "default") {
+            view.networks.push(e.vni);
+        }
     }
     out.into_values().collect()
 }

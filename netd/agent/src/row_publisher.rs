@@ -138,7 +138,16 @@ impl RowPublisher<'_> {
 
     /// The extras for a row; none while a node might not be able to read them.
     fn row_extras(&self, id: &EndpointId, e: &Endpoint, gate: &ExtrasGate) -> EndpointExtras {
+        let intent = self.view.intent();
+        let published = if e.loopback.is_empty() {
+            BTreeSet::new()
+        } else {
+            e.published(&intent)
+        };
+        let loopback = e.loopback.intersection(&published).copied();
         let extras = EndpointExtras {
+            aliases: e.all_names(),
+            loopback: loopback.take(EndpointExtras::MAX_LOOPBACK).collect(),
             // The state already shows a task's passed health check.
             healthy: e.healthy.filter(|healthy| !healthy).or(e.extras.healthy),
             ..e.extras.clone()
@@ -146,7 +155,6 @@ impl RowPublisher<'_> {
         if extras.is_empty() {
             return extras;
         }
-        let intent = self.view.intent();
         let facts = self.view.facts();
         let last = facts
             .rows

@@ -4,8 +4,8 @@ use axum::extract::{Path, State};
 use model::{
     Code, EndpointId, Name,
     api::{
-        EndpointAliases, EndpointCreate, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved, EndpointView,
-        EndpointWeight, Reservation,
+        EndpointAliases, EndpointCreate, EndpointDns, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved,
+        EndpointView, EndpointWeight, Reservation,
     },
 };
 
@@ -87,6 +87,15 @@ pub(crate) async fn weight(
 ) -> Result<Answer<EndpointView>, Fail> {
     let id: EndpointId = segment(path)?;
     Ok(Answer(d.cluster()?.set_weight(&id, req.weight)?))
+}
+
+pub(crate) async fn dns(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<EndpointDns>,
+) -> Result<Answer<EndpointView>, Fail> {
+    let id: EndpointId = segment(path)?;
+    Ok(Answer(d.cluster()?.set_dns(&id, &req.servers).await?))
 }
 
 pub(crate) async fn aliases(

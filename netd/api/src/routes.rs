@@ -44,6 +44,7 @@ const FEATURES: &[&str] = &[
     "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
     "watch-revisions",
     "advertise", "docker-networks", "ca-key",
+    "endpoint-dns", "literal-aliases",
 ];
 
 #[rustfmt::skip]
@@ -151,6 +152,7 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::health, "Report its health"),
         route("PUT /v1/endpoints/{id}/weight", Here, Operate, endpoints::weight, "Set its share of new flows"),
         route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
+        route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::dns, "Set its servers for foreign names"),
         route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
     ]
 }

@@ -70,7 +70,17 @@ impl Plan {
             let port = service.map(|(_, service)| service).zip(port);
             (wanted && near).then(|| Candidate::new(view, e, SocketAddr::new(address, to.port()), port))
         };
-        let candidates: Vec<_> = view.endpoints().filter_map(candidate).collect();
+        let mut candidates: Vec<_> = view.endpoints().filter_map(candidate).collect();
+        // As in the balancer, a missing listener counts only while another candidate has one.
+        if candidates
+            .iter()
+            .any(|(c, silence)| c.out.is_none() && silence.is_none())
+        {
+            for (candidate, silence) in &mut candidates {
+                candidate.out = candidate.out.take().or(silence.take());
+            }
+        }
+        let candidates: Vec<_> = candidates.into_iter().map(|(candidate, _)| candidate).collect();
         let nodes = candidates.iter().map(|c| c.node).chain(entry).chain(source.node());
         let own = view.networks_of(&source);
         let named = service
@@ -115,13 +125,15 @@ impl Plan {
 }
 
 impl Candidate {
+    /// Also describes the missing listener, if the endpoint has none on the port's target.
     fn new(
         view: View<'_>,
         e: EndpointFact<'_>,
         mut address: SocketAddr,
         port: Option<(&Service, &PublishedPort)>,
-    ) -> Candidate {
+    ) -> (Candidate, Option<String>) {
         let mut out = view::out_because(view.intent, view.facts, e);
+        let mut silence = None;
         if let Some((service, port)) = port {
             let (proto, target) = (
                 port.spec.proto,
@@ -129,19 +141,20 @@ impl Candidate {
             );
             address.set_port(target);
             if !listens(&e.row.listening, (proto, target)) {
-                out.get_or_insert_with(|| format!("nothing listens on {target}/{proto}"));
+                silence = view::nothing_listens(e.row, [(proto, target)]);
             }
         }
         if e.row.extras.weight.get() == 0 {
             out.get_or_insert_with(|| "weight 0".to_owned());
         }
-        Candidate {
+        let candidate = Candidate {
             node: e.node,
             id: e.id.clone(),
             vni: e.row.vni,
             address,
             out,
-        }
+        };
+        (candidate, silence)
     }
 }
 

@@ -111,6 +111,7 @@ def run_service():
     call("PUT /v1/endpoints/web.1/health", {"healthy": True})
     call("PUT /v1/endpoints/web.1/weight", {"weight": 2})
     call("PUT /v1/endpoints/web.1/aliases", {"aliases": ["first"]})
+    call("PUT /v1/endpoints/web.1/dns", {"servers": []})
     call("POST /v1/trace", {"from": "web.1", "to": "n1", "port": 9})
     call("POST /v1/trace/steps", {"content": {"addresses": {}}})
     call("POST /v1/networks/app/reservations")

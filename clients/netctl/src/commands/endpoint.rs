@@ -71,7 +71,8 @@ pub(crate) struct Add {
     id: Option<EndpointId>,
     #[command(flatten)]
     target: Target,
-    /// Network to attach to; may be repeated. The first provides the default route; each further one adds an endpoint
+    /// Network to attach to; may be repeated. The first that is not internal provides the default route;
+    /// each further one adds an endpoint
     /// named ID.NETWORK.
     #[arg(long = "network", required = true, value_name = "NAME")]
     networks: Vec<Name>,

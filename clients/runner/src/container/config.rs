@@ -176,7 +176,7 @@ impl ContainerStart {
         let run = &self.order.task.run;
         let mut mounts: Vec<Value> = run.mounts.iter().filter(|m| !m.exec).map(mount).collect();
         let files = [
-            (&*self.resolv_conf, "/etc/resolv.conf", true),
+            (&*self.resolv_conf, "/etc/resolv.conf", run.read_only),
             (hosts, "/etc/hosts", run.read_only),
         ];
         for (source, target, read_only) in files {

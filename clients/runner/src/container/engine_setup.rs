@@ -150,7 +150,7 @@ impl EngineSetup {
 }
 
 /// The process behind the socket. With socket activation that is systemd, so the pid file comes next.
-async fn dockerd_pid(socket: &Path) -> Option<Pid> {
+pub(super) async fn dockerd_pid(socket: &Path) -> Option<Pid> {
     let peer = UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid();
     let filed = fs::read_to_string(socket.with_extension("pid")).ok();
     let mut pids = peer.into_iter().chain(filed.and_then(|text| text.trim().parse().ok()));

@@ -9,6 +9,7 @@ mod config;
 mod description;
 mod docker_networks;
 mod engine;
+mod engine_dns;
 mod engine_events;
 mod engine_setup;
 mod exit;

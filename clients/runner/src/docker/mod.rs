@@ -110,6 +110,10 @@ impl Docker {
         Docker { api, ..self.clone() }
     }
 
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
+    }
+
     /// Whether this host has an engine, running or not.
     pub(crate) fn is_installed(&self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();

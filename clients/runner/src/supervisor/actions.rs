@@ -22,8 +22,19 @@ impl Supervisor {
         let (id, turn) = (id.clone(), slot.turn.clone());
         match action {
             TaskAction::Attach(body) => {
+                let engine = self.engine.clone();
+                let run = slot
+                    .task
+                    .current_run()
+                    .filter(|run| run.image.is_some() && !run.host_network)
+                    .cloned();
                 tokio::spawn(async move {
-                    let answer = netd.attach(turn, &id, &body).await;
+                    let mut answer = netd.attach(turn, &id, &body).await;
+                    if let (Ok(view), Some(run)) = (&mut answer, run)
+                        && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
+                    {
+                        answer = Err(e);
+                    }
                     let answer = answer.map(Box::new).map_err(|e| e.message);
                     send(&sender, SupervisorMessage::Attached(id, answer)).await;
                 });

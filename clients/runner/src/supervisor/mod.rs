@@ -256,7 +256,10 @@ impl Supervisor {
         let on_host = slot.order.as_ref().is_some_and(|order| order.task.run.host_network);
         let same = on_host || !slot.process.as_ref().is_some_and(elsewhere);
         let text = files::resolv_conf(&view.resolv_conf, &slot.own().run);
-        if let Err(e) = self.store.save_resolv_conf(id, &text) {
+        // A container may have edited its file.
+        if slot.container.is_none()
+            && let Err(e) = self.store.save_resolv_conf(id, &text)
+        {
             return self.feed(id, TaskEvent::NotAttached(format!("its resolv.conf: {e}")));
         }
         self.feed(id, TaskEvent::Attached { same });

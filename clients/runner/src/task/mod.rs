@@ -329,6 +329,11 @@ impl Task {
         }
     }
 
+    /// The settings of the task that is being attached, started or watched.
+    pub(crate) fn current_run(&self) -> Option<&model::spec::RunSpec> {
+        self.current.as_ref().map(|order| &*order.task.run)
+    }
+
     /// `false`: there is no network to attach to.
     fn attach(&mut self, out: &mut Vec<TaskAction>) -> bool {
         let Some(order) = &self.current else {

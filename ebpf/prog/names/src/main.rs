@@ -11,7 +11,7 @@ mod query;
 mod reply;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use ebpf_abi::names::{KEEPER_MARK, NameEntry, NameKey};
+use ebpf_abi::names::{KEEPER_MARK, LISTENER_PORT, NameEntry, NameKey};
 
 use crate::{
     packet::{Headers, NEXT, PORT, Packet},
@@ -33,7 +33,10 @@ fn answer(packet: Packet) -> Option<i32> {
     if headers.destination != view.address || (!is_dns_port && view.any_port == 0) || view.retired != 0 {
         return None;
     }
-    let listener = packet.listener_mark(&headers);
+    let listener = match packet.listener_mark(&headers, LISTENER_PORT.to_be()) {
+        None => packet.listener_mark(&headers, PORT),
+        found => found,
+    };
     if listener.is_some_and(|mark| mark != KEEPER_MARK) {
         // The table ages from now on, so it must not return when this listener ends.
         view.retired = 1;

@@ -84,17 +84,18 @@ impl Packet {
         is_whole.then_some(())
     }
 
-    /// The mark of the socket on port 53 of the destination, if there is one.
+    /// The mark of the socket that is bound to the destination and `port`. A task's own server on 0.0.0.0 does not count.
     #[inline(always)]
-    pub(crate) fn listener_mark(self, headers: &Headers) -> Option<u32> {
-        let ports = u32::from(headers.source_port) | u32::from(PORT) << 16;
+    pub(crate) fn listener_mark(self, headers: &Headers, port: u16) -> Option<u32> {
+        let ports = u32::from(headers.source_port) | u32::from(port) << 16;
         let mut tuple = [headers.source, headers.destination, ports];
         // SAFETY: the tuple has the 12 bytes of IPv4. The socket is released after its only use.
         unsafe {
             let socket = bpf_sk_lookup_udp(self.0.cast(), tuple.as_mut_ptr().cast(), 12, BPF_F_CURRENT_NETNS, 0);
-            let mark = socket.as_ref()?.mark;
+            let found = socket.as_ref()?;
+            let (mark, address) = (found.mark, found.src_ip4);
             bpf_sk_release(socket.cast());
-            Some(mark)
+            (address != 0).then_some(mark)
         }
     }
 

@@ -62,6 +62,17 @@ pub(in crate::firewall) fn owned_table(table: &str, name: &str, chain: &NftChain
     out
 }
 
+/// Creates a table without sets. With `replaces` it deletes the table of that name first.
+pub(in crate::firewall) fn plain_table(table: &str, replaces: bool, chains: &[(&str, NftChain)]) -> Vec<Part> {
+    let mut out = Vec::from_iter(replaces.then(|| delete_table(table)));
+    out.push(new_table(table));
+    for (name, chain) in chains {
+        out.push(new_chain(table, name, chain));
+        out.extend(chain.rules.iter().map(|r| new_rule(table, name, r)));
+    }
+    out
+}
+
 /// Changes only set elements.
 pub(super) fn elements(changes: &[SetChange], table: &NftTable) -> Vec<Part> {
     let mut out = Vec::new();
@@ -178,6 +189,7 @@ pub(super) fn new_rule(table: &str, chain: &str, rule: &NftRule) -> Part {
         Expression::Source(..) | Expression::Destination(..) => Some(("CONFIG_NFT_NAT", "nft_nat")),
         Expression::WayBack(_) | Expression::DestinationType(_) => Some(("CONFIG_NFT_FIB_INET", "nft_fib_inet")),
         Expression::NoTrack | Expression::Flow(..) => Some(("CONFIG_NFT_CT", "nft_ct")),
+        Expression::Socket(..) => Some(("CONFIG_NFT_SOCKET", "nft_socket")),
         _ => None,
     });
     (p.option, p.module) = needs.unwrap_or(("CONFIG_NF_TABLES", "nf_tables"));

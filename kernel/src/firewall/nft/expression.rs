@@ -2,7 +2,7 @@
 
 use mesh::lower::ipvs::{
     Family,
-    rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, Register, Verdict},
+    rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, Register, SocketKey, Verdict},
 };
 
 use crate::netlink::Writer;
@@ -85,6 +85,22 @@ pub(super) fn expression(w: &mut Writer, e: &Expression) {
                 Header::Transport => 2,
             };
             w.be32(1, register(*to)).be32(2, base).be32(3, *offset).be32(4, *length);
+        }),
+        // NFTA_PAYLOAD_SREG 5, _CSUM_FLAGS 8. With NFT_PAYLOAD_L4CSUM_PSEUDOHDR 1 the kernel finds the checksum itself.
+        Expression::SetPort(offset, from) => named(w, "payload", |w| {
+            w.be32(5, register(*from))
+                .be32(2, 2)
+                .be32(3, *offset)
+                .be32(4, 2)
+                .be32(8, 1);
+        }),
+        // NFTA_SOCKET_KEY 1, _DREG 2.
+        Expression::Socket(key, to) => named(w, "socket", |w| {
+            let key = match key {
+                SocketKey::Transparent => 0,
+                SocketKey::Wildcard => 2,
+            };
+            w.be32(1, key).be32(2, register(*to));
         }),
         // NFTA_BITWISE_SREG 1, _DREG 2, _LEN 3, _MASK 4, _XOR 5.
         Expression::And(at, mask) => named(w, "bitwise", |w| {

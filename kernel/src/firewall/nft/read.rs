@@ -59,6 +59,21 @@ fn list(
     Ok(answers)
 }
 
+/// The comments of the rules of an `inet` table, in order. `None` if there is no such table.
+pub(in crate::firewall) fn rule_comments(
+    socket: &mut Socket,
+    table: &str,
+) -> Result<Option<Vec<String>>, FirewallError> {
+    match socket.get(&request(kind::GET_TABLE, 0, |w| _ = w.string(1, table))) {
+        Ok(_) => {}
+        Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
+        Err(e) => return Err(failed("the table")(e)),
+    }
+    let rules = list(socket, INET, kind::GET_RULE, table, None).map_err(failed("rules"))?;
+    let comment = |rule| attrs(rule).get(7).and_then(comment_of).unwrap_or_default().to_owned();
+    Ok(Some(rules.iter().map(comment).collect()))
+}
+
 /// Reads table `inet netd`, if it exists.
 pub(super) fn table(socket: &mut Socket, unmarked: Unmarked) -> Result<Option<ObservedNftTable>, FirewallError> {
     let ours = match socket.get(&request(kind::GET_TABLE, 0, name_table)) {

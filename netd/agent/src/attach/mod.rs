@@ -102,6 +102,9 @@ impl Agent {
                     origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
                     listening: Default::default(),
                     served: false,
+                    loopback: Default::default(),
+                    names: Default::default(),
+                    follows_swarm: request::follows_swarm(&self.intent(), &req),
                     attached: false,
                     problem: None,
                 };

@@ -110,6 +110,12 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
     Some(spec.run.as_ref()?.dns.clone())
 }
 
+/// Whether the request is for a task whose names follow Swarm's rules.
+pub(super) fn follows_swarm(intent: &Intent, req: &EndpointCreate) -> bool {
+    let service = req.service.as_ref().and_then(|name| intent.services.get(name));
+    req.slot.is_some() && service.is_some_and(|service| dns::follows_swarm(&service.spec))
+}
+
 /// Identifies the process that a request names.
 pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointProcess>, ApiError> {
     if !req.ephemeral {

@@ -7,7 +7,6 @@ use dns::{
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -18,7 +17,6 @@ use std::{
 
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::{
-    net::{TcpStream, UdpSocket},
     sync::{OnceCell, Semaphore},
     time::timeout,
 };
@@ -26,6 +24,7 @@ use tokio::{
 use super::{
     cache::Cache,
     framing::{read, write},
+    own_servers::Resolver,
     resolv_conf::ResolvConf,
     resolvers::Resolvers,
     stats::Counters,
@@ -160,11 +159,14 @@ impl DnsForwarder {
     pub(super) async fn resolve(
         &self,
         mut query: UpstreamQuery,
-        servers: &[IpAddr],
+        servers: &[Resolver],
         stats: &Counters,
         out: &mut Vec<u8>,
     ) {
-        query.scope_to(servers);
+        query.scope_to(&Vec::from_iter(servers.iter().map(|server| server.address.ip())));
+        if let Some(netns) = servers.iter().find_map(|server| server.netns.as_ref()) {
+            query.scope_to_namespace(netns.id().inode);
+        }
         let now = Instant::now();
         let cached = lock(&self.cache).get(query.key(), now);
         if let Some((answer, age)) = cached {
@@ -183,7 +185,7 @@ impl DnsForwarder {
     async fn ask_shared(
         &self,
         query: &UpstreamQuery,
-        servers: &[IpAddr],
+        servers: &[Resolver],
         stats: &Counters,
     ) -> Option<Arc<UpstreamAnswer>> {
         let _permit = self.permits.try_acquire().ok()?;
@@ -197,11 +199,11 @@ impl DnsForwarder {
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5).
-    async fn ask(&self, query: &UpstreamQuery, servers: &[IpAddr], stats: &Counters) -> Option<UpstreamAnswer> {
+    async fn ask(&self, query: &UpstreamQuery, servers: &[Resolver], stats: &Counters) -> Option<UpstreamAnswer> {
         let conf = self.resolvers.get(Instant::now());
         let mut servers = match servers {
-            [] => conf.servers.clone(),
-            own => own.iter().map(|ip| SocketAddr::new(*ip, 53)).collect(),
+            [] => conf.servers.iter().copied().map(Resolver::of_host).collect(),
+            own => own.to_vec(),
         };
         if conf.has_option("rotate") && !servers.is_empty() {
             let rotation = self.rotation.fetch_add(1, Relaxed) % servers.len();
@@ -220,13 +222,20 @@ impl DnsForwarder {
                 },
             };
             let mut silent = Vec::new();
-            for server in servers {
-                match self.ask_server(query, server, mode, stats).await {
+            for resolver in servers {
+                let mut result = self.ask_server(query, &resolver, mode, stats).await;
+                if let (Err(e), Some(host)) = (&result, resolver.stand_in())
+                    && e.kind() != io::ErrorKind::TimedOut
+                {
+                    result = self.ask_server(query, &host, mode, stats).await;
+                }
+                let server = resolver.address;
+                match result {
                     Ok(Some(answer)) => return Some(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
                     Err(e) if e.kind() == io::ErrorKind::TimedOut => {
                         tracing::debug!(%server, "the resolver does not respond");
-                        silent.push(server);
+                        silent.push(resolver);
                     }
                     Err(e) => tracing::debug!(%server, error = %e, "the resolver cannot be asked"),
                 }
@@ -240,7 +249,7 @@ impl DnsForwarder {
     async fn ask_server(
         &self,
         query: &UpstreamQuery,
-        server: SocketAddr,
+        server: &Resolver,
         mode: QueryMode,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
@@ -268,17 +277,11 @@ impl DnsForwarder {
     async fn ask_udp(
         &self,
         query: &UpstreamQuery,
-        server: SocketAddr,
+        server: &Resolver,
         mut plain: bool,
         stats: &Counters,
     ) -> io::Result<Option<UpstreamAnswer>> {
-        let any: IpAddr = if server.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        };
-        let socket = UdpSocket::bind((any, 0)).await?;
-        socket.connect(server).await?;
+        let socket = server.connect_udp().await?;
         let mut id = self.random_id()?;
         socket.send(&encode_query(query, id, plain)).await?;
         let mut message = vec![0; MESSAGE_MAX];
@@ -299,12 +302,12 @@ impl DnsForwarder {
     async fn ask_tcp(
         &self,
         query: &UpstreamQuery,
-        server: SocketAddr,
+        server: &Resolver,
         mut plain: bool,
     ) -> io::Result<Option<UpstreamAnswer>> {
         loop {
             // Reconnect each time: a server may close the connection after a query that it cannot parse.
-            let mut stream = TcpStream::connect(server).await?;
+            let mut stream = server.connect_tcp().await?;
             let id = self.random_id()?;
             write(&mut stream, &encode_query(query, id, plain)).await?;
             match query.judge(id, &read(&mut stream).await?) {

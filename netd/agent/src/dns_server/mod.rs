@@ -1,5 +1,5 @@
 //! The DNS server for tasks. It listens inside their namespaces and answers from the name table. It forwards external
-//! names to the host's resolvers, from the host's namespace.
+//! names to the host's resolvers, or to a task's own.
 
 mod cache;
 mod docker;
@@ -8,6 +8,8 @@ mod framing;
 mod host_listener;
 mod kernel_driver;
 mod kernel_names;
+mod own_servers;
+mod port_diversion;
 mod prepared_table;
 mod resolv_conf;
 mod resolvers;
@@ -21,7 +23,7 @@ use dns::{NameTable, View};
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -37,6 +39,7 @@ use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
 use model::api::NamesStatus;
 use netd_config::Config;
+use own_servers::OwnServers;
 use serve::{Context, Listener, Sockets, Upstreams};
 use stats::Stats;
 use tokio::{
@@ -63,6 +66,8 @@ pub struct EndpointNs {
     pub address: Ipv4Addr,
     /// Servers for foreign names. Empty means the host's.
     pub servers: Vec<IpAddr>,
+    /// Whether netd asks one of `servers` from the host if the namespace does not reach it.
+    pub host_stands_in: bool,
     /// Docker's resolver claims `address` too.
     pub docker: bool,
 }
@@ -74,6 +79,7 @@ impl EndpointNs {
             path: path.into(),
             address: ADDRESS,
             servers: Vec::new(),
+            host_stands_in: true,
             docker: false,
         }
     }
@@ -186,6 +192,13 @@ impl DnsServer {
             .collect();
         for (_, (old, _)) in gone {
             old.close().await;
+        }
+        let due: Vec<_> = serving
+            .values_mut()
+            .filter_map(|(s, _)| s.diversion_to_check())
+            .collect();
+        if !due.is_empty() {
+            blocking(move || due.iter().for_each(port_diversion::Diversion::restore)).await;
         }
         for (key, target) in targets {
             if let Some((s, namespace)) = serving.get_mut(&key) {
@@ -354,6 +367,7 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         path,
         address,
         servers,
+        host_stands_in,
         docker,
     } = wanted;
     let opened = run_in(&netns, || {
@@ -361,13 +375,14 @@ fn open_sockets(netns: Arc<Netns>, wanted: EndpointNs) -> Result<(Sockets, Upstr
         if let Err(e) = loopback_up() {
             tracing::warn!(netns = %path.display(), error = %e, "cannot bring up the loopback device");
         }
-        Sockets::open(SocketAddrV4::new(address, 53), true)
+        port_diversion::open(&netns, address)
     });
     let mut sockets = opened?.map_err(|why| DnsProblem::Listen { address, path, why })?;
     if docker {
         let bypass = run_in(&netns, || docker::bypass(address))?;
         sockets.bypass = Some(bypass.map_err(|e| DnsProblem::Bypass(Box::new(e)))?);
     }
+    let servers = OwnServers::new(servers, netns.clone(), address, host_stands_in);
     let docker = docker.then(|| DockerResolver::new(netns, address));
     Ok((sockets, Upstreams { servers, docker }))
 }

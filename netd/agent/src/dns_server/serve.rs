@@ -12,7 +12,11 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use kernel::{bpf::names::bind_as_keeper, datagrams::DatagramBatch, firewall::NatBypass};
+use kernel::{
+    bpf::names::bind_as_keeper,
+    datagrams::DatagramBatch,
+    firewall::{NatBypass, dns_port},
+};
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
@@ -25,6 +29,8 @@ use super::{
     docker::{DockerResolver, is_relayed, rcode_of},
     forward::DnsForwarder,
     framing::{read, write},
+    own_servers::{OwnServers, Resolver},
+    port_diversion::Diversion,
     prepared_table::PreparedTable,
     stats::Counters,
     udp_thread::{Registration, UdpThread},
@@ -49,19 +55,18 @@ type SharedView = Arc<ArcSwapOption<View>>;
 /// Where a namespace's queries go if the table lacks the name.
 #[derive(Default)]
 pub(super) struct Upstreams {
-    /// Empty means the host's resolvers.
-    pub(super) servers: Vec<IpAddr>,
+    pub(super) servers: OwnServers,
     pub(super) docker: Option<DockerResolver>,
 }
 
 impl Upstreams {
     /// Returns the remaining work, if the table's verdict and `reply` do not settle a query.
-    fn lookup(&self, source: IpAddr, verdict: QueryAction, reply: &[u8]) -> Option<Lookup> {
+    fn lookup(&self, table: &NameTable, source: IpAddr, verdict: QueryAction, reply: &[u8]) -> Option<Lookup> {
         let docker = self.docker.as_ref().filter(|_| !is_relayed(source));
         let foreign = verdict == QueryAction::Forward;
         (foreign || docker.is_some() && rcode_of(reply) == Some(rcode::NXDOMAIN)).then(|| Lookup {
             docker: docker.cloned(),
-            servers: foreign.then(|| self.servers.clone()),
+            servers: foreign.then(|| self.servers.locate(table)),
         })
     }
 }
@@ -70,7 +75,7 @@ impl Upstreams {
 struct Lookup {
     docker: Option<DockerResolver>,
     /// `None` if netd must not forward the name.
-    servers: Option<Vec<IpAddr>>,
+    servers: Option<Vec<Resolver>>,
 }
 
 /// State shared by all namespaces.
@@ -146,6 +151,7 @@ pub(super) struct Sockets {
     udp: UdpSocket,
     tcp: std::net::TcpListener,
     pub(super) bypass: Option<NatBypass>,
+    pub(super) diversion: Option<Diversion>,
 }
 
 impl Sockets {
@@ -159,7 +165,17 @@ impl Sockets {
         let tcp = std::net::TcpListener::bind(at)?;
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
-        Ok(Sockets { udp, tcp, bypass: None })
+        Ok(Sockets {
+            udp,
+            tcp,
+            bypass: None,
+            diversion: None,
+        })
+    }
+
+    pub(super) fn receive_diverted(&self) -> io::Result<()> {
+        dns_port::receive_on(&self.udp)?;
+        dns_port::receive_on(&self.tcp)
     }
 }
 
@@ -169,6 +185,7 @@ pub(super) struct Listener {
     udp: Registration,
     tcp: JoinHandle<()>,
     upstreams: Arc<Upstreams>,
+    diversion: Option<Diversion>,
     _bypass: Option<NatBypass>,
 }
 
@@ -199,12 +216,17 @@ impl Listener {
             udp,
             tcp,
             upstreams,
+            diversion: sockets.diversion,
             _bypass: sockets.bypass,
         })
     }
 
     pub(super) fn forwards_to(&self, servers: &[IpAddr], docker: bool) -> bool {
-        self.upstreams.servers == servers && self.upstreams.docker.is_some() == docker
+        self.upstreams.servers.addresses == servers && self.upstreams.docker.is_some() == docker
+    }
+
+    pub(super) fn diversion_to_check(&mut self) -> Option<Diversion> {
+        self.diversion.as_mut()?.take_turn()
     }
 
     /// Sets the view for subsequent queries.
@@ -256,7 +278,7 @@ impl UdpServer {
                 return context.stats.count_reply(reply);
             }
             let verdict = context.answer(&table, view, query, Transport::Udp, reply);
-            if let Some(lookup) = self.upstreams.lookup((*from.ip()).into(), verdict, reply) {
+            if let Some(lookup) = self.upstreams.lookup(&table, (*from.ip()).into(), verdict, reply) {
                 self.forward(lookup, query, from, reply);
             }
         })
@@ -318,7 +340,7 @@ async fn serve_connection(context: Arc<Context>, view: SharedView, upstreams: Ar
             Transport::Tcp,
             &mut reply,
         );
-        match upstreams.lookup(from.ip(), verdict, &reply) {
+        match upstreams.lookup(&context.table(), from.ip(), verdict, &reply) {
             Some(lookup) => context.forward(lookup, &query, Transport::Tcp, &mut reply).await,
             None if verdict == QueryAction::Drop => return,
             None => {}

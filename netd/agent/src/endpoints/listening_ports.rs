@@ -1,18 +1,19 @@
 //! Finds the ports on which this node's tasks listen, by asking the kernel in each task's namespace.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Mutex,
 };
 
 use kernel::{
     netns::{self, Netns},
-    sockdiag,
+    sockdiag::{self, ListeningPorts},
 };
-use model::{EndpointId, Proto};
+use model::EndpointId;
 
 use super::Endpoints;
+use crate::dns_server::ADDRESS;
 
 /// Stores each namespace's listening ports in its endpoints. Those of an unreadable namespace keep their last ports.
 pub async fn refresh(endpoints: &Mutex<Endpoints>) {
@@ -31,12 +32,14 @@ pub async fn refresh(endpoints: &Mutex<Endpoints>) {
     let mut table = table();
     for (ids, ports) in found {
         for id in ids {
-            table.update_volatile(&id, |e| e.listening = ports.clone());
+            table.update_volatile(&id, |e| {
+                (e.listening, e.loopback) = (ports.reachable.clone(), ports.loopback.clone())
+            });
         }
     }
 }
 
-fn read_namespace(path: &Path) -> Option<BTreeSet<(Proto, u16)>> {
+fn read_namespace(path: &Path) -> Option<ListeningPorts> {
     let netns = Netns::open(path).ok()?;
-    netns::run_in(&netns, sockdiag::listening_ports).ok()?.ok()
+    netns::run_in(&netns, || sockdiag::listening_ports(ADDRESS)).ok()?.ok()
 }

@@ -6,6 +6,7 @@ pub mod listening_ports;
 mod local_endpoints;
 mod process;
 mod reservations;
+mod task_names;
 #[cfg(test)]
 mod tests;
 mod unused_blocks;
@@ -22,7 +23,7 @@ use model::{
     EndpointId, EndpointState, Intent, Mac, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
     intent::{BLOCK, Network, PublishedPort, Service},
-    row::EndpointExtras,
+    row::{Aliases, EndpointExtras},
 };
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +69,12 @@ pub struct Endpoint {
     /// Its task's servers for foreign names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
+    /// Whether its task's names follow Swarm's rules ([`dns::follows_swarm`]).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_swarm: bool,
+    /// The container's name, short id and host name of its running task. Restored from its last row after a restart.
+    #[serde(skip)]
+    pub names: Aliases,
     /// Whether `process` has ended. Checked again when the table is opened.
     #[serde(skip)]
     pub ended: bool,
@@ -87,6 +94,9 @@ pub struct Endpoint {
     /// The last observed listening ports. Not persisted.
     #[serde(skip)]
     pub listening: BTreeSet<(Proto, u16)>,
+    /// The same for the ports that are bound to loopback addresses alone.
+    #[serde(skip)]
+    pub loopback: BTreeSet<(Proto, u16)>,
     /// The endpoint was ready and has had a listener ever since, so publishing another port does not make it unready.
     /// Restored from its last row after a restart.
     #[serde(skip)]
@@ -240,11 +250,14 @@ impl Endpoints {
         }
     }
 
-    /// Restores `served` from this node's last rows after a restart.
+    /// Restores `served` and `names` from this node's last rows after a restart.
     pub fn restore_served<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a Row)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
-                self.update_volatile(id, |e| e.served = row.state == EndpointState::Ready);
+                self.update_volatile(id, |e| {
+                    e.served = row.state == EndpointState::Ready;
+                    e.names = task_names::of_row(row, &e.extras.aliases);
+                });
             }
         }
     }
@@ -366,6 +379,18 @@ impl Endpoints {
         Ok(changed)
     }
 
+    /// Gives the endpoints of a task the names that its runner's report implies. Returns whether they changed.
+    pub fn record_names(&mut self, intent: &Intent, me: NodeId, id: &EndpointId, status: &TaskStatus) -> bool {
+        let mut changed = false;
+        let all = self.stored.endpoints.iter_mut();
+        for (_, e) in all.filter(|(key, e)| *key == id || e.primary.as_ref() == Some(id)) {
+            let names = task_names::of_report(intent, me, e, status);
+            changed |= e.names != names;
+            e.names = names;
+        }
+        changed
+    }
+
     /// Removes an endpoint and its secondary endpoints, quarantines their addresses, and returns them.
     pub fn remove(&mut self, id: &EndpointId) -> std::io::Result<BTreeMap<EndpointId, Endpoint>> {
         let now = now_s();
@@ -413,6 +438,12 @@ impl Endpoint {
         } else {
             EndpointState::Ready
         }
+    }
+
+    /// The aliases for its row: its task's names, then those that were set for it. The latter win if not all fit.
+    pub fn all_names(&self) -> Aliases {
+        let all = [self.names.names(), self.extras.aliases.names()].concat();
+        all.try_into().unwrap_or_else(|_| self.extras.aliases.clone())
     }
 
     /// Whether its slot should run another generation by now.

@@ -202,7 +202,12 @@ impl TaskTracker {
             .table()
             .record_status(&self.view.intent(), &id, &status)
             .map_err(|e| ApiError::internal("the endpoints on disk", e))?;
-        if changed {
+        let intent = self.view.intent();
+        let renamed = self
+            .endpoints
+            .table()
+            .record_names(&intent, self.view.me(), &id, &status);
+        if changed || renamed {
             rows.publish_now(&id);
             self.endpoints.notify_changed();
         }

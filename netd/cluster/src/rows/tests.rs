@@ -132,8 +132,13 @@ fn a_row_survives_its_octets() {
 #[test]
 fn the_largest_row_fits_a_packet() {
     let ports = (1..=64).map(|i| (Proto::Udp, 65_000 + i)).collect();
+    let mut extras = model::row::EndpointExtras::default();
+    (0..48).for_each(|n| extras.aliases.add(&format!("{n:09}")).unwrap());
+    let loopback = (1..).map(|port| (Proto::Tcp, port));
+    extras.loopback = loopback.take(model::row::EndpointExtras::MAX_LOOPBACK).collect();
     let body = EndpointRow {
         listening: ports,
+        extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()
     };

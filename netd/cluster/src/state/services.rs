@@ -87,6 +87,7 @@ impl State {
         let left =
             |net: &Name| !spec.networks.contains(net) && old.as_ref().is_some_and(|o| o.spec.networks.contains(net));
         spec.aliases.retain(|net, _| !left(net));
+        spec.fields.literal_aliases.retain(|net, _| !left(net));
         match self.intent.fields.cluster.extended_syntax {
             true => self.check(name, &super::extended_syntax::reduced(&spec))?,
             false => self.check(name, &spec)?,
@@ -214,7 +215,17 @@ impl State {
                 ));
             }
         }
-        if let Some(net) = spec.aliases.keys().find(|net| !seen.contains(net)) {
+        let literal = &spec.fields.literal_aliases;
+        for alias in literal.values().flatten() {
+            model::row::Aliases::check_literal(alias)
+                .map_err(|e| CommandRefusal::invalid(e.to_string(), "--alias db-1"))?;
+        }
+        if let Some(net) = spec
+            .aliases
+            .keys()
+            .chain(literal.keys())
+            .find(|net| !seen.contains(net))
+        {
             return Err(CommandRefusal::invalid(
                 format!("{name} has aliases on the network {net}, but is not on it"),
                 format!("--network {net}"),

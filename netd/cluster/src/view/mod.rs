@@ -13,7 +13,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    row::listens,
+    row::{describe_silence, listens},
 };
 
 use crate::rows::Facts;
@@ -97,7 +97,7 @@ pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Optio
             let listened = |really| service.into_iter().flat_map(move |s| listened(s, e.row, really));
             // If it listens, the cause is its process or its health check.
             let silent = listened(false).filter(|_| listened(true).next().is_none());
-            let silent = nothing_listens(silent.map(|(_, at)| at));
+            let silent = nothing_listens(e.row, silent.map(|(_, at)| at));
             Some(silent.unwrap_or_else(|| "starting".to_owned()))
         }
     }
@@ -117,16 +117,19 @@ pub fn silence(intent: &Intent, facts: &Facts, node: NodeId, task: &EndpointId) 
         return None;
     };
     let silent = listened(intent.services.get(row.service.as_ref()?)?, row, false);
-    nothing_listens(silent.map(|(_, at)| at))
+    nothing_listens(row, silent.map(|(_, at)| at))
 }
 
-fn nothing_listens(on: impl Iterator<Item = (Proto, u16)>) -> Option<String> {
-    let ports: Vec<String> = on
-        .collect::<BTreeSet<_>>()
-        .iter()
-        .map(|(proto, port)| format!("{port}/{proto}"))
+/// Describes ports on which an endpoint cannot be reached. `None` if there are none.
+pub fn nothing_listens(row: &EndpointRow, on: impl IntoIterator<Item = (Proto, u16)>) -> Option<String> {
+    let (loopback, closed): (BTreeSet<_>, BTreeSet<_>) =
+        on.into_iter().partition(|at| row.extras.loopback.contains(at));
+    let parts: Vec<String> = [(closed, false), (loopback, true)]
+        .into_iter()
+        .filter(|(ports, _)| !ports.is_empty())
+        .map(|(ports, on_loopback)| describe_silence(ports, on_loopback))
         .collect();
-    (!ports.is_empty()).then(|| format!("nothing listens on {}", ports.join(", ")))
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// The backends of the `wanted` services, as this node sees them.
@@ -157,6 +160,7 @@ pub fn backends(intent: &Intent, facts: &Facts, wanted: impl Fn(&Name) -> bool) 
             silent: service
                 .flat_map(|s| listened(s, e.row, false).map(|(_, at)| at))
                 .collect(),
+            loopback: e.row.extras.loopback.clone(),
         };
         match out.get_mut(name) {
             Some(all) => all.push(backend),

@@ -155,6 +155,7 @@ pub(super) fn desired_mesh_for(
             .into_iter()
             .for_each(|s| drain_not_listening(s, not_listening));
     }
+    services.values_mut().for_each(open_unheard_ports);
     let node = mesh::MeshNode {
         id: host.me,
         vtep: host.vtep,
@@ -182,6 +183,24 @@ fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet
         let not_listening = service.backends.iter_mut().filter(|(id, _)| not_listening.contains(id));
         not_listening.for_each(|(_, b)| b.state = BackendState::Draining);
     }
+}
+
+/// Leads a port to all active backends if none of them is known to listen there. The news of a listener takes up to a
+/// second, and clients of passive FTP or RTP come sooner. If the port is closed, the task's kernel refuses.
+fn open_unheard_ports(service: &mut mesh::MeshService) {
+    if service.silent.is_empty() {
+        return;
+    }
+    let is_heard = |port: &&MeshPort| {
+        let in_reach = |b: &Backend| !port.host || matches!(b.location, BackendLocation::Local { .. });
+        let mut backends = service.backends.iter();
+        backends.any(|(id, b)| in_reach(b) && service.takes(id, b, port))
+    };
+    let heard: BTreeSet<&MeshPort> = service.ports.iter().filter(is_heard).collect();
+    service.silent.retain(|_, ports| {
+        ports.retain(|port| heard.contains(port));
+        !ports.is_empty()
+    });
 }
 
 /// Sets a backend's target ports, and marks those without a listener. A task started before a port was published may
@@ -292,6 +311,9 @@ mod tests {
             origin: None,
             listening: Default::default(),
             served: false,
+            loopback: Default::default(),
+            names: Default::default(),
+            follows_swarm: false,
             attached: false,
             problem: None,
             extras: Default::default(),
@@ -475,6 +497,28 @@ mod tests {
         assert_eq!(after([Active; 3], &[2]), [Active, Draining, Active]);
         assert_eq!(after([Active; 3], &[1, 2, 3]), [Active; 3], "that is how they are");
         assert_eq!(after([Active, Active, Draining], &[1, 2]), [Active, Active, Draining]);
+
+        let port = MeshPort {
+            published: 21100,
+            target: 21100,
+            proto: Proto::Tcp,
+            host: false,
+            on: None,
+            mark: 1,
+        };
+        let takers = |states: [BackendState; 2], silent: &[u64]| {
+            let mut service = mesh::MeshService {
+                backends: (1..).zip(states).map(|(n, s)| state(n, s)).collect(),
+                ports: [port.clone()].into(),
+                silent: silent.iter().map(|n| (backend(*n), [port.clone()].into())).collect(),
+                ..mesh::MeshService::default()
+            };
+            open_unheard_ports(&mut service);
+            Vec::from_iter(service.backends.iter().map(|(id, b)| service.takes(id, b, &port)))
+        };
+        assert_eq!(takers([Active; 2], &[1]), [false, true]);
+        assert_eq!(takers([Active; 2], &[1, 2]), [true, true], "their kernels answer");
+        assert_eq!(takers([Active, Draining], &[1]), [true, false]);
     }
 
     #[test]

@@ -81,11 +81,25 @@ fn attach(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
         BRIDGE_ID => {}
         name => {
             let name: Name = name.parse()?;
-            if let Some(aliases) = given(attachment.aliases) {
-                spec.aliases.insert(name.clone(), aliases.try_into()?);
+            for alias in &attachment.aliases {
+                add_alias(spec, &name, alias.strip_suffix('.').unwrap_or(alias))?;
             }
             spec.networks.push(name);
         }
+    }
+    Ok(())
+}
+
+/// Prefers the field that all releases know.
+fn add_alias(spec: &mut ServiceSpec, network: &Name, alias: &str) -> Result<()> {
+    let mut plain = spec.aliases.get(network).cloned().unwrap_or_default();
+    if plain.add(alias).is_ok() {
+        spec.aliases.insert(network.clone(), plain);
+    } else {
+        let alias = alias.to_ascii_lowercase();
+        model::row::Aliases::check_literal(&alias)?;
+        let literal = spec.fields.literal_aliases.entry(network.clone());
+        literal.or_default().insert(alias);
     }
     Ok(())
 }
@@ -158,7 +172,12 @@ fn attachments(spec: &ServiceSpec) -> Vec<Attachment> {
         ..Attachment::default()
     };
     let named = spec.networks.iter().filter(|name| !is_implicit(name));
-    let named = named.map(|name| attachment(name.as_str(), spec.aliases.get(name).map_or(&[], |all| all.names())));
+    let named = named.map(|name| {
+        let mut attachment = attachment(name.as_str(), spec.aliases.get(name).map_or(&[], |all| all.names()));
+        let literal = spec.fields.literal_aliases.get(name).into_iter().flatten();
+        attachment.aliases.extend(literal.cloned());
+        attachment
+    });
     named
         .chain(spec.run().host_network.then(|| attachment(HOST_ID, &[])))
         .collect()

@@ -37,6 +37,9 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
         spec.run_mut().security_options.splice(..0, unseen.cloned());
     }
     spec.aliases.retain(|network, _| spec.networks.contains(network));
+    spec.fields
+        .literal_aliases
+        .retain(|network, _| spec.networks.contains(network));
     Ok(spec)
 }
 

@@ -31,6 +31,7 @@ const CONVERTED: &[[&str; 3]] = &[
         r#""placement":{"constraints":["node.labels.big==1"],"reserve":{"cpu_milli":99000}}"#],
     [TASK, r#""Networks":[{"Target":"b","Aliases":["x"]},{"Target":"a"}]"#, r#""networks":["b","a"],"aliases":{"b":["x"]}"#],
     [TASK, r#""Resources":{"Reservations":{"GenericResources":[{"DiscreteResourceSpec":{"Kind":"gpu","Value":2}}]}}"#, r#""generic_resources":{"gpu":2}"#],
+    [TASK, r#""Networks":[{"Target":"a","Aliases":["x","*.y"]}]"#, r#""networks":["a"],"aliases":{"a":["x"]},"literal_aliases":{"a":["*.y"]}"#],
     [TASK, r#""LogDriver":{"Name":"syslog","Options":{"tag":"t"}}"#, r#""run":{"log_driver":"syslog","log_options":{"tag":"t"}}"#],
     [CONTAINER, r#""Command":["sh"],"Args":["-c"],"Env":["A=1=2"],"Hostname":"h","Dir":"/d","Labels":{"a":"b"}"#,
         r#""command":["-c"],"env":{"A":"1=2"},"hostname":"h","run":{"entrypoint":["sh"],"workdir":"/d","container_labels":{"a":"b"}}"#],

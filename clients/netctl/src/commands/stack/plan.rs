@@ -158,6 +158,9 @@ impl<'a> Planner<'a> {
     async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Run {
         spec.networks.retain(|network| self.cluster.network(network).is_some());
         spec.aliases.retain(|network, _| spec.networks.contains(network));
+        spec.fields
+            .literal_aliases
+            .retain(|network, _| spec.networks.contains(network));
         spec.publish.retain(|port| !self.is_held(port, name));
         let run = spec.run_mut();
         for (kind, references, own) in [

@@ -80,6 +80,24 @@ fn a_foreign_listener_silences_the_program_until_netd_returns() {
 }
 
 #[test]
+fn a_tasks_own_server_on_port_53_gets_no_query_for_netd() {
+    use crate::firewall::dns_port::{self, LISTENER_PORT};
+    isolated(|mut program, netns| {
+        fill(&mut program);
+        program.attach(netns, &view(&[0])).unwrap();
+        dns_port::divert(*SERVER.ip()).unwrap();
+        let _own = UdpSocket::bind("0.0.0.0:53").unwrap();
+        assert_eq!(ask("few"), Some((0, 1)), "netd is down");
+        assert_eq!(ask("www.example.org"), Some((dns::rcode::SERVFAIL, 0)));
+
+        let netd = bind_as_keeper(SocketAddrV4::new(*SERVER.ip(), LISTENER_PORT)).unwrap();
+        dns_port::receive_on(&netd).unwrap();
+        assert_eq!(ask("few"), Some((0, 1)));
+        assert_eq!(exchange(&client(), &netd, &query("www.example.org", 1)), None);
+    });
+}
+
+#[test]
 fn new_maps_replace_the_old_ones_and_removal_ends_the_answers() {
     isolated(|mut old, netns| {
         fill(&mut old);

@@ -215,3 +215,30 @@ fn internal_networks_ask_nobody() {
         assert!(log.lock().unwrap().is_empty());
     });
 }
+
+#[test]
+fn a_loopback_server_is_the_tasks_own() {
+    let lab = Lab::new();
+    let tasks = ["with", "swarms", "netctls"].map(|name| lab.netns(name));
+    lab.host(|| async {
+        let host = resolver().await;
+        let own = inside(&tasks[0], || UdpSocket::bind("127.0.0.1:53").unwrap()).await;
+        std::thread::spawn(move || {
+            let mut query = [0; 512];
+            let (n, from) = own.recv_from(&mut query).unwrap();
+            own.send_to(&fake(&query[..n]).0.to_vec().unwrap(), from).unwrap();
+        });
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        let namespace = |(path, host_stands_in): (&PathBuf, bool)| EndpointNs {
+            servers: vec![Ipv4Addr::LOCALHOST.into()],
+            host_stands_in,
+            ..EndpointNs::new(path)
+        };
+        let all = tasks.iter().zip([true, false, true]).map(namespace);
+        assert!(server.sync(all.map(|ns| (ns, view(&[APP]))).collect()).await.is_empty());
+        for (task, (answer, asked_host)) in tasks.iter().zip([("192.0.2.1", 0), ("ServFail", 0), ("192.0.2.1", 1)]) {
+            assert_eq!(udp(task, "www.example.com.").await, answer);
+            assert_eq!(host.lock().unwrap().len(), asked_host);
+        }
+    });
+}

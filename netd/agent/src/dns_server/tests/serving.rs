@@ -1,5 +1,7 @@
 //! Listeners in tasks' namespaces.
 
+use kernel::firewall::dns_port::{self, LISTENER_PORT};
+
 use super::*;
 
 #[test]
@@ -102,13 +104,13 @@ fn exactly_the_wanted_namespaces_are_served() {
 
         // Not wanted any more: the address is free when sync returns.
         assert!(server.sync(wanted(&[(&one, &[APP])])).await.is_empty());
-        let taken = inside(&two, || {
+        let take = |port| {
             (
-                UdpSocket::bind((ADDRESS, 53)).unwrap(),
-                std::net::TcpListener::bind((ADDRESS, 53)).unwrap(),
+                UdpSocket::bind((ADDRESS, port)).unwrap(),
+                std::net::TcpListener::bind((ADDRESS, port)).unwrap(),
             )
-        })
-        .await;
+        };
+        let taken = inside(&two, move || [53, LISTENER_PORT].map(take)).await;
         let problems = server.sync(both()).await;
         assert!(
             matches!(problems.as_slice(), [(_, DnsProblem::Listen { .. })]),
@@ -117,7 +119,9 @@ fn exactly_the_wanted_namespaces_are_served() {
         assert!(!model::hint::split(&problems[0].1.to_string()).1.is_empty());
         let told = server.problems().borrow().clone();
         assert!(told.keys().eq([&two]) && told[&two].contains("in use"), "{told:?}");
-        drop(taken);
+        // With only its own port taken, netd listens on 53.
+        let [usual, _own] = taken;
+        drop(usual);
         assert!(server.sync(both()).await.is_empty());
         assert!(server.problems().borrow().is_empty());
         assert_eq!(udp(&two, "web.").await, "10.77.0.2");
@@ -179,5 +183,52 @@ fn a_namespace_whose_loopback_is_down_has_names() {
         let (server, _tables) = server(lab.file("resolv.conf", ""));
         assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
         assert_eq!(udp(&task, "web.").await, "10.77.0.2");
+    });
+}
+
+#[test]
+fn port_53_is_left_to_the_task() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        let (server, _tables) = server(lab.file("resolv.conf", ""));
+        let serve = || server.sync(wanted(&[(&task, &[APP])]));
+        let leave = || server.sync(BTreeMap::<EndpointNs, View>::new());
+        let resolves = async || {
+            assert_eq!(udp(&task, "web.").await, "10.77.0.2");
+            assert_eq!(tcp(&task, &["web."]).await, ["10.77.0.2"]);
+        };
+        assert!(serve().await.is_empty());
+        if inside(&task, || dns_port::divert(ADDRESS)).await.is_err() {
+            assert!(inside(&task, || UdpSocket::bind("0.0.0.0:53")).await.is_err());
+            return resolves().await;
+        }
+        let bind = |at: &'static str| {
+            inside(&task, move || {
+                (UdpSocket::bind(at).unwrap(), std::net::TcpListener::bind(at).unwrap())
+            })
+        };
+        for at in ["0.0.0.0:53", "[::]:53"] {
+            let _own = bind(at).await;
+            resolves().await;
+            leave().await;
+            assert!(
+                inside(&task, connect).await.is_err(),
+                "the task's server got a query for netd"
+            );
+            assert!(serve().await.is_empty());
+            resolves().await;
+        }
+
+        inside(&task, dns_port::remove).await.unwrap();
+        assert_eq!(udp(&task, "web.").await, "connection refused");
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        assert!(serve().await.is_empty());
+        resolves().await;
+
+        leave().await;
+        assert_eq!(udp(&task, "web.").await, "connection refused");
+        let _older_release = bind("127.0.0.11:53").await;
+        inside(&task, connect).await.unwrap();
     });
 }

@@ -96,6 +96,8 @@ fn same_attachments(a: &BTreeMap<EndpointId, Endpoint>, b: &BTreeMap<EndpointId,
         origin: None,
         listening: BTreeSet::new(),
         served: false,
+        loopback: Default::default(),
+        names: Default::default(),
         ..e.clone()
     };
     a.keys().eq(b.keys())

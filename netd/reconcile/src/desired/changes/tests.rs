@@ -218,6 +218,9 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         origin: None,
         listening: BTreeSet::new(),
         served: false,
+        loopback: Default::default(),
+        names: Default::default(),
+        follows_swarm: false,
         attached: true,
         problem: None,
     };

@@ -18,7 +18,10 @@ impl FromStr for Alias {
             Some((network, name)) => (Some(network.parse()?), name),
             None => (None, text),
         };
-        Aliases::default().add(name)?;
+        match name.contains('*') {
+            true => Aliases::check_literal(&name.to_ascii_lowercase())?,
+            false => Aliases::default().add(name)?,
+        }
         Ok(Alias {
             network,
             name: name.to_ascii_lowercase(),
@@ -34,7 +37,12 @@ impl Alias {
             None => spec.networks.clone(),
         };
         for network in networks {
-            spec.aliases.entry(network).or_default().add(&self.name)?;
+            if self.name.contains('*') {
+                let literal = spec.fields.literal_aliases.entry(network);
+                literal.or_default().insert(self.name.clone());
+            } else {
+                spec.aliases.entry(network).or_default().add(&self.name)?;
+            }
         }
         Ok(())
     }
@@ -42,6 +50,10 @@ impl Alias {
     /// Returns whether the service had it.
     pub(crate) fn remove_from(&self, spec: &mut ServiceSpec) -> bool {
         let mut found = false;
+        spec.fields.literal_aliases.retain(|network, aliases| {
+            found |= self.network.as_ref().is_none_or(|only| only == network) && aliases.remove(&self.name);
+            !aliases.is_empty()
+        });
         spec.aliases.retain(|network, aliases| {
             found |= self.network.as_ref().is_none_or(|only| only == network) && aliases.remove(&self.name);
             !aliases.names().is_empty()

@@ -138,6 +138,10 @@ pub enum Expression {
         length: u32,
         to: Register,
     },
+    /// Writes a register into the TCP or UDP port at this offset, and corrects the checksum.
+    SetPort(u32, Register),
+    /// Loads a flag of the socket that would get the packet: one byte.
+    Socket(SocketKey, Register),
     /// Masks a register in place.
     And(Register, Vec<u8>),
     /// The rule continues only if the comparison holds.
@@ -177,6 +181,15 @@ pub enum MetaKey {
     Family,
     /// Transport protocol: one byte.
     Transport,
+}
+
+/// `NFT_SOCKET_*`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SocketKey {
+    /// It has `IP_TRANSPARENT`.
+    Transparent,
+    /// It is bound to all addresses.
+    Wildcard,
 }
 
 /// `NFT_CT_*`.

@@ -1,0 +1,104 @@
+//! The engine's defaults for the resolvers of containers. Docker's API does not show them.
+
+use std::{fs, net::IpAddr, path::Path};
+
+use model::{
+    ApiError, EndpointId,
+    api::{EndpointDns, EndpointView},
+    spec::RunSpec,
+};
+use serde::Deserialize;
+
+use super::{Engine, engine_setup::dockerd_pid};
+use crate::{files, netd::Netd};
+
+const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+struct EngineDns {
+    dns: Vec<IpAddr>,
+    dns_search: Vec<String>,
+    dns_opts: Vec<String>,
+}
+
+impl Engine {
+    /// Applies the engine's defaults to a container's endpoint, wherever its service has no setting of that kind.
+    pub(crate) async fn apply_dns(
+        &self,
+        netd: &Netd,
+        id: &EndpointId,
+        run: &RunSpec,
+        view: &mut EndpointView,
+    ) -> Result<(), ApiError> {
+        let process = dockerd_pid(self.docker.socket()).await;
+        let process = process.map_or("/proc/self".to_owned(), |pid| format!("/proc/{pid}"));
+        let engine = EngineDns::of_process(Path::new(&process));
+        let unless_set = |own: &[String], default| if own.is_empty() { default } else { Vec::new() };
+        let defaults = RunSpec {
+            dns_search: unless_set(&run.dns_search, engine.dns_search),
+            dns_options: unless_set(&run.dns_options, engine.dns_opts),
+            ..RunSpec::default()
+        };
+        view.resolv_conf = files::resolv_conf(&view.resolv_conf, &defaults);
+        if !run.dns.is_empty() {
+            return Ok(());
+        }
+        let body = EndpointDns { servers: engine.dns };
+        let set = netd.set_dns(id, &body).await;
+        // An empty list only undoes an earlier one, and a netd of 0.2 lacks the route.
+        if body.servers.is_empty() { Ok(()) } else { set }
+    }
+}
+
+impl EngineDns {
+    /// `process` is dockerd's folder in /proc.
+    fn of_process(process: &Path) -> EngineDns {
+        let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+        let words: Vec<&str> = line.split('\0').collect();
+        let file = flag(&words, "--config-file").pop().unwrap_or(DAEMON_JSON.to_owned());
+        let path = match file.strip_prefix('/') {
+            Some(absolute) => process.join("root").join(absolute),
+            None => process.join("cwd").join(file),
+        };
+        EngineDns::parse(&words, &fs::read_to_string(path).unwrap_or_default())
+    }
+
+    /// dockerd starts neither with a broken file, nor with one setting in both places.
+    fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
+        let mut all: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
+        let servers = flag(words, "--dns").join(",");
+        all.dns
+            .extend(servers.split(',').filter_map(|ip| ip.parse::<IpAddr>().ok()));
+        all.dns_search.extend(flag(words, "--dns-search"));
+        all.dns_opts.extend(flag(words, "--dns-opt"));
+        all
+    }
+}
+
+/// The values of a flag that may be repeated.
+fn flag(words: &[&str], name: &str) -> Vec<String> {
+    let value = |(at, word): (usize, &&str)| match word.strip_prefix(name)? {
+        "" => words.get(at + 1).map(|next| (*next).to_owned()),
+        rest => rest.strip_prefix('=').map(str::to_owned),
+    };
+    words.iter().enumerate().filter_map(value).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_and_the_file_say_the_same() {
+        let file =
+            r#"{"mtu":1400,"dns":["192.0.2.1","2001:db8::1"],"dns-search":["corp.example"],"dns-opts":["ndots:2"]}"#;
+        let line = "dockerd --dns 192.0.2.1 --dns-search=corp.example --dns=2001:db8::1 --dns-opt ndots:2";
+        let of_file = EngineDns::parse(&["dockerd"], file);
+        assert_eq!(
+            (of_file.dns.len(), of_file.dns_search.len(), of_file.dns_opts.len()),
+            (2, 1, 1)
+        );
+        assert_eq!(EngineDns::parse(&Vec::from_iter(line.split(' ')), ""), of_file);
+    }
+}

@@ -1,0 +1,127 @@
+//! Derives the DNS names of a single task, which its endpoints announce as aliases.
+
+use cluster::files::TaskContext;
+use model::{
+    EndpointRow, Intent, NodeId,
+    api::{TaskIds, TaskState, TaskStatus},
+    row::Aliases,
+    spec::template::MAX_HOSTNAME,
+};
+
+use super::Endpoint;
+
+/// Characters of a container's id that Docker shows and resolves.
+const SHORT_ID: usize = 12;
+
+/// The names of the task behind `e`. The container's name comes first, because reverse queries get the first.
+pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &TaskStatus) -> Aliases {
+    let mut names = Aliases::default();
+    let service = e.service.as_ref().and_then(|name| intent.services.get_key_value(name));
+    let (Some((name, service)), Some(slot), TaskState::Running) = (service, e.slot, status.state) else {
+        return names;
+    };
+    let (spec, generation) = service.template(slot);
+    // The log has forgotten the specification of a task that waits for its replacement.
+    if ![0, generation].contains(&status.generation) {
+        return e.names.clone();
+    }
+    if spec.run().host_network {
+        return names;
+    }
+    let task = TaskContext {
+        intent,
+        service: name,
+        spec,
+        slot,
+        node: me,
+    };
+    let wanted = match (task.ids(), &status.run) {
+        (Some(ids), Some(run)) => {
+            let default = || (!dns::follows_swarm(spec)).then(|| format!("{:.52}-{slot}", name.as_str()));
+            let hostname = task.hostname().or_else(default);
+            vec![
+                Some(format!("{name}.{}.{}", ids.slot, run.id)),
+                run.container_id.get(..SHORT_ID).map(str::to_owned),
+                hostname.map(|text| as_in_container(&text.replace(TaskIds::RUN_PLACEHOLDER, &run.id))),
+            ]
+        }
+        _ => vec![task.hostname()],
+    };
+    for name in wanted.into_iter().flatten() {
+        // A host name need not be a DNS name. Nobody can ask for such a one.
+        let _ = names.add(&name);
+    }
+    names
+}
+
+/// The names in a row, without those that were set for its endpoint.
+pub(super) fn of_row(row: &EndpointRow, set: &Aliases) -> Aliases {
+    let mut names = row.slot.map(|_| row.extras.aliases.clone()).unwrap_or_default();
+    for name in set.names() {
+        names.remove(name);
+    }
+    names
+}
+
+/// netd-run changes a container's host name in the same way.
+fn as_in_container(hostname: &str) -> String {
+    let fit = |c: char| {
+        if c.is_ascii_alphanumeric() || "._".contains(c) {
+            c
+        } else {
+            '-'
+        }
+    };
+    hostname.chars().map(fit).take(MAX_HOSTNAME).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{api::TaskRun, intent::Service};
+
+    use super::*;
+    use crate::endpoints::tests::{endpoint, intent};
+
+    #[test]
+    fn a_running_task_has_its_containers_names_and_its_host_name() {
+        let container = "mq.2.run 0123456789ab";
+        for (image, is_swarms, hostname, generation, wanted) in [
+            (true, true, Some("MQ{{.Task.Slot}}"), 3, format!("{container} mq2")),
+            (true, true, Some("n-{{.Task.ID}}"), 3, format!("{container} n-run")),
+            (true, true, None, 3, container.to_owned()),
+            (true, false, None, 3, format!("{container} mq-2")),
+            (true, true, Some("new"), 2, "before".to_owned()),
+            (false, false, Some("p{{.Slot}}"), 3, "p2".to_owned()),
+            (false, false, None, 3, String::new()),
+        ] {
+            let (mut intent, vni) = intent();
+            let mut service = Service {
+                generation: 3,
+                ..Service::default()
+            };
+            service.spec.hostname = hostname.map(str::to_owned);
+            service.spec.run_mut().image = image.then(|| "mq:1".to_owned());
+            (service.spec.ports_optional, service.spec.monitor_overlaps) = (is_swarms, is_swarms);
+            intent.services.insert("mq".parse().unwrap(), service);
+            let e = Endpoint {
+                service: "mq".parse().ok(),
+                slot: Some(2),
+                names: vec!["before".to_owned()].try_into().unwrap(),
+                ..endpoint(vni, 32)
+            };
+            let run = TaskRun {
+                id: "run".into(),
+                container_id: "0123456789abcdef".into(),
+                ..TaskRun::default()
+            };
+            let mut status = TaskStatus {
+                generation,
+                run: image.then(|| Box::new(run)),
+                ..TaskStatus::of(TaskState::Running)
+            };
+            assert_eq!(of_report(&intent, NodeId(1), &e, &status).names().join(" "), wanted);
+            status.state = TaskState::Failed;
+            assert_eq!(of_report(&intent, NodeId(1), &e, &status), Aliases::default());
+        }
+    }
+}
