@@ -34,6 +34,7 @@ pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &Task
         spec,
         slot,
         node: me,
+        run: status.run.as_ref().map(|run| run.id.as_str()),
     };
     let wanted = match (task.ids(), &status.run) {
         (Some(ids), Some(run)) => {
