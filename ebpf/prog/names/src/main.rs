@@ -11,10 +11,10 @@ mod query;
 mod reply;
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use ebpf_abi::names::{KEEPER_MARK, LISTENER_PORT, NameEntry, NameKey};
+use ebpf_abi::names::{LISTENER_PORT, NameEntry, NameKey};
 
 use crate::{
-    packet::{Headers, NEXT, PORT, Packet},
+    packet::{Headers, Listener, NEXT, PORT, Packet},
     query::Query,
 };
 
@@ -33,11 +33,11 @@ fn answer(packet: Packet) -> Option<i32> {
     if headers.destination != view.address || (!is_dns_port && view.any_port == 0) || view.retired != 0 {
         return None;
     }
-    let listener = match packet.listener_mark(&headers, LISTENER_PORT.to_be()) {
-        None => packet.listener_mark(&headers, PORT),
+    let listener = match packet.listener(&headers, LISTENER_PORT.to_be()) {
+        Listener::Absent => packet.listener(&headers, PORT),
         found => found,
     };
-    if listener.is_some_and(|mark| mark != KEEPER_MARK) {
+    if listener == Listener::Foreign {
         // The table ages from now on, so it must not return when this listener ends.
         view.retired = 1;
         return None;
@@ -49,7 +49,7 @@ fn answer(packet: Packet) -> Option<i32> {
         maps::count_answer();
         return reply::from_entry(packet, &mut headers, &query, &entry);
     }
-    if listener.is_some() || !is_dns_port {
+    if listener == Listener::Keeper || !is_dns_port {
         return None;
     }
     // An unconnected socket never sees the ICMP refusal, and would wait for its timeout.

@@ -6,6 +6,7 @@ use aya_ebpf::{
         bpf_redirect, bpf_sk_lookup_udp, bpf_sk_release, bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes,
     },
 };
+use ebpf_abi::names::KEEPER_MARK;
 
 /// `TC_ACT_UNSPEC`: on to the next filter.
 pub(crate) const NEXT: i32 = -1;
@@ -52,6 +53,15 @@ pub(crate) struct Headers {
     pub(crate) additionals: u16,
 }
 
+/// Not an `Option` of the mark: the compiler may copy the unset value of a `None`, which the verifier refuses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listener {
+    Absent,
+    /// A netd that keeps the table current.
+    Keeper,
+    Foreign,
+}
+
 #[derive(Clone, Copy)]
 pub(crate) struct Packet(pub(crate) *mut __sk_buff);
 
@@ -84,18 +94,24 @@ impl Packet {
         is_whole.then_some(())
     }
 
-    /// The mark of the socket that is bound to the destination and `port`. A task's own server on 0.0.0.0 does not count.
+    /// Who has bound the destination and `port`. A task's own server on 0.0.0.0 does not count.
     #[inline(always)]
-    pub(crate) fn listener_mark(self, headers: &Headers, port: u16) -> Option<u32> {
+    pub(crate) fn listener(self, headers: &Headers, port: u16) -> Listener {
         let ports = u32::from(headers.source_port) | u32::from(port) << 16;
         let mut tuple = [headers.source, headers.destination, ports];
         // SAFETY: the tuple has the 12 bytes of IPv4. The socket is released after its only use.
         unsafe {
             let socket = bpf_sk_lookup_udp(self.0.cast(), tuple.as_mut_ptr().cast(), 12, BPF_F_CURRENT_NETNS, 0);
-            let found = socket.as_ref()?;
+            let Some(found) = socket.as_ref() else {
+                return Listener::Absent;
+            };
             let (mark, address) = (found.mark, found.src_ip4);
             bpf_sk_release(socket.cast());
-            (address != 0).then_some(mark)
+            match (address, mark) {
+                (0, _) => Listener::Absent,
+                (_, KEEPER_MARK) => Listener::Keeper,
+                _ => Listener::Foreign,
+            }
         }
     }
 
