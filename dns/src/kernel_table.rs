@@ -38,8 +38,9 @@ impl KernelTable {
             after: self,
             changes: NameChanges::new(),
         };
+        let hides_others = !self.networks_of_tasks().eq(before.networks_of_tasks());
         for vni in self.networks.union(&before.networks) {
-            if self.network_name(*vni) != before.network_name(*vni) {
+            if hides_others || self.network_name(*vni) != before.network_name(*vni) {
                 diff.network(before, *vni);
                 diff.network(self, *vni);
             }
@@ -63,12 +64,21 @@ impl KernelTable {
         Some(&self.names.by_vni.get(self.networks.get(&vni)?)?.name)
     }
 
+    /// The names of the networks of a service that is called `tasks`.
+    fn networks_of_tasks(&self) -> impl Iterator<Item = &[u8]> {
+        let service = self.names.services.get(&b"tasks"[..]);
+        let networks = service.into_iter().flat_map(|service| service.on.keys());
+        networks.filter_map(|vni| Some(&*self.names.by_vni.get(vni)?.name))
+    }
+
     fn entry(&self, vni: Vni, name: &QName) -> Option<NameEntry> {
         self.network_name(vni)?;
         let labels: Vec<&[u8]> = name.labels().collect();
         match labels[..] {
             // A service hides all names that look like its ports and slots. So such aliases stay with netd.
             [[b'_', ..], _, _, ..] => return None,
+            // It has two readings, and which one counts depends on the whole view.
+            [b"tasks", last] if self.networks_of_tasks().any(|network| network == last) => return None,
             [first, service, ..] if let Some(slot) = ports::number(first) => {
                 let addresses = common_slot(self.names.services.get(service)?, vni, slot)?;
                 let is_slot = self.find(vni, name) == LookupResult::Addresses(addresses);

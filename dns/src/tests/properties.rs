@@ -122,7 +122,7 @@ proptest! {
             _ => false,
         };
         let ours = ours || labels.last() == Some(&"localhost") || labels.ends_with(&["77", "10", "in-addr", "arpa"]);
-        let inside = !v.networks.iter().any(|n| [vni(APP), vni(DB)].contains(n));
+        let inside = !v.networks.is_empty() && !v.networks.iter().any(|n| [vni(APP), vni(DB)].contains(n));
         if ours || inside {
             prop_assert_eq!(verdict, QueryAction::Reply);
         }
