@@ -71,6 +71,7 @@ fn services_tasks_unknown_and_foreign_names() {
         a_namespace_made_by_hand(n1)?;
         servers_of_a_service(lab.switch(), n1)?;
         the_hosts_search_and_the_tasks_own_name(n1)?;
+        a_server_on_loopback(n1)?;
 
         // Without the upstream resolver, cluster names still resolve and external ones fail in time.
         lab.switch().sh("ip addr del 198.18.0.1/24 dev br0")?.ok()?;
@@ -160,8 +161,27 @@ fn the_hosts_search_and_the_tasks_own_name(n1: &Host) -> anyhow::Result<()> {
         let said = n1.netctl("service logs own")?.ok()?.stdout;
         Ok(said.contains("192.0.2.53") && said.contains("10.77.") && said.contains("own-1.lab"))
     })?;
+    eventually("its name in another task", Duration::from_secs(10), || {
+        Ok(resolve(n1, "t1", "own-1.lab A")?
+            .iter()
+            .any(|a| a.starts_with("10.77.")))
+    })?;
     n1.netctl("service rm own")?.ok()?;
     Ok(())
+}
+
+/// It can be the task's own resolver, but no published port reaches it.
+fn a_server_on_loopback(n1: &Host) -> anyhow::Result<()> {
+    let flags = "-d --network app --constraint node.hostname==n1 --dns 127.0.0.1 -p 5353:53/udp";
+    let command = format!("{} names --listen 127.0.0.1:53 --v4 192.0.2.7", n1.tool());
+    n1.netctl(&format!("service create inner {flags} -- {command}"))?.ok()?;
+    eventually("the reason", Duration::from_secs(10), || {
+        let listed = n1.netctl("service ps inner")?.stdout;
+        Ok(listed.contains("the listener on 53/udp is on loopback only"))
+    })?;
+    let seen = n1.sh("nsenter --net=/run/netd/netns/inner.1 dig @127.0.0.11 +short www.example.org")?;
+    ensure!(seen.stdout.trim() == "192.0.2.7", "{seen:?}");
+    n1.netctl("service rm inner")?.ok().map(drop)
 }
 
 /// The host's answer for `www.example.org` is in the cache by now.

@@ -20,6 +20,8 @@ fn names_outlive_netd_and_go_with_the_cluster() {
         create_app_network(n1)?;
         the_first_task_costs_little_memory(n1).context("loading the program")?;
         create_web(lab, "app", 2)?;
+        // It binds port 53 in all steps below, and would answer every name.
+        n1.serve_in_netns("t1", "own-server", &["lab-tool", "names", "--listen", "[::]:53"])?;
         the_kernel_follows_changes(n1).context("changes")?;
         no_query_is_lost(n1).context("kill -9 and a new program")?;
         answers_count_from_the_start(n1).context("the metric")?;

@@ -14,10 +14,7 @@ const USER_CHAINS: [&str; 3] = ["DOCKER-USER", "ufw-user-forward", "ufw6-user-fo
 type Chain = (String, Vec<ForeignRule>);
 
 /// The chains, from `base` on, that lead packets to a refusal by their source or port, or by any rule of a user's chain.
-pub(super) fn find<E>(
-    base: &str,
-    read: &mut dyn FnMut(&str) -> Result<Chain, E>,
-) -> Result<BTreeSet<String>, E> {
+pub(super) fn find<E>(base: &str, read: &mut dyn FnMut(&str) -> Result<Chain, E>) -> Result<BTreeSet<String>, E> {
     let (mut found, mut seen) = (BTreeSet::new(), BTreeSet::new());
     // Each with the chain that has selected the packets, if one has.
     let mut due = vec![(base.to_owned(), None::<String>)];

@@ -3,7 +3,7 @@
 use cluster::files::TaskContext;
 use model::{
     EndpointRow, Intent, NodeId,
-    api::{TaskIds, TaskState, TaskStatus},
+    api::{TaskState, TaskStatus},
     row::Aliases,
     spec::template::MAX_HOSTNAME,
 };
@@ -43,7 +43,7 @@ pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &Task
             vec![
                 Some(format!("{name}.{}.{}", ids.slot, run.id)),
                 run.container_id.get(..SHORT_ID).map(str::to_owned),
-                hostname.map(|text| as_in_container(&text.replace(TaskIds::RUN_PLACEHOLDER, &run.id))),
+                hostname.map(|text| as_in_container(&text)),
             ]
         }
         _ => vec![task.hostname()],
