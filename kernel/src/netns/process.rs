@@ -158,6 +158,7 @@ fn command(program: &OsStr, isolation: &Isolation, beside: Option<OwnedFd>) -> R
     let files = FILES.get().copied();
     let prepare = move || {
         setsid()?;
+        unignore_signals();
         if let Some(other) = &beside {
             // With a pidfd, setns(2) enters several namespaces at once (Linux 5.8).
             let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
@@ -182,6 +183,14 @@ fn spawn(command: &mut Command) -> Result<Child, ProcessError> {
             _ => ProcessError::Start { program, source },
         }
     })
+}
+
+/// `nohup` and a shell's `&` make us ignore these. A task would inherit that, and miss its stop signal.
+fn unignore_signals() {
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+        // SAFETY: the default action runs no code of ours.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
 }
 
 /// Sets close-on-exec on all descriptors above 2, since inherited ones may lack it.
