@@ -22,6 +22,7 @@ const VERSIONS_MAX_AGE: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Dockerd {
     socket: Arc<Path>,
+    activation: Arc<SocketActivation>,
     versions: Arc<Mutex<KnownVersions>>,
 }
 
@@ -37,12 +38,9 @@ impl Dockerd {
     pub(crate) fn new(socket: &Path) -> Dockerd {
         Dockerd {
             socket: socket.into(),
+            activation: Arc::new(SocketActivation::new(socket, "dockerd")),
             versions: Arc::default(),
         }
-    }
-
-    pub(crate) fn activation(&self) -> SocketActivation {
-        SocketActivation::new(&self.socket, "dockerd")
     }
 
     /// Passes a request on, with the nearest version that dockerd serves.
@@ -98,7 +96,12 @@ impl Dockerd {
 
     async fn send(&self, request: Request) -> Answer {
         let socket = self.socket.display();
-        let stream = UnixStream::connect(&self.socket).await.map_err(|e| {
+        // A connection would start it again through docker.socket.
+        let connected = match self.activation.was_stopped() {
+            true => Err(std::io::Error::other("it was stopped")),
+            false => UnixStream::connect(&self.socket).await,
+        };
+        let stream = connected.map_err(|e| {
             self.remember(None);
             failure(503, format!("cannot reach dockerd on {socket}: {e}"))
         })?;

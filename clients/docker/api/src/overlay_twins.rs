@@ -133,12 +133,7 @@ pub(crate) async fn sweep(dockerd: &Dockerd, mirror: &Mirror) -> Result<()> {
 /// Sweeps at the start, and after each change of the cluster's networks.
 pub(crate) async fn keep_swept(dockerd: Dockerd, mirror: Mirror) {
     let (mut changes, mut reported) = (mirror.changes(), None);
-    let activation = dockerd.activation();
     loop {
-        // A request would start a stopped dockerd through docker.socket.
-        while activation.is_asleep() {
-            tokio::time::sleep(RETRY).await;
-        }
         let seen = changes.borrow_and_update().networks.clone();
         let failure = sweep(&dockerd, &mirror).await.err().map(|e| e.message);
         if let Some(failure) = failure.as_ref().filter(|_| failure != reported) {
