@@ -51,7 +51,7 @@ mod tests {
     fn a_route_with_another_source_is_named_until_the_fix_is_applied() {
         let [first, second, peer] = [1, 2, 9].map(|host| IpAddr::from([198, 18, 0, host]));
         kernel::netns::run_in_new(|| {
-            sh("ip link add a up type veth peer b; ip link set b up; for n in 1 2; do ip addr add 198.18.0.$n/24 dev a; done");
+            sh("ip link add near up type veth peer far; ip link set far up; for n in 1 2; do ip addr add 198.18.0.$n/24 dev near; done");
             assert_eq!(compare_routes(first, &[peer]), None);
             let finding = compare_routes(second, &[peer]).unwrap();
             sh(finding.fix.lines().next().unwrap());

@@ -43,7 +43,7 @@ fn shell_words(line: &str) -> Vec<String> {
 /// The arguments of each netctl in a line.
 fn invocations(line: &str) -> Vec<Vec<String>> {
     let words = shell_words(line);
-    let commands = words.split(|word| ["|", "&&", "||", ">", "<", "&"].contains(&word.as_str()));
+    let commands = words.split(|word| word.starts_with(['|', '&', '>', '<']));
     let arguments = |command: &[String]| {
         let is_prefix = |word: &&String| word.ends_with(['#', '$']) || *word == "sudo";
         let mut words = command.iter().skip_while(is_prefix);
@@ -55,8 +55,11 @@ fn invocations(line: &str) -> Vec<Vec<String>> {
 /// Says why netctl would exit with 2. Prose may name a verb or a flag without its arguments.
 async fn refusal(words: &[String], is_whole: bool) -> Option<String> {
     let is_pattern = |word: &String| word.contains("...") || word.contains('[') || word.starts_with('$');
-    // `main` takes --write-man before it parses the rest.
-    if words.iter().any(|word| is_pattern(word) || word == "--write-man") {
+    // `main` takes --write-man before it parses the rest. An arrow belongs to a diagram.
+    if words
+        .iter()
+        .any(|word| is_pattern(word) || word == "--write-man" || word == "->")
+    {
         return None;
     }
     let mut cli = match parse(words) {
