@@ -119,7 +119,13 @@ fn bad_input_is_refused_and_ends_are_explained() {
         )?;
         refused(n1, &format!("--image {}/absent", n1.at(5000)), "cannot find the image")?;
 
+        shell(n1, "mkdir -p /run/d/sub && mount -t tmpfs tmpfs /run/d/sub")?;
         let ends = [
+            (
+                "writer",
+                "--mount type=bind,src=/run/d,dst=/d,readonly -- touch /d/sub/x",
+                "exit status 1",
+            ),
             ("three", "-- sh -c 'printf last-words; exit 3'", "exit status 3"),
             (
                 "greedy",

@@ -542,3 +542,34 @@ fn overlapping_monitoring_delays_the_end_but_no_batch() {
         assert_eq!((w.running("b"), rollout(&w).state), (replaced, RolloutState::Updating));
     }
 }
+
+#[test]
+fn a_task_in_the_start_period_of_its_image_is_not_late() {
+    let undecided = model::api::TaskStatus::undecided(0, 3, "exit status 1");
+    for (message, late) in [(undecided, false), (String::new(), true)] {
+        let task = ObservedTask {
+            state: TaskState::Running,
+            generation: 1,
+            ready: false,
+            fit: false,
+            restarts: 0,
+            process: None,
+            declined: false,
+            over: false,
+            message,
+        };
+        let slot = SlotNode {
+            slot: 1,
+            node: NodeId(1),
+            leaving: false,
+            alive: true,
+            seen: Some(task.clone()),
+        };
+        let mut memory = RolloutMemory::default();
+        let verdicts = [0, 300].map(Duration::from_secs).map(|now| {
+            let watch = memory.watch(now, &model::intent::Service::default(), &slot, Some(&task), false);
+            watch.late(now, Some(&task)).is_some()
+        });
+        assert_eq!(verdicts, [false, late]);
+    }
+}
