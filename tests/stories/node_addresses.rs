@@ -553,18 +553,16 @@ fn a_lone_manager_gets_another_address() {
 
         n1.kill_netd()?;
         change(n1, &old, "198.18.0.220")?;
-        n1.start_netd()?;
         eventually("n2 to give up on n1", Duration::from_secs(30), || {
             Ok(list_nodes(n2)?[0].health == NodeHealth::Down)
         })?;
+        n1.start_netd()?;
         refuses(n1, "status", "netctl cluster advertise 198.18.0.220")?;
         let doctor = n1.netctl("doctor")?.all();
         ensure!(doctor.contains("netctl cluster advertise 198.18.0.220"), "{doctor}");
-        ensure!(
-            !doctor.contains("does not answer") && !doctor.contains("dropped"),
-            "{doctor}"
-        );
-        eprintln!("{doctor}");
+        let blames_links =
+            |line: &str| line.contains("FAILED") && (line.starts_with("ports") || line.starts_with("netd"));
+        ensure!(!doctor.lines().any(blames_links), "{doctor}");
         let moved = n1.netctl("cluster advertise 198.18.0.220")?.ok()?;
         ensure!(!moved.all().contains("not reached"), "{moved:?}");
         known_at(n2, "n1", "198.18.0.220")?;

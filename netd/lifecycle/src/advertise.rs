@@ -20,6 +20,7 @@ use crate::{ClusterMember, Daemon, join, resolve};
 
 /// Longest wait for the other nodes. Gossip informs the rest later.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTIFIED_AT_ONCE: usize = 64;
 
 impl Daemon {
@@ -54,9 +55,12 @@ impl Daemon {
                 return Err(refusal);
             }
         };
+        let unreached = c.notify_members(managers).await;
+        // The user's next command may be a change.
+        let _ = timeout(LEADER_TIMEOUT, c.to_manager.leader_changes().wait_for(Option::is_some)).await;
         Ok(AdvertiseAnswer {
             addr: now.advertise.to_string(),
-            unreached: c.notify_members(managers).await,
+            unreached,
         })
     }
 
