@@ -200,7 +200,9 @@ fn follow_an_update(host: &Host) -> Result<()> {
     let expected = format!("com.docker.swarm.task.id={} one", text(&task["ID"]));
     ensure!(line.ends_with(expected.as_bytes()), "{}", line.escape_ascii());
     docker(host, "service rm shop_web")?.ok()?;
-    ensure!(tasks(host, &json!({}))?.is_empty(), "tasks outlive their service");
+    eventually("the tasks to leave the list", SOON, || {
+        Ok(tasks(host, &json!({}))?.is_empty())
+    })?;
     lines.try_for_each(|line| line.map(drop)).context("the log did not end")
 }
 

@@ -150,6 +150,7 @@ fn health_restarts_logs_and_long_connections() {
         logs(n1, n2)?;
         lists(n1, n2)?;
         connections(lab, n1, client)?;
+        drained_writer(lab, n1)?;
         restarts(lab, n1)
     });
 }
@@ -277,6 +278,33 @@ fn connections(lab: &Lab, n1: &Host, client: &Host) -> anyhow::Result<()> {
         "cut after {took:?} with a drain timeout of 1 s"
     );
     n1.netctl("service rm brief")?.ok()?;
+    Ok(())
+}
+
+/// A drain runs no completed task again, and starts a writer when the old one has ended.
+fn drained_writer(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
+    let log = lab.folder().join("writers");
+    let mount = format!("type=bind,source={},target=/mnt", lab.folder().display());
+    let writer = "trap 'sleep 1; echo ended >>/mnt/writers; exit' TERM; echo started >>/mnt/writers; sleep 999 & wait";
+    n1.netctl("node pause n1")?.ok()?;
+    for (name, condition, script) in [
+        ("seed", "none", "echo seeded >>/mnt/writers"),
+        ("writer", "any", writer),
+    ] {
+        let line =
+            format!("netctl service create {name} --network app --restart-condition {condition} --mount {mount}");
+        let words: Vec<&str> = line.split(' ').chain(["--", "sh", "-c", script]).collect();
+        n1.run(&words)?.ok()?;
+    }
+    for line in ["node activate n1", "node drain n2", "node activate n2"] {
+        n1.netctl(line)?.ok()?;
+    }
+    eventually("the successor to start last", Duration::from_secs(10), || {
+        Ok(fs::read_to_string(&log)? == "seeded\nstarted\nended\nstarted\n")
+    })?;
+    for name in ["seed", "writer"] {
+        n1.netctl(&format!("service rm {name}"))?.ok()?;
+    }
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
-mod abandoned_endpoints;
 pub mod address;
 pub mod assignments;
 mod attach;
@@ -248,7 +247,6 @@ impl Agent {
         self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
         self.spawn(manager_outages::log(self.to_manager.connected()));
         self.spawn_with(|a| async move { a.tasks.keep_history(&a.config.node.state_dir).await });
-        self.spawn_with(abandoned_endpoints::remove);
         let keeper = self.credentials.keeper(
             credentials,
             &self.view,

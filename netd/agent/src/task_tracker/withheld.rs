@@ -86,7 +86,7 @@ impl TaskTracker {
         if !matches!(status.state, TaskState::Accepted | TaskState::Shutdown) {
             return false;
         }
-        let message = match self.withheld(intent, moves, id, false) {
+        let (state, message) = match self.withheld(intent, moves, id, false) {
             None | Some(Withheld::Ended) => return false,
             Some(Withheld::Leaving) => {
                 if status.state == TaskState::Accepted {
@@ -95,10 +95,17 @@ impl TaskTracker {
                 }
                 return true;
             }
-            Some(Withheld::Doubted) => "not started, since it may have ended here; try: netctl status".to_owned(),
+            // Managers that saw the task run before a reboot would ignore an earlier state.
+            Some(Withheld::Doubted) => (
+                TaskState::Shutdown,
+                "not started, since it may have ended here; try: netctl status".to_owned(),
+            ),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
                 let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);
-                format!("waits for the task of slot {slot} to end on {hostname}")
+                (
+                    TaskState::Accepted,
+                    format!("waits for the task of slot {slot} to end on {hostname}"),
+                )
             }
         };
         let service = id
@@ -107,7 +114,7 @@ impl TaskTracker {
         *status = TaskStatus {
             message,
             generation: service.map_or(0, |(service, slot)| service.template(slot).1),
-            ..TaskStatus::of(TaskState::Accepted)
+            ..TaskStatus::of(state)
         };
         true
     }

@@ -304,6 +304,8 @@ fn check_mode(name: &Name, spec: &ServiceSpec, port: &PortSpec) -> Result<(), Co
             ),
             format!("{port},mode=host, or --endpoint-mode vip"),
         )),
+        // Such an update needs a free node. Release 0.2 refuses it, so it takes a field of release 0.3.
+        PublishMode::Host if spec.fields.move_order.is_some() && spec.mode == model::spec::Mode::Replicated => Ok(()),
         PublishMode::Host
             if [&spec.update, &spec.rollback]
                 .iter()

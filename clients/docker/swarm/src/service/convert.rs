@@ -46,7 +46,6 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         ..container::to_netd(task.container_spec)?
     };
     spec.fields.generic_resources = generic_resources;
-    policies::allow_large_restart(&mut spec);
     let log = task.log_driver.unwrap_or_default();
     spec.run_mut().log_driver = given(log.name);
     spec.run_mut().log_options = log.options;
@@ -57,6 +56,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     if let Some(endpoint) = &swarm.endpoint_spec {
         set_endpoint(&mut spec, endpoint)?;
     }
+    policies::allow_newer(&mut spec);
     Ok(spec)
 }
 

@@ -129,7 +129,7 @@ async fn write(
     request::resolve_networks(&mut swarm, &networks)?;
     let (mut spec, mut warnings) = specification(netd, name, &swarm, stored, options.lenient).await?;
     let of_networks = networks::prepare(netd, &spec, &networks).await?;
-    let cut = fit_older_nodes(netd, name, &swarm, &mut spec).await?;
+    warnings.extend(fit_older_nodes(netd, name, &swarm, &mut spec).await?);
     let run = spec.run_mut();
     if let Some(header) = options.registry_auth.as_deref().filter(|header| !header.is_empty()) {
         let image = &swarm.task_template.container_spec.image;
@@ -149,7 +149,6 @@ async fn write(
     let result = send_with_any_mounts(netd, name, spec, stored, options, &mut warnings).await;
     warnings.extend(check::warnings(&swarm));
     warnings.extend(of_networks);
-    warnings.extend(cut);
     warnings.extend(credentials::release(netd, name, secrets).await);
     let answer = match result {
         Ok(answer) => answer,
@@ -219,21 +218,21 @@ async fn send_with_any_mounts(
     }
 }
 
-/// Keeps a restart policy acceptable while a node runs release 0.2. Returns a warning if that changes it.
-async fn fit_older_nodes(netd: &Client, name: &Name, swarm: &Spec, spec: &mut ServiceSpec) -> Result<Option<String>> {
-    if spec.restart == policies::cut(&spec.restart) {
-        return Ok(None);
+/// Keeps the policies acceptable while a node runs release 0.2. Returns a warning for each that this changes.
+async fn fit_older_nodes(netd: &Client, name: &Name, swarm: &Spec, spec: &mut ServiceSpec) -> Result<Vec<String>> {
+    if !policies::are_newer(spec) {
+        return Ok(Vec::new());
     }
     let nodes = netd.list::<model::api::NodeView>("/v1/nodes").await?.items;
     let mut releases = nodes
         .iter()
         .filter_map(|node| model::Release::read(node.version.as_ref()?));
     if releases.all(|release| release >= model::Release(0, 3)) {
-        return Ok(None);
+        return Ok(Vec::new());
     }
-    let warning = policies::cut_large_restart(spec);
+    let warnings = policies::fit_older_nodes(spec);
     spec_annotation::store(name.as_str(), spec, swarm);
-    Ok(Some(warning))
+    Ok(warnings)
 }
 
 async fn send(

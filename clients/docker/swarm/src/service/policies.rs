@@ -1,8 +1,8 @@
 //! The policies of restarts, updates and health checks, in both directions.
 
 use model::{
-    ServiceSpec,
-    spec::{DockerHealth, Probe, Restart, RestartScope, RollingUpdate},
+    PublishMode, ServiceSpec,
+    spec::{DockerHealth, Mode, Order, Probe, Restart, RestartScope, RollingUpdate},
 };
 
 use super::{
@@ -25,25 +25,53 @@ pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> 
     })
 }
 
-/// Large values need a field that release 0.2 lacks, so no other service gets it.
-pub(super) fn allow_large_restart(spec: &mut ServiceSpec) {
+/// Policies that release 0.2 refuses need a field that it lacks. No other service gets one.
+pub(super) fn allow_newer(spec: &mut ServiceSpec) {
     if spec.restart != cut(&spec.restart) {
         spec.fields.restart_scope = Some(RestartScope::Slot);
     }
+    match spec.mode {
+        _ if !starts_first_with_host_port(spec) => {}
+        Mode::Replicated => spec.fields.move_order = Some(spec.update.order),
+        // No node is ever free.
+        Mode::Global => stop_first(spec),
+    }
 }
 
-/// Undoes [`allow_large_restart`] for a cluster with nodes of release 0.2. Returns the warning.
-pub(super) fn cut_large_restart(spec: &mut ServiceSpec) -> String {
-    spec.restart = cut(&spec.restart);
-    spec.fields.restart_scope = None;
-    format!(
-        "a node runs netd 0.2, so more than {MAX_ATTEMPTS} restart attempts count as unlimited, and the restart delay \
-         and window are cut to a day"
-    )
+/// Whether [`allow_newer`] has set a field.
+pub(super) fn are_newer(spec: &ServiceSpec) -> bool {
+    spec.restart != cut(&spec.restart) || starts_first_with_host_port(spec)
+}
+
+/// Undoes [`allow_newer`] for a cluster with nodes of release 0.2. Returns the warnings.
+pub(super) fn fit_older_nodes(spec: &mut ServiceSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if spec.restart != cut(&spec.restart) {
+        (spec.restart, spec.fields.restart_scope) = (cut(&spec.restart), None);
+        warnings.push(format!(
+            "a node runs netd 0.2, so more than {MAX_ATTEMPTS} restart attempts count as unlimited, and the restart \
+             delay and window are cut to a day"
+        ));
+    }
+    if starts_first_with_host_port(spec) {
+        stop_first(spec);
+        warnings.push("a node runs netd 0.2, so tasks with a port in host mode are replaced stop-first".into());
+    }
+    warnings
+}
+
+fn starts_first_with_host_port(spec: &ServiceSpec) -> bool {
+    [spec.update.order, spec.rollback.order].contains(&Order::StartFirst)
+        && spec.publish.iter().any(|port| port.mode == PublishMode::Host)
+}
+
+fn stop_first(spec: &mut ServiceSpec) {
+    (spec.update.order, spec.rollback.order) = (Order::StopFirst, Order::StopFirst);
+    spec.fields.move_order = None;
 }
 
 /// The policy within the limits of release 0.2.
-pub(super) fn cut(restart: &Restart) -> Restart {
+fn cut(restart: &Restart) -> Restart {
     Restart {
         condition: restart.condition,
         delay_ms: restart.delay_ms.min(MAX_MS),

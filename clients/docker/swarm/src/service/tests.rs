@@ -66,7 +66,7 @@ const KEPT: &[[&str; 3]] = &[
     [SPEC, r#""Name":"Web","EndpointSpec":null"#, ""],
     [SPEC, r#""RollbackConfig":{"Parallelism":2,"FailureAction":"pause","MaxFailureRatio":0.0,"Order":"start-first"},
         "EndpointSpec":{"Ports":[{"Name":"n","Protocol":"tcp","TargetPort":1,"PublishedPort":2,"PublishMode":"host"}]}"#,
-        r#""rollback":{"parallelism":2,"order":"start-first"},"publish":[{"published":2,"target":1,"proto":"tcp","mode":"host"}]"#],
+        r#""rollback":{"parallelism":2,"order":"start-first"},"move_order":"stop-first","publish":[{"published":2,"target":1,"proto":"tcp","mode":"host"}]"#],
     [TASK, r#""ForceUpdate":7,"Resources":{"Limits":{}},"RestartPolicy":{"Condition":"any","MaxAttempts":99999}"#,
         r#""restart":{"max_attempts":99999},"restart_scope":"slot""#],
     [TASK, r#""Placement":{"Platforms":[{"Architecture":"amd64","OS":"linux"}]}"#, ""],
@@ -239,6 +239,20 @@ fn health_settings_reach_the_node_as_given_until_netctl_changes_the_check() {
     );
     spec.health.as_mut().unwrap().retries = 2;
     assert_eq!(model::spec::DockerHealth::of(&spec), None);
+}
+
+#[test]
+fn older_nodes_get_the_policies_that_they_accept() {
+    let port =
+        r#""UpdateConfig":{"Order":"start-first"},"EndpointSpec":{"Ports":[{"TargetPort":1,"PublishMode":"host"}]}"#;
+    let body = edited(swarm(SPEC, port), TASK, r#""RestartPolicy":{"MaxAttempts":1001}"#);
+    let mut spec = write(&body, None).unwrap();
+    assert_eq!(super::policies::fit_older_nodes(&mut spec).len(), 2);
+    assert_eq!(spec.fields, Default::default());
+    assert_eq!(
+        (spec.restart.max_attempts, spec.update.order),
+        (None, model::spec::Order::StopFirst)
+    );
 }
 
 #[test]

@@ -55,7 +55,10 @@ impl Tasks<'_> {
         {
             json["Spec"]["ContainerSpec"]["Image"] = json!(run.image);
         }
-        let (slot, attachments) = (TaskIds::swarm_slot(task.spec(), task.slot), self.attachments(task));
+        let (slot, attachments) = (
+            TaskIds::swarm_slot(task.spec(), task.listed_slot()),
+            self.attachments(task),
+        );
         for (key, present, value) in [
             ("Slot", slot > 0, json!(slot)),
             ("NodeID", task.node.is_some(), json!(task.node_id())),

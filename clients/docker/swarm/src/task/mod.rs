@@ -65,7 +65,7 @@ impl<'a> Tasks<'a> {
                 self.job(info)
                     .is_some_and(|ends| ends.completed.contains(slot) || ends.failed.contains(slot))
             };
-            tasks.retain(|task| slots.contains(&task.slot) || ended(task.slot));
+            tasks.retain(|task| slots.contains(&task.listed_slot()) || ended(task.listed_slot()));
             self.limit_history(info, &mut tasks);
         }
         tasks
@@ -82,10 +82,10 @@ impl<'a> Tasks<'a> {
             return;
         };
         let begun = |task: &Task<'a>| task.run().map(|run| run.created_ms);
-        tasks.sort_by_key(|task| (task.slot, !task.current, Reverse(begun(task))));
+        tasks.sort_by_key(|task| (task.listed_slot(), !task.current, Reverse(begun(task))));
         let mut counts = BTreeMap::<u32, u32>::new();
         tasks.retain(|task| {
-            let count = counts.entry(task.slot).or_default();
+            let count = counts.entry(task.listed_slot()).or_default();
             *count += 1;
             *count <= limit || !task.status.state.is_end()
         });
@@ -116,7 +116,7 @@ impl<'a> Tasks<'a> {
         let runs = history.runs.iter().filter(move |_| known).enumerate();
         runs.map(move |(at, status)| Task {
             service: info,
-            slot: failed_for(info, status).unwrap_or(history.slot),
+            slot: history.slot,
             node,
             status: Cow::Borrowed(status),
             current: history.desired && at == 0 && failed_for(info, status).is_none(),

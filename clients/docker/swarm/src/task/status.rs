@@ -36,12 +36,17 @@ impl<'a> Task<'a> {
         ])
     }
 
+    /// Its slot, except for a failed additional task of a start-first update.
+    pub(super) fn listed_slot(&self) -> u32 {
+        super::failed_for(self.service, &self.status).unwrap_or(self.slot)
+    }
+
     pub fn run(&self) -> Option<&TaskRun> {
         self.status.run.as_deref()
     }
 
     pub(super) fn name(&self) -> String {
-        let place = match TaskIds::swarm_slot(self.spec(), self.slot) {
+        let place = match TaskIds::swarm_slot(self.spec(), self.listed_slot()) {
             0 => self.node_id().to_owned(),
             slot => slot.to_string(),
         };
