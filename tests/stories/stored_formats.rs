@@ -43,6 +43,11 @@ const RECORDS: &[Asked] = &[
     ("secret inspect key -o json", &["/meta", "/annotations"]),
     ("config inspect page -o json", &["/meta", "/labels", "/annotations"]),
 ];
+/// Since format 3.
+const FIELDS: &[Asked] = &[
+    ("service inspect 2048 -o json", &["/spec", "/policies"]),
+    ("service inspect seed -o json", &["/spec", "/complete"]),
+];
 const NODE_RECORD: &[Asked] = &[("node inspect n1 -o json", &["/meta", "/annotations"])];
 /// Node state that a restored backup lacks.
 const NODE: &[Asked] = &[
@@ -94,11 +99,16 @@ fn has_records(format: &Path) -> bool {
     !format.ends_with("1") && !format.ends_with("2")
 }
 
+fn has_fields(format: &Path) -> bool {
+    has_records(format) && !format.ends_with("2-annotations")
+}
+
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
     let records = if has_records(format) { RECORDS } else { &[] };
-    for (asked, parts) in asked.iter().copied().flatten().chain(newer).chain(records) {
+    let fields = if has_fields(format) { FIELDS } else { &[] };
+    for (asked, parts) in asked.iter().copied().chain([newer, records, fields]).flatten() {
         for part in *parts {
             let then = &then[*asked][*part];
             let now = told(host, asked, part)?.unwrap_or_default();
@@ -141,6 +151,32 @@ fn begin_job(host: &Host, key: &Path) -> anyhow::Result<()> {
     http(&host.socket(), "PUT", "/v1/tasks/job.1/status", None, &end.to_string())?;
     eventually("its end in the log", Duration::from_secs(20), || {
         Ok(inspect_service(host, "job")?.complete == 1)
+    })?;
+    Ok(())
+}
+
+/// Sets named fields of the cluster, a network and a service, and ends a slot of a lasting service for good.
+fn set_fields(host: &Host) -> anyhow::Result<()> {
+    host.netctl("cluster update default-addr-pool=10.64.0.0/11,10.200.0.0/16")?
+        .ok()?;
+    let service = json!({
+        "networks": ["lan"], "replicas": 0, "runner": "mine", "run": {"image": "web"},
+        "env": {"ROLE": "{{if eq .Task.Slot \"1\"}}primary{{end}}"},
+        "platforms": ["linux/arm64"], "swarm_placement": true, "generic_resources": {"gpu": 1},
+        "gateway_hosts": ["host.docker.internal"], "unset_env": ["HOME"], "literal_aliases": {"lan": ["*.example.test"]},
+        "move_order": "stop-first", "unplaced": "stop", "restart_scope": "slot", "restart_backoff": "constant",
+    });
+    let network = json!({"docker_network": r#"{"Driver":"macvlan"}"#});
+    for (path, body) in [("/v1/networks/lan", network), ("/v1/services/2048", service)] {
+        let (status, answer) = http(&host.socket(), "PUT", path, None, &body.to_string())?;
+        ensure!(status == 200, "{path}: {answer}");
+    }
+    host.netctl("service create seed --runner mine --restart-condition none --detach")?
+        .ok()?;
+    let end = json!({"state": "complete", "generation": inspect_service(host, "seed")?.service.generation});
+    http(&host.socket(), "PUT", "/v1/tasks/seed.1/status", None, &end.to_string())?;
+    eventually("its end in the log", Duration::from_secs(20), || {
+        Ok(inspect_service(host, "seed")?.complete == 1)
     })?;
     Ok(())
 }
@@ -257,6 +293,7 @@ fn write() {
         fs::write(&key, KEY)?;
         annotate(n1)?;
         begin_job(n1, &key)?;
+        set_fields(n1)?;
         // A whole interval of entries puts all of the above into a snapshot.
         for number in 0..10 {
             n1.netctl(&format!("node label n1 more={number}"))?.ok()?;
@@ -274,7 +311,7 @@ fn write() {
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});
-        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, NODE_RECORD].concat() {
+        for (asked, parts) in [CLUSTER, NODE, FILES_AND_JOBS, RECORDS, FIELDS, NODE_RECORD].concat() {
             for part in parts {
                 said[asked][*part] = told(n1, asked, part)?.with_context(|| format!("{asked} has no {part}"))?;
             }
