@@ -3,7 +3,7 @@ printf hunter2 | docker secret create "$NAME-password" - >&2
 docker config create --template-driver golang "$NAME-site" - >&2 <<'END'
 {{define "pair"}}<{{.}}>{{end -}}
 {{range $key, $value := .Service.Labels}}{{$key}}={{template "pair" $value}} {{end}}
-{{with secret "password"}}{{. | printf "%q"}} has {{len .}}{{end}} {{env "ROLE" | title}}
+{{with secret "password"}}{{. | printf "%q"}} has {{len .}}{{end}} {{env "ROLE" | urlquery}}
 {{.Task.ID}} {{.Task.Name}}
 END
 printf '{{.Task.ID}}\n' | docker secret create --template-driver golang "$NAME-id" - >&2

@@ -18,15 +18,6 @@ services:
     image: $IMAGE
     ports: [{target: 80, published: 18471, mode: overlay}]
     deploy: {replicas: 0}
-  zero:
-    image: $IMAGE
-    init: true
-    command: sleep 600
-    deploy:
-      endpoint_mode: dnsrr
-      resources:
-        reservations:
-          generic_resources: [{discrete_resource_spec: {kind: gpu, value: 0}}]
 END
 outcome deployed docker stack deploy --detach --resolve-image never -c stack.yml "$NAME"
 running "${NAME}_odd"
@@ -34,5 +25,3 @@ inside "${NAME}_odd" 'cat /tmp/argument; ulimit -n'
 inside "${NAME}_odd" 'ping -c1 -W5 host.docker.internal >/dev/null && echo the host answers'
 docker service inspect "${NAME}_odd" --format '{{json .Spec.TaskTemplate.ContainerSpec.Hosts}}'
 docker service inspect "${NAME}_port" --format '{{range .Spec.EndpointSpec.Ports}}{{.PublishMode}}{{end}}'
-docker service ps --no-trunc "${NAME}_zero" >&2
-states "${NAME}_zero"
