@@ -83,10 +83,7 @@ impl Error {
 
 impl From<ApiError> for Error {
     fn from(cause: ApiError) -> Error {
-        let text = match cause.hint.as_str() {
-            "" => cause.message.clone(),
-            hint => format!("{}; try: {hint}", cause.message),
-        };
+        let text = model::hint::inline(&cause.message, &cause.hint);
         let error = match (cause.code, cause.reason.as_str()) {
             (Code::NoCluster, _) => Error::no_swarm(),
             (Code::NotManager, _) | (_, "worker_access") => Error::worker(),

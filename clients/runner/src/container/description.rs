@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     time::Duration,
 };
 
@@ -10,7 +9,7 @@ use model::api::{Done, EngineDescription};
 use netd_client::Client;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 use super::engine::Engine;
 use crate::docker::within;
@@ -56,18 +55,12 @@ impl Info {
     }
 }
 
-/// A request would start a stopped dockerd through `docker.socket`.
-fn dockerd_runs() -> bool {
-    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.any(|process| fs::read(process.path().join("comm")).is_ok_and(|name| name.starts_with(b"dockerd")))
-}
-
 impl Engine {
     /// Runs for ever. It repeats an unchanged description, since a restarted netd has forgotten it.
     pub(crate) async fn report_description(self, netd: Client) {
         let mut refusal = None;
         loop {
-            let info = match self.docker.is_installed() && spawn_blocking(dockerd_runs).await.unwrap_or(false) {
+            let info = match self.docker.is_installed() {
                 true => within(INTERVAL, self.docker.get::<Info>("/info")).await.ok(),
                 false => None,
             };

@@ -31,9 +31,8 @@ impl Engine {
         run: &RunSpec,
         view: &mut EndpointView,
     ) -> Result<(), ApiError> {
-        let process = dockerd_pid(self.docker.socket()).await;
-        let process = process.map_or("/proc/self".to_owned(), |pid| format!("/proc/{pid}"));
-        let engine = EngineDns::of_process(Path::new(&process));
+        let (line, daemon_json) = self.dockerd_settings().await;
+        let engine = EngineDns::parse(&Vec::from_iter(line.split('\0')), &daemon_json);
         let unless_set = |own: &[String], default| if own.is_empty() { default } else { Vec::new() };
         let defaults = RunSpec {
             dns_search: unless_set(&run.dns_search, engine.dns_search),
@@ -49,11 +48,11 @@ impl Engine {
         // An empty list only undoes an earlier one, and a netd of 0.2 lacks the route.
         if body.servers.is_empty() { Ok(()) } else { set }
     }
-}
 
-impl EngineDns {
-    /// `process` is dockerd's folder in /proc.
-    fn of_process(process: &Path) -> EngineDns {
+    /// dockerd's command line, with a NUL after each word, and the text of its daemon.json.
+    pub(super) async fn dockerd_settings(&self) -> (String, String) {
+        let process = dockerd_pid(self.docker.socket()).await;
+        let process = Path::new("/proc").join(process.map_or("self".to_owned(), |pid| pid.to_string()));
         let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
         let words: Vec<&str> = line.split('\0').collect();
         let file = flag(&words, "--config-file").pop().unwrap_or(DAEMON_JSON.to_owned());
@@ -61,9 +60,11 @@ impl EngineDns {
             Some(absolute) => process.join("root").join(absolute),
             None => process.join("cwd").join(file),
         };
-        EngineDns::parse(&words, &fs::read_to_string(path).unwrap_or_default())
+        (line, fs::read_to_string(path).unwrap_or_default())
     }
+}
 
+impl EngineDns {
     /// dockerd starts neither with a broken file, nor with one setting in both places.
     fn parse(words: &[&str], daemon_json: &str) -> EngineDns {
         let mut all: EngineDns = serde_json::from_str(daemon_json).unwrap_or_default();
@@ -77,7 +78,7 @@ impl EngineDns {
 }
 
 /// The values of a flag that may be repeated.
-fn flag(words: &[&str], name: &str) -> Vec<String> {
+pub(super) fn flag(words: &[&str], name: &str) -> Vec<String> {
     let value = |(at, word): (usize, &&str)| match word.strip_prefix(name)? {
         "" => words.get(at + 1).map(|next| (*next).to_owned()),
         rest => rest.strip_prefix('=').map(str::to_owned),

@@ -1,7 +1,6 @@
 //! The address that `host-gateway` stands for in a container's `/etc/hosts`.
 
 use std::{
-    fs,
     net::{IpAddr, Ipv4Addr},
     time::Duration,
 };
@@ -9,10 +8,9 @@ use std::{
 use model::api::Assignment;
 use serde_json::Value;
 
-use super::engine::Engine;
+use super::{engine::Engine, engine_dns::flag};
 use crate::docker::within;
 
-const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 const LIMIT: Duration = Duration::from_secs(10);
 
 impl Engine {
@@ -21,10 +19,10 @@ impl Engine {
         if task.details.gateway_hosts.is_empty() {
             return;
         }
-        let settings = fs::read(DAEMON_JSON)
-            .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok());
-        let mut gateways = configured(&settings.unwrap_or_default());
+        let (line, daemon_json) = self.dockerd_settings().await;
+        let mut gateways = configured(&serde_json::from_str(&daemon_json).unwrap_or_default());
+        let flags = flag(&Vec::from_iter(line.split('\0')), "--host-gateway-ip");
+        gateways.extend(flags.iter().filter_map(|text| text.parse::<IpAddr>().ok()));
         if gateways.is_empty() {
             gateways = of_bridge(
                 &within(LIMIT, self.docker.get("/networks/bridge"))

@@ -11,7 +11,10 @@ use std::{
     },
 };
 
-use gotmpl::{MissingKey, Template, TemplateError, Value};
+use gotmpl::{
+    MissingKey, Template, TemplateError, Value,
+    parse::{Node, Parser},
+};
 use model::{
     ApiError, Code, Shared,
     api::{FileKind, FileSpec},
@@ -24,6 +27,9 @@ const COMPARISONS: [&str; 6] = ["eq", "ne", "lt", "le", "gt", "ge"];
 const CALL: usize = 128;
 /// The widest padding of a verb of `printf`, in bytes.
 const MAX_WIDTH: usize = 1 << 16;
+/// The library's parser recurses for each, without a limit of its own.
+const MAX_ELSE_IF: usize = 128;
+const UNBALANCED: &str = "an {{end}} is missing or left over";
 const TOO_COSTLY: &str = "the template takes too much work or memory";
 const UNREFERENCED: &str = "it reads a secret or config that the service does not have";
 
@@ -65,7 +71,7 @@ impl Failure {
             TemplateError::RangeIterLimit | TemplateError::RecursionLimit | TemplateError::Write => {
                 TOO_COSTLY.to_owned()
             }
-            TemplateError::Exec(why) if [TOO_COSTLY, UNREFERENCED].contains(&why.as_str()) => why,
+            TemplateError::Exec(why) if [TOO_COSTLY, UNBALANCED, UNREFERENCED].contains(&why.as_str()) => why,
             _ => "a value has the wrong type, or is not UTF-8".to_owned(),
         };
         ApiError::new(
@@ -77,9 +83,25 @@ impl Failure {
 }
 
 pub(crate) fn check_syntax(template: &[u8]) -> Result<(), Failure> {
-    let budget = Budget::new(0);
-    let parsed = with_functions(&budget, Some(&Arc::default())).parse(utf8(template).map_err(Failure)?);
-    parsed.map(drop).map_err(Failure)
+    checked(template).map(drop).map_err(Failure)
+}
+
+/// The library accepts a missing `{{end}}`, and drops the text after one too many. So an appended action must come last.
+fn checked(template: &[u8]) -> gotmpl::Result<&str> {
+    let text = utf8(template)?;
+    let after_else = text.split("else").skip(1).map(str::trim_start);
+    if after_else
+        .filter(|rest| rest.starts_with("if") || rest.starts_with("with"))
+        .count()
+        > MAX_ELSE_IF
+    {
+        return Err(TemplateError::Exec(TOO_COSTLY.into()));
+    }
+    let (root, _) = Parser::new(&[text, " {{0}}"].concat(), "{{", "}}")?.parse()?;
+    match root.nodes.last() {
+        Some(Node::Action(last)) if last.pos.offset > text.len() => Ok(text),
+        _ => Err(TemplateError::Exec(UNBALANCED.into())),
+    }
 }
 
 /// The result has at most `limit` bytes, and the work is of the order of twice that. Settings have no `sources`.
@@ -90,7 +112,7 @@ pub(super) fn run(
     limit: usize,
 ) -> Result<String, Failure> {
     let run = || {
-        let (text, work) = (utf8(template)?, limit.saturating_mul(2));
+        let (text, work) = (checked(template)?, limit.saturating_mul(2));
         let budget = Budget::new(work);
         // A turn of a loop, or a named template, runs at most the whole text.
         let turns = work / text.len().max(1) + 1;
@@ -160,7 +182,7 @@ fn charge_named_templates(mut template: Template, budget: &Budget, cost: usize) 
 }
 
 fn with_functions(budget: &Budget, sources: Option<&Arc<Sources>>) -> Template {
-    let own = ["index", "join", "title"];
+    let own = ["index", "join"];
     let of_files = ["secret", "config", "env"].into_iter().filter(|_| sources.is_some());
     let mut template = Template::new("");
     for name in TEXT_FUNCTIONS.into_iter().chain(COMPARISONS).chain(own).chain(of_files) {
@@ -226,10 +248,12 @@ fn call(name: &str, args: &[Value], sources: &Sources) -> gotmpl::Result<Value> 
         }
         ("index", _, [value, keys @ ..]) => keys.iter().try_fold(value.clone(), |value, key| value.index(key)),
         ("join", Some([separator, words @ ..]), _) => Ok(string(&words.join(separator))),
-        ("title", Some([text]), _) => Ok(string(&title(text))),
         ("secret", Some([target]), _) => file(&sources.secrets, target),
         ("config", Some([target]), _) => file(&sources.configs, target),
         ("env", Some([variable]), _) => Ok(string(sources.env.get(*variable).map_or("", String::as_str))),
+        ("printf", _, [Value::String(format), ..]) => {
+            call_library(name, &zero_padded(format, args)).map(|text| string(&text))
+        }
         _ if TEXT_FUNCTIONS.contains(&name) => call_library(name, args).map(|text| string(&text)),
         _ if COMPARISONS.contains(&name) => call_library(name, args).map(|text| Value::Bool(text == "true")),
         _ => Err(TemplateError::Exec(format!("wrong arguments for {name}"))),
@@ -246,18 +270,22 @@ fn call_library(name: &str, args: &[Value]) -> gotmpl::Result<String> {
         .execute_to_string(&data)
 }
 
-/// Go's `strings.Title`.
-fn title(text: &str) -> String {
-    let mut begins_word = true;
-    let mut out = String::new();
-    for c in text.chars() {
-        match begins_word {
-            true => out.extend(c.to_uppercase()),
-            false => out.push(c),
+/// The arguments of `printf`, with zeros before the strings of verbs such as `%02s`. The library would use blanks.
+fn zero_padded(format: &str, args: &[Value]) -> Vec<Value> {
+    let mut args = args.to_vec();
+    let format = format.replace("%%", "");
+    for (verb, arg) in format.split('%').zip(&mut args).skip(1) {
+        let (flags, rest) = verb.split_at(verb.find(|c: char| c.is_ascii_alphabetic()).unwrap_or(0));
+        // These change which argument belongs to a verb.
+        if flags.contains(['*', '[']) {
+            break;
         }
-        begins_word = c.is_whitespace() || (c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_');
+        let width = flags.strip_prefix('0').and_then(|digits| digits.parse::<u16>().ok());
+        if let (Some(width), Some(text)) = (width.filter(|_| rest.starts_with(['s', 'v'])), text_of(arg)) {
+            *arg = string(&format!("{text:0>width$}", width = usize::from(width)));
+        }
     }
-    out
+    args
 }
 
 fn text_of(value: &Value) -> Option<&str> {

@@ -65,18 +65,29 @@ fn older_entries_are_refused_as_before() {
 #[test]
 fn settings_expand_or_are_refused() {
     let costly = Err("too much work");
+    let else_ifs = |count| ["{{if 0}}", &"{{else if 0}}".repeat(count), "{{end}}"].concat();
     for (template, expected) in [
         (r#"{{if eq .Task.Slot "3"}}{{.Service.Name}}{{end}}"#, Ok("Web")),
         (
-            r#"{{printf "%02d" .Slot}}{{range .Service.Labels}} {{title .}}{{end}}"#,
-            Ok("03 A B"),
+            r#"{{printf "%02d" .Slot}}{{range .Service.Labels}} {{urlquery .}}{{end}}"#,
+            Ok("03 a+b"),
         ),
+        (r#"{{printf "%s%%%03s%2s" "a" .Task.Slot "b"}}"#, Ok("a%003 b")),
         ("{{slice .Task.ID 2 5}}", Ok("1b2")),
         ("{{.Task.Name | print}}", Ok("Web.3.0a1b2c3d4e5f6g7h8i9jklmno")),
-        ("{{title .Task.ID}}", Err("not change or test it")),
+        (r#"{{printf "%x" .Task.ID}}"#, Err("not change or test it")),
         ("{{if .Colour}}{{end}}", Err("unknown field Colour")),
         (r#"{{print (secret "a")}}"#, Err("secret")),
-        ("{{if .Task}}", Err("is invalid")),
+        ("{{if .Task}}", Err("missing or left over")),
+        ("a{{end}}b", Err("missing or left over")),
+        ("{{print .Slot", Err("is invalid")),
+        ("ä{{range 2}}{{if false}}a{{else if true}}b{{end}}{{end}}c", Ok("äbbc")),
+        (&else_ifs(128), Ok("")),
+        (&else_ifs(50_000), costly),
+        (
+            &["{{", &"(".repeat(50_000), "1", &")".repeat(50_000), "}}"].concat(),
+            Err("depth"),
+        ),
         ("{{range 1000000}}{{range 1000000}}{{end}}{{end}}", costly),
         (r#"{{$a := "a"}}{{range 99}}{{$a = print $a $a}}{{end}}"#, costly),
         (
@@ -150,3 +161,17 @@ fn the_refusal_of_a_file_quotes_nothing() {
         assert!(message.contains(words) && !message.contains("hunter2"), "{message}");
     }
 }
+
+proptest::proptest! {
+    #[test]
+    fn no_template_panics(words in proptest::collection::vec(0..WORDS.len(), 0..12)) {
+        let text: String = words.into_iter().flat_map(|at| [WORDS[at], " "]).collect();
+        let _ = needed_by(&Log::new(0), &service_from("web", json!({"env": {"A": format!("{{{{{text}}}}}")}})));
+    }
+}
+
+#[rustfmt::skip]
+const WORDS: [&str; 20] = [
+    "}}{{", "}}{{", "}}{{end}}{{", "if", "else", "range", "with", "define", "template", "\"ä%02s\"", ".Task.Slot", "$a", ":=", "|", "(", ")", "printf",
+    "slice", "1", "-",
+];

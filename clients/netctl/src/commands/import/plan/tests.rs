@@ -134,7 +134,7 @@ fn a_copy_follows_its_original_without_the_swarms_ids() {
     }
     swarm.services[0].spec["TaskTemplate"]["Placement"] =
         json!({"Constraints": ["node.id == b", "engine.labels.disk != hdd"]});
-    let update = "update service web: shop:1, replicas 1, port auto:80, node.hostname==beta, engine.labels.disk!=hdd";
+    let update = "update service web: shop:1, replicas 1, port auto:80, node.hostname==beta, engine.labels.disk != hdd";
     assert_eq!(lines(&swarm, &cluster, &choices), [update]);
 }
 
