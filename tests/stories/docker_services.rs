@@ -147,7 +147,7 @@ fn bad_requests_are_refused(n1: &Host) -> Result<()> {
     for (flags, text) in [
         ("--name web", "service web already exists"),
         ("--name a.b", "valid as a DNS name component"),
-        ("-p 8080:1", "port '8080' is already in use by service 'web'"),
+        ("-p 8080:1", "port '8080' is already in use by service 'Web'"),
         ("--network ingress", "cannot be explicitly attached"),
     ] {
         let refusal = docker(n1, &format!("{CREATE} -d {flags} lab:1 true"))?;
