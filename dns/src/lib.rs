@@ -27,7 +27,7 @@ mod wire;
 pub use answer::{QueryAction, answer, answer_host};
 pub use ebpf_abi::names::TTL;
 pub use prepared::PreparedNames;
-pub use table::{Addresses, NameTable, View, follows_swarm};
+pub use table::{Addresses, NameTable, View};
 pub use wire::{Transport, rcode};
 
 #[cfg(test)]

@@ -8,16 +8,10 @@ use std::{
 
 use ipnet::IpNet;
 use model::{
-    EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, ServiceSpec, Vni, intent::Service,
-    spec::EndpointMode,
+    EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, Vni, intent::Service, spec::EndpointMode,
 };
 
 use crate::name_buffer::NameBuffer;
-
-/// Whether a service's names follow Swarm's rules. Docker's API and stack files set both fields, and netctl's flags neither.
-pub fn follows_swarm(spec: &ServiceSpec) -> bool {
-    spec.ports_optional && spec.monitor_overlaps && spec.run().image.is_some()
-}
 
 /// The networks that a namespace may see. A short name resolves in the first one that has it. Without any, it sees
 /// foreign names alone.
@@ -287,7 +281,7 @@ impl NameTable {
             ports: of_mesh.map(|p| p.spec).collect(),
             itself: service.spec.endpoint_mode == EndpointMode::Dnsrr,
             early: service.spec.names_before_ready,
-            points_to_containers: follows_swarm(&service.spec),
+            points_to_containers: service.spec.follows_swarm(),
             ..ServiceNames::default()
         };
         for network in service.spec.networks.iter().chain(service.vips.keys()) {

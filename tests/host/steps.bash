@@ -7,7 +7,7 @@ N1=198.18.0.11 N2=198.18.0.12 CLIENT=198.18.0.101
 
 # Runs a script on a guest, where `docker` uses netd's socket and `engine` dockerd's. It fails at its first failure.
 guest() {
-    local prelude='set -eo pipefail; export DOCKER_HOST=unix:///run/netd/docker.sock
+    local prelude='set -eo pipefail; export DOCKER_HOST=unix:///run/netd/docker.sock DEBIAN_FRONTEND=noninteractive
         engine() { env -u DOCKER_HOST docker "$@"; }'
     # One connection serves all commands, since a login takes an emulated CPU seconds.
     ssh -F none -i "$INPUTS/image/key" -o BatchMode=yes -o LogLevel=error -o ConnectTimeout=60 \

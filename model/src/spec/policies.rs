@@ -48,11 +48,15 @@ pub struct Policies {
 }
 
 impl ServiceSpec {
-    /// Services from Docker's API default to Swarm's policies. They store no field for that, so that a cluster with nodes
-    /// of release 0.2 accepts them.
+    /// Whether it is from Docker's API or a stack file, and so behaves as on Swarm. They set both of these fields, and
+    /// netctl's flags neither. A field of its own would keep a cluster with nodes of release 0.2 from accepting it.
+    pub fn follows_swarm(&self) -> bool {
+        self.ports_optional && self.monitor_overlaps
+    }
+
+    /// The policies in effect: those that are set, else Swarm's or netctl's.
     pub fn policies(&self) -> Policies {
-        // Docker's API sets both, and netctl neither.
-        let defaults = match self.ports_optional && self.monitor_overlaps {
+        let defaults = match self.follows_swarm() {
             true => Policies {
                 move_order: self.update.order,
                 unplaced: Unplaced::Stop,

@@ -194,8 +194,8 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         health: spec.health.clone(),
         docker_health: DockerHealth::of(spec).map(Box::new),
         // Only Docker's API and stack files set this field.
-        swarm_containers: spec.monitor_overlaps,
-        history_limit: spec.monitor_overlaps.then_some(intent.settings.task_history_limit),
+        swarm_containers: spec.follows_swarm(),
+        history_limit: spec.follows_swarm().then_some(intent.settings.task_history_limit),
         stop_grace_ms: service.spec.stop_grace_ms,
         drain_timeout_ms: service.spec.drain_timeout_ms,
         generation,

@@ -113,7 +113,7 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
 /// Whether the request is for a task whose names follow Swarm's rules.
 pub(super) fn follows_swarm(intent: &Intent, req: &EndpointCreate) -> bool {
     let service = req.service.as_ref().and_then(|name| intent.services.get(name));
-    req.slot.is_some() && service.is_some_and(|service| dns::follows_swarm(&service.spec))
+    req.slot.is_some() && service.is_some_and(|service| service.spec.follows_swarm())
 }
 
 /// Identifies the process that a request names.

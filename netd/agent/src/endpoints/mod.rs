@@ -69,7 +69,7 @@ pub struct Endpoint {
     /// Its task's servers for foreign names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
-    /// Whether its task's names follow Swarm's rules ([`dns::follows_swarm`]).
+    /// Whether its task's names follow Swarm's rules ([`model::ServiceSpec::follows_swarm`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_swarm: bool,
     /// The container's name, short id and host name of its running task. Restored from its last row after a restart.

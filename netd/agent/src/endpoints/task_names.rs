@@ -38,7 +38,7 @@ pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &Task
     };
     let wanted = match (task.ids(), &status.run) {
         (Some(ids), Some(run)) => {
-            let default = || (!dns::follows_swarm(spec)).then(|| format!("{:.52}-{slot}", name.as_str()));
+            let default = || (!spec.follows_swarm()).then(|| format!("{:.52}-{slot}", name.as_str()));
             let hostname = task.hostname().or_else(default);
             vec![
                 Some(format!("{name}.{}.{}", ids.slot, run.id)),

@@ -106,7 +106,7 @@ impl RolloutMemory {
             (watch.since, watch.until) = (now, now + patience(service));
         }
         // Only the node knows the times that an image gives to a check, and it ends a task that fails them.
-        let has_images_times = service.spec.monitor_overlaps || service.spec.health.is_none();
+        let has_images_times = service.spec.follows_swarm() || service.spec.health.is_none();
         if has_images_times && !ready && current.is_some_and(|s| model::api::TaskStatus::is_undecided(&s.message)) {
             watch.until = now + patience(service);
         }
