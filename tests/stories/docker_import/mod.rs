@@ -87,12 +87,12 @@ fn answered_by(client: &Host, to: &str, kind: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Answers by cluster and releases: `netd web-1>netd db-1`. Swarm's host names are ids of containers.
+/// Answers by cluster and releases: `netd web-1>netd db-1`. Only netd's tasks have `NETD_SLOT`, and so the prefix.
 fn kinds(tally: &Tally) -> BTreeMap<String, u64> {
     let tier = |name: &str| {
-        let (host, task) = name.split_once('/').unwrap_or_default();
-        let cluster = if host.starts_with("shop") { "netd" } else { "swarm" };
-        format!("{cluster} {task}")
+        let (_, task) = name.split_once('/').unwrap_or_default();
+        task.strip_prefix("netd-")
+            .map_or_else(|| format!("swarm {task}"), |task| format!("netd {task}"))
     };
     let mut kinds = BTreeMap::new();
     for (name, count) in &tally.answered {

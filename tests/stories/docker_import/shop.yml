@@ -3,7 +3,7 @@ version: "3.8"
 services:
   web:
     image: ${IMAGE}
-    command: lab-tool serve --via db:80 --task web-${RELEASE}
+    command: sh -c 'exec lab-tool serve --via db:80 --task $${NETD_SLOT:+netd-}web-${RELEASE}'
     init: true
     ports:
       - {published: 80, target: 80, mode: "${PORTS:-ingress}"}
@@ -14,7 +14,7 @@ services:
       update_config: {monitor: 1s}
   db:
     image: ${IMAGE}
-    command: lab-tool serve --task db-${RELEASE}
+    command: sh -c 'exec lab-tool serve --task $${NETD_SLOT:+netd-}db-${RELEASE}'
     init: true
     secrets: [password]
     healthcheck:
