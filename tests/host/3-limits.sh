@@ -13,4 +13,4 @@ n1 'netctl service create calm --constraint node.hostname==n1 --limit-memory 64M
 before=$(n1 'pgrep -fx "sleep 4242"')
 n1 'systemctl restart netd-tasks netd-run; systemctl is-active --quiet netd-tasks'
 is "$before" n1 'pgrep -fx "sleep 4242"'
-n1 'docker service rm box plain calm'
+n1 'for service in box plain calm; do netctl service rm --detach $service; done'
