@@ -6,8 +6,8 @@ use netd_client::Client;
 
 use crate::{
     config_contents::ConfigContents, departed_nodes::DepartedNodes, dockerd::Dockerd, event_log::EventLog,
-    mirror::Mirror, orphaned_credentials, removed_services::RemovedServices, rendered_services::RenderedServices,
-    task_containers::HealthFiles,
+    health_files::HealthFiles, mirror::Mirror, orphaned_credentials, removed_services::RemovedServices,
+    rendered_services::RenderedServices,
 };
 
 #[derive(Clone)]

@@ -13,6 +13,7 @@ mod dockerd;
 mod event_log;
 mod events;
 mod files;
+mod health_files;
 mod http;
 mod listen;
 mod logs;
@@ -31,6 +32,7 @@ mod sockets;
 mod swarm;
 mod system;
 mod task_containers;
+mod task_label;
 mod tasks;
 
 use std::path::{PathBuf, absolute};
@@ -41,7 +43,7 @@ use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::{
-    all_nodes::AllNodes, api::Api, audit::AuditLog, dockerd::Dockerd, sockets::Server, task_containers::HealthFiles,
+    all_nodes::AllNodes, api::Api, audit::AuditLog, dockerd::Dockerd, health_files::HealthFiles, sockets::Server,
 };
 
 /// Serves Docker's Engine API, with netd in Swarm's place
@@ -96,7 +98,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         absolute(&cli.listen)?.into(),
         HealthFiles::beside(&cli.socket),
     );
-    HealthFiles::record_events(api.clone());
+    task_containers::record_health_events(api.clone());
     tokio::spawn(events::record_task_networks(api.clone()));
     tokio::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());

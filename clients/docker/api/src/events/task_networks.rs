@@ -12,8 +12,9 @@ use crate::{
     event_log::{Event, now_nanos},
     http::{Request, escape},
     mirror::{Cluster, Kind},
-    networks::{containers::TASK_LABEL, endpoints},
+    networks::endpoints,
     overlay_twins,
+    task_label::TASK_LABEL,
 };
 
 /// Ids of networks by name.

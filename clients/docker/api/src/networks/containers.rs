@@ -13,10 +13,9 @@ use crate::{
     mirror::{Cluster, Kind},
     overlay_twins,
     task_containers::{self, OwnFilter},
+    task_label::running_task,
 };
 
-/// netd-run's label with the id of a task's endpoint.
-pub(crate) const TASK_LABEL: &str = "netd.task";
 const NETWORKS: &str = "/NetworkSettings/Networks";
 
 pub(crate) async fn inspect(api: &Api, request: Request) -> Answer {
@@ -106,16 +105,6 @@ async fn complete(api: &Api, containers: &mut [Value]) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// A stopped container has no addresses: its endpoint's id may belong to its successor.
-pub(crate) fn running_task(container: &Value) -> Option<&str> {
-    let (labels, state) = match container.get("Config") {
-        Some(config) => (&config["Labels"], &container["State"]["Status"]),
-        None => (&container["Labels"], &container["State"]),
-    };
-    let attached = (state == "running" || state == "paused") && container["HostConfig"]["NetworkMode"] != "host";
-    labels[TASK_LABEL].as_str().filter(|_| attached)
 }
 
 fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {

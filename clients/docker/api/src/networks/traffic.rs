@@ -6,10 +6,11 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use serde_json::{Map, Value};
 
-use super::containers::{TASK_LABEL, names_overlay};
+use super::containers::names_overlay;
 use crate::{
     api::Api,
     http::{Answer, Request, Response, escape},
+    task_label::TASK_LABEL,
 };
 
 /// Docker's names for columns of `/proc/PID/net/dev` (proc_pid_net(5)).

@@ -1,84 +1,42 @@
-//! The health of tasks in Docker's forms. netd-run runs the checks, and keeps their results in files.
+//! The health of tasks in Docker's forms.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc, thread, time::Duration};
+use std::{thread, time::Duration};
 
 use model::{
-    api::{ContainerHealth, ContainerHealthStatus, ProbeRun, container_health_folder},
+    api::{ContainerHealth, ContainerHealthStatus, ProbeRun},
     spec::Probe,
 };
 use netd_swarm::time;
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
-use crate::{api::Api, networks::containers::TASK_LABEL};
+use crate::api::Api;
 
 const WATCH_AGAIN: Duration = Duration::from_secs(5);
 
-#[derive(Clone)]
-pub(crate) struct HealthFiles(Arc<Path>);
-
-impl HealthFiles {
-    pub(crate) fn beside(netd_socket: &Path) -> HealthFiles {
-        HealthFiles(container_health_folder(netd_socket.parent().unwrap_or(netd_socket)).into())
-    }
-
-    /// Takes a container's name and labels as dockerd gives them.
-    pub(super) fn of(&self, name: &Value, labels: &Value) -> Option<ContainerHealth> {
-        let name = name.as_str()?.strip_prefix('/').filter(|name| !name.contains('/'))?;
-        labels[TASK_LABEL].as_str().and_then(|_| self.read(name))
-    }
-
-    fn read(&self, name: &str) -> Option<ContainerHealth> {
-        serde_json::from_slice(&fs::read(self.0.join(name)).ok()?).ok()
-    }
-
-    /// Starts a thread that makes the events `health_status`.
-    pub(crate) fn record_events(api: Api) {
-        let runtime = Handle::current();
-        thread::spawn(move || {
-            let mut last_error = String::new();
-            loop {
-                let changed = |name: &str, status| runtime.block_on(record_event(&api, name, status));
-                let error = api
-                    .health
-                    .watch(changed)
-                    .err()
-                    .map(|e| e.to_string())
-                    .unwrap_or_default();
-                if !error.is_empty() && error != last_error {
-                    tracing::warn!(
-                        "no health events, since {} cannot be watched: {error}",
-                        api.health.0.display()
-                    );
-                }
-                last_error = error;
-                thread::sleep(WATCH_AGAIN);
-            }
-        });
-    }
-
-    /// Returns when the folder is gone.
-    fn watch(&self, changed: impl Fn(&str, ContainerHealthStatus)) -> std::io::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        let inotify = Inotify::init(InitFlags::IN_CLOEXEC)?;
-        inotify.add_watch(&*self.0, AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_DELETE)?;
-        let names = fs::read_dir(&self.0)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let mut known: BTreeMap<_, _> = names.filter_map(|n| Some((n.clone(), self.read(&n)?.status))).collect();
+/// Starts a thread that makes the events `health_status`.
+pub(crate) fn record_health_events(api: Api) {
+    let runtime = Handle::current();
+    thread::spawn(move || {
+        let mut last_error = String::new();
         loop {
-            for event in inotify.read_events()? {
-                if event.mask.contains(AddWatchFlags::IN_IGNORED) {
-                    return Ok(());
-                }
-                let name = event.name.unwrap_or_default().to_string_lossy().into_owned();
-                match self.read(&name).map(|health| health.status) {
-                    Some(status) if known.insert(name.clone(), status) != Some(status) => changed(&name, status),
-                    Some(_) => {}
-                    None => drop(known.remove(&name)),
-                }
+            let changed = |name: &str, status| runtime.block_on(record_event(&api, name, status));
+            let error = api
+                .health
+                .watch(changed)
+                .err()
+                .map(|e| e.to_string())
+                .unwrap_or_default();
+            if !error.is_empty() && error != last_error {
+                tracing::warn!(
+                    "no health events, since {} cannot be watched: {error}",
+                    api.health.folder().display()
+                );
             }
+            last_error = error;
+            thread::sleep(WATCH_AGAIN);
         }
-    }
+    });
 }
 
 async fn record_event(api: &Api, name: &str, status: ContainerHealthStatus) {

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use netd_swarm::{Error, Filters, Result};
 use serde_json::{Map, Value, json};
 
-pub(crate) use health::HealthFiles;
+pub(crate) use health::record_health_events;
 
 use crate::{
     api::Api,
     http::{Request, escape},
-    networks::containers::{TASK_LABEL, running_task},
+    task_label::{TASK_LABEL, running_task},
 };
 
 /// The filters that dockerd cannot apply to tasks.

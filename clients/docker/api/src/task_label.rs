@@ -1,0 +1,16 @@
+//! Recognises the containers of tasks in dockerd's answers.
+
+use serde_json::Value;
+
+/// netd-run's label with the id of a task's endpoint.
+pub(crate) const TASK_LABEL: &str = "netd.task";
+
+/// A stopped container has no addresses: its endpoint's id may belong to its successor.
+pub(crate) fn running_task(container: &Value) -> Option<&str> {
+    let (labels, state) = match container.get("Config") {
+        Some(config) => (&config["Labels"], &container["State"]["Status"]),
+        None => (&container["Labels"], &container["State"]),
+    };
+    let attached = (state == "running" || state == "paused") && container["HostConfig"]["NetworkMode"] != "host";
+    labels[TASK_LABEL].as_str().filter(|_| attached)
+}
