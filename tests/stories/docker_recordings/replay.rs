@@ -213,6 +213,7 @@ impl<'a> Replay<'a> {
         let listed = command
             .differences
             .get(finding)
+            .or(command.races.get(finding))
             .or(self.script.differences.get(finding));
         listed.map(String::as_str)
     }

@@ -11,6 +11,7 @@
 //! | `GET /nodes/* 200 SET` | an answer to the command above; `fields.txt` has the set of its fields |
 //! | `differs: FINDING, ... -- REASON` | a deliberate difference. Before the first command, it holds for all |
 //! | `differs on 20: ...` | the same, for one client |
+//! | `differs at times: ...` | the same, if the client wins or loses a race |
 
 use std::{collections::BTreeMap, fs};
 
@@ -45,6 +46,8 @@ pub(crate) struct Command {
     pub(crate) exit: i32,
     pub(crate) answers: Answers,
     pub(crate) differences: Differences,
+    /// Differences that may be absent.
+    pub(crate) races: Differences,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -104,6 +107,7 @@ impl Script {
         let (findings, reason) = rest.split_once(" -- ")?;
         let differences = match self.steps.is_empty() {
             true => &mut self.differences,
+            false if head == "differs at times" => &mut self.last_command()?.races,
             false => &mut self.last_command()?.differences,
         };
         if head
@@ -136,5 +140,6 @@ fn command(host: &str, exit: i32, line: &str) -> Command {
         exit,
         answers: Answers::new(),
         differences: Differences::new(),
+        races: Differences::new(),
     }
 }
