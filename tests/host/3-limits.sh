@@ -1,8 +1,9 @@
 # A task above its memory limit is killed and says so, as a container and as a process.
+# runc itself needs some of the limit, and can be killed at 16 MB.
 grow='x=x; while :; do x=$x$x; done'
-n1 "docker service create --name box --detach --quiet --no-resolve-image --limit-memory 16M --restart-condition none \
+n1 "docker service create --name box --detach --quiet --no-resolve-image --limit-memory 48M --restart-condition none \
     web:1 sh -c '$grow'"
-n1 "netctl service create plain --detach --limit-memory 16M --restart-condition none -- busybox sh -c '$grow'"
+n1 "netctl service create plain --detach --limit-memory 48M --restart-condition none -- busybox sh -c '$grow'"
 for service in box plain; do
     wait_for n1 "netctl service ps $service | grep 'out of memory'"
 done
