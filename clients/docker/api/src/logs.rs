@@ -19,7 +19,6 @@ use crate::{
     api::Api,
     http::{Answer, Request, Response},
     mirror::{Cluster, Kind},
-    tasks,
 };
 
 /// Pause between two reads of a followed log.
@@ -34,7 +33,7 @@ const ERROR: u8 = 3;
 
 pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let info = tasks::of(&cluster).service(term)?;
+    let info = cluster.docker_tasks().service(term)?;
     let mut reader = Reader::new(api, &request, info)?;
     let settings = api.netd.get::<ClusterView>("/v1/cluster").await?.settings;
     reader.history_limit = settings.task_history_limit;
@@ -44,7 +43,7 @@ pub(crate) async fn of_service(api: &Api, request: Request, term: &str) -> Answe
 
 pub(crate) async fn of_task(api: &Api, request: Request, term: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
-    let task = tasks::of(&cluster).find(term)?;
+    let task = cluster.docker_tasks().find(term)?;
     let mut reader = Reader::new(api, &request, task.service)?;
     reader.path = format!("/v1/tasks/{}.{}/logs", task.service.name, task.slot);
     reader.format.tty = task.spec().run().tty;
@@ -192,7 +191,10 @@ impl Reader {
         // A leader of 0.2 refuses these requests. The slot's tail then stands for all its runs.
         for (run, logs) in answers.into_iter().filter_map(|(run, logs)| Some((run, logs.ok()?))) {
             for line in &logs.lines {
-                let task = tasks::of(cluster).writer(info, line).filter(|task| task.id() == run);
+                let task = cluster
+                    .docker_tasks()
+                    .writer(info, line)
+                    .filter(|task| task.id() == run);
                 frames.extend(task.and_then(|task| Some((line.at_ms, self.format.line(&task, line)?))));
             }
             self.former.insert(run);
@@ -257,7 +259,7 @@ impl Reader {
         let info = info.ok_or_else(|| Error::not_found("service", &self.service_id))?;
         logs.lines.sort_by_key(|line| line.at_ms);
         for line in &logs.lines {
-            let task = tasks::of(&cluster).writer(info, line);
+            let task = cluster.docker_tasks().writer(info, line);
             let task = task.filter(|task| self.shows(&cluster, task, line));
             self.frames.extend(task.and_then(|task| self.format.line(&task, line)));
             if self.own_tail.is_some_and(|tail| self.frames.len() as u64 > tail) {

@@ -9,7 +9,7 @@ use model::api::{NodeHealth, ServiceInfo};
 use netd_swarm::{Filters, Result, task::RemovedService};
 use serde_json::Value;
 
-use crate::{mirror::Cluster, tasks};
+use crate::mirror::Cluster;
 
 #[derive(Clone, Default)]
 pub(crate) struct RemovedServices(Arc<Mutex<Vec<RemovedService>>>);
@@ -18,13 +18,13 @@ impl RemovedServices {
     /// `cluster` is from before the removal.
     pub(crate) fn add(&self, cluster: &Cluster, info: &ServiceInfo) {
         self.stopping(cluster)
-            .push(RemovedService::new(tasks::of(cluster), info));
+            .push(RemovedService::new(cluster.docker_tasks(), info));
     }
 
     pub(crate) fn tasks(&self, cluster: &Cluster, filters: &Filters) -> Result<Vec<Value>> {
         let mut all = Vec::new();
         for service in self.stopping(cluster).iter() {
-            all.extend(service.to_docker(tasks::of(cluster), filters, cluster)?);
+            all.extend(service.to_docker(cluster.docker_tasks(), filters, cluster)?);
         }
         Ok(all)
     }

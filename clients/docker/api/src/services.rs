@@ -13,7 +13,6 @@ use crate::{
     mirror::{Cluster, Kind},
     networks::of_services::resolve_local,
     rendered_services::render,
-    tasks,
 };
 
 /// From this version of the API on, clients pin images themselves.
@@ -27,7 +26,7 @@ fn visible(cluster: &Cluster) -> impl Iterator<Item = &ServiceInfo> {
 }
 
 pub(crate) fn find<'c>(cluster: &'c Cluster, reference: &str) -> Result<&'c ServiceInfo> {
-    tasks::of(cluster).service(reference)
+    cluster.docker_tasks().service(reference)
 }
 
 fn matches(filters: &Filters, info: &ServiceInfo) -> bool {
@@ -50,7 +49,7 @@ pub(crate) async fn list(api: &Api, request: Request) -> Answer {
             body.extend([if body.len() > 1 { "," } else { "" }, texts.of(info)]);
             if request.query.flag("status") {
                 body.pop();
-                let status = tasks::of(cluster).service_status(info).to_string();
+                let status = cluster.docker_tasks().service_status(info).to_string();
                 body.extend([",\"ServiceStatus\":", &status, "}"]);
             }
         }

@@ -52,6 +52,16 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    pub(crate) fn docker_tasks(&self) -> netd_swarm::task::Tasks<'_> {
+        netd_swarm::task::Tasks {
+            services: &self.services,
+            nodes: &self.nodes,
+            networks: &self.networks,
+            histories: &self.tasks,
+            jobs: &self.jobs,
+        }
+    }
+
     pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.get(&id.0.to_string())
     }
