@@ -23,6 +23,6 @@ for node in $N1 $N2; do
     wait_for page $node:8080
     page $node:8080 | grep "^client .*$CLIENT"
 done
-both 'netctl status | grep -qi ipvs'
+is 2 nodes_on ipvs
 n1 'docker exec $(docker ps -q | head -1) cat /proc/1/attr/current | grep docker-default'
 both 'netctl doctor >doctor.txt || { cat doctor.txt; false; }'

@@ -1,6 +1,6 @@
 # The same cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
 both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
-wait_for both 'netctl status | grep -qi ebpf'
+wait_for is 2 nodes_on ebpf
 for node in $N1 $N2; do
     wait_for page $node:8080
     page $node:8080 | grep "^client .*$CLIENT"

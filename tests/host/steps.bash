@@ -71,6 +71,8 @@ no_request_failed() {
 
 replicas() { n1 "docker service ls -f name=$1 --format '{{.Replicas}}'"; }
 
+nodes_on() { n1 "netctl node ls -o wide | grep -cw $1"; }
+
 install_netd() {
     "$1" 'cat >netd.deb' <"$INPUTS/netd.deb"
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'
