@@ -188,8 +188,7 @@ impl NameTable {
                 },
             );
             out.host_view.networks.push(network.vni);
-            out.subnets.push(IpNet::V4(network.subnet));
-            out.subnets.extend(network.subnet6.map(IpNet::V6));
+            out.subnets.extend(network.subnets());
         }
         for (name, service) in &intent.services {
             out.add_service(intent, label(name), service);

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
@@ -45,6 +45,10 @@ field_set! {
         /// A user has removed the network. It is hidden, and lasts only while tasks on it still stop.
         #[since(0, 3)]
         pub removed: bool,
+        /// See [`crate::intent::Network::further_subnets`]. The list only grows, at its end.
+        #[since(0, 3)]
+        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+        pub further_subnets: Vec<IpNet>,
     }
 }
 

@@ -6,6 +6,7 @@ mod job;
 mod record;
 mod service;
 mod slots;
+mod subnets;
 mod vip_range_and_blocks;
 
 use std::{
@@ -13,7 +14,7 @@ use std::{
     net::IpAddr,
 };
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -22,7 +23,7 @@ pub use self::{
     record::{Annotations, Meta, ObjectKey, ObjectRecord, object_id},
     service::{Pending, PublishedPort, Rollout, RolloutState, Service, Vip},
     slots::SlotSet,
-    vip_range_and_blocks::BLOCK,
+    subnets::BLOCK,
 };
 pub use crate::spec::PortKey;
 use crate::{
@@ -50,7 +51,7 @@ pub struct Intent {
     pub networks: Shared<BTreeMap<Name, Network>>,
     pub services: Map<Name, Service>,
     /// Address blocks: network -> block number -> owner. Block `k` holds the host offsets
-    /// `k * BLOCK .. (k + 1) * BLOCK` of both subnets.
+    /// `k * BLOCK .. (k + 1) * BLOCK` in both families.
     pub blocks: Shared<BTreeMap<Vni, BTreeMap<u32, NodeId>>>,
     pub placements: Map<Name, Shared<Placed>>,
     /// Slots that keep running on their old node until the new task is ready: service -> node -> slots. A graceful move
@@ -164,12 +165,18 @@ pub struct Machine {
 pub struct Network {
     /// VXLAN network identifier.
     pub vni: Vni,
-    /// IPv4 subnet.
+    /// First IPv4 subnet.
     #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub subnet: Ipv4Net,
     /// IPv6 subnet, if the network has IPv6.
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet6: Option<Ipv6Net>,
+    /// Its other subnets, oldest first.
+    // A copy of the field in `NetworkFields`, which the log stores.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(with = "crate::json_only")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub further_subnets: Vec<IpNet>,
     /// Whether traffic to and from the outside is blocked.
     pub internal: bool,
     /// Requested MTU, bytes. Default: the largest that fits into the underlay.

@@ -82,6 +82,7 @@ fn run(args: &[String]) -> anyhow::Result<()> {
             vni,
             subnet: "10.64.0.0/10".parse()?,
             subnet6: None,
+            further_subnets: Vec::new(),
             internal: false,
             mtu: None,
         },

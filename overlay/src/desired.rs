@@ -28,6 +28,7 @@ impl DesiredOverlay {
         let mut out = self.clone();
         for network in out.networks.values_mut() {
             network.subnet6 = None;
+            network.further_subnets.retain(|subnet| subnet.addr().is_ipv4());
             network.vips.retain(IpAddr::is_ipv4);
         }
         for endpoint in out.endpoints.values_mut() {
@@ -70,6 +71,7 @@ pub struct OverlayNode {
 pub struct OverlayNetwork {
     pub subnet: Ipv4Net,
     pub subnet6: Option<Ipv6Net>,
+    pub further_subnets: Vec<IpNet>,
     /// Nothing leaves it.
     pub internal: bool,
     /// Requested MTU in bytes, capped at the node's.
@@ -79,11 +81,10 @@ pub struct OverlayNetwork {
 }
 
 impl OverlayNetwork {
-    /// Both subnets.
-    pub fn subnets(&self) -> impl Iterator<Item = IpNet> + use<> {
-        [Some(IpNet::V4(self.subnet)), self.subnet6.map(IpNet::V6)]
-            .into_iter()
-            .flatten()
+    /// All subnets of both families.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        let first = [Some(IpNet::V4(self.subnet)), self.subnet6.map(IpNet::V6)];
+        first.into_iter().flatten().chain(self.further_subnets.iter().copied())
     }
 }
 

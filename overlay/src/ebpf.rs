@@ -268,7 +268,7 @@ fn task_side(
             .extend(IpNet::new(ep.link_local().into(), 64).map(|net| (name.clone(), net)));
     }
     for address in ep.addresses() {
-        let subnet = network.subnets().find(|s| s.addr().is_ipv4() == address.is_ipv4());
+        let subnet = network.subnets().find(|s| s.contains(&address));
         let length = subnet.map_or(IpNet::from(address).prefix_len(), |s| s.prefix_len());
         space
             .addresses
@@ -289,7 +289,8 @@ fn task_side(
         }
         if default != Some(ep.vni) || ep.shared {
             // Own requests to this network leave by this device.
-            subnet.into_iter().for_each(|s| route(MAIN, s.trunc()));
+            let of_family = network.subnets().filter(|s| s.addr().is_ipv4() == address.is_ipv4());
+            of_family.for_each(|s| route(MAIN, s.trunc()));
         }
         if ways.several || ep.shared {
             // Answers leave by the device of their source, also to an address of another network of the task.

@@ -9,6 +9,7 @@ pub mod exec;
 mod flows;
 pub mod load;
 pub mod managers;
+mod networks;
 mod nodes;
 mod services;
 mod story;
@@ -18,6 +19,7 @@ mod traffic;
 
 pub use dns::*;
 pub use flows::*;
+pub use networks::*;
 pub use nodes::*;
 pub use services::*;
 pub use story::*;

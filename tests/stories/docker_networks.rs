@@ -130,6 +130,38 @@ fn containers_survive_the_death_of_each_daemon() {
     });
 }
 
+#[test]
+#[ignore = "lane docker"]
+fn containers_use_a_subnet_that_is_newer_than_dockers_network() {
+    in_cluster("docker-subnets", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.netctl("network create app --subnet 10.77.0.0/24 --ipv6")?.ok()?;
+        n1.start_docker()?;
+        let _driver = start_driver(n1)?;
+        n1.docker(&format!("{CREATE} network=app --ipv6 app"))?.ok()?;
+        n1.docker(&format!("{CREATE} network=app --subnet 10.77.0.0/24 first"))?
+            .ok()?;
+        // The bridge has its default route.
+        n1.docker(&format!("run -d --name old {SERVER}"))?.ok()?;
+        n1.docker("network connect app old")?.ok()?;
+        let old = inspect(n1, "old", "/NetworkSettings/Networks/app/IPAddress")?;
+        tests::exhaust_network(n1, "app")?;
+        n1.netctl("network update app --subnet-add 10.55.0.0/27")?.ok()?;
+        n1.docker("network create -d netd --ipam-driver netd --subnet 10.55.0.0/27 added")?
+            .ok()?;
+        for network in ["app", "first", "added"] {
+            let name = format!("on-{network}");
+            n1.docker(&format!("run -d --name {name} --network {network} {SERVER}"))?
+                .ok()?;
+            let address = inspect(n1, &name, &format!("/NetworkSettings/Networks/{network}/IPAddress"))?;
+            ensure!(address.starts_with("10.55.0."), "{name} has {address}");
+            reaches(n1, &format!("exec {name}"), &format!("{old}:80"))?;
+            reaches(n1, "exec old", &format!("{address}:80"))?;
+        }
+        Ok(())
+    });
+}
+
 /// Docker and the driver run on n1. The namespace `far` is on n2.
 fn prepare(lab: &Lab) -> Result<Process> {
     let n1 = lab.host("n1")?;

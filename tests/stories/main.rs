@@ -64,6 +64,7 @@ mod secrets_and_jobs;
 mod services;
 mod settings;
 mod several_networks;
+mod several_subnets;
 mod socket_access;
 mod stock_host;
 mod stored_formats;

@@ -44,7 +44,10 @@ function clients({ networks, ports, rates }, { overview }) {
     {},
     overview.measured && figures,
     ports.map((port) => line(muted("port"), code(port))),
-    networks.map((network) => line(muted("network"), network)),
+    networks.map((network) => [
+      line(muted("network"), network),
+      (overview.subnets[network] ?? []).map((subnet) => h("p", { class: "muted" }, code(subnet))),
+    ]),
   );
 }
 

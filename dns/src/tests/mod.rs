@@ -40,6 +40,7 @@ fn network(n: u32, subnet: &str, subnet6: Option<&str>, internal: bool) -> Netwo
         vni: vni(n),
         subnet: subnet.parse().unwrap(),
         subnet6,
+        further_subnets: Vec::new(),
         internal,
         mtu: None,
     }

@@ -120,6 +120,7 @@ impl World {
         let network = |subnet: &str, subnet6: Option<&str>| OverlayNetwork {
             subnet: subnet.parse().unwrap(),
             subnet6: subnet6.map(|s| s.parse().unwrap()),
+            further_subnets: Vec::new(),
             internal: false,
             mtu: None,
             vips: Default::default(),

@@ -47,6 +47,16 @@ pub struct NetworkView {
     pub annotations: crate::Annotations,
 }
 
+/// `POST /v1/networks/NAME/subnets`: gives a network more addresses. Its tasks keep running.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AddSubnets {
+    /// IPv4 subnets, down to /29. Those that the network has already change nothing.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub subnets: Vec<ipnet::IpNet>,
+}
+
 /// A service with its current state. `GET /v1/services` returns a list of these, `GET /v1/services/NAME` one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -23,7 +23,7 @@ mod traffic;
 
 use std::collections::BTreeMap;
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Vni;
@@ -59,6 +59,12 @@ pub struct NetworkSpec {
     /// IPv6 subnet, /48 to /104. Implies `ipv6`. Default with `ipv6`: a /64 of the cluster's ULA prefix.
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet6: Option<Ipv6Net>,
+    /// More subnets besides `subnet` and `subnet6`, at most 32.
+    // The log holds them in `NetworkFields`.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(with = "crate::json_only")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub further_subnets: Vec<IpNet>,
     /// Whether the network is isolated: no masquerading, and no names are forwarded.
     pub internal: bool,
     /// MTU in the network, bytes. Default: the underlay's minus the VXLAN overhead, 50 (70 over IPv6).
@@ -83,4 +89,21 @@ pub struct NetworkSpec {
     #[serde(serialize_with = "crate::json_only::serialize")]
     #[serde(deserialize_with = "crate::json_only::deserialize")]
     pub annotations: BTreeMap<String, String>,
+}
+
+impl NetworkSpec {
+    /// The subnets that it asks for.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        let first = [self.subnet.map(IpNet::V4), self.subnet6.map(IpNet::V6)];
+        first.into_iter().flatten().chain(self.further_subnets.iter().copied())
+    }
+
+    /// The first of each family becomes `subnet` or `subnet6`.
+    pub fn add_subnet(&mut self, subnet: IpNet) {
+        match subnet {
+            IpNet::V4(first) if self.subnet.is_none() => self.subnet = Some(first),
+            IpNet::V6(first) if self.subnet6.is_none() => self.subnet6 = Some(first),
+            _ => self.further_subnets.push(subnet),
+        }
+    }
 }

@@ -51,6 +51,7 @@ mod status;
 mod steps;
 mod stream_query;
 mod streams;
+mod subnets;
 mod task_check;
 mod task_files;
 mod tasks;

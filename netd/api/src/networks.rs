@@ -1,14 +1,10 @@
 //! `/v1/networks`
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::extract::{Path, State};
 use cluster::{
-    state::{Applied, Command, etag},
+    state::{Applied, Command, check_subnet_count, etag},
     view,
 };
 use ipnet::IpNet;
@@ -32,12 +28,11 @@ use crate::{
     labels,
     page::{ListQuery, Page, range_after},
     parameters::Query,
+    subnets,
 };
 
 /// How long to wait for tasks of removed services to leave a network. Shorter than the clients' timeout.
 const LEAVING: Duration = Duration::from_secs(25);
-/// How long a new network waits for the tasks on its removed predecessor. It covers the default stop grace.
-const MAKING_ROOM: Duration = Duration::from_secs(15);
 
 /// A network as clients see it.
 pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
@@ -123,52 +118,13 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
     let mut fields = NetworkFields::default();
     fields.docker_network = spec.docker_network.take();
+    let asked: Vec<IpNet> = spec.subnets().collect();
+    fields.further_subnets = std::mem::take(&mut spec.further_subnets);
+    check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
     let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
-    make_room(c, name, &spec).await?;
-    let members = addresses(c);
-    let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
-    for asked in asked.into_iter().flatten() {
-        if let Some((address, node)) = members.iter().find(|(a, _)| asked.contains(*a)) {
-            return Err(Fail(ApiError::new(
-                Code::Conflict,
-                format!(
-                    "subnet {asked} has the address {address} of node {node} in it: members would not reach that node"
-                ),
-                format!("netctl network create {name}\nit takes a free subnet"),
-            ).because("in_use").about("subnet", asked)));
-        }
-    }
-    // Ask every live node for its routes: an overlapping network would cut that host off from the subnet.
-    let routes = c.manager()?.host_routes().await?;
-    if let Some(asked) = spec.subnet
-        && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V4(asked), r))
-    {
-        return Err(Fail(
-            ApiError::new(
-                Code::Conflict,
-                format!("subnet {asked} overlaps {route}, which node {node} routes"),
-                format!("netctl network create {name}"),
-            )
-            .because("in_use")
-            .about("subnet", asked),
-        ));
-    }
-    if let Some(asked) = spec.subnet6
-        && let Some((node, route)) = routes.iter().find(|(_, r)| overlaps(&ipnet::IpNet::V6(asked), r))
-    {
-        return Err(Fail(
-            ApiError::new(
-                Code::Conflict,
-                format!("subnet {asked} overlaps {route}, which node {node} routes"),
-                "another --subnet6",
-            )
-            .because("in_use")
-            .about("subnet", asked),
-        ));
-    }
-    let avoid = routes.into_iter().map(|(_, r)| r);
-    // Also avoid the addresses of offline nodes, which cannot be asked.
-    let avoid: BTreeSet<IpNet> = avoid.chain(members.into_keys().map(IpNet::from)).collect();
+    subnets::make_room(c, name, &asked, spec.vni).await?;
+    let hint = format!("netctl network create {name}\nit takes a free subnet");
+    let avoid = subnets::check_hosts(c, &asked, &hint).await?;
     Ok(Command::CreateNetwork {
         name: name.clone(),
         spec,
@@ -176,36 +132,6 @@ async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Resu
     }
     .with_fields(fields)
     .annotated(BTreeMap::new()))
-}
-
-/// Waits for the removed networks that still hold the name, a subnet or the VNI. Then their tasks lose them.
-async fn make_room(c: &ClusterMember, name: &Name, spec: &NetworkSpec) -> Result<(), Fail> {
-    let intent = c.intent();
-    let asked = [spec.subnet.map(IpNet::V4), spec.subnet6.map(IpNet::V6)];
-    let until = Instant::now() + MAKING_ROOM;
-    for (old, network) in intent.networks.iter().filter(|(old, _)| intent.fields.is_removed(old)) {
-        let held = [Some(IpNet::V4(network.subnet)), network.subnet6.map(IpNet::V6)];
-        let shares_subnet = asked
-            .iter()
-            .flatten()
-            .any(|a| held.iter().flatten().any(|h| overlaps(a, h)));
-        if old != name && !shares_subnet && spec.vni != Some(network.vni) {
-            continue;
-        }
-        let mut changes = c.intent_changes();
-        if timeout_at(until, changes.wait_for(|now| !now.fields.is_removed(old)))
-            .await
-            .is_err()
-        {
-            let (m, intent, old) = (c.manager()?, intent.clone(), old.clone());
-            // In a task of its own, the command does not count as this request's.
-            let deleted = tokio::spawn(async move { m.delete_removed_network(&intent, &old).await });
-            deleted
-                .await
-                .map_err(|e| ApiError::internal("deleting a removed network", e))??;
-        }
-    }
-    Ok(())
 }
 
 pub(crate) async fn create(
@@ -218,6 +144,11 @@ pub(crate) async fn create(
     let c = d.cluster()?;
     // A worker must not wait for the DNS query below.
     c.manager()?;
+    let further: String = spec
+        .further_subnets
+        .iter()
+        .map(|subnet| format!(", {subnet}"))
+        .collect();
     let (changed, top_level) = tokio::join!(
         commit(&c, &condition, creation(&c, &name, spec)),
         c.names().server().is_top_level(&name)
@@ -226,7 +157,7 @@ pub(crate) async fn create(
     let mut message = match applied {
         Applied::Network { vni, subnet, subnet6 } => {
             let v6 = subnet6.map(|s| format!(" and {s}")).unwrap_or_default();
-            format!("network {name}: VNI {vni}, {subnet}{v6}")
+            format!("network {name}: VNI {vni}, {subnet}{further}{v6}")
         }
         _ => format!("network {name} is unchanged"),
     };
@@ -284,20 +215,6 @@ pub(crate) async fn remove(
     }))
 }
 
-/// Maps each member address known from the log or gossip to its node's name.
-fn addresses(c: &ClusterMember) -> BTreeMap<IpAddr, String> {
-    let facts = c.facts();
-    let mut out = BTreeMap::new();
-    for (id, node) in &c.intent().nodes {
-        let rpc = node.rpc.as_ref().and_then(|a| a.parse::<SocketAddr>().ok());
-        let row = view::node_row(&facts, *id);
-        let of_row = row.into_iter().flat_map(|r| [r.datapath_addr, r.gossip.ip()]);
-        let all = rpc.map(|a| a.ip()).into_iter().chain(of_row);
-        out.extend(all.map(|a| (a, node.hostname.clone())));
-    }
-    out
-}
-
 /// Waits for the tasks of removed services to leave a network, and refuses if other endpoints stay on it. Returns whether
 /// some still stop after `grace`.
 async fn wait_for_tasks(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<Duration>) -> Result<bool, Fail> {
@@ -337,8 +254,4 @@ async fn wait_for_tasks(c: &ClusterMember, name: &Name, vni: Vni, grace: Option<
             return Err(refusal.because("in_use").about("network", name).into());
         }
     }
-}
-
-fn overlaps(a: &ipnet::IpNet, b: &ipnet::IpNet) -> bool {
-    a.contains(b) || b.contains(a)
 }

@@ -31,7 +31,7 @@ use crate::{
     status,
     steps::{self, Steps},
     stream_query::{STUCK, TROUBLE},
-    streams, task_files, tasks, trace, version, watch, worker_access,
+    streams, subnets, task_files, tasks, trace, version, watch, worker_access,
 };
 
 /// What `/v1/version` announces. docs/api.md lists each. Never remove one.
@@ -45,6 +45,7 @@ const FEATURES: &[&str] = &[
     "watch-revisions",
     "advertise", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
+    "further-subnets",
 ];
 
 #[rustfmt::skip]
@@ -97,6 +98,7 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),
         route("DELETE /v1/networks/{name}", Leader, Operate, networks::remove, "Remove a network"),
+        route("POST /v1/networks/{name}/subnets", Leader, Operate, subnets::add, "Add subnets"),
         route("GET /v1/secrets", Leader, Read, files::list::<Secrets>, "List secrets"),
         route("PUT /v1/secrets/{name}", Leader, Operate, files::create::<Secrets>, "Create a secret")
             .body_limit(files::MAX_BODY),

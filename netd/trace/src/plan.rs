@@ -42,8 +42,8 @@ pub(crate) struct Plan {
     pub internal: bool,
     /// The node that balances or routes the probe, or has its address. `None`: the destination is outside.
     pub entry: Option<NodeId>,
-    /// The network that contains the destination.
-    pub network: Option<(Name, IpNet)>,
+    /// The network that contains the destination, with all its subnets.
+    pub network: Option<(Name, Vec<IpNet>)>,
     pub service: Option<Balanced>,
     pub candidates: Vec<Candidate>,
     /// Host names of all nodes above.
@@ -54,7 +54,11 @@ pub(crate) struct Plan {
 impl Plan {
     /// `owner` is the node that has the address of `to`.
     pub(crate) fn new(view: View<'_>, source: Source, proto: Proto, to: SocketAddr, owner: Option<NodeId>) -> Plan {
-        let network = view::inside(view.intent, to.ip()).map(|(name, subnet)| (name.clone(), subnet));
+        let network = view
+            .intent
+            .networks
+            .iter()
+            .find(|(_, n)| n.subnet_of(to.ip()).is_some());
         let (entry, service) = match network {
             Some(_) => (source.node(), vip_owner(view.intent, to.ip())),
             None => (owner, owner.and_then(|_| publisher(view.intent, proto, to))),
@@ -64,9 +68,7 @@ impl Plan {
         let candidate = |e: EndpointFact<'_>| {
             let address = address_of(&e, to.is_ipv6())?;
             let wanted = service.map_or(address == to.ip(), |(name, _)| e.row.service.as_ref() == Some(name));
-            let near = network
-                .as_ref()
-                .map_or(!local || entry == Some(e.node), |(_, n)| n.contains(&address));
+            let near = network.map_or(!local || entry == Some(e.node), |(_, n)| n.vni == e.row.vni);
             let port = service.map(|(_, service)| service).zip(port);
             (wanted && near).then(|| Candidate::new(view, e, SocketAddr::new(address, to.port()), port))
         };
@@ -86,7 +88,7 @@ impl Plan {
         let named = service
             .into_iter()
             .flat_map(|(_, s)| s.networks())
-            .chain(network.iter().map(|(name, _)| name));
+            .chain(network.map(|(name, _)| name));
         let named = named.filter_map(|name| view.intent.networks.get(name)).map(|n| n.vni);
         Plan {
             internal: !own.is_empty()
@@ -107,7 +109,7 @@ impl Plan {
             }),
             source,
             entry,
-            network,
+            network: network.map(|(name, n)| (name.clone(), n.subnets().collect())),
             candidates,
         }
     }

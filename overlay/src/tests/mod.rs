@@ -40,6 +40,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
     let network = |subnet: &str, subnet6: Option<&str>, vip: &str| OverlayNetwork {
         subnet: subnet.parse().unwrap(),
         subnet6: subnet6.map(|s| s.parse().unwrap()),
+        further_subnets: Vec::new(),
         internal: subnet6.is_none(),
         mtu: None,
         vips: [ip(vip)].into(),

@@ -101,6 +101,7 @@ def run_service():
     port = {"published": 81, "target": 80, "proto": "udp"}
     spec = {"networks": ["app"], "runner": "mine", "command": ["x"], "labels": {"a": "b"}, "limits": {"pids": 9}}
     call("PUT /v1/networks/app", {"ipv6": True})
+    call("POST /v1/networks/app/subnets", {"subnets": ["10.41.0.0/24"]})
     call("PUT /v1/services/web", spec | {"health": {"probe": {"tcp": {"port": 80}}}, "names_before_ready": True})
     call("PUT /v1/services/web", {}, status=409)
     call("POST /v1/publish", {"service": "web", "port": port})

@@ -63,7 +63,7 @@ async fn requested_network(driver: &Driver, request: &PoolRequest) -> Result<Net
         let hint = format!("{CREATE}\nor in compose the {family} subnet from netctl network ls as ipam.config");
         return Err(invalid("neither --ipam-opt nor --subnet names netd's network", hint));
     };
-    all.find(|view| subnet == IpNet::V4(view.network.subnet) || Some(subnet) == view.network.subnet6.map(IpNet::V6))
+    all.find(|view| view.network.subnets().any(|own| own == subnet))
         .ok_or_else(|| {
             invalid(
                 format!("no network of netd has the subnet {subnet}"),
@@ -75,7 +75,7 @@ async fn requested_network(driver: &Driver, request: &PoolRequest) -> Result<Net
 pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Result<Value, ApiError> {
     let view = requested_network(driver, &request).await?;
     let name = &view.name;
-    let subnet = match (request.v6, view.network.subnet6) {
+    let first = match (request.v6, view.network.subnet6) {
         (false, _) => IpNet::V4(view.network.subnet),
         (true, Some(subnet)) => IpNet::V6(subnet),
         (true, None) => {
@@ -85,7 +85,9 @@ pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Resul
             ));
         }
     };
-    if !request.sub_pool.is_empty() || !request.pool.is_empty() && request.pool.parse().ok() != Some(subnet) {
+    let asked = request.pool.parse::<IpNet>().ok();
+    let subnet = view.network.subnets().find(|own| Some(*own) == asked).unwrap_or(first);
+    if !request.sub_pool.is_empty() || !request.pool.is_empty() && asked != Some(subnet) {
         return Err(invalid(
             format!("netd's network {name} uses all of {subnet}"),
             "leave out --subnet and --ip-range",
@@ -121,13 +123,29 @@ pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) ->
             offer.reservation.v6.map(IpAddr::V6)
         }
     };
-    match address.filter(|address| subnet.contains(address)) {
-        Some(address) => Ok(json!({"Address": format!("{address}/{}", subnet.prefix_len())})),
+    let address = match address {
+        Some(address) => with_prefix(driver, &network, subnet, address).await?,
+        None => None,
+    };
+    match address {
+        Some(address) => Ok(json!({"Address": address})),
         None => Err(invalid(
             format!("netd's network {network} no longer has the subnet {subnet}"),
             "remove Docker's network and create it again",
         )),
     }
+}
+
+/// Docker's network cannot grow, so each of its pools gives addresses of all subnets. Returns `None` if `pool` is none
+/// of them.
+async fn with_prefix(driver: &Driver, name: &Name, pool: IpNet, address: IpAddr) -> Result<Option<IpNet>, ApiError> {
+    if pool.contains(&address) {
+        return Ok(IpNet::new(address, pool.prefix_len()).ok());
+    }
+    let path = format!("/v1/networks/{name}");
+    let view: NetworkView = patiently(|| driver.netd.get(&path)).await?;
+    let has_pool = view.network.subnets().any(|own| own == pool);
+    Ok(has_pool.then(|| view.network.with_prefix(address)))
 }
 
 /// Reserves both addresses of an endpoint. Nothing links Docker's request for IPv6 to that for IPv4, so a network has

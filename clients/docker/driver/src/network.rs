@@ -86,7 +86,7 @@ pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Va
             .await?
             .into_iter()
             .filter(|view| !view.network.internal);
-        if let Some(view) = open.find(|view| pool.gateway.is_some_and(|g| view.network.subnet.contains(&g))) {
+        if let Some(view) = open.find(|view| pool.gateway.is_some_and(|g| view.network.subnet_of(g.addr()).is_some())) {
             let message = format!("netd's network {} is not internal", view.name);
             return Err(invalid(message, "netctl network create other --internal"));
         }

@@ -1,10 +1,10 @@
 //! `netctl network ...`
 
 use clap::{Args, Subcommand};
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv6Net};
 use model::{
     ApiError, Code, Name, NetworkSpec, Vni,
-    api::{ChangeAnswer, NetworkView},
+    api::{AddSubnets, ChangeAnswer, NetworkView},
 };
 
 use super::service::Pair;
@@ -32,6 +32,17 @@ pub(crate) enum Verb {
         /// Name.
         name: Name,
     },
+    /// Give a network more addresses. Its tasks keep running.
+    #[command(after_help = "Example:\n  netctl network update app --subnet-add 10.78.0.0/24")]
+    Update {
+        /// Name.
+        name: Name,
+        /// IPv4 subnet to add, down to /29; may be repeated. It stays until the network is removed.
+        #[arg(long, required = true, value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
+        subnet_add: Vec<IpNet>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Remove a network that nothing is attached to.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl network rm app")]
     Rm {
@@ -46,9 +57,9 @@ pub(crate) enum Verb {
 pub(crate) struct Create {
     /// Network name; must be a DNS label.
     name: Name,
-    /// IPv4 subnet, /8 to /24; default: a free /16 of the cluster's pool.
-    #[arg(long, value_name = "CIDR")]
-    subnet: Option<Ipv4Net>,
+    /// Subnet, /8 to /24 for IPv4; may be repeated; default: a free one of the cluster's pool.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
+    subnet: Vec<IpNet>,
     /// Give tasks IPv6 addresses too.
     #[arg(long)]
     ipv6: bool,
@@ -71,6 +82,12 @@ pub(crate) struct Create {
     wait: WaitArgs,
 }
 
+fn subnet(text: &str) -> Result<IpNet, String> {
+    text.trim()
+        .parse()
+        .map_err(|_| format!("{text:?} is not a subnet; write it as 10.78.0.0/24"))
+}
+
 fn vni(text: &str) -> Result<Vni, String> {
     let number: u32 = text
         .parse()
@@ -88,6 +105,12 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Inspect { name } => {
             let view: NetworkView = cx.client.get(&format!("/v1/networks/{name}")).await?;
             cx.out.one(view.name.as_str(), &view)
+        }
+        Verb::Update { name, subnet_add, wait } => {
+            let path = format!("/v1/networks/{name}/subnets");
+            let changed: ChangeAnswer = cx.client.post(&path, &AddSubnets { subnets: subnet_add }).await?;
+            settle(cx, &wait, &changed).await?;
+            cx.out.done(&changed.message, name.as_str(), &changed)
         }
         Verb::Rm { name, wait } => {
             let path = format!("/v1/networks/{name}");
@@ -115,14 +138,13 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
             format!("netctl network create {} {flag} {meant}", args.name),
         )
     };
-    if let Some(n) = args.subnet.filter(|n| n.trunc() != *n) {
+    if let Some(n) = args.subnet.iter().find(|n| n.trunc() != **n) {
         return Err(slip("--subnet", n.to_string(), n.trunc().to_string()));
     }
     if let Some(n) = args.subnet6.filter(|n| n.trunc() != *n) {
         return Err(slip("--subnet6", n.to_string(), n.trunc().to_string()));
     }
-    Ok(NetworkSpec {
-        subnet: args.subnet,
+    let mut spec = NetworkSpec {
         ipv6: args.ipv6 || args.subnet6.is_some(),
         subnet6: args.subnet6,
         internal: args.internal,
@@ -135,7 +157,11 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
             .map(|Pair(key, value)| (key, value))
             .collect(),
         ..NetworkSpec::default()
-    })
+    };
+    for subnet in &args.subnet {
+        spec.add_subnet(*subnet);
+    }
+    Ok(spec)
 }
 
 async fn settle(cx: &Context, wait: &WaitArgs, changed: &ChangeAnswer) -> Run {
@@ -168,11 +194,15 @@ pub(crate) fn table(networks: &[NetworkView]) -> Table {
             .iter()
             .map(|(node, prefixes)| format!("{node}:{}", prefixes.join(",")))
             .collect();
+        let subnets = |ipv4: bool| {
+            let of_family = n.network.subnets().filter(|subnet| subnet.addr().is_ipv4() == ipv4);
+            Vec::from_iter(of_family.map(|subnet| subnet.to_string())).join(",")
+        };
         let cells = vec![
             cell(&n.name),
             cell(n.network.vni),
-            cell(n.network.subnet),
-            maybe(n.network.subnet6),
+            cell(subnets(true)),
+            maybe(n.network.subnet6.map(|_| subnets(false))),
             cell(services.join(",")),
             cell(n.endpoints),
             cell(if n.network.internal { "yes" } else { "no" }),

@@ -8,7 +8,12 @@ mod traffic;
 #[cfg(test)]
 mod tests;
 
-use model::api::{NodeHealth, Status, TaskView};
+use std::collections::BTreeMap;
+
+use model::{
+    Name,
+    api::{NetworkView, NodeHealth, Status, TaskView},
+};
 use serde::Serialize;
 
 pub use backend::{Backend, BackendState};
@@ -35,6 +40,8 @@ pub struct Overview {
     pub rates: Rates,
     /// Drops that belong to no service.
     pub unattributed: Rates,
+    /// Subnets by network.
+    pub subnets: BTreeMap<Name, Vec<String>>,
     pub nodes: Vec<Node>,
     pub services: Vec<Service>,
 }
@@ -46,6 +53,7 @@ impl Overview {
         let agrees = |node: &&Node| node.health == NodeHealth::Ready && !node.behind && node.problems.is_empty();
         let me = status.nodes.iter().find(|node| node.me);
         let service = |view| Service::new(view, tasks, traffic);
+        let subnets = |view: &NetworkView| view.network.subnets().map(|subnet| subnet.to_string()).collect();
         Overview {
             cluster: status.cluster.clone(),
             seen_from: me.map(|node| node.hostname.clone()).unwrap_or_default(),
@@ -55,6 +63,11 @@ impl Overview {
             gaps: traffic.gaps.clone(),
             rates: traffic.total(),
             unattributed: traffic::sum(traffic.of(None)),
+            subnets: status
+                .networks
+                .iter()
+                .map(|view| (view.name.clone(), subnets(view)))
+                .collect(),
             nodes,
             services: status.services.iter().map(service).collect(),
         }

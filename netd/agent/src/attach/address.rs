@@ -45,8 +45,9 @@ pub(super) fn claim(
 ) -> Result<u32, ApiError> {
     let intent = view.intent();
     let network = super::request::find_network(&intent, name)?;
-    let offset = address.to_bits().wrapping_sub(network.v4(0).to_bits());
-    if endpoints.table().may_claim(&intent, view.me(), network.vni, offset) {
+    if let Some(offset) = network.offset(address)
+        && endpoints.table().may_claim(&intent, view.me(), network.vni, offset)
+    {
         return Ok(offset);
     }
     let message = format!("{address} is neither reserved nor free in this node's blocks of network {name}");

@@ -279,7 +279,7 @@ impl Endpoints {
                     .map(|(_, o, _)| *o),
             )
             .collect();
-        let size = intent.network_by_vni(vni).map_or(0, |(_, n)| n.size());
+        let network = intent.network_by_vni(vni);
         let blocks = intent
             .blocks
             .get(&vni)
@@ -289,8 +289,7 @@ impl Endpoints {
         blocks
             .filter(|(k, _)| !self.stored.released.contains(&(vni, **k)))
             .flat_map(|(k, _)| k * BLOCK..(k + 1) * BLOCK)
-            // The last address of a subnet is its broadcast address.
-            .find(|o| !taken.contains(o) && *o + 1 < size)
+            .find(|o| !taken.contains(o) && network.is_some_and(|(_, n)| n.is_host(*o)))
             .ok_or(NoAddress::NeedBlock)
     }
 

@@ -41,7 +41,7 @@ impl Endpoints {
         let stored = &self.stored;
         let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
         intent.blocks.get(&vni).and_then(|blocks| blocks.get(&block)) == Some(&me)
-            && intent.network_by_vni(vni).is_some_and(|(_, n)| offset < n.size() - 1)
+            && intent.network_by_vni(vni).is_some_and(|(_, n)| n.is_host(offset))
             && !stored.released.contains(&(vni, block))
             && !stored.endpoints.values().any(|e| (e.vni, e.offset) == (vni, offset))
             && (stored.reserved.iter().any(holds) || !stored.quarantined.iter().any(holds))

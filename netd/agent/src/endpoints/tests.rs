@@ -6,6 +6,7 @@ pub(super) fn intent() -> (Intent, Vni) {
         vni,
         subnet: "10.77.0.0/24".parse().unwrap(),
         subnet6: None,
+        further_subnets: Vec::new(),
         internal: false,
         mtu: None,
     };

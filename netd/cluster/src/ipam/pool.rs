@@ -73,6 +73,11 @@ impl Pool {
         self
     }
 
+    /// Extends the range up to `end`.
+    pub fn grow_to(&mut self, end: u32) {
+        self.end = self.end.max(end);
+    }
+
     /// Allocates a number. Returns `None` if all are used or quarantined.
     pub fn take(&mut self, now_ms: u64) -> Option<u32> {
         self.take_if(now_ms, |_| true)

@@ -87,10 +87,7 @@ impl Masked {
 /// IPv6 needs an interface scope, and IPv4-mapped addresses are invalid on the wire.
 fn node(intent: &Intent, n: &NodeRow) -> Result<(), Masked> {
     let a = n.datapath_addr;
-    let inside = |net: &Network| match a {
-        IpAddr::V4(a) => net.subnet.contains(&a),
-        IpAddr::V6(a) => net.subnet6.is_some_and(|s| s.contains(&a)),
-    };
+    let inside = |net: &Network| net.subnet_of(a).is_some();
     let of_no_host = match a {
         IpAddr::V4(a) => a.is_broadcast(),
         IpAddr::V6(a) => a.is_unicast_link_local() || a.to_ipv4_mapped().is_some(),

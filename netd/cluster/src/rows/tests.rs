@@ -51,6 +51,7 @@ pub(crate) fn intent() -> Intent {
         vni: vni(),
         subnet: "10.77.0.0/20".parse().unwrap(),
         subnet6: Some("fd00:77::/64".parse().unwrap()),
+        further_subnets: Vec::new(),
         internal: false,
         mtu: None,
     };

@@ -69,7 +69,12 @@ impl State {
         if changed {
             self.change(index).fields = fields;
         }
-        match command.map_or(Ok(Applied::Unchanged), |command| self.run(index, command)) {
+        let outcome = match (command, &key) {
+            (Some(command), _) => self.run(index, command),
+            (None, ObjectKey::Network(name)) => self.grow_network(index, name),
+            (None, _) => Ok(Applied::Unchanged),
+        };
+        match outcome {
             Ok(Applied::Unchanged) if changed => Ok(Applied::Done),
             Ok(applied) => Ok(applied),
             Err(refusal) => {
@@ -102,6 +107,7 @@ impl State {
         })?;
         self.fields_release = extension.release;
         Arc::make_mut(&mut self.intent).fields = extension.objects;
+        self.copy_further_subnets();
         Ok(())
     }
 }

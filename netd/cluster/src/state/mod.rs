@@ -12,6 +12,7 @@ pub mod extended_syntax;
 mod field_check;
 mod fields;
 mod files;
+mod further_subnets;
 mod graceful_move;
 mod jobs;
 mod networks;
@@ -64,6 +65,7 @@ pub use command::{
     RolloutEnd, Secret,
 };
 pub use files::check_file;
+pub use further_subnets::check_subnet_count;
 pub use preview::{Preview, Proposal};
 pub use refusal::{Cause, CommandRefusal};
 pub use request_notes::Note;

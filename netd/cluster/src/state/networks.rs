@@ -43,6 +43,7 @@ impl State {
             }
             false => (None, None),
         };
+        let further_subnets = self.initial_subnets(name, spec)?;
         // Allocates the VNI, so no refusal may follow.
         let vni = self.choose_vni(spec.vni)?;
         if let Some(pools) = &mut self.pools {
@@ -53,6 +54,7 @@ impl State {
             vni,
             subnet,
             subnet6,
+            further_subnets,
             internal: spec.internal,
             mtu: spec.mtu,
         };
@@ -62,9 +64,12 @@ impl State {
     }
 
     fn choose_v4(&self, spec: &NetworkSpec, avoid: &[IpNet]) -> Result<(Ipv4Net, Option<u32>), CommandRefusal> {
-        let networks = self.intent.networks.iter();
-        let taken: Vec<(String, Ipv4Net)> = networks
-            .map(|(n, net)| (format!("the network {n} ({})", net.subnet), net.subnet))
+        let taken: Vec<(String, Ipv4Net)> = self
+            .subnets()
+            .filter_map(|(name, net)| match net {
+                IpNet::V4(net) => Some((format!("the network {name} ({net})"), net)),
+                _ => None,
+            })
             .chain(avoid.iter().filter_map(|r| match r {
                 IpNet::V4(r) if r.prefix_len() > 0 => Some((format!("a host's route to {r}"), *r)),
                 _ => None,
@@ -106,10 +111,12 @@ impl State {
     }
 
     fn choose_v6(&self, spec: &NetworkSpec, avoid: &[IpNet]) -> Result<(Ipv6Net, Option<u32>), CommandRefusal> {
-        let networks = self.intent.networks.iter();
-        let taken: Vec<(String, Ipv6Net)> = networks
-            .filter_map(|(n, net)| Some((n, net.subnet6?)))
-            .map(|(n, net)| (format!("the network {n} ({net})"), net))
+        let taken: Vec<(String, Ipv6Net)> = self
+            .subnets()
+            .filter_map(|(name, net)| match net {
+                IpNet::V6(net) => Some((format!("the network {name} ({net})"), net)),
+                _ => None,
+            })
             .chain(avoid.iter().filter_map(|r| match r {
                 IpNet::V6(r) if r.prefix_len() > 0 => Some((format!("a host's route to {r}"), *r)),
                 _ => None,
@@ -274,7 +281,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("exhausted", "network", &name),
                 format!("the network {name} has no free address block: all {total} are assigned or quarantined"),
-                "use a network with a larger --subnet for more services",
+                format!("netctl network update {name} --subnet-add 10.78.0.0/24"),
             ));
         };
         let blocks = self.change(index).blocks.entry(vni).or_default();

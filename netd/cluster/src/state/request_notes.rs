@@ -100,6 +100,7 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         subnet,
         ipv6,
         subnet6,
+        further_subnets: _,
         internal,
         mtu,
         vni,

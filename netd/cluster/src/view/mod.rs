@@ -205,9 +205,8 @@ pub fn target_there(service: &Service, row: &EndpointRow, port: &PublishedPort) 
 /// The overlay network that contains a host's address, if any. Members would treat it as a task's address and never
 /// reach the host.
 pub fn inside(intent: &Intent, address: IpAddr) -> Option<(&Name, IpNet)> {
-    intent.networks.iter().find_map(|(name, n)| {
-        let subnets = [Some(IpNet::V4(n.subnet)), n.subnet6.map(IpNet::V6)];
-        let mut of_it = subnets.into_iter().flatten();
-        Some((name, of_it.find(|s| s.contains(&address))?))
-    })
+    intent
+        .networks
+        .iter()
+        .find_map(|(name, n)| Some((name, n.subnet_of(address)?)))
 }

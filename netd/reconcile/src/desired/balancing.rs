@@ -284,6 +284,7 @@ mod tests {
             vni,
             subnet: "10.77.0.0/16".parse().unwrap(),
             subnet6: None,
+            further_subnets: Vec::new(),
             internal: false,
             mtu: None,
         };

@@ -55,6 +55,7 @@ pub fn desired_overlay(
         let network = overlay::OverlayNetwork {
             subnet: n.subnet,
             subnet6: n.subnet6,
+            further_subnets: n.further_subnets.clone(),
             internal: n.internal,
             mtu: n.mtu,
             vips: vips.remove(name).unwrap_or_default(),

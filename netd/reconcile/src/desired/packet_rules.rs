@@ -133,6 +133,7 @@ mod tests {
         let network = overlay::OverlayNetwork {
             subnet: "10.77.0.0/16".parse().unwrap(),
             subnet6: Some("fd77::/64".parse().unwrap()),
+            further_subnets: Vec::new(),
             internal,
             mtu: None,
             vips: Default::default(),

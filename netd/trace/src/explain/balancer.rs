@@ -148,7 +148,7 @@ impl<'a> Walk<'a> {
             .plan
             .network
             .as_ref()
-            .filter(|(_, subnet)| !subnet.contains(&probe.from.ip()))
+            .filter(|(_, subnets)| !subnets.iter().any(|subnet| subnet.contains(&probe.from.ip())))
         else {
             return Continue(());
         };

@@ -33,7 +33,7 @@ fn plan() -> Plan {
         source: Client::Task(of("@1"), of("t1")),
         internal: false,
         entry: Some(of("@1")),
-        network: Some((of("app"), of("10.0.0.0/16"))),
+        network: Some((of("app"), vec![of("10.0.0.0/16")])),
         service: Some(Balanced {
             name: of("web"),
             traffic: Traffic::default(),

@@ -75,10 +75,7 @@ impl Tables<'_> {
             .iter()
             .map(|s| s.packet.to.ip())
             .chain(report.backend.iter().map(|b| b.value));
-        let inside = |address: &IpAddr| match address {
-            IpAddr::V4(a) => network.subnet.contains(a),
-            IpAddr::V6(a) => network.subnet6.is_some_and(|subnet| subnet.contains(a)),
-        };
+        let inside = |address: &IpAddr| network.subnet_of(*address).is_some();
         seen.filter(inside).chain(tapped.flatten()).collect()
     }
 

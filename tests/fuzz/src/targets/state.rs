@@ -123,6 +123,7 @@ fn commands() -> Vec<Command> {
     .into_iter()
     .chain(job_with_a_secret())
     .chain(named_fields())
+    .chain([further_subnet()])
     .collect()
 }
 
@@ -194,6 +195,14 @@ fn named_fields() -> [Command; 4] {
             },
         },
     ]
+}
+
+fn further_subnet() -> Command {
+    let patch = r#"{"names":["further_subnets"],"values":{"further_subnets":["10.41.0.8/29"]}}"#;
+    Command::SetFields {
+        patch: ObjectPatch::Network(sure("named".parse()), sure(serde_json::from_str(patch))),
+        command: None,
+    }
 }
 
 fn envelope(n: usize, command: Command) -> Envelope {

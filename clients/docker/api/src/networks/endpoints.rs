@@ -52,7 +52,7 @@ fn settings(info: &NetworkInfo, endpoint: &EndpointInfo) -> Value {
         "EndpointID": id(endpoint),
         "Gateway": "",
         "IPAddress": text(endpoint.v4),
-        "IPPrefixLen": info.network.subnet.prefix_len(),
+        "IPPrefixLen": endpoint.v4.map_or(0, |address| info.network.with_prefix(address).prefix_len()),
         "IPv6Gateway": "",
         "GlobalIPv6Address": text(endpoint.v6),
         "GlobalIPv6PrefixLen": info.network.subnet6.map_or(0, |subnet| subnet.prefix_len()),

@@ -100,17 +100,12 @@ pub fn in_task(info: &NetworkInfo) -> Value {
 
 /// The addresses with the prefix lengths of their subnets.
 pub fn addresses(info: &NetworkInfo, v4: Option<Ipv4Addr>, v6: Option<Ipv6Addr>) -> Vec<String> {
-    let v4 = v4.map(|address| format!("{address}/{}", info.network.subnet.prefix_len()));
-    let v6 = v6.zip(info.network.subnet6);
-    let v6 = v6.map(|(address, subnet)| format!("{address}/{}", subnet.prefix_len()));
+    let v4 = v4.map(|address| info.network.with_prefix(address).to_string());
+    let v6 = v6.map(|address| info.network.with_prefix(address).to_string());
     v4.into_iter().chain(v6).collect()
 }
 
 fn pools(info: &NetworkInfo, annotation: &NetworkAnnotation) -> Vec<Pool> {
-    let subnets = [
-        Some(IpNet::V4(info.network.subnet)),
-        info.network.subnet6.map(IpNet::V6),
-    ];
     let pool = |subnet: IpNet| {
         let asked = annotation
             .ipam
@@ -125,7 +120,7 @@ fn pools(info: &NetworkInfo, annotation: &NetworkAnnotation) -> Vec<Pool> {
         }
         pool
     };
-    subnets.into_iter().flatten().map(pool).collect()
+    info.network.subnets().map(pool).collect()
 }
 
 fn options(info: &NetworkInfo, annotation: &NetworkAnnotation) -> BTreeMap<String, String> {

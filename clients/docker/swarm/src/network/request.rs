@@ -54,6 +54,13 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
         // That swarm still uses its VNI.
         annotation.options.remove(VNI_OPTION);
     }
+    // Swarm takes a VNI for each subnet. Here they share the first.
+    if annotation.ipam.config.len() > 1
+        && let Some(list) = annotation.options.get_mut(VNI_OPTION)
+        && let Some(comma) = list.find(',')
+    {
+        list.truncate(comma);
+    }
     let mut spec = NetworkSpec {
         ipv6: request.ipv6,
         internal: request.internal,
@@ -200,12 +207,6 @@ fn add_subnet(spec: &mut NetworkSpec, pool: &Pool) -> Result<()> {
             return Err(invalid(format!("address {address}: not in {subnet}")));
         }
     }
-    let second = match subnet {
-        IpNet::V4(subnet) => spec.subnet.replace(subnet).is_some(),
-        IpNet::V6(subnet) => spec.subnet6.replace(subnet).is_some(),
-    };
-    match second {
-        true => Err(invalid(format!("subnet {subnet}: give one subnet for each IP version"))),
-        false => Ok(()),
-    }
+    spec.add_subnet(subnet);
+    Ok(())
 }

@@ -10,6 +10,7 @@ fn stored(Creation { name, spec, .. }: Creation) -> NetworkInfo {
             vni: spec.vni.unwrap(),
             subnet: spec.subnet.unwrap(),
             subnet6: spec.subnet6,
+            further_subnets: spec.further_subnets,
             internal: spec.internal,
             mtu: spec.mtu,
         },
@@ -45,6 +46,19 @@ fn every_field_comes_back() {
         None,
         "an import takes a free VNI"
     );
+}
+
+#[test]
+fn several_subnets_come_back_and_give_their_own_prefixes() {
+    let pools = json!([
+        {"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.1"},
+        {"Subnet": "10.8.0.0/26", "Gateway": "10.8.0.1"},
+    ]);
+    let body = json!({"Name": "a", "Options": {annotation::VNI_OPTION: "77,78"}, "IPAM": {"Config": pools}});
+    let info = stored(from_docker(&body).unwrap());
+    assert_eq!(info.network.vni.get(), 77);
+    assert_eq!(to_docker(&info)["IPAM"]["Config"], pools);
+    assert_eq!(answer::addresses(&info, "10.8.0.5".parse().ok(), None), ["10.8.0.5/26"]);
 }
 
 #[test]
@@ -85,11 +99,6 @@ fn refusals_name_the_value() {
             pools(json!([{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.1/24"}])),
             400,
             "10.9.0.1/24",
-        ),
-        (
-            pools(json!([{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}])),
-            400,
-            "one subnet",
         ),
     ] {
         let error = from_docker(&body).unwrap_err();

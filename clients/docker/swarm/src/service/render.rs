@@ -123,7 +123,7 @@ fn endpoint<'n>(service: &Service, swarm: &Spec, networks: impl Fn(&Name) -> Opt
         .filter(|name| has_ingress || !is_implicit(name));
     let vips = shown.filter_map(|name| {
         let (network, vip) = (networks(name)?, service.vips.get(name)?);
-        let address = format!("{}/{}", vip.v4, network.network.subnet.prefix_len());
+        let address = network.network.with_prefix(vip.v4).to_string();
         Some(json!({"NetworkID": network::id(network), "Addr": address}))
     });
     let vips: Vec<_> = vips.collect();

@@ -49,6 +49,7 @@ fn network(n: usize) -> Network {
         vni: vni(n),
         subnet: format!("10.{n}.0.0/16").parse().unwrap(),
         subnet6: (n < 2).then(|| format!("fd00:1:2:{n}::/64").parse().unwrap()),
+        further_subnets: Vec::new(),
         internal: n == 2,
         mtu: None,
     }

@@ -151,6 +151,7 @@ impl Cluster {
         let network = |subnet: &str, subnet6: Option<&str>, vips: &[&str]| OverlayNetwork {
             subnet: subnet.parse().unwrap(),
             subnet6: subnet6.map(|s| s.parse().unwrap()),
+            further_subnets: Vec::new(),
             internal: false,
             mtu: None,
             vips: vips.iter().map(|v| v.parse().unwrap()).collect(),

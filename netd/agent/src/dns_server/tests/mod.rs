@@ -116,6 +116,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             vni: Vni::try_from(vni).unwrap(),
             subnet: subnet.parse().unwrap(),
             subnet6: None,
+            further_subnets: Vec::new(),
             internal,
             mtu: None,
         };

@@ -51,6 +51,7 @@ impl World {
             vni: vni(),
             subnet: "10.77.0.0/16".parse().unwrap(),
             subnet6: None,
+            further_subnets: Vec::new(),
             internal: false,
             mtu: None,
         };

@@ -7,6 +7,7 @@ mod engines;
 mod extended;
 mod fields;
 mod files;
+mod further_subnets;
 mod jobs;
 mod moving;
 mod placing;
@@ -185,11 +186,11 @@ fn check(state: &State) {
     let mut marks = std::collections::BTreeSet::new();
     let mut indices = std::collections::BTreeSet::new();
     let mut ports: Vec<(&Name, model::PortSpec)> = Vec::new();
-    for net in i.networks.values() {
+    for (_, subnet) in i.networks.values().flat_map(|net| net.subnet_offsets()) {
         for other in &subnets {
-            assert!(!net.subnet.contains(other) && !other.contains(&net.subnet));
+            assert!(!subnet.contains(other) && !other.contains(&subnet));
         }
-        subnets.push(net.subnet);
+        subnets.push(subnet);
     }
     for (name, s) in &i.services {
         assert!(indices.insert(s.index));

@@ -66,6 +66,7 @@ fn view() -> ViewInputs {
         vni: vni(),
         subnet: "10.77.0.0/16".parse().unwrap(),
         subnet6: None,
+        further_subnets: Vec::new(),
         internal: false,
         mtu: None,
     };
