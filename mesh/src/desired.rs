@@ -7,6 +7,8 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
+use crate::distances::Distances;
+
 /// All services that one node should balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredMesh {
@@ -75,6 +77,7 @@ pub struct MeshService {
     /// Published ports whose target a backend does not listen on. It gets no new flows through them; established ones
     /// continue.
     pub silent: BTreeMap<BackendId, BTreeSet<MeshPort>>,
+    pub distances: Distances,
 }
 
 impl MeshService {

@@ -6,10 +6,12 @@
 //! The crate uses no clocks, sockets or randomness. Equal input gives an equal plan on every node.
 
 pub mod desired;
+mod distances;
 pub mod lower;
 pub mod maglev;
 
 pub use desired::{
     Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshService,
 };
+pub use distances::Distances;
 pub use lower::{ebpf, ipvs};

@@ -45,6 +45,7 @@ mod managers;
 mod map_sizes;
 mod mesh;
 mod monitoring;
+mod nearest_task;
 mod netctl_lab;
 mod node_addresses;
 mod node_failures;

@@ -60,13 +60,14 @@ function ingress(service, view) {
   });
 }
 
-function balancer({ vips, lb, rates }) {
+function balancer({ vips, lb, prefer, rates }) {
   const addresses = vips.map(({ network, v4, v6 }) => [
     line(h("b", {}, code(v4)), muted(network)),
     v6 && h("p", { class: "muted" }, code(v6)),
   ]);
   const method = vips.length ? [h("hr", {}), line(muted("balancing"), lb)] : h("p", {}, "DNS names the backends");
-  return box({}, addresses, method, losses(rates));
+  const nearest = prefer.map((locality, at) => line(muted(at ? "then" : "prefers"), locality));
+  return box({}, addresses, method, nearest, losses(rates));
 }
 
 function backends(service, view) {

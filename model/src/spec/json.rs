@@ -152,6 +152,11 @@ json! {
         /// By network, the aliases that `aliases` cannot hold, such as `*.example.org`. Each matches only itself.
         #[since(0, 3)]
         pub literal_aliases: BTreeMap<Name, BTreeSet<String>>,
+        /// New flows stay in the first of these places that has a ready task: `node`, or `label:NAME` for the nodes with
+        /// the same value of that label. At most 8. Default: all tasks are equally near.
+        #[since(0, 3)]
+        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+        pub prefer: Vec<super::Locality>,
     }
 }
 

@@ -45,7 +45,7 @@ const FEATURES: &[&str] = &[
     "watch-revisions",
     "advertise", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
-    "further-subnets",
+    "further-subnets", "prefer",
 ];
 
 #[rustfmt::skip]

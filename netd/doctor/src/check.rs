@@ -22,11 +22,12 @@ impl Check {
     pub const CONNTRACK: Check = Check("conntrack");
     pub const DISK: Check = Check("disk");
     pub const NAMES: Check = Check("names");
+    pub const PREFER: Check = Check("prefer");
     pub const RUNNER: Check = Check("runner");
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 14] = [
+    const ORDER: [Check; 15] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -39,6 +40,7 @@ impl Check {
         Check::CONNTRACK,
         Check::DISK,
         Check::NAMES,
+        Check::PREFER,
         Check::RUNNER,
         Check::STATUS,
     ];

@@ -8,5 +8,6 @@ pub mod clock;
 pub mod host;
 pub mod links;
 pub mod members;
+pub mod prefer;
 
 pub use check::{Check, assign, report};

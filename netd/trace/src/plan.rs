@@ -11,7 +11,7 @@ use model::{
     EndpointId, Intent, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
     intent::{PublishedPort, Service, Vip},
     row::listens,
-    spec::Traffic,
+    spec::{Lb, Locality, Traffic},
 };
 
 use crate::source::{Source, View, address_of};
@@ -31,6 +31,8 @@ pub(crate) struct Candidate {
 pub(crate) struct Balanced {
     pub name: Name,
     pub traffic: Traffic,
+    /// Its preferences, each with its nodes as the balancing node sees them.
+    pub prefer: Vec<(Locality, BTreeSet<NodeId>)>,
     /// Why it may lack tasks.
     pub problem: Option<String>,
 }
@@ -102,6 +104,9 @@ impl Plan {
             service: service.map(|(name, service)| Balanced {
                 name: name.clone(),
                 traffic: service.spec.traffic.clone(),
+                prefer: entry
+                    .filter(|_| !local)
+                    .map_or_else(Vec::new, |entry| preferred_nodes(view.intent, service, entry)),
                 problem: match local {
                     true => Some("a port of mode host leads only to tasks on its own node".to_owned()),
                     false => service.problem.clone().or_else(|| placed_on(view, name)),
@@ -146,7 +151,12 @@ impl Candidate {
                 silence = view::nothing_listens(e.row, [(proto, target)]);
             }
         }
-        if e.row.extras.weight.get() == 0 {
+        let node_weight = view
+            .intent
+            .nodes
+            .get(&e.node)
+            .and_then(|node| node.labels.get(Lb::WEIGHT));
+        if e.row.extras.weight.get() == 0 || node_weight.is_some_and(|text| text.parse() == Ok(0u16)) {
             out.get_or_insert_with(|| "weight 0".to_owned());
         }
         let candidate = Candidate {
@@ -158,6 +168,17 @@ impl Candidate {
         };
         (candidate, silence)
     }
+}
+
+fn preferred_nodes(intent: &Intent, service: &Service, entry: NodeId) -> Vec<(Locality, BTreeSet<NodeId>)> {
+    let with_nodes = |locality: &Locality| {
+        let is_inside = |node: &NodeId| view::distance(intent, std::slice::from_ref(locality), entry, *node) == 0;
+        (
+            locality.clone(),
+            intent.nodes.keys().copied().filter(is_inside).collect(),
+        )
+    };
+    service.spec.fields.prefer.iter().map(with_nodes).collect()
 }
 
 /// Names a node that should run a task of a service without any endpoint.

@@ -8,6 +8,7 @@ use std::{
 use model::{
     Name, NodeId,
     api::{ServiceView, TaskView},
+    spec::Locality,
 };
 use serde::Serialize;
 
@@ -27,6 +28,7 @@ pub struct Service {
     /// Published ports, as `--publish` takes them.
     pub ports: Vec<String>,
     pub lb: &'static str,
+    pub prefer: Vec<Locality>,
     /// Backends that get new connections; for a job, completed tasks.
     pub ready: usize,
     pub wanted: usize,
@@ -73,6 +75,7 @@ impl Service {
             vips: vips.collect(),
             ports: service.ports.values().map(|port| port.spec.to_string()).collect(),
             lb: service.spec.traffic.lb.word(),
+            prefer: service.spec.fields.prefer.clone(),
             ready,
             wanted,
             activity: activity(view),

@@ -16,6 +16,7 @@ use crate::{
     desired::{
         Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, publishable,
     },
+    distances::Distances,
     maglev::Seed,
 };
 
@@ -59,6 +60,7 @@ pub(super) struct BackendSet {
 struct ServiceSets {
     service: u32,
     lb: Lb,
+    distances: Distances,
     /// Indices into `DesiredMaps::sets`.
     by_cells: BTreeMap<Vec<CellKey>, usize>,
 }
@@ -92,8 +94,15 @@ impl DesiredMaps {
                 .iter()
                 .filter(|(id, b)| out.take_backend(wanted, id, b, &mut owners))
                 .collect();
+            let first_set = out.sets.len();
             out.take_service(wanted, *index, service, &usable);
-            out.options.extend(options::entries(*index, service, &usable));
+            // A sticky client leaves a backend that has no weight, so only the nearest get one.
+            let sets = out.sets.iter().skip(first_set).filter(|_| service.distances.matter());
+            let nearest: BTreeSet<&CellKey> = sets.flat_map(|set| &set.cells).collect();
+            let is_nearest =
+                |b: &Backend| !service.distances.matter() || nearest.contains(&(b.vni.get(), ebpf_abi::mac(b.mac.0)));
+            out.options
+                .extend(options::entries(*index, service, &usable, is_nearest));
         }
         out
     }
@@ -180,6 +189,7 @@ impl DesiredMaps {
         let mut sets = ServiceSets {
             service: index,
             lb: service.traffic.lb,
+            distances: service.distances.clone(),
             by_cells: BTreeMap::new(),
         };
         // A port published on several node addresses needs only one entry per VIP.
@@ -344,12 +354,13 @@ impl DesiredMaps {
         }
     }
 
-    /// The set of those backends that take new flows; `None` if it would be empty.
+    /// The set of the nearest backends that take new flows; `None` if it would be empty.
     fn set(&mut self, sets: &mut ServiceSets, backends: &[&(&BackendId, &Backend)]) -> Option<usize> {
         let (service, lb) = (sets.service, sets.lb);
-        let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = backends
-            .iter()
-            .filter(|(_, b)| scheduler::weight(lb, b) > 0)
+        let ready = backends.iter().filter(|(_, b)| scheduler::weight(lb, b) > 0);
+        let least = sets.distances.least(ready.clone().map(|(id, _)| id.node));
+        let (cells, seeds): (Vec<CellKey>, Vec<Seed>) = ready
+            .filter(|(id, _)| sets.distances.to(id.node) == least)
             .map(|(id, b)| {
                 (
                     (b.vni.get(), ebpf_abi::mac(b.mac.0)),

@@ -27,7 +27,12 @@ pub(super) fn target_flags(traffic: &Traffic) -> u16 {
 }
 
 /// The entries of one service. It has none with the default options.
-pub(super) fn entries(index: u32, service: &MeshService, backends: &[(&BackendId, &Backend)]) -> Vec<(OptionKey, u32)> {
+pub(super) fn entries(
+    index: u32,
+    service: &MeshService,
+    backends: &[(&BackendId, &Backend)],
+    is_nearest: impl Fn(&Backend) -> bool,
+) -> Vec<(OptionKey, u32)> {
     let traffic = &service.traffic;
     let mut out = Vec::new();
     if !traffic.allow_from.is_empty() {
@@ -43,7 +48,10 @@ pub(super) fn entries(index: u32, service: &MeshService, backends: &[(&BackendId
     if vip_flags(traffic) & (SVC_STICKY | SVC_LEAST_LOADED) == 0 {
         return out;
     }
-    for (id, b) in backends.iter().filter(|(_, b)| weight(traffic.lb, b) > 0) {
+    for (id, b) in backends
+        .iter()
+        .filter(|(_, b)| weight(traffic.lb, b) > 0 && is_nearest(b))
+    {
         let (vni, mac) = (b.vni.get(), ebpf_abi::mac(b.mac.0));
         out.push((OptionKey::weight(index, vni, mac), weight(traffic.lb, b)));
         for port in traffic.sticky.and(service.silent.get(*id)).into_iter().flatten() {

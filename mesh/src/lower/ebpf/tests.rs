@@ -19,6 +19,7 @@ mod histories;
 mod incremental;
 mod ipvs_peers;
 mod limits;
+mod nearest;
 mod ports;
 
 const ME: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 1));

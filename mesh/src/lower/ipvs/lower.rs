@@ -16,7 +16,7 @@ use model::{
 
 use super::{
     rules::Allow,
-    scheduler::scheduler,
+    scheduler::{Scheduler, scheduler},
     table::{
         self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target, mark_of,
     },
@@ -25,6 +25,10 @@ use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, De
 
 /// Marks of published ports end here; those of VIPs' other ports begin.
 pub const VIP_MARKS: u32 = 1 << 23;
+
+/// Multiplies the weights of the most preferred backends. `mh` keeps far ones in its table by their last weight, and
+/// refuses a flow after 4,093 random misses. Beside 1,000 of them, that would hit one flow in 60.
+const NEAR_FACTOR: u32 = 32;
 
 /// The desired state of one node's namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -484,16 +488,20 @@ fn balanced(
     backends: &[(&BackendId, IpAddr, &Backend)],
     port: Option<&MeshPort>,
 ) -> IpvsService {
+    let (scheduler, mut flags) = scheduler(service.traffic.lb, service.distances.matter());
+    let share = |id: &BackendId, b: &Backend| {
+        let takes = port.map_or(b.state == BackendState::Active, |port| service.takes(id, b, port));
+        u32::from(takes) * u32::from(b.weight) * u32::from(b.endpoint_weight)
+    };
+    let ready = backends.iter().filter(|(id, _, b)| share(id, b) > 0);
+    let least = service.distances.least(ready.map(|(id, ..)| id.node));
     let mut dests: BTreeMap<DestKey, Dest> = BTreeMap::new();
     for (id, address, b) in backends {
-        let (port, takes) = match port {
-            Some(port) => (service.target(id, port), service.takes(id, b, port)),
-            None => (0, b.state == BackendState::Active),
-        };
-        let weight = if takes {
-            u32::from(b.weight) * u32::from(b.endpoint_weight)
-        } else {
-            0
+        let port = port.map_or(0, |port| service.target(id, port));
+        let weight = match service.distances.to(id.node) {
+            distance if distance > least => 0,
+            0 if scheduler == Scheduler::Mh => share(id, b) * NEAR_FACTOR,
+            _ => share(id, b),
         };
         let dest = Dest {
             weight,
@@ -508,7 +516,6 @@ fn balanced(
         at.weight = at.weight.max(weight);
     }
     let sticky = service.traffic.sticky;
-    let (scheduler, mut flags) = scheduler(service.traffic.lb);
     flags.port &= sticky.is_none();
     IpvsService {
         scheduler,

@@ -88,7 +88,7 @@ impl SchedFlags {
 
 /// The hashing schedulers need the fallback flag. They keep a backend of weight 0 in their tables (ip_vs_mh.c and
 /// ip_vs_sh.c use the last non-zero weight), and would refuse its share.
-pub(super) fn scheduler(lb: Lb) -> (Scheduler, SchedFlags) {
+pub(super) fn scheduler(lb: Lb, prefers_near: bool) -> (Scheduler, SchedFlags) {
     let plain = SchedFlags::default();
     let address = SchedFlags {
         port: false,
@@ -96,6 +96,8 @@ pub(super) fn scheduler(lb: Lb) -> (Scheduler, SchedFlags) {
     };
     match lb {
         Lb::Maglev => (Scheduler::Mh, SchedFlags::MAGLEV),
+        // Far backends would fill the 256 buckets of `sh`, and each gives its clients to the next near one.
+        Lb::Sh if prefers_near => (Scheduler::Mh, address),
         Lb::Sh => (Scheduler::Sh, address),
         Lb::Rr => (Scheduler::Rr, plain),
         Lb::Wrr => (Scheduler::Wrr, plain),

@@ -49,10 +49,11 @@ pub(crate) async fn examine(
             .collect::<Result<_, _>>()?,
         None => c.intent().nodes.keys().copied().collect(),
     };
+    let labels = netd_doctor::prefer::judge(&c.intent(), &nodes);
     let examination = Examination::begin(&d, &caller, &nodes).await?;
     let (links, hosts) = tokio::join!(examination.links(), examination.hosts());
     Ok(Answer(netd_doctor::report(
-        [examination.members(), links, hosts].concat(),
+        [examination.members(), links, hosts, labels].concat(),
     )))
 }
 

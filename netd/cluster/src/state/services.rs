@@ -260,6 +260,7 @@ impl State {
             ));
         }
         super::traffic::check(name, &spec.traffic)?;
+        super::traffic::check_preference(spec)?;
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;

@@ -2,8 +2,8 @@
 
 use ipnet::IpNet;
 use model::{
-    Name,
-    spec::{Timeouts, Traffic},
+    Name, ServiceSpec,
+    spec::{EndpointMode, Locality, Timeouts, Traffic},
 };
 
 use super::CommandRefusal;
@@ -47,6 +47,33 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
             ),
             format!("netctl service update {name} --sticky source-ip=3h"),
         ));
+    }
+    Ok(())
+}
+
+pub(super) fn check_preference(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let prefer = &spec.fields.prefer;
+    if prefer.len() > Locality::MAX {
+        let message = format!(
+            "the service has {} preferences, more than {}",
+            prefer.len(),
+            Locality::MAX
+        );
+        return Err(CommandRefusal::invalid(message, "use fewer"));
+    }
+    if !prefer.is_empty() && spec.endpoint_mode == EndpointMode::Dnsrr {
+        return Err(CommandRefusal::invalid(
+            "a service in the endpoint mode dnsrr cannot prefer near tasks: its clients choose the task",
+            "--endpoint-mode vip, or --prefer none",
+        ));
+    }
+    for (position, locality) in prefer.iter().enumerate().skip(1) {
+        if *locality == Locality::Node || prefer.iter().take(position).any(|earlier| earlier == locality) {
+            return Err(CommandRefusal::invalid(
+                format!("the preference {locality} comes after one that includes it"),
+                "name each once, the nearest first: --prefer node,label:zone",
+            ));
+        }
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! A node's view: pure functions that join intent with facts. DNS, balancing and status all use them, so they agree.
 
 mod changes;
+mod locality;
 mod release;
 
 use std::{
@@ -19,6 +20,7 @@ use model::{
 use crate::rows::Facts;
 
 pub use changes::{EndpointIndex, ServiceSelection, changed_services, each_difference, each_row, service_of};
+pub use locality::distance;
 pub use release::{
     Release, fields_known_to_all, fields_known_to_newcomer, known_to_all, known_to_managers, known_to_node,
     name_known_to_all, some_run_older,

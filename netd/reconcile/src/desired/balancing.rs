@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::{
     rows::Facts,
     view::{
-        EndpointFact, ServiceSelection, endpoints, endpoints_at, forwards, node_row, out_because, some_translate_early,
-        target_there,
+        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, forwards, node_row, out_because,
+        some_translate_early, target_there,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
@@ -52,7 +52,11 @@ pub(super) fn desired_mesh_for(
         Some(only) => Box::new(endpoints_at(intent, facts, &only.rows)),
     };
     let mut services: BTreeMap<u32, mesh::MeshService> = BTreeMap::new();
+    let mut preferences = BTreeMap::new();
     for service in all {
+        if !service.spec.fields.prefer.is_empty() {
+            preferences.insert(service.index, &service.spec.fields.prefer);
+        }
         let vips = || {
             let known = |(net, vip): (_, &Vip)| Some((intent.networks.get(net)?, *vip));
             service.vips.iter().filter_map(known)
@@ -156,6 +160,14 @@ pub(super) fn desired_mesh_for(
             .for_each(|s| drain_not_listening(s, not_listening));
     }
     services.values_mut().for_each(open_unheard_ports);
+    for (index, prefer) in preferences {
+        if let Some(service) = services.get_mut(&index) {
+            let nodes = service.backends.keys().map(|id| id.node);
+            service.distances = nodes
+                .map(|node| (node, distance(intent, prefer, host.me, node)))
+                .collect();
+        }
+    }
     let node = mesh::MeshNode {
         id: host.me,
         vtep: host.vtep,

@@ -30,16 +30,23 @@ impl<'a> Walk<'a> {
             return Break(());
         };
         self.service(node, service)?;
-        let usable = candidates
-            .iter()
-            .filter(|c| c.out.is_none() && c.vni == backend.vni)
-            .count();
+        let usable = candidates.iter().filter(|c| c.out.is_none() && c.vni == backend.vni);
         let Candidate { id, address, .. } = backend;
-        let detail = format!(
-            "{} chose {id} on {}, {address}, of {usable} in use",
+        let mut detail = format!(
+            "{} chose {id} on {}, {address}, of {} in use",
             service.traffic.lb,
-            self.name(backend.node)
+            self.name(backend.node),
+            usable.clone().count()
         );
+        for (position, (locality, nodes)) in service.prefer.iter().enumerate() {
+            let lead = if position == 0 { "; prefers" } else { ", then" };
+            let there = if nodes.is_empty() {
+                format!("{} lacks the label", self.name(node))
+            } else {
+                format!("{} there", usable.clone().filter(|c| nodes.contains(&c.node)).count())
+            };
+            detail.push_str(&format!("{lead} {locality} ({there})"));
+        }
         let entry = entry.filter(|e| e.value == address.ip());
         self.add(Hop {
             address: Some(*address),

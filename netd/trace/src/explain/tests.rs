@@ -37,6 +37,7 @@ fn plan() -> Plan {
         service: Some(Balanced {
             name: of("web"),
             traffic: Traffic::default(),
+            prefer: Vec::new(),
             problem: None,
         }),
         candidates: vec![Candidate {

@@ -5,6 +5,7 @@ use model::{ServiceSpec, intent::Service};
 use super::{
     container,
     placement::{self, Node},
+    prefer,
     wire::{Port, Spec},
 };
 
@@ -28,6 +29,7 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
     if container::unset_variables(&task.container_spec.env) != spec.fields.unset_env {
         warnings.push("a variable without a value unsets the image's only in tasks that are replaced after all nodes run netd 0.3".to_owned());
     }
+    warnings.extend(prefer::misplaced_label(spec));
     Doubts { serious, warnings }
 }
 

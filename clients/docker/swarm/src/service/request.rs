@@ -7,7 +7,7 @@ use super::{
     check, container, convert, defaults, doubts,
     merge::merge,
     placement::{self, Node},
-    policies, spec_annotation,
+    policies, prefer, spec_annotation,
     wire::Spec,
 };
 use crate::{
@@ -97,6 +97,7 @@ pub(super) fn specification(
     if upgraded {
         set_newer_fields(&mut spec, swarm, stored);
     }
+    prefer::follow_label(&mut spec, stored.map(|stored| &stored.spec))?;
     // Only at the creation: the name may be part of a volume's.
     if stored.is_none() && swarm.name != name.as_str() {
         spec.annotations

@@ -13,6 +13,7 @@ const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
 #[rustfmt::skip]
 const CONVERTED: &[[&str; 3]] = &[
     [SPEC, r#""Labels":{"name":"1","a/B":""}"#, r#""labels":{"name":"1","a/B":""}"#],
+    [SPEC, r#""Labels":{"netd.prefer":"node, label:zone"}"#, r#""labels":{"netd.prefer":"node, label:zone"},"prefer":["node","label:zone"]"#],
     [SPEC, r#""Mode":{"Replicated":{"Replicas":0}}"#, r#""replicas":0"#],
     [SPEC, r#""Mode":{"Replicated":null,"Global":{}}"#, r#""mode":"global""#],
     [SPEC, r#""Mode":{"Replicated":null,"GlobalJob":{}}"#, r#""mode":"global","job":{}"#],

@@ -6,7 +6,7 @@ use clap::Args;
 use ipnet::IpNet;
 use model::{
     ApiError, Code, ServiceSpec,
-    spec::{Lb, SourceIp, Sticky, Timeouts},
+    spec::{Lb, Locality, SourceIp, Sticky, Timeouts},
 };
 
 use super::twice;
@@ -17,6 +17,10 @@ use crate::context::duration;
 pub(super) struct TrafficFlags {
     #[arg(long, value_name = "SCHEDULER", help = lb_help())]
     lb: Option<Lb>,
+    /// Keep new connections on their node, or among the nodes with the same value of a label, while a ready task is
+    /// there; may be repeated, the nearest first; default: none.
+    #[arg(long, value_name = "node|label:NAME|none")]
+    prefer: Vec<String>,
     /// Keep each client address with one task, until the client has been idle for TIME (3h); default: none.
     #[arg(long, value_name = "source-ip[=TIME]|none")]
     sticky: Option<Stickiness>,
@@ -134,6 +138,9 @@ impl FromStr for Timeout {
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
+        if !self.prefer.is_empty() {
+            spec.fields.prefer = Locality::parse_list(&self.prefer.join(","))?;
+        }
         spec.traffic.sticky = self.sticky.map_or(spec.traffic.sticky, |sticky| sticky.0);
         spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
         if !self.allow_from.is_empty() {
