@@ -4,7 +4,10 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::sys::socket::MsgFlags;
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sys::socket::MsgFlags,
+};
 
 use super::{PROTOCOL, RtnlError, decode};
 use crate::netlink::{Answer, NetlinkError, Socket};
@@ -59,6 +62,15 @@ impl Events {
     /// Returns the queued events without blocking, for readers that poll the descriptor.
     pub fn ready(&mut self) -> Result<Vec<Event>, RtnlError> {
         self.take(MsgFlags::MSG_DONTWAIT)
+    }
+
+    /// Empties the queue without blocking. Returns whether anything has changed.
+    pub fn discard_queued(&mut self) -> Result<bool, RtnlError> {
+        let mut changed = false;
+        while poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1) {
+            changed |= !self.ready()?.is_empty();
+        }
+        Ok(changed)
     }
 
     fn take(&mut self, flags: MsgFlags) -> Result<Vec<Event>, RtnlError> {

@@ -5,6 +5,7 @@
 
 mod decode;
 mod events;
+mod floating;
 mod neighbour_table;
 mod nsid;
 pub mod request;
@@ -127,14 +128,20 @@ impl Rtnl {
         self.get_link(m)
     }
 
-    /// All addresses, IPv4 and IPv6.
+    /// All addresses, IPv4 and IPv6. Omits floating ones, so that no caller takes one for the host's own.
     pub fn addresses(&mut self) -> Result<Vec<Address>, RtnlError> {
+        self.addresses_where(|message| !floating::is_marked(message))
+    }
+
+    fn addresses_where(&mut self, wanted: fn(&AddressMessage) -> bool) -> Result<Vec<Address>, RtnlError> {
         let answers = self.list("addresses", Message::GetAddress(AddressMessage::default()))?;
         Ok(answers
             .iter()
             .filter_map(decode::message)
             .filter_map(|m| {
-                if let Message::NewAddress(a) = m {
+                if let Message::NewAddress(a) = m
+                    && wanted(&a)
+                {
                     decode::address(a)
                 } else {
                     None

@@ -251,7 +251,7 @@ fn family(a: IpAddr) -> AddressFamily {
     }
 }
 
-fn address(a: &Address) -> AddressMessage {
+pub(super) fn address(a: &Address) -> AddressMessage {
     let mut m = AddressMessage::default();
     m.header.family = family(a.net.addr());
     m.header.prefix_len = a.net.prefix_len();

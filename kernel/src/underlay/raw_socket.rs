@@ -29,8 +29,13 @@ impl RawSocket {
 
     /// Receives packets from their network header on, before any filter of the host. Device 0 means all.
     pub(super) fn packet(device: u32, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
+        RawSocket::of_ethertype(device, libc::ETH_P_ALL, offset, bytes)
+    }
+
+    /// Like `packet`, for incoming packets of one protocol. It costs the others nothing.
+    pub(super) fn of_ethertype(device: u32, ethertype: c_int, offset: usize, bytes: &[u8]) -> io::Result<RawSocket> {
         let socket = RawSocket::open(libc::AF_PACKET, libc::SOCK_DGRAM, 0)?.filter(offset, bytes)?;
-        let at = link_address(device, libc::ETH_P_ALL, [0; 6]);
+        let at = link_address(device, ethertype, [0; 6]);
         // SAFETY: `at` is readable for its size.
         Errno::result(unsafe { libc::bind(socket.0.as_raw_fd(), (&raw const at).cast(), size_of_val(&at) as u32) })?;
         Ok(socket)

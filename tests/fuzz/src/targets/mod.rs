@@ -5,6 +5,7 @@ mod daemon;
 mod dns;
 mod exec;
 mod gossip;
+mod neighbours;
 mod raft;
 mod raft_log;
 mod rpc;
@@ -76,6 +77,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "trace",
             seeds: trace::seeds,
             open: trace::open,
+        },
+        FuzzTarget {
+            name: "neighbours",
+            seeds: neighbours::seeds,
+            open: neighbours::open,
         },
         FuzzTarget {
             name: "api-json",
