@@ -7,12 +7,14 @@
 #[cfg(test)]
 mod tests;
 
+use std::{collections::BTreeMap, net::IpAddr};
+
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
-use crate::{Map, Name, NodeId, Shared, defaults::is_default, field_set::field_set};
+use crate::{Map, Name, NodeId, Shared, defaults::is_default, field_set::field_set, floating::AddressSpec};
 
 field_set! {
     /// Settings of the cluster, and its objects of new kinds.
@@ -29,6 +31,9 @@ field_set! {
         /// first change that needs it.
         #[since(0, 3)]
         pub extended_syntax: bool,
+        /// Floating addresses. Their holders are facts.
+        #[since(0, 3)]
+        pub addresses: BTreeMap<IpAddr, AddressSpec>,
     }
 }
 

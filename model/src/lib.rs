@@ -11,6 +11,7 @@ mod defaults;
 pub mod error;
 mod field_set;
 pub mod fields;
+pub mod floating;
 pub mod hint;
 pub mod ids;
 pub mod intent;

@@ -10,7 +10,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{EndpointId, Mac, Name, NodeId, Proto, Vni};
+use crate::{
+    floating::AddressRow,
+    ids::{EndpointId, Mac, Name, NodeId, Proto, Vni},
+};
 use extras::TaggedField;
 
 pub use crate::aliases::Aliases;
@@ -32,6 +35,8 @@ pub struct Row {
 pub enum RowKey {
     Node,
     Endpoint(EndpointId),
+    /// A floating address. Release 0.2 cannot read this, and is in no cluster that has had one.
+    Address(IpAddr),
 }
 
 /// Content of a row.
@@ -42,6 +47,7 @@ pub enum RowBody {
     Endpoint(EndpointRow),
     /// The subject is gone. Kept, so that an older version cannot return.
     Tombstone,
+    Address(AddressRow),
 }
 
 /// Binary form of a [`RowBody`]. An endpoint without extras has the bytes of release 0.1.
@@ -52,6 +58,7 @@ enum PackedBody {
     Tombstone,
     /// Release 0.1 cannot read this.
     ExtendedEndpoint(EndpointRow, Vec<TaggedField>),
+    Address(AddressRow),
 }
 
 impl From<RowBody> for PackedBody {
@@ -64,6 +71,7 @@ impl From<RowBody> for PackedBody {
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
+            RowBody::Address(row) => PackedBody::Address(row),
         }
     }
 }
@@ -75,6 +83,7 @@ impl TryFrom<PackedBody> for RowBody {
             PackedBody::Node(row) => RowBody::Node(row),
             PackedBody::Endpoint(row) => RowBody::Endpoint(row),
             PackedBody::Tombstone => RowBody::Tombstone,
+            PackedBody::Address(row) => RowBody::Address(row),
             PackedBody::ExtendedEndpoint(row, fields) => RowBody::Endpoint(EndpointRow {
                 extras: EndpointExtras::decode(&fields)?,
                 ..row

@@ -18,8 +18,10 @@ const SILENT = {
 
 const trouble = (node) => SILENT[node.health] ?? (node.problems.length ? { word: "problem", tone: "warn" } : null);
 
-export function verdict({ nodes, services, agreeing }) {
+export function verdict({ nodes, addresses, services, agreeing }) {
   if (agreeing === null) return { tone: "bad", text: "No leader answers" };
+  const vacant = addresses.find(({ holder }) => !holder);
+  if (vacant) return { tone: "bad", text: `No node holds ${vacant.address}` };
   const counts = { node: nodes.filter(trouble).length, service: services.filter(severity).length };
   const parts = Object.entries(counts).flatMap(([noun, n]) => (n ? counted(n, noun) : []));
   if (!parts.length) return { tone: "good", text: "All nodes and services are ready" };
@@ -83,8 +85,16 @@ export function nodeSection(view) {
     ),
     h("div", { class: "chips", role: "toolbar", "aria-label": "Show the services of one node" }, chips),
     chosen && h("p", { class: "facts muted" }, h("b", {}, chosen.name), ` ${facts(chosen)}`),
+    view.overview.addresses.length > 0 && h("ul", { class: "facts muted" }, view.overview.addresses.map(addressLine)),
     notes(view.overview),
   ];
+}
+
+function addressLine({ address, holder, standbys }) {
+  const spare = standbys ? `${counted(standbys, "node")} on standby` : "no node on standby";
+  const tone = holder ? (standbys ? null : "warn") : "bad";
+  const text = holder ? `held by ${holder} · ${spare}` : "has no holder";
+  return h("li", { key: address, class: tone }, h("b", {}, address), ` ${text}`);
 }
 
 function chip(node, tabStop, view) {

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use model::{
     ApiError, Code, Name,
-    api::{Flows, ServiceView, Status, TaskView},
+    api::{AddressView, Flows, ServiceView, Status, TaskView},
 };
 use netd_client::{Client, Target};
 
-use crate::overview::{Overview, Service, Traffic};
+use crate::overview::{Address, Overview, Service, Traffic};
 
 /// Readings in a service's history. `page/marks.js` has the same number.
 const HISTORY: usize = 30;
@@ -49,6 +49,9 @@ impl Monitor {
         };
         self.before = flows.ok();
         let mut overview = Overview::new(&status, &tasks, &traffic);
+        // An older netd lacks the route.
+        let addresses: Vec<AddressView> = self.client.get("/v1/addresses").await.unwrap_or_default();
+        overview.addresses = addresses.iter().map(Address::new).collect();
         self.add_history(&mut overview);
         Ok(overview)
     }

@@ -1,6 +1,7 @@
 //! Requests and answers on `/run/netd/netd.sock`: HTTP/1.1 with JSON below `/v1`. Each type names its path.
 
 mod access;
+mod addresses;
 mod cluster;
 mod datapath;
 mod docker_network;
@@ -25,6 +26,7 @@ mod watch;
 pub mod worker_access;
 
 pub use access::*;
+pub use addresses::*;
 pub use cluster::*;
 pub use datapath::*;
 pub use docker_network::*;

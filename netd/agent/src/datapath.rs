@@ -52,6 +52,8 @@ pub struct Reconciled {
     pub mtu: u16,
     /// Addresses of this host.
     pub addresses: BTreeSet<IpAddr>,
+    /// The floating addresses on which the data path serves.
+    pub floating: BTreeSet<IpAddr>,
     pub locations: RuleLocations,
 }
 

@@ -48,6 +48,12 @@ pub fn local_addresses() -> Result<Vec<LocalAddress>, RtnlError> {
         .collect())
 }
 
+/// Whether this host holds `address` as a floating address.
+pub(crate) fn holds_floating(address: IpAddr) -> bool {
+    let held = Rtnl::open().and_then(|mut rtnl| rtnl.floating_addresses());
+    held.is_ok_and(|held| held.iter().any(|a| a.net.addr() == address))
+}
+
 /// Address of this host that the kernel would choose to speak to `to`; nothing is sent.
 pub fn source_towards(to: IpAddr) -> Option<IpAddr> {
     let route = Rtnl::open().and_then(|mut r| r.way_to(to)).ok()?;
@@ -84,6 +90,8 @@ pub struct Host {
     pub addresses: BTreeSet<IpAddr>,
     /// Addresses by device.
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The floating addresses that this host holds, by device. The other fields omit them.
+    pub floating: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The device with the data-path address, and its MTU in bytes.
     pub underlay: Option<(String, u32)>,
     /// Devices of default routes, and the underlay's.
@@ -137,6 +145,7 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
     Ok(Host {
         addresses: addresses(&links, &all),
         devices: devices(&links, &all),
+        floating: devices(&links, &rtnl.floating_addresses()?),
         // A lone host without a network has only its loopback. Its tasks must fit the link that comes later.
         underlay: holder.map(|l| (l.name.clone(), if vtep.is_loopback() { ETHERNET_MTU } else { l.mtu })),
         ingress_devices: ingress_devices(&links, &all, &routes),

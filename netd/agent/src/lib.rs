@@ -17,6 +17,7 @@ mod drain;
 pub mod ended_jobs;
 mod endpoint_settings;
 pub mod endpoints;
+pub mod floating;
 pub mod gossip;
 pub mod hardware;
 pub mod host;
@@ -54,6 +55,7 @@ use datapath_handle::DatapathHandle;
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 use ended_jobs::EndedJobs;
 use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks};
+use floating::FloatingAddresses;
 use gossip::{Gossip, GossipConfig};
 use local_view::LocalView;
 use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus};
@@ -110,6 +112,7 @@ pub struct Agent {
     endpoints: Arc<LocalEndpoints>,
     tasks: TaskTracker,
     names: NameService,
+    floating: FloatingAddresses,
     credentials: NodeCredentials,
     background: BackgroundTasks,
 }
@@ -224,6 +227,7 @@ impl Agent {
             gossip,
             datapath,
             to_manager,
+            floating: FloatingAddresses::new(view.clone()),
             view,
             endpoints,
             tasks,
@@ -240,6 +244,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.rows().keep_node_row().await });
         self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
         self.spawn_with(process_watch::watch_processes);
+        self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(|a| async move { a.datapath.wake_on_changes(&a.view, &a.endpoints).await });
         self.spawn_with(|a| async move { node_report::send_reports(&a).await });
         self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });
@@ -291,6 +296,10 @@ impl Agent {
 
     pub fn names(&self) -> &NameService {
         &self.names
+    }
+
+    pub fn floating(&self) -> &FloatingAddresses {
+        &self.floating
     }
 
     pub fn tasks(&self) -> &TaskTracker {

@@ -16,7 +16,7 @@ use netd_rpc::{
 use tokio::sync::oneshot;
 
 use crate::{
-    ManagerQueries, address, host, task_check,
+    ManagerQueries, address, floating, host, task_check,
     task_logs::{self, ReadLimits},
     task_tracker::TaskTracker,
 };
@@ -63,6 +63,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
             NodeQuery::PortFree(port) => address::check_publishable(&port),
             NodeQuery::PortsInUse => address::auto_ports_in_use(),
             NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
+            NodeQuery::AddressFree(address) => floating::check_free(address),
             NodeQuery::ManagerAddress | NodeQuery::CanRun(_) | NodeQuery::Logs { .. } => NodeAnswer::Failed {
                 why: "another handler answers this query".into(),
             },

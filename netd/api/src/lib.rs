@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
+mod addresses;
 mod answer;
 mod assignments;
 mod audit;

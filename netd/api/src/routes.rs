@@ -15,7 +15,7 @@ use model::api::{
 use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 
 use crate::{
-    ApiState,
+    ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
     assignments, audit, cluster, doctor, endpoints, exec, feed,
     files::{self, Configs, Secrets},
@@ -43,7 +43,7 @@ const FEATURES: &[&str] = &[
     "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
     "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
     "watch-revisions",
-    "advertise", "docker-networks", "ca-key",
+    "advertise", "addresses", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
     "further-subnets", "prefer",
 ];
@@ -94,6 +94,11 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
+        route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),
+        route("POST /v1/addresses/handover", Here, Operate, addresses::hand_over, "Pass on this node's addresses"),
+        route("DELETE /v1/addresses/{address}", Leader, Administer, addresses::remove, "Remove an address"),
+        route("GET /v1/addresses/{address}", Here, Read, addresses::one, "One address and its holder"),
+        route("PUT /v1/addresses/{address}", Leader, Administer, addresses::add, "Add or change an address"),
         route("GET /v1/networks", View, Read, networks::list, "List networks"),
         route("PUT /v1/networks/{name}", Leader, Operate, networks::create, "Create a network"),
         route("GET /v1/networks/{name}", View, Read, networks::one, "One network"),

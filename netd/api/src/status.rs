@@ -1,6 +1,7 @@
 //! `/v1/status`, `/v1/convergence`, health.
 
 use axum::extract::State;
+use cluster::floating;
 use model::{
     Code,
     api::{Convergence, Liveness, Status},
@@ -63,6 +64,11 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     let reconciled = c.reconciled();
     let converged = nodes::progress(&c, intent.revision).await.map(|p| p.converged);
     let mut problems = local_problems(&d, &c);
+    problems.extend(
+        floating::views(&intent, &c.facts())
+            .into_iter()
+            .filter_map(|view| view.problem),
+    );
     if let Some(waiting) = c.leading().and_then(|m| m.custody().ok()).and_then(|v| ca_waits(&v)) {
         problems.push(waiting);
     }
@@ -93,6 +99,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
 pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     let mut problems = c.reconciled().problems.clone();
     problems.extend(c.addresses().problem);
+    problems.extend(c.floating().failure());
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());

@@ -130,7 +130,7 @@ fn endpoints_since(last: Option<&Facts>, now: &Facts) -> EndpointsUpdate {
                 node: *node,
                 id: id.clone(),
             }),
-            RowKey::Node => None,
+            RowKey::Node | RowKey::Address(_) => None,
         }));
     }
     seen

@@ -73,6 +73,8 @@ mutants! {
     TimeGoesBack,
     /// marks a node down before its grace has passed
     SkipGrace,
+    /// takes a floating address although its holder answers on the link
+    TakeAnsweredAddress,
     /// switches gossip keys before all living nodes have the new one
     SwitchKeyEarly,
     /// switches the CA before all living nodes are ready for it

@@ -6,6 +6,7 @@
 
 pub mod fault_injection;
 pub mod files;
+pub mod floating;
 pub mod gossip;
 pub mod ipam;
 pub mod job;

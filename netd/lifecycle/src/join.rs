@@ -18,8 +18,18 @@ use netd_rpc::NodeAddresses;
 use crate::{Daemon, discover, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
-/// node.
+/// node. Also refuses a floating address.
 pub(crate) fn ensure_outside_networks(intent: &Intent, now: &NodeAddresses) -> Result<(), ApiError> {
+    let floats = |address: &std::net::IpAddr| intent.fields.cluster.addresses.contains_key(address);
+    if let Some(address) = [now.advertise, now.data_path].into_iter().find(floats) {
+        let message = format!("{address} is an address of the cluster, which moves between nodes");
+        let error = ApiError::new(
+            Code::Conflict,
+            message,
+            "use an address that belongs to this host alone",
+        );
+        return Err(error.because("in_use").about("address", address));
+    }
     let all = [now.advertise, now.data_path, now.source];
     let Some((address, (name, subnet))) = all.into_iter().find_map(|a| Some((a, view::inside(intent, a)?))) else {
         return Ok(());

@@ -81,6 +81,7 @@ impl Daemon {
             }
             self.demote_self(c, force).await?;
         }
+        c.floating().hand_over().await;
         c.announce_leave().await.map_err(|e| {
             ApiError::new(
                 Code::Unavailable,

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
+mod address_check;
 pub mod backup;
 mod bootstrap;
 mod change;

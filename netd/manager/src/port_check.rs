@@ -51,6 +51,8 @@ impl Manager {
         }
         let what = match port.on {
             PublishAddress::All => return Ok(()),
+            // A floating address may be between two holders.
+            PublishAddress::Address(a) if self.node.intent().fields.cluster.addresses.contains_key(&a) => return Ok(()),
             PublishAddress::Address(a) => format!("the address {a}"),
             PublishAddress::Device(d) => format!("a device {d} with an address"),
         };

@@ -33,6 +33,8 @@ pub struct PassOutcome {
     pub mtu: u16,
     /// Addresses of this host, when they could be read.
     pub addresses: Option<BTreeSet<IpAddr>>,
+    /// The floating addresses on which the data path serves.
+    pub floating: BTreeSet<IpAddr>,
     pub locations: RuleLocations,
     /// Set if the data-path address has just disappeared and nothing was written. The next pass runs on an event, or
     /// after this long.

@@ -208,6 +208,7 @@ impl KernelHandles {
 
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
+        self.rtnl.remove_floating_addresses(|_| true)?;
         self.reserved_ports.sync(&BTreeSet::new())?;
         self.task_reserved_ports
             .sync(&BTreeSet::new(), &BTreeMap::new(), &mut Vec::new());
@@ -276,7 +277,7 @@ impl KernelHandles {
                 1500
             }
         };
-        let host = HostFacts {
+        let mut host = HostFacts {
             me: inputs.me,
             datapath: self.chosen.datapath,
             vtep,
@@ -285,14 +286,21 @@ impl KernelHandles {
             uplinks: observed_host.uplinks.clone(),
             ingress_devices: observed_host.ingress_devices.clone(),
             reply_tables: match self.chosen.datapath {
-                Datapath::Ipvs => host::source_route_tables(&mut self.rtnl, &observed_host.addresses)?,
+                Datapath::Ipvs => {
+                    let floating = observed_host.floating.values().flatten();
+                    let all = observed_host.addresses.iter().chain(floating).copied().collect();
+                    host::source_route_tables(&mut self.rtnl, &all)?
+                }
                 Datapath::Ebpf => BTreeMap::new(),
             },
             direct_tunnel: false,
+            floating: Default::default(),
             addresses: observed_host.addresses.clone(),
             devices: observed_host.devices.clone(),
             ifindex: BTreeMap::new(),
         };
+        host.add_floating(&observed_host.floating);
+        outcome.floating.clone_from(&host.floating);
         outcome
             .warnings
             .extend(desired::unreachable_nodes(intent, facts, &host));

@@ -348,6 +348,7 @@ impl PassLoop {
             attached: outcome.attached,
             mtu: outcome.mtu,
             addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
+            floating: outcome.floating,
             locations: outcome.locations,
         };
         self.status.send_replace(Arc::new(status));

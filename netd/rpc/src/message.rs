@@ -216,6 +216,8 @@ pub enum NodeQuery {
     PortsInUse,
     /// Which subnets its own routes lead to, so that no network overlaps them.
     HostRoutes,
+    /// Whether the node is on the link of an address, and no machine has it there. From release 0.3 on.
+    AddressFree(IpAddr),
     /// Where it would serve the managers' RPC, if it were a manager.
     ManagerAddress,
     /// Whether its netd-run could start such a task.

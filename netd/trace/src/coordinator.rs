@@ -49,8 +49,9 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
         proto: coordinator.proto,
         ipv6: request.ipv6 || matches!(source, Source::Client(IpAddr::V6(_))),
     };
-    let found = lookup.address().await?;
-    let mut hops = Vec::from_iter(found.hop);
+    let mut found = lookup.address().await?;
+    let mut hops = Vec::from_iter(found.hop.take());
+    hops.extend(lookup.find_holder(&mut found));
     if let Some(address) = found.address {
         destination::check(address, &source)?;
         let to = SocketAddr::new(address, lookup.port(address)?);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use cluster::view;
+use cluster::{floating, view};
 use model::{
     ApiError, Code, Name, NodeId, Proto, PublishAddress,
     api::{Hop, HopKind},
@@ -59,6 +59,23 @@ impl<N: Nodes> Lookup<'_, N> {
             }
             _ => self.resolve().await,
         }
+    }
+
+    /// Leads to the holder, if `found` is a floating address. Returns the hop that says so.
+    pub(crate) fn find_holder(&self, found: &mut Destination) -> Option<Hop> {
+        let view = floating::view(self.view.intent, self.view.facts, found.address?)?;
+        let node = self.view.name(self.view.me);
+        let Some(holder) = view.holder else {
+            found.address = None;
+            let (detail, hint) = model::hint::split(view.problem.as_deref()?);
+            return Some(failed(HopKind::Name, &node, "no_holder", detail.to_owned(), hint));
+        };
+        found.node = Some(holder.id);
+        let detail = format!(
+            "{} is an address of the cluster, held by {}",
+            view.address, holder.hostname
+        );
+        Some(passed(HopKind::Name, &node, detail))
     }
 
     /// The requested port, or the only one that the destination offers.

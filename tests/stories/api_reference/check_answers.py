@@ -166,6 +166,11 @@ def read_everything():
 
 
 def administer(token):
+    call("PUT /v1/addresses/198.18.0.80", {"constraints": ["node.role==manager"]})
+    wait("GET /v1/addresses", lambda addresses: addresses and addresses[0]["holder"])
+    call("GET /v1/addresses/198.18.0.80")
+    call("POST /v1/addresses/handover")
+    call("DELETE /v1/addresses/198.18.0.80")
     call("GET /v1/doctor")
     call("POST /v1/doctor/fix")
     call("POST /v1/cluster/renew", token, SECOND)

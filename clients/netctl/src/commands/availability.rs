@@ -11,7 +11,7 @@ use model::{
 
 use crate::{
     Run,
-    commands::managers::in_path,
+    commands::{address, managers::in_path},
     context::{Context, WaitArgs},
     output::counted,
     progress::Progress,
@@ -157,6 +157,7 @@ async fn make(cx: &Context, nodes: &[String], change: &NodeChange, args: &WaitAr
         wait::everywhere(cx, args, revision, &mut progress).await?;
         if drains {
             empty(cx, nodes, args, &mut progress).await?;
+            address::wait_for_handover(cx, nodes, args).await?;
         }
     }
     for (node, answer) in nodes.iter().zip(&answers) {

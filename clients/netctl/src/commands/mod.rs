@@ -1,5 +1,6 @@
 //! The command line: its nouns, and the module that runs each.
 
+mod address;
 mod availability;
 mod backup;
 mod cluster;
@@ -71,6 +72,9 @@ pub(crate) enum Noun {
     /// Manage overlay networks.
     #[command(subcommand)]
     Network(network::Verb),
+    /// Manage the cluster's addresses, which move to another node when theirs dies.
+    #[command(subcommand)]
+    Address(address::Verb),
     /// Attach network namespaces on this node to networks.
     #[command(subcommand)]
     Endpoint(endpoint::Verb),
@@ -137,6 +141,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Cluster(verb) => cluster::run(&context, verb).await,
         Noun::Node(verb) => node::run(&context, verb).await,
         Noun::Network(verb) => network::run(&context, verb).await,
+        Noun::Address(verb) => address::run(&context, verb).await,
         Noun::Endpoint(verb) => endpoint::run(&context, verb).await,
         Noun::Service(verb) => service::run(&context, verb).await,
         Noun::Stack(verb) => stack::run(&context, verb).await,

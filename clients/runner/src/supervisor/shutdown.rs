@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use model::api::{AddressHandover, Done};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Supervisor;
@@ -11,10 +12,16 @@ use crate::{messages::SupervisorMessage, task::TaskEvent};
 const LONGEST_DRAIN: Duration = Duration::from_secs(60);
 /// Timeout for the final reports, and again for the removal of containers.
 const FLUSH: Duration = Duration::from_secs(2);
+/// Longer than netd waits for the successors of this node's floating addresses.
+const HANDOVER: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     /// Drains and stops every task; returns when no process of them is left.
     pub(crate) async fn stop_tasks(&mut self) {
+        // Ports of mode host stop answering with their tasks, so the cluster's addresses go first. If that fails, the
+        // other nodes take them when this host is gone.
+        let handover = self.client.post::<AddressHandover>("/v1/addresses/handover", &Done {});
+        let _ = timeout(HANDOVER, handover).await;
         tracing::info!("stopping the tasks");
         let mut drains_end = Instant::now() + LONGEST_DRAIN;
         self.feed_all(&TaskEvent::HostStops);

@@ -1,5 +1,6 @@
 //! All that a browser can learn. Fields are copied one by one, so that no environment, label or annotation gets in.
 
+mod address;
 mod backend;
 mod node;
 mod service;
@@ -16,6 +17,7 @@ use model::{
 };
 use serde::Serialize;
 
+pub use address::Address;
 pub use backend::{Backend, BackendState};
 pub use node::Node;
 pub use service::{Ingress, Service, Vip};
@@ -43,6 +45,7 @@ pub struct Overview {
     /// Subnets by network.
     pub subnets: BTreeMap<Name, Vec<String>>,
     pub nodes: Vec<Node>,
+    pub addresses: Vec<Address>,
     pub services: Vec<Service>,
 }
 
@@ -69,6 +72,7 @@ impl Overview {
                 .map(|view| (view.name.clone(), subnets(view)))
                 .collect(),
             nodes,
+            addresses: Vec::new(),
             services: status.services.iter().map(service).collect(),
         }
     }

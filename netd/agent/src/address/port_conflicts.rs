@@ -171,6 +171,7 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
     };
     match on {
         PublishAddress::All => Ok(None),
+        PublishAddress::Address(ip) if host::holds_floating(ip) => Ok(Some([ip].into())),
         PublishAddress::Address(ip) => of(&|_, a| a == ip),
         PublishAddress::Device(d) => of(&|name, _| name == d.as_str()),
     }

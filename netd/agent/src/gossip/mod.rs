@@ -17,6 +17,7 @@ mod tcp;
 mod tests;
 
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
@@ -300,6 +301,11 @@ impl Gossip {
         }
         self.shared.with_pool(|pool, _| pool.clear());
         self.flush().await
+    }
+
+    /// See [`GossipNode::answering`].
+    pub(crate) fn answering(&self) -> BTreeSet<NodeId> {
+        self.shared.lock().answering()
     }
 
     pub fn stats(&self) -> GossipStats {

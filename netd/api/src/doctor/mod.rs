@@ -1,6 +1,7 @@
 //! `/v1/doctor`: runs the checks of `netd-doctor` on the nodes.
 
 mod examination;
+mod floating;
 mod own_host;
 pub(crate) mod step;
 

@@ -23,7 +23,7 @@ use netd_doctor::{
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
 
-use super::blocking;
+use super::{blocking, floating};
 use crate::{ApiState, cluster::quorum_of};
 
 /// Addresses that a node in no cluster tests, since it has chosen none yet.
@@ -94,6 +94,7 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
                 .map(address::examine),
         ),
     }
+    findings.extend(floating::examine(c));
     findings.push(listeners::free());
     findings.extend(listeners::held(
         Proto::Udp,

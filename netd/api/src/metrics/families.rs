@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
-use cluster::view;
+use cluster::{floating, view};
 use model::{
     api::{BackendView, NodeHealth, ServiceView},
     row::{Datapath, EndpointState},
@@ -26,6 +26,7 @@ pub(super) fn daemon(out: &mut Exposition, d: &Daemon) {
 pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
     node(out, c);
     members(out, c);
+    floating_addresses(out, c);
     raft(out, c);
     reconciler(out, c);
     backends(out, c);
@@ -70,6 +71,32 @@ fn members(out: &mut Exposition, c: &ClusterMember) {
     ] {
         let nodes = intent.nodes.keys().filter(|id| health(**id) == wanted);
         out.sample(&[("state", state)], nodes.count());
+    }
+}
+
+fn floating_addresses(out: &mut Exposition, c: &ClusterMember) {
+    let views = floating::views(&c.intent(), &c.facts());
+    out.gauge(
+        "netd_address_held",
+        "Whether this node holds an address of the cluster.",
+    );
+    for view in &views {
+        out.sample(
+            &[("address", &view.address.to_string())],
+            usize::from(view.is_held_by(c.me)),
+        );
+    }
+    out.gauge(
+        "netd_address_nodes",
+        "Nodes that hold an address of the cluster, or could take it.",
+    );
+    for view in &views {
+        for (state, n) in [
+            ("holding", view.holder.iter().count()),
+            ("standby", view.standbys().count()),
+        ] {
+            out.sample(&[("address", &view.address.to_string()), ("state", state)], n);
+        }
     }
 }
 

@@ -59,7 +59,7 @@ impl GossipNode {
         let changed: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
         let concerned = |row: &SignedRow| match &row.row().body {
             RowBody::Endpoint(e) => e.service.as_ref().is_some_and(|name| changed.contains(name)),
-            RowBody::Node(_) | RowBody::Tombstone => false,
+            RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => false,
         };
         let owners = self.table.owners();
         owners.filter(|id| self.table.rows_of(*id).any(concerned)).collect()

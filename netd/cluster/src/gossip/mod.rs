@@ -232,6 +232,11 @@ impl GossipNode {
         self.membership.state()
     }
 
+    /// This node, and the members that SWIM does not suspect. It changes seconds before their health does.
+    pub fn answering(&self) -> BTreeSet<NodeId> {
+        self.membership.unsuspected().chain([self.me]).collect()
+    }
+
     pub fn stats(&self) -> GossipStats {
         self.stats
     }

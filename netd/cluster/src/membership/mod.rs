@@ -338,6 +338,12 @@ impl Membership {
         self.foca.iter_members().map(|m| *m.id())
     }
 
+    /// The other members that SWIM considers alive.
+    pub fn unsuspected(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let alive = self.foca.iter_members().filter(|m| m.state() == State::Alive);
+        alive.map(|m| m.id().node)
+    }
+
     /// Tells some members that this node goes for good.
     pub fn leave(&mut self, now: Duration) {
         self.at(now);

@@ -46,7 +46,8 @@ pub fn check(intent: &Intent, row: &Row) -> Result<(), Masked> {
         return Err(Masked::Stranger);
     }
     match &row.body {
-        RowBody::Tombstone => Ok(()),
+        // The election applies the constraints of a floating address.
+        RowBody::Tombstone | RowBody::Address(_) => Ok(()),
         RowBody::Node(n) => node(intent, n),
         RowBody::Endpoint(e) => endpoint(intent, row.owner, e),
     }

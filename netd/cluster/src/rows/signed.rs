@@ -169,7 +169,7 @@ fn check(row: &Row) -> Result<(), RowError> {
         return bad("its version is 0");
     }
     match (&row.key, &row.body) {
-        (_, RowBody::Tombstone) => Ok(()),
+        (_, RowBody::Tombstone) | (RowKey::Address(_), RowBody::Address(_)) => Ok(()),
         (RowKey::Node, RowBody::Node(n)) => {
             if n.hostname.len() > MAX_HOSTNAME || n.version.len() > MAX_VERSION {
                 return bad("a name in it is too long");

@@ -72,7 +72,7 @@ impl EndpointIndex {
 pub fn service_of(row: &Row) -> Option<&Name> {
     match &row.body {
         RowBody::Endpoint(e) => e.service.as_ref(),
-        RowBody::Node(_) | RowBody::Tombstone => None,
+        RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => None,
     }
 }
 

@@ -60,7 +60,7 @@ pub fn endpoints_at<'a>(
         let rows = facts.rows.get(node).filter(|_| intent.nodes.contains_key(node))?;
         match &rows.get(&RowKey::Endpoint(id.clone()))?.body {
             RowBody::Endpoint(row) => Some(EndpointFact { node: *node, id, row }),
-            RowBody::Node(_) | RowBody::Tombstone => None,
+            RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => None,
         }
     })
 }

@@ -44,6 +44,19 @@ pub struct HostFacts {
     pub addresses: BTreeSet<IpAddr>,
     /// Addresses by device.
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// Those of the addresses that are the cluster's. The node never takes one as its source.
+    pub floating: BTreeSet<IpAddr>,
     /// Host-side interface index of each attached endpoint.
     pub ifindex: BTreeMap<EndpointId, u32>,
+}
+
+impl HostFacts {
+    /// Makes published ports answer on the floating addresses of these devices.
+    pub(crate) fn add_floating(&mut self, by_device: &BTreeMap<String, BTreeSet<IpAddr>>) {
+        for (device, addresses) in by_device {
+            self.devices.entry(device.clone()).or_default().extend(addresses);
+            self.addresses.extend(addresses);
+            self.floating.extend(addresses);
+        }
+    }
 }

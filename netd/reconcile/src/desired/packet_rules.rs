@@ -123,6 +123,7 @@ mod tests {
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
             direct_tunnel: false,
+            floating: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), uplink)].into(),
             ifindex: BTreeMap::new(),

@@ -48,7 +48,8 @@ pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts
 
 fn host_addresses(host: &HostFacts) -> impl Iterator<Item = IpAddr> {
     let devices = host.uplinks.iter().filter_map(|d| host.devices.get(d));
-    [host.vtep].into_iter().chain(devices.flatten().copied())
+    let own = devices.flatten().filter(|a| !host.floating.contains(a));
+    [host.vtep].into_iter().chain(own.copied())
 }
 
 /// This host's IPv4 address: the tunnel source, or else an uplink's address.
@@ -88,6 +89,7 @@ mod tests {
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
             direct_tunnel: false,
+            floating: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), eth0.iter().map(|a| a.parse().unwrap()).collect())].into(),
             ifindex: BTreeMap::new(),
@@ -157,7 +159,9 @@ mod tests {
     #[test]
     fn what_a_host_sends_into_networks_comes_from_an_address_of_its_own() {
         let own = |vtep: &str, eth0: &[&str]| {
-            let host = host_facts(vtep, Datapath::Ipvs, eth0);
+            let mut host = host_facts(vtep, Datapath::Ipvs, eth0);
+            let floating = ["9.0.0.1", "2001:2::1"].map(|a| a.parse().unwrap());
+            host.add_floating(&[("eth0".to_owned(), floating.into())].into());
             let text = |a: Option<IpAddr>| a.map(|a| a.to_string()).unwrap_or_default();
             (
                 text(host_ipv4(&host).map(IpAddr::V4)),

@@ -194,7 +194,9 @@ fn listeners(agent: &Agent, probe: &Probe, report: &mut Report) -> io::Result<()
         .iter()
         .filter(|s| !s.outgoing && matches!(s.place, Place::Task(_)));
     let mut places: Vec<_> = arrived.map(|s| (s.place.clone(), s.packet.to.port())).collect();
-    if probe.to.ip().is_loopback() || agent.reconciled().addresses.contains(&probe.to.ip()) {
+    let reconciled = agent.reconciled();
+    let to = probe.to.ip();
+    if to.is_loopback() || reconciled.addresses.contains(&to) || reconciled.floating.contains(&to) {
         places.push((Place::Host, probe.to.port()));
     }
     for (place, port) in places {

@@ -198,6 +198,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         ingress_devices: Default::default(),
         reply_tables: Default::default(),
         direct_tunnel: true,
+        floating: Default::default(),
         addresses: Default::default(),
         devices: Default::default(),
         ifindex: Default::default(),

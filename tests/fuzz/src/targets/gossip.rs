@@ -9,6 +9,7 @@ use cluster::{
 };
 use model::{
     EndpointRow, EndpointState, Intent, NodeId, Vni,
+    floating::{AddressRow, AddressState},
     row::{Datapath, NodeRow, Row, RowBody, RowKey},
 };
 use ring::signature::Ed25519KeyPair;
@@ -114,11 +115,19 @@ fn sample_rows() -> Vec<Row> {
         version,
         body,
     };
+    let address = AddressRow {
+        mac: model::Mac([2; 6]),
+        own: [198, 18, 0, 2].into(),
+        state: AddressState::Unable,
+        term: 1,
+        obstacle: Some("eth0 has no carrier".to_owned()),
+    };
     vec![
         row(RowKey::Node, 1, RowBody::Node(node)),
         row(RowKey::Endpoint(sure("web.1".parse())), 2, RowBody::Endpoint(endpoint)),
         row(RowKey::Endpoint(sure("web.2".parse())), 3, RowBody::Tombstone),
         row(RowKey::Endpoint(sure("web.3".parse())), 4, RowBody::Endpoint(extended)),
+        row(RowKey::Address([198, 18, 0, 80].into()), 5, RowBody::Address(address)),
     ]
 }
 

@@ -105,6 +105,7 @@ fn view() -> ViewInputs {
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
             direct_tunnel: false,
+            floating: Default::default(),
             addresses: BTreeSet::new(),
             devices: BTreeMap::new(),
             ifindex: BTreeMap::new(),

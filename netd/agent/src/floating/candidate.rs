@@ -1,0 +1,152 @@
+//! Performs the election of one address on this host's link.
+
+use std::{collections::BTreeSet, io, net::IpAddr, time::Duration};
+
+use cluster::{
+    floating::{self, Election, ElectionAction, Heard, LocalLink, Peers},
+    rows::Facts,
+};
+use kernel::{
+    rtnl::{Rtnl, RtnlError},
+    underlay::{NeighbourMessage, NeighbourPacket, NeighbourSocket},
+};
+use model::{error::chain, floating::AddressRow};
+
+use super::links::{Attachment, HostLinks};
+
+/// Machines that one round asks, once the usual one is silent.
+const WITNESSES: usize = 8;
+/// How long a node that could not add the address leaves it to others.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The inputs of one tick.
+pub(super) struct Round<'a> {
+    pub(super) now: Duration,
+    pub(super) host: &'a HostLinks,
+    pub(super) at: Attachment<'a>,
+    pub(super) facts: &'a Facts,
+    pub(super) peers: Peers,
+    pub(super) serves: bool,
+    pub(super) hands_over: bool,
+}
+
+pub(super) struct Candidate {
+    address: IpAddr,
+    pub(super) device: u32,
+    socket: NeighbourSocket,
+    election: Election,
+    /// The neighbour that was heard last.
+    witness: Option<IpAddr>,
+    /// When and why the kernel refused the address.
+    refusal: Option<(Duration, String)>,
+}
+
+impl Candidate {
+    pub(super) fn open(device: u32, address: IpAddr) -> io::Result<Candidate> {
+        Ok(Candidate {
+            address,
+            device,
+            socket: NeighbourSocket::open(device, address)?,
+            election: Election::default(),
+            witness: None,
+            refusal: None,
+        })
+    }
+
+    /// Returns this node's row.
+    pub(super) fn tick(&mut self, rtnl: &mut Rtnl, round: &Round<'_>) -> Result<AddressRow, RtnlError> {
+        self.refusal.take_if(|(at, _)| round.now >= *at + RETRY);
+        let local = LocalLink {
+            mac: round.at.mac,
+            own: round.at.own,
+            holds: round
+                .host
+                .floating
+                .iter()
+                .any(|a| (a.index, a.net.addr()) == (self.device, self.address)),
+            serves: round.serves,
+            hands_over: round.hands_over,
+            fault: self.fault(round),
+        };
+        let heard = self.receive(round.host);
+        for action in self.election.tick(round.now, &local, &round.peers, &heard) {
+            self.perform(rtnl, round, action)?;
+        }
+        Ok(self.election.row(&local))
+    }
+
+    fn fault(&self, round: &Round<'_>) -> Option<String> {
+        if !round.at.device.carrier {
+            return Some(format!("{} has no carrier", round.at.device.name));
+        }
+        if let Some(device) = round.host.configured_on(self.address) {
+            return Some(format!("another program has put the address on {device}"));
+        }
+        self.refusal.as_ref().map(|(_, why)| why.clone())
+    }
+
+    fn receive(&mut self, host: &HostLinks) -> Vec<Heard> {
+        let of_others = self.socket.receive().filter(|(from, _)| !host.is_own(*from));
+        let heard = of_others.map(|(from, message)| match message {
+            NeighbourMessage::Has(address) if address == self.address => Heard::Holder(from),
+            NeighbourMessage::Probes(address) if address == self.address => Heard::Claim(from),
+            NeighbourMessage::Has(address) => {
+                self.witness = Some(address);
+                Heard::Other
+            }
+            NeighbourMessage::Probes(_) => Heard::Other,
+        });
+        heard.collect()
+    }
+
+    fn perform(&mut self, rtnl: &mut Rtnl, round: &Round<'_>, action: ElectionAction) -> Result<(), RtnlError> {
+        let address = self.address;
+        let query = |target| NeighbourPacket::query(round.at.mac, round.at.own, target);
+        match action {
+            ElectionAction::Query => self.send(&query(address)),
+            ElectionAction::Claim => self.send(&NeighbourPacket::probe(round.at.mac, address)),
+            ElectionAction::Announce(mac) => self.send(&NeighbourPacket::announcement(mac, address)),
+            ElectionAction::AskNeighbours { unanswered } => {
+                for witness in self.witnesses(rtnl, round, unanswered as usize)? {
+                    self.send(&query(witness));
+                }
+            }
+            ElectionAction::Take => match rtnl.add_floating_address(self.device, address) {
+                Ok(()) => tracing::info!(%address, device = round.at.device.name, "took the cluster's address"),
+                Err(e) => self.refusal = Some((round.now, format!("it cannot add the address: {:.200}", chain(&e)))),
+            },
+            ElectionAction::Release { why } => {
+                rtnl.remove_floating_addresses(|a| a.net.addr() == address)?;
+                tracing::info!(%address, "released the cluster's address: {why}");
+            }
+        }
+        Ok(())
+    }
+
+    /// A failure is a lost packet to the election, which reports a silent link.
+    fn send(&self, packet: &NeighbourPacket) {
+        if let Err(e) = self.socket.send(packet) {
+            tracing::debug!(address = %self.address, "cannot send on the address's link: {e}");
+        }
+    }
+
+    /// The machines to ask: a router, and in turn the other nodes and all that the kernel knows.
+    fn witnesses(&self, rtnl: &mut Rtnl, round: &Round<'_>, unanswered: usize) -> Result<BTreeSet<IpAddr>, RtnlError> {
+        if let (Some(witness), 0) = (self.witness, unanswered) {
+            return Ok([witness].into());
+        }
+        let fits = |a: &IpAddr| a.is_ipv4() == self.address.is_ipv4() && !a.is_multicast() && *a != round.at.own;
+        let nodes = floating::rows(round.facts, self.address)
+            .into_iter()
+            .map(|(_, row)| row.own);
+        let neighbours = rtnl.neighbours()?.into_iter().filter(|n| n.index == self.device);
+        let all = Vec::from_iter(nodes.chain(neighbours.map(|n| n.address)).filter(fits));
+        let in_turn = all
+            .iter()
+            .copied()
+            .cycle()
+            .skip(unanswered * WITNESSES % all.len().max(1));
+        let router = round.host.gateways(self.device).find(fits);
+        Ok(in_turn.take(WITNESSES).chain(router).chain(self.witness).collect())
+    }
+}

@@ -1,0 +1,279 @@
+//! One node's decisions about one floating address.
+//!
+//! Gossip says when to look, and the link decides. The holder's kernel answers there even without its netd.
+
+use std::{net::IpAddr, time::Duration};
+
+use model::{
+    Mac,
+    floating::{AddressRow, AddressState},
+    intent::Availability,
+};
+
+use super::{link_watch::LinkWatch, peers::Peers};
+use crate::fault_injection::{self, Mutant};
+
+/// Interval between calls of [`Election::tick`].
+pub const TICK: Duration = Duration::from_millis(100);
+/// Least time for an answer. It ends at the second tick.
+const STEP: Duration = Duration::from_millis(150);
+/// After so long without a tick, earlier questions prove nothing.
+const STALL: Duration = Duration::from_secs(1);
+/// Unanswered queries before the first standby claims the address.
+const QUERIES: u32 = 2;
+/// Unanswered claims before a node takes it. Each further standby waits that much longer.
+const CLAIMS: u32 = 3;
+/// Further queries of a node without a majority, so that one with a majority comes first.
+const MINORITY_QUERIES: u32 = 5;
+/// Standbys that ask the link. This bounds the broadcasts of a large cluster.
+const SEEKERS: u32 = 3;
+/// Pause of a standby after an answer.
+const RECHECK: Duration = Duration::from_millis(500);
+/// Interval of the holder's queries for a second holder. A rival that is silent for so long has gone.
+const RIVAL_CHECK: Duration = Duration::from_secs(1);
+/// How long the holder with the higher MAC bears a rival.
+const YIELD_FIRST: Duration = Duration::from_secs(1);
+/// The same for the other one, whose rival may have no netd to yield.
+const YIELD_LAST: Duration = Duration::from_secs(3);
+/// Longest wait for a successor.
+const HANDOVER: Duration = Duration::from_secs(5);
+const FIRST_ANNOUNCEMENTS: u32 = 3;
+/// Interval of later announcements, for neighbours that missed the first ones.
+const REANNOUNCE: Duration = Duration::from_secs(10);
+
+/// A packet of ARP or neighbour discovery from another machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Heard {
+    /// The machine has the address.
+    Holder(Mac),
+    /// The machine is about to take it.
+    Claim(Mac),
+    /// It only shows that the link works.
+    Other,
+}
+
+/// This node on the address's link.
+#[derive(Debug, Clone)]
+pub struct LocalLink {
+    pub mac: Mac,
+    pub own: IpAddr,
+    /// The device has the address.
+    pub holds: bool,
+    /// The data path serves published ports on it.
+    pub serves: bool,
+    /// The node wants a standby to take over.
+    pub hands_over: bool,
+    /// Why the node cannot have the address, such as a missing carrier.
+    pub fault: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ElectionAction {
+    /// Ask who has the address.
+    Query,
+    /// The same, in the form that other nodes hear as [`Heard::Claim`].
+    Claim,
+    /// Ask other machines for their own addresses. `unanswered` rounds went before.
+    AskNeighbours {
+        unanswered: u32,
+    },
+    Take,
+    /// Tell the link that the address is at this MAC.
+    Announce(Mac),
+    Release {
+        why: String,
+    },
+}
+
+/// A standby's search for the holder.
+#[derive(Debug, Default)]
+struct Search {
+    next_step: Duration,
+    queries: u32,
+    claims: u32,
+    /// The machine that answered last, if it is no living node.
+    stranger: Option<Mac>,
+}
+
+/// The holder's timers.
+#[derive(Debug, Default)]
+struct Tenure {
+    next_query: Duration,
+    next_announcement: Duration,
+    announcements: u32,
+    /// When a second holder was heard first and last.
+    rival: Option<(Duration, Duration)>,
+    leaving_since: Option<Duration>,
+}
+
+/// Needs no disk: after a restart the kernel tells whether this node holds the address.
+#[derive(Debug, Default)]
+pub struct Election {
+    search: Option<Search>,
+    tenure: Option<Tenure>,
+    link: LinkWatch,
+    term: u64,
+    last_tick: Duration,
+    actions: Vec<ElectionAction>,
+}
+
+impl Election {
+    /// `heard` has the packets since the last tick.
+    pub fn tick(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Vec<ElectionAction> {
+        if now.saturating_sub(self.last_tick) > STALL {
+            self.search = None;
+        }
+        self.last_tick = now;
+        if !heard.is_empty() || !peers.has_company {
+            self.link.handle_packet(now);
+        }
+        if local.holds {
+            self.search = None;
+            if let Err(why) = self.hold(now, local, peers, heard) {
+                self.tenure = None;
+                self.actions.push(ElectionAction::Release { why });
+            }
+        } else {
+            self.tenure = None;
+            self.stand_by(now, local, peers, heard);
+        }
+        let needs_link = self.tenure.is_some() || self.search.is_some() || self.link.is_silent();
+        if needs_link && let Some(unanswered) = self.link.poll_round(now) {
+            self.actions.push(ElectionAction::AskNeighbours { unanswered });
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// This node's row after a tick.
+    pub fn row(&self, local: &LocalLink) -> AddressRow {
+        let fault = self.fault(local);
+        let state = match &self.tenure {
+            Some(tenure) if tenure.leaving_since.is_some() => AddressState::Leaving,
+            Some(tenure) if tenure.announcements > 0 || local.serves => AddressState::Holding,
+            None if fault.is_some() => AddressState::Unable,
+            _ => AddressState::Standby,
+        };
+        let stranger = self.search.as_ref().and_then(|search| search.stranger);
+        AddressRow {
+            mac: local.mac,
+            own: local.own,
+            state,
+            term: self.term,
+            obstacle: fault.or_else(|| stranger.map(answers_too)),
+        }
+    }
+
+    fn fault(&self, local: &LocalLink) -> Option<String> {
+        let silent = || "no other machine answers on its link".to_owned();
+        local.fault.clone().or_else(|| self.link.is_silent().then(silent))
+    }
+
+    fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) {
+        let may_take = peers.availability == Some(Availability::Active) && self.fault(local).is_none();
+        if !may_take || peers.is_held || peers.rank >= SEEKERS {
+            self.search = None;
+            return;
+        }
+        if self.search.is_none() {
+            self.link.doubt();
+        }
+        let search = self.search.get_or_insert_default();
+        for packet in heard {
+            let stranger = match *packet {
+                Heard::Holder(_) if fault_injection::on(Mutant::TakeAnsweredAddress) => continue,
+                Heard::Holder(mac) if !peers.leaving.contains(&mac) => Some(mac).filter(|m| !peers.living.contains(m)),
+                Heard::Claim(mac) if search.claims == 0 || mac < local.mac => search.stranger,
+                // The other node gives way at the next claim, or answers it.
+                Heard::Claim(_) => {
+                    search.claims = search.claims.min(CLAIMS - 1);
+                    continue;
+                }
+                _ => continue,
+            };
+            search.queries = 0;
+            search.claims = 0;
+            search.stranger = stranger;
+        }
+        if now < search.next_step {
+            return;
+        }
+        // Answers keep the count at 0, so an address that somebody has costs few packets.
+        let is_repeat = search.queries == 0 && search.next_step > Duration::ZERO;
+        search.next_step = now + if is_repeat { RECHECK } else { STEP };
+        let handicap = if peers.has_majority { 0 } else { MINORITY_QUERIES };
+        if search.queries < QUERIES + peers.rank * CLAIMS + handicap {
+            search.queries += 1;
+            // A claim also tells a holder which the cluster has lost that it must go.
+            let challenges = search.stranger.is_some() && peers.has_majority && peers.rank == 0;
+            self.actions.push(if challenges {
+                ElectionAction::Claim
+            } else {
+                ElectionAction::Query
+            });
+        } else if search.claims < CLAIMS || !self.link.is_answered() {
+            search.claims += 1;
+            self.actions.push(ElectionAction::Claim);
+        } else {
+            self.search = None;
+            self.actions.push(ElectionAction::Take);
+        }
+    }
+
+    /// Fails with the reason to release the address.
+    fn hold(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) -> Result<(), String> {
+        if let Some(fault) = self.fault(local) {
+            return Err(fault);
+        }
+        if self.tenure.is_none() {
+            self.term = peers.highest_term.saturating_add(1);
+        }
+        let tenure = self.tenure.get_or_insert_default();
+        for packet in heard {
+            match *packet {
+                Heard::Holder(_) if tenure.leaving_since.is_some() => return Err("a successor has it".to_owned()),
+                Heard::Holder(mac) => {
+                    let first = tenure.rival.map_or(now, |(first, _)| first);
+                    tenure.rival = Some((first, now));
+                    tenure.next_query = tenure.next_query.min(now + STEP);
+                    if now - first >= if mac < local.mac { YIELD_FIRST } else { YIELD_LAST } {
+                        // Without a netd, the rival cannot call the neighbours back itself.
+                        self.actions.push(ElectionAction::Announce(mac));
+                        return Err(answers_too(mac));
+                    }
+                }
+                Heard::Claim(mac) if !peers.has_majority && peers.unheard.contains(&mac) => {
+                    return Err("most nodes cannot reach this one".to_owned());
+                }
+                Heard::Claim(_) | Heard::Other => {}
+            }
+        }
+        if tenure.rival.take_if(|(_, last)| now - *last > RIVAL_CHECK).is_some() {
+            tenure.next_announcement = now;
+        }
+
+        let wants_relief = local.hands_over || peers.availability == Some(Availability::Drain);
+        if peers.availability.is_none() || (wants_relief && (peers.has_standby || peers.is_held)) {
+            if now - *tenure.leaving_since.get_or_insert(now) >= HANDOVER {
+                return Err("no successor was heard in time".to_owned());
+            }
+            return Ok(());
+        }
+        tenure.leaving_since = None;
+
+        if now >= tenure.next_query {
+            tenure.next_query = now + RIVAL_CHECK;
+            self.actions.push(ElectionAction::Query);
+        }
+        if local.serves && now >= tenure.next_announcement {
+            tenure.announcements = tenure.announcements.saturating_add(1);
+            let is_new = tenure.announcements < FIRST_ANNOUNCEMENTS;
+            tenure.next_announcement = now + if is_new { RECHECK } else { REANNOUNCE };
+            self.actions.push(ElectionAction::Announce(local.mac));
+        }
+        Ok(())
+    }
+}
+
+fn answers_too(mac: Mac) -> String {
+    format!("the machine with the MAC {mac} answers for the address")
+}

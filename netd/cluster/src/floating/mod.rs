@@ -1,0 +1,19 @@
+//! Floating addresses: which node holds each (docs/design/floating-addresses.md).
+//!
+//! The log has only the addresses and their constraints. The nodes elect each holder among themselves, by gossip and
+//! on the address's link, so a takeover needs no manager.
+
+mod check;
+mod election;
+mod eligibility;
+mod link_watch;
+mod peers;
+#[cfg(test)]
+mod tests;
+mod view;
+
+pub use check::{add_command, remove_command};
+pub use election::{Election, ElectionAction, Heard, LocalLink, TICK};
+pub use eligibility::Eligibility;
+pub use peers::{Peers, rows};
+pub use view::{holder, view, views};

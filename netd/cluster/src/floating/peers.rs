@@ -1,0 +1,100 @@
+//! Condenses the log and gossip into what the election of one address needs.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use model::{
+    Intent, Mac, NodeId, RowBody, RowKey,
+    api::NodeHealth,
+    floating::{AddressRow, AddressState},
+    intent::Availability,
+};
+
+use super::eligibility::Eligibility;
+use crate::rows::Facts;
+
+/// The nodes on an address's link, dead ones too, in their order of succession.
+pub fn rows(facts: &Facts, address: IpAddr) -> Vec<(NodeId, &AddressRow)> {
+    let key = RowKey::Address(address);
+    let found = facts.rows.iter().filter_map(|(id, rows)| match &rows.get(&key)?.body {
+        RowBody::Address(row) => Some((*id, row)),
+        _ => None,
+    });
+    let mut found: Vec<_> = found.collect();
+    // Consecutive addresses begin at different nodes.
+    let last_byte = match address {
+        IpAddr::V4(a) => a.octets()[3],
+        IpAddr::V6(a) => a.octets()[15],
+    };
+    let first = usize::from(last_byte) % found.len().max(1);
+    found.rotate_left(first);
+    found
+}
+
+/// The other nodes, as one node sees them.
+#[derive(Debug, Clone, Default)]
+pub struct Peers {
+    /// Of this node; `None` if it does not meet the constraints.
+    pub(super) availability: Option<Availability>,
+    /// Most nodes of the cluster answer this one.
+    pub(super) has_majority: bool,
+    /// Another node on the link meets the constraints, dead or alive.
+    pub(super) has_company: bool,
+    /// A node that answers holds the address, and keeps it.
+    pub(super) is_held: bool,
+    /// A node that answers could take it.
+    pub(super) has_standby: bool,
+    /// The number of such nodes before this one.
+    pub(super) rank: u32,
+    /// Nodes that answer, and offer the address to a successor.
+    pub(super) leaving: BTreeSet<Mac>,
+    /// Nodes that do not answer.
+    pub(super) unheard: BTreeSet<Mac>,
+    /// Nodes whose death is not confirmed.
+    pub(super) living: BTreeSet<Mac>,
+    pub(super) highest_term: u64,
+}
+
+impl Peers {
+    /// `answering` has the members that SWIM does not suspect, with `me`.
+    pub fn new(
+        me: NodeId,
+        address: IpAddr,
+        intent: &Intent,
+        facts: &Facts,
+        answering: &BTreeSet<NodeId>,
+        eligibility: &Eligibility,
+    ) -> Peers {
+        let present = intent.nodes.keys().filter(|id| answering.contains(id));
+        // Nodes that have long been dead say nothing about this one.
+        let missing = intent.nodes.iter().filter(|(id, n)| !n.down && !answering.contains(id));
+        let mut peers = Peers {
+            availability: eligibility.of(me),
+            has_majority: present.count() > missing.count(),
+            ..Peers::default()
+        };
+        let mut precedes = true;
+        for (id, row) in rows(facts, address) {
+            peers.highest_term = peers.highest_term.max(row.term);
+            if id == me {
+                precedes = false;
+                continue;
+            }
+            let is_allowed = eligibility.of(id).is_some();
+            peers.has_company |= is_allowed;
+            if facts.health.get(&id) != Some(&NodeHealth::Down) {
+                peers.living.insert(row.mac);
+            }
+            match row.state {
+                _ if !answering.contains(&id) => _ = peers.unheard.insert(row.mac),
+                AddressState::Holding => peers.is_held |= is_allowed,
+                AddressState::Leaving => _ = peers.leaving.insert(row.mac),
+                AddressState::Standby if eligibility.may_take(id) => {
+                    peers.has_standby = true;
+                    peers.rank += u32::from(precedes);
+                }
+                AddressState::Standby | AddressState::Unable => {}
+            }
+        }
+        peers
+    }
+}

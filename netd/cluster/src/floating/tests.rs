@@ -1,0 +1,217 @@
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+use model::{Intent, Mac, NodeId, Row, RowBody, RowKey, api::NodeHealth, floating::AddressSpec, intent::Availability};
+
+use super::*;
+use crate::{
+    rows::Facts,
+    testing::{example_intent, members},
+};
+
+/// Its succession among three nodes begins at the first.
+const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 18, 0, 81));
+
+#[derive(Default)]
+struct Host {
+    election: Election,
+    inbox: Vec<Heard>,
+    holds: bool,
+    no_daemon: bool,
+    no_gossip: bool,
+    no_link: bool,
+}
+
+/// Three nodes and a router. Gossip and packets take one tick.
+struct Link {
+    now: Duration,
+    intent: Intent,
+    facts: Facts,
+    spec: AddressSpec,
+    hosts: [Host; 3],
+}
+
+fn mac(host: usize) -> Mac {
+    Mac([2, 0, 0, 0, 0, host as u8])
+}
+
+fn id(host: usize) -> NodeId {
+    NodeId(host as u64 + 1)
+}
+
+impl Link {
+    fn new() -> Link {
+        let (intent, facts) = members(&["198.18.0.1", "198.18.0.2", "198.18.0.3"]);
+        Link {
+            now: Duration::ZERO,
+            intent,
+            facts,
+            spec: AddressSpec::default(),
+            hosts: Default::default(),
+        }
+    }
+
+    /// The successive sets of holders during 12 s, such as `0 - 1`.
+    fn run(&mut self) -> String {
+        let mut seen = Vec::new();
+        for _ in 0..120 {
+            let holders: String = (0..3).filter(|h| self.hosts[*h].holds).map(|h| h.to_string()).collect();
+            seen.push(format!("{holders:-<1}"));
+            self.now += TICK;
+            let inboxes = self.hosts.each_mut().map(|h| std::mem::take(&mut h.inbox));
+            for (host, heard) in inboxes.iter().enumerate() {
+                if !self.hosts[host].no_daemon {
+                    self.tick(host, heard);
+                }
+            }
+        }
+        seen.dedup();
+        seen.join(" ")
+    }
+
+    fn tick(&mut self, me: usize, heard: &[Heard]) {
+        let mut answering = BTreeSet::from([id(me)]);
+        self.facts.health.clear();
+        for (at, host) in self.hosts.iter().enumerate() {
+            if host.no_gossip || self.hosts[me].no_gossip {
+                self.facts.health.insert(id(at), NodeHealth::Down);
+            } else if !host.no_daemon {
+                answering.insert(id(at));
+            }
+        }
+        let eligibility = Eligibility::new(&self.intent, &self.spec);
+        let peers = Peers::new(id(me), ADDRESS, &self.intent, &self.facts, &answering, &eligibility);
+        let holds = self.hosts[me].holds;
+        let local = LocalLink {
+            mac: mac(me),
+            own: ADDRESS,
+            holds,
+            serves: holds,
+            hands_over: false,
+            fault: None,
+        };
+        for action in self.hosts[me].election.tick(self.now, &local, &peers, heard) {
+            match action {
+                ElectionAction::Take => self.hosts[me].holds = true,
+                ElectionAction::Release { .. } => self.hosts[me].holds = false,
+                _ if self.hosts[me].no_link => {}
+                ElectionAction::AskNeighbours { .. } => self.hosts[me].inbox.push(Heard::Other),
+                ElectionAction::Query => self.broadcast(me, Heard::Other),
+                ElectionAction::Claim => self.broadcast(me, Heard::Claim(mac(me))),
+                ElectionAction::Announce(_) => self.broadcast(me, Heard::Holder(mac(me))),
+            }
+        }
+        let row = Row {
+            owner: id(me),
+            key: RowKey::Address(ADDRESS),
+            version: 1,
+            body: RowBody::Address(self.hosts[me].election.row(&local)),
+        };
+        Arc::make_mut(self.facts.rows.get_mut(&id(me)).unwrap()).insert(row.key.clone(), row);
+    }
+
+    fn broadcast(&mut self, from: usize, packet: Heard) {
+        for to in 0..3 {
+            if to != from && !self.hosts[to].no_link {
+                self.hosts[to].inbox.push(packet);
+                if self.hosts[to].holds && !matches!(packet, Heard::Holder(_)) {
+                    self.hosts[from].inbox.push(Heard::Holder(mac(to)));
+                }
+            }
+        }
+    }
+
+    fn kill(&mut self, hosts: &[usize]) {
+        for host in hosts {
+            self.hosts[*host] = Host {
+                no_daemon: true,
+                no_gossip: true,
+                no_link: true,
+                ..Host::default()
+            };
+        }
+    }
+
+    fn set(&mut self, hosts: &[usize], availability: Availability) {
+        for host in hosts {
+            self.intent.nodes.get_mut(&id(*host)).unwrap().availability = availability;
+        }
+    }
+}
+
+#[test]
+fn each_event_leads_to_these_holders() {
+    type Event = fn(&mut Link);
+    #[rustfmt::skip]
+    let table: &[(&str, Event, &str)] = &[
+        ("the holder dies", |l| l.kill(&[0]), "- 1"),
+        ("with a standby", |l| l.kill(&[0, 1]), "- 2"),
+        ("all others die", |l| l.kill(&[1, 2]), "0"),
+        ("its netd dies", |l| l.hosts[0].no_daemon = true, "0"),
+        ("its netd restarts", |l| l.hosts[0].election = Election::default(), "0"),
+        ("another program deletes the address", |l| l.hosts[0].holds = false, "- 0"),
+        ("it loses the link, not the cluster", |l| l.hosts[0].no_link = true, "0 - 1"),
+        ("it loses the cluster, not the link", |l| l.hosts[0].no_gossip = true, "0 - 1"),
+        ("it loses both", |l| { l.hosts[0].no_link = true; l.hosts[0].no_gossip = true }, "0 01 1"),
+        ("a standby loses the cluster", |l| l.hosts[1].no_gossip = true, "0"),
+        ("a standby loses both", |l| { l.hosts[1].no_link = true; l.hosts[1].no_gossip = true }, "0"),
+        ("all lose the cluster", |l| l.hosts.iter_mut().for_each(|h| h.no_gossip = true), "0"),
+        ("two claim at once", |l| { l.kill(&[0]); l.hosts[1].no_gossip = true }, "- 1"),
+        ("a former holder returns", |l| l.hosts[2].holds = true, "02 0"),
+        ("without its netd", |l| { l.hosts[2].holds = true; l.hosts[2].no_daemon = true }, "02 2"),
+        ("a drain", |l| l.set(&[0], Availability::Drain), "0 01 1"),
+        ("of all nodes", |l| l.set(&[0, 1, 2], Availability::Drain), "0"),
+        ("a pause", |l| l.set(&[0], Availability::Pause), "0"),
+        ("a paused standby", |l| { l.set(&[1], Availability::Pause); l.kill(&[0]) }, "- 2"),
+        ("a new constraint", |l| l.spec.constraints.push("node.hostname==h3".into()), "0 02 2"),
+        ("that no node meets", |l| l.spec.constraints.push("node.hostname==h4".into()), "0 -"),
+    ];
+    let wrong = table.iter().filter_map(|(what, event, expected)| {
+        let mut link = Link::new();
+        assert_eq!(link.run(), "- 0");
+        event(&mut link);
+        let seen = link.run();
+        (seen != *expected).then(|| format!("{what}: {seen}"))
+    });
+    assert_eq!(Vec::from_iter(wrong), [""; 0]);
+}
+
+#[test]
+fn the_successor_counts_before_the_death_is_confirmed() {
+    let mut link = Link::new();
+    link.run();
+    link.kill(&[0]);
+    link.run();
+    link.facts.health.clear();
+    assert_eq!(holder(&link.facts, ADDRESS), Some(id(1)));
+}
+
+#[test]
+fn bad_addresses_are_refused() {
+    let mut intent = example_intent();
+    let spec = AddressSpec::default();
+    intent.nodes.get_mut(&NodeId(2)).unwrap().machine.address = Some([198, 18, 0, 2].into());
+    let full = (80..96).map(|last| (IpAddr::from([198, 18, 0, last]), spec.clone()));
+    intent.fields.cluster.addresses.extend(full);
+    for (address, words) in [
+        ("0.0.0.0", "no unicast"),
+        ("::1", "no unicast"),
+        ("fe80::1", "no unicast"),
+        ("224.0.0.18", "no unicast"),
+        ("10.77.3.4", "overlay network app"),
+        ("fd00:77::9", "overlay network app"),
+        ("198.18.0.2", "node host2"),
+        ("198.18.0.96", "has 16 addresses"),
+    ] {
+        let refusal = add_command(&intent, address.parse().unwrap(), &spec).unwrap_err();
+        assert!(refusal.message.contains(words), "{refusal:?}");
+    }
+    assert!(add_command(&intent, ADDRESS, &spec).is_ok());
+}
+
+#[test]
+fn an_older_node_is_named() {
+    let (intent, facts) = members(&["198.18.0.1"]);
+    let command = add_command(&intent, ADDRESS, &AddressSpec::default()).unwrap();
+    let refusal = crate::view::fields_known_to_all(&intent, &facts, &command, None).unwrap_err();
+    assert!(refusal.message.contains("h1"), "{refusal:?}");
+}
