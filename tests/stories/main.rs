@@ -10,6 +10,7 @@ mod api_reference;
 mod autolock;
 mod bad_input;
 mod broken_labs;
+mod cluster_address;
 mod daemon_restarts;
 mod datapath_switch;
 mod discovery;

@@ -36,6 +36,18 @@ pub struct Shape {
     pub sync_us: u64,
     /// Most bytes queued for one peer.
     pub queue: usize,
+    /// The link of a floating address, if the cluster has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<AddressLink>,
+}
+
+/// The link of a floating address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AddressLink {
+    /// Every cut of the network cuts it too.
+    Shared,
+    /// Cuts leave it whole, as those of a firewall do.
+    Separate,
 }
 
 /// Network conditions.
@@ -284,6 +296,8 @@ impl Script {
             retain: rng.range(40, 80),
             sync_us: *rng.pick(&[100, 500, 2_000, 8_000]).unwrap_or(&500),
             queue: *rng.pick(&[600, 2_000, 64_000]).unwrap_or(&2_000),
+            address: [Some(AddressLink::Shared), Some(AddressLink::Separate), None][(seed % 3) as usize]
+                .filter(|_| agents),
         };
         let mut acts = Vec::new();
         let length = rng.range(4_000, 9_000);

@@ -292,6 +292,7 @@ impl World {
             let node = self.newcomer(host, role);
             self.order(ADMIN, Command::AddNode(node), Purpose::Join(host));
         }
+        self.add_floating_address();
         Ok(())
     }
 
@@ -457,6 +458,7 @@ impl World {
         self.all_nodes_are_up()?;
         self.keys_are_settled()?;
         self.nothing_rolls()?;
+        self.address_is_settled()?;
         self.agents_agree()
     }
 

@@ -2,6 +2,7 @@
 //! same cores as netd, without sockets.
 
 mod agree;
+mod floating;
 mod gossip;
 
 use std::{
@@ -24,7 +25,7 @@ use model::{
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
-pub(crate) use self::gossip::Agent;
+pub(crate) use self::{floating::FloatingHost, gossip::Agent};
 use super::{
     World,
     client::{Purpose, of_host},
@@ -119,6 +120,7 @@ impl World {
             return Ok(());
         }
         self.endpoints(host)?;
+        self.floating_round(host)?;
         self.tick_gossip(host)
     }
 
@@ -207,7 +209,7 @@ impl World {
         let endpoints = self.hosts[host].kept.endpoints.keys();
         let existing: BTreeSet<RowKey> = endpoints.map(|(service, slot)| endpoint_key(service, *slot)).collect();
         for key in self.gossip(host).map(|g| g.own_keys()).unwrap_or_default() {
-            if key != RowKey::Node && !existing.contains(&key) {
+            if matches!(key, RowKey::Endpoint(_)) && !existing.contains(&key) {
                 self.put(host, key, RowBody::Tombstone)?;
             }
         }

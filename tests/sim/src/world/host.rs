@@ -15,7 +15,7 @@ use model::{Intent, NodeId};
 
 use super::{
     World,
-    agent::{Agent, NodeDisk},
+    agent::{Agent, FloatingHost, NodeDisk},
     client::of_host,
     key_rotation::NodeKeys,
     leader::LeaderState,
@@ -73,6 +73,7 @@ pub(crate) struct SimHost {
     pub(crate) recent: VecDeque<Arc<Intent>>,
     pub(crate) agent: Option<Agent>,
     pub(crate) kept: NodeDisk,
+    pub(crate) floating: FloatingHost,
     pub(crate) rounds: u32,
     pub(crate) leader: LeaderState,
     pub(crate) keys: NodeKeys,
@@ -92,6 +93,7 @@ impl SimHost {
         self.boot += 1;
         self.manager = None;
         self.agent = None;
+        self.floating = FloatingHost::default();
         self.run_at = None;
         self.inbox.clear();
         self.proposals.clear();
