@@ -201,7 +201,7 @@ fn of_service<'t>(
         }
         ServicePart::Service(_, Form::Alias) => LookupResult::Nothing,
         ServicePart::Port(label, proto, _) => ports::port(label)
-            .filter(|port| names.ports.iter().any(|p| p.published == *port && p.proto == *proto))
+            .filter(|port| names.ports.iter().any(|p| p.has(*proto, *port)))
             .map_or(LookupResult::Nothing, |port| LookupResult::Port {
                 vni,
                 service,

@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use model::{
-    EndpointRow, EndpointState, Intent, Map, Name, PortSpec, PublishMode, Vni, intent::Service, spec::EndpointMode,
+    EndpointRow, EndpointState, Intent, Map, Name, PortRange, PublishMode, Vni, intent::Service, spec::EndpointMode,
 };
 
 use crate::name_buffer::NameBuffer;
@@ -77,7 +77,7 @@ pub(crate) struct NetworkNames {
 pub(crate) struct ServiceNames {
     pub(crate) on: BTreeMap<Vni, ServiceNetworkNames>,
     /// The ports on its VIPs.
-    pub(crate) ports: BTreeSet<PortSpec>,
+    pub(crate) ports: BTreeSet<PortRange>,
     /// The service has no VIP, so its name resolves to its tasks.
     pub(crate) itself: bool,
     /// Names also resolve to tasks that are not ready.
@@ -275,9 +275,12 @@ impl NameTable {
     }
 
     fn add_service(&mut self, intent: &Intent, name: Label, service: &Service) {
-        let of_mesh = service.ports.values().filter(|p| p.spec.mode == PublishMode::Ingress);
+        let published = service.published();
         let mut names = ServiceNames {
-            ports: of_mesh.map(|p| p.spec).collect(),
+            ports: published
+                .places()
+                .filter(|place| place.mode == PublishMode::Ingress)
+                .collect(),
             itself: service.spec.endpoint_mode == EndpointMode::Dnsrr,
             early: service.spec.names_before_ready,
             points_to_containers: service.spec.follows_swarm(),

@@ -17,6 +17,8 @@ pub struct DesiredMesh {
     /// Local addresses that published ports answer on, including 127.0.0.1. Ignores `::1` (docs/design/datapaths.md).
     /// Also ignores unspecified, multicast and IPv6 link-local addresses, because no key can name their interface.
     pub local: BTreeSet<IpAddr>,
+    /// Prefixes of `local` routes. Published ports answer on all their addresses too.
+    pub local_prefixes: BTreeSet<ipnet::IpNet>,
     /// Some member uses IPVS, so its packets to local backends arrive already translated.
     pub early: bool,
     /// Services by the index that the log gave them.
@@ -31,6 +33,8 @@ impl DesiredMesh {
         for (index, service) in &mut self.services {
             let ports = service.ports.extract_if(.., |p| p.proto == Proto::Sctp);
             left_out.extend(ports.map(|p| MeshProblem::NoSctpMatch(*index, p.published)));
+            let ranges = service.ranges.extract_if(.., |range| range.proto == Proto::Sctp);
+            left_out.extend(ranges.map(|range| MeshProblem::NoSctpMatch(*index, range.first)));
         }
         left_out
     }
@@ -70,6 +74,7 @@ pub struct MeshService {
     pub traffic: Traffic,
     /// Published ports.
     pub ports: BTreeSet<MeshPort>,
+    pub ranges: BTreeSet<MeshRange>,
     /// Endpoints that are ready or draining.
     pub backends: BTreeMap<BackendId, Backend>,
     /// Overrides of [`MeshPort::target`], for backends whose tasks an update has not replaced yet.
@@ -110,6 +115,18 @@ pub struct MeshPort {
     pub on: Option<BTreeSet<IpAddr>>,
     /// Index of its mark, from the log; unique in the cluster.
     pub mark: u32,
+}
+
+/// A published range. It is balanced like the unpublished ports of a VIP, so each port leads to the same one of a backend.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MeshRange {
+    pub first: u16,
+    pub last: u16,
+    pub proto: Proto,
+    /// As in [`MeshPort`].
+    pub host: bool,
+    /// As in [`MeshPort`].
+    pub on: Option<BTreeSet<IpAddr>>,
 }
 
 /// A backend's identity, stable across nodes and restarts. It is the only input of the backend's balancing hash.

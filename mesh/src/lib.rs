@@ -11,7 +11,8 @@ pub mod lower;
 pub mod maglev;
 
 pub use desired::{
-    Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshService,
+    Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshRange,
+    MeshService,
 };
 pub use distances::Distances;
 pub use lower::{ebpf, ipvs};

@@ -35,7 +35,7 @@ pub use map::Map;
 pub use release::Release;
 pub use row::{EndpointRow, EndpointState, NodeRow, Row, RowBody, RowKey};
 pub use settings::ClusterSettings;
-pub use spec::{NetworkSpec, PortSpec, PublishAddress, PublishMode, ServiceSpec};
+pub use spec::{NetworkSpec, PortRange, PortSpec, PublishAddress, PublishMode, ServiceSpec};
 
 /// Copy-on-write values.
 pub mod shared {

@@ -2,6 +2,8 @@
 //!
 //! Addresses and ports are in network byte order. IPv4 addresses are IPv4-mapped.
 
+use crate::port_ranges::PortBlock;
+
 /// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
 pub const ABI: u32 = 1;
 
@@ -51,4 +53,22 @@ impl TargetKey {
     };
 }
 
-const _: () = assert!(size_of::<TargetKey>() == 20);
+/// Key of LPM trie `target_ranges`: ports of a local task to which a published range leads.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct TargetRangeKey {
+    pub prefix_len: u32,
+    pub data: [u32; 5],
+}
+
+impl TargetRangeKey {
+    #[inline(always)]
+    pub const fn new(address: &[u32; 4], block: PortBlock) -> Self {
+        TargetRangeKey {
+            prefix_len: 160 - block.free_bits,
+            data: [address[0], address[1], address[2], address[3], block.word],
+        }
+    }
+}
+
+const _: () = assert!(size_of::<TargetKey>() == 20 && size_of::<TargetRangeKey>() == 24);

@@ -16,6 +16,7 @@ pub mod ipvs;
 pub mod migration;
 pub mod names;
 pub mod options;
+pub mod port_ranges;
 pub mod underlay;
 
 /// Changes when a build cannot take over another's maps. A daemon that finds another number does not touch them.
@@ -430,7 +431,7 @@ pub struct TargetKey {
     pub addr: Addr,
     /// Its network.
     pub vni: u32,
-    /// Published port (or VIP's port) as on the wire; 0 with `proto` 0: every port, for packets to a VIP alone.
+    /// Published port (or VIP's port) as on the wire; 0 with `proto` 0: every port, for packets to a VIP or a range.
     pub port: u16,
     /// IP protocol number, ORed with [`TARGET_HERE`] for flows balanced here, or [`TARGET_EARLY`] for packets that
     /// arrive translated.

@@ -1,6 +1,6 @@
 //! A service's traffic options: flags in `services` and `targets`, and the trie `options`.
 
-use crate::{Addr, Mac, SvcVal};
+use crate::{Addr, Mac, SvcVal, port_ranges::PortBlock};
 
 /// Only the clients in `options` may open flows.
 pub const SVC_ALLOW: u16 = 4;
@@ -63,6 +63,21 @@ impl OptionKey {
         let mut key = Self::exact(service, v6 as u32, addr.w);
         key.prefix_len -= host_bits as u32;
         key
+    }
+
+    /// A part of a published range. At an address of the node, the value is its [`crate::port_ranges::handle`]. At that
+    /// of a local backend, other nodes may bring clients to these ports. No service has the index 0.
+    #[inline(always)]
+    pub const fn port_block(addr: &Addr, block: PortBlock) -> Self {
+        let mut key = Self::exact(0, addr.w[0], [addr.w[1], addr.w[2], addr.w[3], block.word]);
+        key.prefix_len -= block.free_bits;
+        key
+    }
+
+    /// The prefix of a `local` route. No service has the highest index.
+    #[inline(always)]
+    pub const fn local_route(v6: bool, addr: Addr, host_bits: u8) -> Self {
+        Self::allowed_source(u32::MAX, v6, addr, host_bits)
     }
 
     /// A network whose tasks are allowed.

@@ -8,8 +8,11 @@ use std::{
     path::Path,
 };
 
-use ebpf_abi::ipvs::{CRC_FACTORS, TargetKey};
-use mesh::ipvs::{Target, rules::Transport};
+use ebpf_abi::{
+    ipvs::{CRC_FACTORS, TargetKey, TargetRangeKey},
+    port_ranges::PortBlock,
+};
+use mesh::ipvs::{Target, TargetRange, rules::Transport};
 
 pub use super::pinned_program::remove;
 use super::{
@@ -20,6 +23,7 @@ use super::{
 use crate::rtnl::tc::FLOW_PROGRAM;
 
 const TARGETS: &str = "targets";
+const TARGET_RANGES: &str = "target_ranges";
 const FACTORS: &str = "crc_factors";
 
 static PINNED: PinnedProgram = PinnedProgram {
@@ -28,6 +32,7 @@ static PINNED: PinnedProgram = PinnedProgram {
     program: FLOW_PROGRAM,
     maps: &[
         TARGETS,
+        TARGET_RANGES,
         FACTORS,
         "transient",
         "streams",
@@ -45,6 +50,8 @@ const CLASSIFIER: u32 = 3;
 
 // SAFETY: it has only integers, and `ebpf_abi::ipvs` checks its size at compile time.
 unsafe impl Plain for TargetKey {}
+// SAFETY: as above.
+unsafe impl Plain for TargetRangeKey {}
 
 /// The loaded program and its targets. They keep working after this is dropped.
 #[derive(Debug)]
@@ -53,6 +60,7 @@ pub struct FlowProgram {
     _program: OwnedFd,
     id: u32,
     targets: MirroredMap<TargetKey, u32>,
+    ranges: MirroredMap<TargetRangeKey, u32>,
     is_stale: bool,
 }
 
@@ -64,6 +72,7 @@ impl FlowProgram {
             id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path("examine the program in", dir, e))?,
             _program: program,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?, false)?,
+            ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?, false)?,
             is_stale: false,
         })
     }
@@ -81,6 +90,7 @@ impl FlowProgram {
     fn refresh(&mut self) -> Result<(), BpfError> {
         if self.is_stale {
             self.targets.refresh()?;
+            self.ranges.refresh()?;
             self.is_stale = false;
         }
         Ok(())
@@ -103,19 +113,43 @@ impl FlowProgram {
         self.refresh()?;
         Ok(self.targets.add(&keys(targets))?.added)
     }
+
+    /// Like [`FlowProgram::set_targets`], for ranges.
+    pub fn set_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
+        // The blocks of a changed range replace others, so they come first.
+        let added = self.add_ranges(ranges)?;
+        let count = self.ranges.sync(&range_keys(ranges))?;
+        Ok(added + count.changed + count.removed)
+    }
+
+    /// Like [`FlowProgram::add_targets`], for ranges.
+    pub fn add_ranges(&mut self, ranges: &BTreeMap<TargetRange, u32>) -> Result<usize, BpfError> {
+        self.refresh()?;
+        Ok(self.ranges.add(&range_keys(ranges))?.added)
+    }
+}
+
+fn words(address: IpAddr) -> [u32; 4] {
+    match address {
+        IpAddr::V4(address) => ebpf_abi::Addr::v4(address.octets()).w,
+        IpAddr::V6(address) => ebpf_abi::Addr::v6(address.octets()).w,
+    }
+}
+
+fn range_keys(ranges: &BTreeMap<TargetRange, u32>) -> BTreeMap<TargetRangeKey, u32> {
+    let mut keys = BTreeMap::new();
+    for (range, idle_s) in ranges {
+        let blocks = PortBlock::covering(range.proto.number(), range.first, range.last);
+        keys.extend(blocks.map(|block| (TargetRangeKey::new(&words(range.address), block), *idle_s)));
+    }
+    keys
 }
 
 fn keys(targets: &BTreeMap<Target, u32>) -> BTreeMap<TargetKey, u32> {
-    let key = |target: &Target| {
-        let address = match target.address {
-            IpAddr::V4(address) => address.to_ipv6_mapped(),
-            IpAddr::V6(address) => address,
-        };
-        TargetKey {
-            address: [96, 64, 32, 0].map(|shift| ((address.to_bits() >> shift) as u32).to_be()),
-            port: target.port.to_be(),
-            protocol: Transport::from(target.proto).number().into(),
-        }
+    let key = |target: &Target| TargetKey {
+        address: words(target.address),
+        port: target.port.to_be(),
+        protocol: Transport::from(target.proto).number().into(),
     };
     targets.iter().map(|(target, idle_s)| (key(target), *idle_s)).collect()
 }

@@ -10,6 +10,8 @@ use std::{
 use ebpf_abi::{
     Addr, AffVal, BACKEND_GONE, Backend, EpAddrKey, EpAddrVal, Flow, ROUTE_LOCAL, ROUTE_NODE, RouteKey, RouteVal,
     SvcKey, SvcVal,
+    options::OptionKey,
+    port_ranges::{PortBlock, routed_address},
 };
 use model::Proto;
 
@@ -43,7 +45,23 @@ impl PinnedMaps<'_> {
             ..any_port
         };
         let has = |key| self.get::<SvcKey, SvcVal>("services", key).map(|entry| entry.is_some());
-        Ok(has(exact)? || has(any_port)?)
+        Ok(has(exact)? || has(any_port)? || has(self.widen(exact)?)?)
+    }
+
+    /// The key of the range or the `local` route that `key` lies in.
+    fn widen(self, mut key: SvcKey) -> io::Result<SvcKey> {
+        let option = |key| self.get::<OptionKey, u32>("options", key);
+        let block = PortBlock::single(key.proto as u8, key.port);
+        let v6 = !key.addr.is_v4();
+        let mut handle = option(OptionKey::port_block(&key.addr, block))?;
+        if handle.is_none() && option(OptionKey::local_route(v6, key.addr, 0))?.is_some() {
+            key.addr = routed_address(v6);
+            handle = option(OptionKey::port_block(&key.addr, block))?;
+        }
+        if let Some(handle) = handle {
+            key.set_handle(handle);
+        }
+        Ok(key)
     }
 
     /// The backend that a flow's entry in `affinity` names.

@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    ops::RangeInclusive,
 };
 
 use model::Proto;
@@ -207,7 +208,7 @@ impl std::fmt::Display for Holder {
 /// The listeners and live connections on a local port in the calling thread's namespace. Publishing the port would
 /// capture their packets. Scans /proc for their processes only if there are any.
 pub fn holders(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
-    named(users()?, proto, port)
+    named(users()?, proto, port..=port)
 }
 
 /// Every port that something in the calling thread's namespace uses, as [`holders`] means it.
@@ -218,13 +219,18 @@ pub fn ports_in_use() -> Result<BTreeSet<u16>, SockDiagError> {
 /// The listening (TCP, SCTP) or bound but unconnected (UDP) sockets on a port. Kernel sockets, such as VXLAN's, have no
 /// process.
 pub fn listening(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
-    named(listeners()?, proto, port)
+    listening_within(proto, port..=port)
 }
 
-fn named(all: BTreeSet<Listener>, proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
+/// Like [`listening`], for a range of ports.
+pub fn listening_within(proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
+    named(listeners()?, proto, ports)
+}
+
+fn named(all: BTreeSet<Listener>, proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
     let found: Vec<Listener> = all
         .into_iter()
-        .filter(|l| l.proto == proto && l.at.port() == port)
+        .filter(|l| l.proto == proto && ports.contains(&l.at.port()))
         .collect();
     let owners = if found.is_empty() {
         BTreeMap::new()

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::SlotSet;
 use crate::{
     ids::{Name, Proto},
-    spec::{PortKey, PortSpec, ServiceSpec},
+    spec::{PortKey, PortList, PortRange, PortSpec, PublishMode, ServiceSpec},
 };
 
 /// A service with the values that the log gave it.
@@ -23,7 +23,7 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// Virtual addresses by network.
     pub vips: BTreeMap<Name, Vip>,
-    /// Published ports. Each has the index of its fwmark (docs/design/contracts.md, IPVS numbers).
+    /// Published ports, without `port_ranges`. Each has the index of its fwmark (docs/design/contracts.md, IPVS numbers).
     pub ports: BTreeMap<PortKey, PublishedPort>,
     /// Revision that last changed how tasks are created. Running tasks of other generations are replaced.
     pub generation: u64,
@@ -69,6 +69,34 @@ impl Service {
         let mut known = publish.iter();
         let known = known.find(|p| **p == port.asked() || p.same_place(&port.spec));
         known.map(|p| p.target)
+    }
+
+    /// The single ports, sorted and with the numbers that the log chose, and the ranges.
+    pub fn published(&self) -> PortList {
+        let mut ports: Vec<PortSpec> = self.ports.values().map(|port| port.spec).collect();
+        ports.sort_unstable();
+        PortList {
+            ports,
+            ranges: self.spec.fields.port_ranges.clone(),
+        }
+    }
+
+    /// Every port in host mode, with its target in a slot's task.
+    pub fn host_ports(&self, slot: u32) -> impl Iterator<Item = PortSpec> + '_ {
+        let single = self.ports.values().filter(|port| port.spec.mode == PublishMode::Host);
+        let single = single.filter_map(move |port| {
+            Some(PortSpec {
+                target: self.target(Some(slot), port)?,
+                ..port.spec
+            })
+        });
+        let ranges = self
+            .spec
+            .fields
+            .port_ranges
+            .iter()
+            .filter(|range| range.mode == PublishMode::Host);
+        single.chain(ranges.flat_map(PortRange::ports))
     }
 
     /// Earlier targets of a published port: before the update in progress, or before the last one.

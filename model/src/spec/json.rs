@@ -157,6 +157,9 @@ json! {
         #[since(0, 3)]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub prefer: Vec<super::Locality>,
+        /// Published ranges of ports, 256 at most. Each costs about as much as one port of `publish`.
+        #[since(0, 3)]
+        pub port_ranges: Vec<super::PortRange>,
     }
 }
 

@@ -111,7 +111,7 @@ impl PublishAddress {
     }
 
     /// Whether both may include the same address. The addresses of a device are unknown here, so it may have any.
-    fn meets(self, other: PublishAddress) -> bool {
+    pub(super) fn meets(self, other: PublishAddress) -> bool {
         match (self, other) {
             (PublishAddress::All, _)
             | (_, PublishAddress::All)
@@ -195,7 +195,7 @@ impl PortSpec {
         (self.published, self.proto) == (other.published, other.proto) && self.on.meets(other.on)
     }
 
-    fn prefix(&self) -> String {
+    pub(super) fn prefix(&self) -> String {
         match self.on {
             PublishAddress::All => String::new(),
             PublishAddress::Address(IpAddr::V6(a)) => format!("[{a}]:"),
@@ -334,30 +334,47 @@ impl FromStr for PortSpec {
     }
 }
 
-/// Most ports in one range.
-const MAX_RANGE: u16 = 1000;
+/// Most ports that a range expands to.
+pub(super) const MAX_RANGE: u16 = 1000;
 
 /// Reads a part such as `8000-8010`.
 fn range(part: &str) -> Option<(u16, u16)> {
     let (first, last) = part.split_once('-')?;
-    Some((first.parse().ok()?, last.parse().ok()?))
+    Some((first.trim().parse().ok()?, last.trim().parse().ok()?))
 }
 
 /// Reads a [`PortSpec`], also with ranges: `8000-8010:9000-9010/udp` gives eleven ports.
 pub fn parse_ports(s: &str) -> Result<Vec<PortSpec>, BadValue> {
+    let (first, more) = parse_run(s)?;
+    if more >= MAX_RANGE {
+        return Err(BadValue::new(
+            "port",
+            s,
+            "expands to more than 1000 ports",
+            "the same numbers on both sides, which have no limit: 10000-30000/udp",
+        ));
+    }
+    let nth = |n| PortSpec {
+        published: if first.is_auto() { 0 } else { first.published + n },
+        target: first.target + n,
+        ..first
+    };
+    Ok((0..=more).map(nth).collect())
+}
+
+/// Reads the first port of a range, and the number of those that follow it.
+pub(super) fn parse_run(s: &str) -> Result<(PortSpec, u16), BadValue> {
     let bad = |why| BadValue::new("port", s, why, "8000-8010, or 8000-8010:9000-9010");
     let parts: Vec<&str> = s.split_inclusive([':', '/', ',', '=']).collect();
     let text = |part: &str| part.trim_end_matches([':', '/', ',', '=']).to_owned();
     let ranges: Vec<(u16, u16)> = parts.iter().filter_map(|p| range(&text(p))).collect();
     let Some((first, last)) = ranges.first() else {
-        return Ok(vec![s.parse()?]);
+        return Ok((s.parse()?, 0));
     };
     let more = last
         .checked_sub(*first)
         .ok_or_else(|| bad("has a range that ends before it begins"))?;
-    if more >= MAX_RANGE {
-        return Err(bad("expands to more than 1000 ports"));
-    }
+
     if ranges.iter().any(|(a, b)| b.checked_sub(*a) != Some(more)) {
         return Err(bad("has ranges of different lengths"));
     }
@@ -368,14 +385,13 @@ pub fn parse_ports(s: &str) -> Result<Vec<PortSpec>, BadValue> {
         };
         parts.iter().map(part).collect::<String>().parse()
     };
-    let ports: Vec<PortSpec> = (0..=more).map(one).collect::<Result<_, _>>()?;
+    let first: PortSpec = one(0)?;
+    let last = one(more)?;
     // Several published ports with one target, or one published port with several targets, are most likely a mistake.
-    let distinct = |of: fn(&PortSpec) -> u16| ports.iter().map(of).collect::<std::collections::BTreeSet<_>>().len();
-    let auto = ports.iter().all(PortSpec::is_auto);
-    match more > 0 && (distinct(|p| p.target) == 1 || (distinct(|p| p.published) == 1 && !auto)) {
-        true => Err(bad("has a range on only one side")),
-        false => Ok(ports),
+    if more > 0 && (first.target == last.target || (first.published == last.published && !first.is_auto())) {
+        return Err(bad("has a range on only one side"));
     }
+    Ok((first, more))
 }
 
 #[cfg(test)]

@@ -87,7 +87,13 @@ impl Agent {
             let limit = req.timeout_ms.or(spec.map(|s| s.drain_timeout_ms));
             let limit = limit.map_or(DEFAULT_TIMEOUT, |ms| Duration::from_millis(ms).min(MAX_TIMEOUT));
             // The VIP forwards to every listening port.
-            let targets = spec.map(|s| s.publish.iter().map(|p| (p.proto, p.target)).collect());
+            let targets = spec.map(|s| {
+                model::spec::PortList::of(s)
+                    .expanded()
+                    .filter(|p| p.proto != Proto::Udp)
+                    .map(|p| (p.proto, p.target))
+                    .collect()
+            });
             let targets: Vec<(Proto, u16)> = targets.unwrap_or_default();
             let ports: BTreeSet<(Proto, u16)> = e.listening.iter().chain(&targets).copied().collect();
             let netns = e.netns.clone();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use kernel::rtnl::{Address, Link, PolicyRule, Route, Rtnl, RtnlError};
+use kernel::rtnl::{Address, Link, PolicyRule, Route, RouteKind, Rtnl, RtnlError};
 
 /// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
 /// anything.
@@ -17,6 +17,9 @@ pub(crate) const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub(crate) const PROBE_ADDRESS6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 const ETHERNET_MTU: u32 = 1500;
+/// `RT_TABLE_LOCAL` and `RTPROT_KERNEL` of linux/rtnetlink.h.
+const TABLE_LOCAL: u32 = 255;
+const BY_KERNEL: u8 = 2;
 
 /// Names of devices that netd makes on the host's side.
 fn is_netd_device(name: &str) -> bool {
@@ -83,6 +86,23 @@ fn devices(links: &[Link], all: &[Address]) -> BTreeMap<String, BTreeSet<IpAddr>
     out
 }
 
+/// Destinations that only a `local` route makes this host's, each with its device. Google Cloud's balancers use them.
+pub fn local_routes() -> Result<BTreeMap<IpNet, String>, RtnlError> {
+    let mut rtnl = Rtnl::open()?;
+    Ok(local_routes_among(&rtnl.links()?, &rtnl.routes_of_any_kind()?))
+}
+
+fn local_routes_among(links: &[Link], routes: &[Route]) -> BTreeMap<IpNet, String> {
+    // The kernel's own routes repeat the addresses. Other tables serve transparent proxies, for marked packets alone.
+    let added = routes
+        .iter()
+        .filter(|r| r.kind == RouteKind::Local && r.table == TABLE_LOCAL && r.protocol != BY_KERNEL);
+    let usable = added.filter(|r| !r.to.addr().is_unspecified() && !r.to.addr().is_loopback());
+    usable
+        .filter_map(|r| Some((r.to, links.iter().find(|l| l.index == r.index)?.name.clone())))
+        .collect()
+}
+
 /// The host as a pass sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
@@ -92,6 +112,8 @@ pub struct Host {
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The floating addresses that this host holds, by device. The other fields omit them.
     pub floating: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// See [`local_routes`].
+    pub local_routes: BTreeMap<IpNet, String>,
     /// The device with the data-path address, and its MTU in bytes.
     pub underlay: Option<(String, u32)>,
     /// Devices of default routes, and the underlay's.
@@ -130,7 +152,9 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
         .iter()
         .find(|a| a.net.addr() == vtep)
         .and_then(|a| by_index.get(&a.index));
-    let routes = rtnl.routes()?;
+    let mut routes = rtnl.routes_of_any_kind()?;
+    let local_routes = local_routes_among(&links, &routes);
+    routes.retain(|r| r.kind == RouteKind::Unicast);
     let defaults = routes.iter().filter(|r| r.is_default());
     let mut uplinks: BTreeSet<String> = defaults
         .filter_map(|r| Some(by_index.get(&r.index)?.name.clone()))
@@ -146,6 +170,7 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
         addresses: addresses(&links, &all),
         devices: devices(&links, &all),
         floating: devices(&links, &rtnl.floating_addresses()?),
+        local_routes,
         // A lone host without a network has only its loopback. Its tasks must fit the link that comes later.
         underlay: holder.map(|l| (l.name.clone(), if vtep.is_loopback() { ETHERNET_MTU } else { l.mtu })),
         ingress_devices: ingress_devices(&links, &all, &routes),

@@ -61,6 +61,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
         }
         let found = tokio::task::spawn_blocking(move || match query {
             NodeQuery::PortFree(port) => address::check_publishable(&port),
+            NodeQuery::RangeFree { range, except } => address::check_range(&range, &except),
             NodeQuery::PortsInUse => address::auto_ports_in_use(),
             NodeQuery::HostRoutes => routes_answer(host::routed_subnets()),
             NodeQuery::AddressFree(address) => floating::check_free(address),

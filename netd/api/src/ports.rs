@@ -9,7 +9,7 @@ use cluster::{
     view::endpoints,
 };
 use model::{
-    ApiError, Code, Intent, Name, PortSpec,
+    ApiError, Code, Intent, Name, PortRange, PortSpec,
     api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
 };
 use netd_lifecycle::ClusterMember;
@@ -24,7 +24,7 @@ use crate::{
     change::{commit, note_lost},
     condition::IfMatch,
     parameters::Query,
-    services, worker_access,
+    service_update, services, worker_access,
 };
 
 /// How long a task may take from its start to its first open port.
@@ -98,6 +98,8 @@ pub(crate) struct PublishQuery {
     /// Names of programs that may hold the port, separated by commas. They keep their open TCP connections. Needs the
     /// role `administer`.
     take_from: Option<String>,
+    /// Publishes the range from the port up to this one, as an entry of `port_ranges`. Needs the service's name.
+    last: Option<u16>,
 }
 
 /// A taken port may be that of sshd or netd, on a node where `operate` can start no task.
@@ -122,6 +124,30 @@ pub(crate) async fn publish(
     if query.take_from.is_some() {
         may_take_ports(&c.intent(), &caller, m.worker_access())?;
     }
+    let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
+    if let Some(last) = query.last {
+        let Some(service) = req.service.filter(|_| req.port.published == req.port.target) else {
+            let message = format!(
+                "the range from {} to {last} needs a service, and must keep its numbers",
+                req.port
+            );
+            return Err(Fail::new(
+                Code::Invalid,
+                message,
+                "name the service, and make target equal to published",
+            ));
+        };
+        let range = PortRange {
+            last,
+            ..PortRange::of(&req.port)
+        };
+        let Changed { revision, .. } = commit(&c, &condition, add_range(&c, &service, range, &programs)).await?;
+        return Ok(Answer(PublishAnswer {
+            revision,
+            service,
+            port: req.port,
+        }));
+    }
     let prepare = async {
         let service = match req.service {
             Some(s) => s,
@@ -135,7 +161,7 @@ pub(crate) async fn publish(
             ));
         }
         services::can_publish(&c, req.port)?;
-        let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
+
         m.port_free_or_held_by(req.port, &programs).await?;
         Ok(Command::Publish {
             service,
@@ -143,6 +169,20 @@ pub(crate) async fn publish(
         })
     };
     answer(commit(&c, &condition, prepare).await?, req.port)
+}
+
+async fn add_range(c: &ClusterMember, name: &Name, range: PortRange, take_from: &[&str]) -> Result<Command, Fail> {
+    let had = service_update::newest(c, name, 0).await?;
+    let mut spec = had.spec;
+    if !spec.fields.port_ranges.contains(&range) {
+        spec.fields.port_ranges.push(range);
+    }
+    c.manager()?.ranges_free(name, &spec, take_from).await?;
+    Ok(Command::ReplaceService {
+        name: name.clone(),
+        spec,
+        seen: had.changed,
+    })
 }
 
 fn answer(changed: Changed, asked: PortSpec) -> Result<Answer<PublishAnswer>, Fail> {
@@ -170,6 +210,11 @@ fn holder(c: &ClusterMember, port: &PortSpec) -> Result<Name, Fail> {
             s.ports
                 .values()
                 .any(|p| p.asked() == *port || p.spec.key() == port.key())
+                || s.spec
+                    .fields
+                    .port_ranges
+                    .iter()
+                    .any(|range| range.on == port.on && range.has(port.proto, port.published))
         })
         .map(|(name, _)| name)
         .collect();

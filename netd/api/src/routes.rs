@@ -46,6 +46,7 @@ const FEATURES: &[&str] = &[
     "advertise", "addresses", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
     "further-subnets", "prefer",
+    "port-ranges",
 ];
 
 #[rustfmt::skip]

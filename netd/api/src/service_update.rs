@@ -109,7 +109,7 @@ fn answer(name: &Name, changed: &Changed) -> Answer<ChangeAnswer> {
 }
 
 /// The service in the log. If it is missing or older than `seen`, first confirms that no successor knows better.
-async fn newest(c: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fail> {
+pub(crate) async fn newest(c: &ClusterMember, name: &Name, seen: u64) -> Result<Service, Fail> {
     let m = c.manager()?;
     let read = || m.store.intent().borrow().services.get(name).cloned();
     if let Some(service) = read().filter(|service| service.changed >= seen) {
@@ -134,6 +134,7 @@ async fn command(
             c.manager()?.port_free(*port).await?;
         }
     }
+    c.manager()?.ranges_free(name, &spec, &[]).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),
         spec,

@@ -270,6 +270,7 @@ pub(crate) async fn create(
         for port in &spec.publish {
             m.port_free(*port).await?;
         }
+        m.ranges_free(&name, &spec, &[]).await?;
         Ok(Command::CreateService {
             name: name.clone(),
             spec,

@@ -16,6 +16,7 @@ pub mod membership;
 pub mod moves;
 pub mod node_monitor;
 pub mod placement;
+pub mod port_set;
 pub mod raft;
 pub mod raft_members;
 pub mod raft_node;

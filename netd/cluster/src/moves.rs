@@ -113,7 +113,7 @@ impl<'a> Moves<'a> {
 /// An update that changes the placement moves all slots at once in the log. They stop in its batches.
 fn awaits_its_batch(service: &Service, slot: u32) -> bool {
     let (old, new) = (service.template(slot).0, &service.spec);
-    old.placement != new.placement || old.publish != new.publish
+    old.placement != new.placement || old.publish != new.publish || old.fields.port_ranges != new.fields.port_ranges
 }
 
 fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster::state::Command;
-use model::{ApiError, Code, NodeId, PortSpec, PublishAddress};
+use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, Release, ServiceSpec};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode, request_id};
@@ -31,14 +31,52 @@ impl Manager {
         } else if self.store.with(|state| state.is_published(&port)) {
             return Ok(());
         }
+        let refusal = |node, owner: &str| (!yields(owner)).then(|| taken(&self.node, node, port, owner));
+        self.free_on_nodes(
+            NodeQuery::PortFree(port),
+            PortRange::of(&port),
+            &port.to_string(),
+            refusal,
+        )
+        .await
+    }
+
+    /// Like [`Manager::port_free_or_held_by`], for the parts of a service's ranges that are not published yet.
+    pub async fn ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
+        let ranges = &spec.fields.port_ranges;
+        let Some(first) = ranges.first() else { return Ok(()) };
+        self.require_fields(Release(0, 3), &format!("the range {first}"))?;
+        self.store.with(|state| state.check_ranges(name, spec))?;
+        let parts = self
+            .store
+            .with(|state| Vec::from_iter(ranges.iter().flat_map(|range| state.unpublished_parts(*range))));
+        for range in parts {
+            let except = Vec::from_iter(programs.iter().map(ToString::to_string));
+            let refusal = |node, owner: &str| Some(range_taken(&self.node, node, range, owner));
+            self.free_on_nodes(NodeQuery::RangeFree { range, except }, range, &range.key(), refusal)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// `refusal` judges a node's holder of the port. `written` is the port as the user knows it.
+    async fn free_on_nodes(
+        &self,
+        query: NodeQuery,
+        port: PortRange,
+        written: &str,
+        refusal: impl Fn(NodeId, &str) -> Option<ApiError>,
+    ) -> Result<(), ApiError> {
         let (mut asked, mut here) = (0, 0);
-        for (node, answer) in self.ask_all(NodeQuery::PortFree(port)).await {
+        for (node, answer) in self.ask_all(query).await {
             asked += 1;
             match answer {
                 Ok(NodeAnswer::Free) => here += 1,
                 Ok(NodeAnswer::NotHere) => {}
-                Ok(NodeAnswer::Taken { owner }) if yields(&owner) => here += 1,
-                Ok(NodeAnswer::Taken { owner }) => return Err(taken(&self.node, node, port, &owner)),
+                Ok(NodeAnswer::Taken { owner }) => match refusal(node, &owner) {
+                    Some(error) => return Err(error),
+                    None => here += 1,
+                },
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
@@ -59,7 +97,7 @@ impl Manager {
         if asked > 0 && here == 0 {
             return Err(ApiError::new(
                 Code::NotFound,
-                format!("none of {asked} living nodes has {what}: {port} would answer nowhere"),
+                format!("none of {asked} living nodes has {what}: {written} would answer nowhere"),
                 "publish on all addresses, or look on the nodes: ip address show",
             ));
         }
@@ -109,4 +147,24 @@ fn taken(c: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
     )
     .because("port_held")
     .about("port", port.key())
+}
+
+fn range_taken(c: &OwnNode, node: NodeId, range: PortRange, owner: &str) -> ApiError {
+    let hostname = c
+        .intent()
+        .nodes
+        .get(&node)
+        .map(|n| n.hostname.clone())
+        .unwrap_or_default();
+    let message = format!(
+        "a port of {} is already listened on by {owner} on node {node} ({hostname})",
+        range.key()
+    );
+    ApiError::new(
+        Code::Conflict,
+        message,
+        "publish the ranges below and above that port, or move that program",
+    )
+    .because("port_held")
+    .about("port", range.key())
 }

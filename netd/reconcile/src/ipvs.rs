@@ -293,7 +293,9 @@ impl Ipvs {
         let mut wanted = desired::desired_mesh(pass.intent, pass.facts, &pass.host, pass.endpoints);
         self.omitted_sctp_ports.clear();
         let mut ports = wanted.services.values().flat_map(|s| &s.ports);
-        if ports.any(|p| p.proto == Proto::Sctp) && !self.host.firewall.matches_sctp()? {
+        let mut ranges = wanted.services.values().flat_map(|s| &s.ranges);
+        let has_sctp = ports.any(|p| p.proto == Proto::Sctp) || ranges.any(|range| range.proto == Proto::Sctp);
+        if has_sctp && !self.host.firewall.matches_sctp()? {
             self.omitted_sctp_ports = wanted.without_sctp();
         }
         outcome
@@ -303,12 +305,20 @@ impl Ipvs {
         outcome.problems.extend(lowered.problems.iter().map(|p| p.to_string()));
         if let Some(flows) = &mut self.flows {
             let written = match extent {
-                Extent::All => flows.set_targets(&lowered.targets),
-                Extent::Additions => flows.add_targets(&lowered.targets),
+                Extent::All => [
+                    flows.set_ranges(&lowered.target_ranges),
+                    flows.set_targets(&lowered.targets),
+                ],
+                Extent::Additions => [
+                    flows.add_ranges(&lowered.target_ranges),
+                    flows.add_targets(&lowered.targets),
+                ],
             };
-            match written {
-                Ok(writes) => outcome.writes += writes as u64,
-                Err(e) => outcome.problems.push(chain(&e)),
+            for result in written {
+                match result {
+                    Ok(writes) => outcome.writes += writes as u64,
+                    Err(e) => outcome.problems.push(chain(&e)),
+                }
             }
         }
         self.missing_schedulers.clear();

@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use cluster::{rows::Facts, view};
+use cluster::{port_set::PortSet, rows::Facts, view};
 use kernel::{firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
 use mesh::ipvs::Family;
 use model::{EndpointId, Intent, error::chain, row::Datapath};
@@ -209,9 +209,9 @@ impl KernelHandles {
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
         self.rtnl.remove_floating_addresses(|_| true)?;
-        self.reserved_ports.sync(&BTreeSet::new())?;
+        self.reserved_ports.sync(&PortSet::default())?;
         self.task_reserved_ports
-            .sync(&BTreeSet::new(), &BTreeMap::new(), &mut Vec::new());
+            .sync(&PortSet::default(), &BTreeMap::new(), &mut Vec::new());
         match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.unload()?,
             DatapathHandles::Ipvs(i) => i.unload()?,
@@ -277,6 +277,9 @@ impl KernelHandles {
                 1500
             }
         };
+
+        let mut addresses = observed_host.addresses.clone();
+        addresses.extend(desired::routed_addresses(&observed_host.local_routes).map(|(address, _)| address));
         let mut host = HostFacts {
             me: inputs.me,
             datapath: self.chosen.datapath,
@@ -288,14 +291,15 @@ impl KernelHandles {
             reply_tables: match self.chosen.datapath {
                 Datapath::Ipvs => {
                     let floating = observed_host.floating.values().flatten();
-                    let all = observed_host.addresses.iter().chain(floating).copied().collect();
+                    let all = addresses.iter().chain(floating).copied().collect();
                     host::source_route_tables(&mut self.rtnl, &all)?
                 }
                 Datapath::Ebpf => BTreeMap::new(),
             },
             direct_tunnel: false,
             floating: Default::default(),
-            addresses: observed_host.addresses.clone(),
+            addresses,
+            local_routes: observed_host.local_routes.clone(),
             devices: observed_host.devices.clone(),
             ifindex: BTreeMap::new(),
         };
@@ -311,7 +315,7 @@ impl KernelHandles {
         }
         let published = self.published_ports.update(&intent.services);
         let reserved = if inputs.only_add {
-            self.reserved_ports.sync(&(published | &self.reserved_ports.owned()))
+            self.reserved_ports.sync(&published.union(&self.reserved_ports.owned()))
         } else {
             self.reserved_ports.sync(published)
         };

@@ -212,6 +212,11 @@ pub enum ToNode {
 pub enum NodeQuery {
     /// Whether a port can be published on the node. For an automatic port, only whether the node has its address.
     PortFree(PortSpec),
+    /// The same for a range, which the programs in `except` may hold. Release 0.2 lacks it.
+    RangeFree {
+        range: model::PortRange,
+        except: Vec<String>,
+    },
     /// Which ports of [`PortSpec::AUTO`] are in use there.
     PortsInUse,
     /// Which subnets its own routes lead to, so that no network overlaps them.

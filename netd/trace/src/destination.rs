@@ -93,11 +93,12 @@ impl<N: Nodes> Lookup<'_, N> {
             .filter(|(proto, _)| *proto == self.proto);
         let mut ports: BTreeSet<u16> = listening.map(|(_, port)| *port).collect();
         if ports.is_empty() {
-            let published = self.service().into_iter().flat_map(|s| s.ports.values());
+            let published = self.service().map(Service::published).unwrap_or_default();
             ports.extend(
                 published
-                    .filter(|p| p.spec.proto == self.proto)
-                    .map(|p| p.spec.published),
+                    .places()
+                    .filter(|p| p.proto == self.proto)
+                    .flat_map(|p| [p.first, p.last]),
             );
         }
         let (name, proto) = (self.name, self.proto);
@@ -125,11 +126,13 @@ impl<N: Nodes> Lookup<'_, N> {
 
     /// Outside of tasks, a service's name stands for its published port.
     async fn published(&self, service: &Service) -> Result<Destination, ApiError> {
-        let mut ports = service.ports.values().map(|p| &p.spec);
-        let port = ports.find(|p| p.proto == self.proto && self.port.is_none_or(|port| port == p.published));
+        let port = service
+            .published()
+            .places()
+            .find(|p| p.has(self.proto, self.port.unwrap_or(p.first)));
         let (name, node) = (self.name, self.view.name(self.asker()));
-        match port.map(|p| &p.on) {
-            Some(PublishAddress::Address(address)) => Ok(self.known(Some(*address), "published")),
+        match port.map(|p| p.on) {
+            Some(PublishAddress::Address(address)) => Ok(self.known(Some(address), "published")),
             Some(_) => self.node(self.asker(), &format!("published on {node}")).await,
             None => {
                 let port = self

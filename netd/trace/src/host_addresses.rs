@@ -42,10 +42,13 @@ pub(crate) async fn owner(
         Some(node) if publisher(intent, proto, to).is_none() => vec![node],
         _ => intent.nodes.keys().copied().collect(),
     };
-    let owners = of(nodes, asked).await.into_iter().filter(|(_, own)| *own == address);
-    owners
-        .map(|(node, _)| node)
-        .max_by_key(|node| Some(*node) == source.node())
+    let all = of(nodes, asked.clone()).await.into_iter();
+    let mut owners = Vec::from_iter(all.filter(|(_, own)| *own == address).map(|(node, _)| node));
+    if owners.is_empty() {
+        let answers = nodes.ask_each::<bool>(asked, Step::HasLocalRoute { to: address }).await;
+        owners.extend(answers.into_iter().filter_map(|(node, has)| has.ok()?.then_some(node)));
+    }
+    owners.into_iter().max_by_key(|node| Some(*node) == source.node())
 }
 
 pub(crate) async fn of(nodes: &impl Nodes, asked: Vec<NodeId>) -> Vec<(NodeId, IpAddr)> {

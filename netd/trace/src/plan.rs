@@ -66,7 +66,8 @@ impl Plan {
             None => (owner, owner.and_then(|_| publisher(view.intent, proto, to))),
         };
         let port = service.and_then(|(_, s)| s.ports.values().find(|p| has_number(p, proto, to)));
-        let local = network.is_none() && port.is_some_and(|p| p.spec.mode == PublishMode::Host);
+        let place = service.and_then(|(_, s)| place_of(s, proto, to));
+        let local = network.is_none() && place.is_some_and(|(_, mode)| mode == PublishMode::Host);
         let candidate = |e: EndpointFact<'_>| {
             let address = address_of(&e, to.is_ipv6())?;
             let wanted = service.map_or(address == to.ip(), |(name, _)| e.row.service.as_ref() == Some(name));
@@ -205,17 +206,23 @@ pub(crate) fn vip_owner(intent: &Intent, address: IpAddr) -> Option<(&Name, &Ser
         .find(|(_, service)| service.vips.values().any(is_it))
 }
 
-/// The service that publishes `to`, given that a node has the address.
-pub(crate) fn publisher(intent: &Intent, proto: Proto, to: SocketAddr) -> Option<(&Name, &Service)> {
-    let rank = |port: &PublishedPort| match port.spec.on {
-        _ if !has_number(port, proto, to) => None,
+/// The rank and the mode of the service's port or range that fits `to` best. A lower rank fits better.
+fn place_of(service: &Service, proto: Proto, to: SocketAddr) -> Option<(u8, PublishMode)> {
+    let rank = |on| match on {
         PublishAddress::Address(address) => (address == to.ip()).then_some(0),
         PublishAddress::All => Some(1),
         PublishAddress::Device(_) => Some(2),
     };
+    let published = service.published();
+    let places = published.places().filter(|place| place.has(proto, to.port()));
+    places.filter_map(|place| Some((rank(place.on)?, place.mode))).min()
+}
+
+/// The service that publishes `to`, given that a node has the address.
+pub(crate) fn publisher(intent: &Intent, proto: Proto, to: SocketAddr) -> Option<(&Name, &Service)> {
     let ranked = intent
         .services
         .iter()
-        .filter_map(|s| Some((s.1.ports.values().filter_map(rank).min()?, s)));
+        .filter_map(|s| Some((place_of(s.1, proto, to)?.0, s)));
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, service)| service)
 }

@@ -42,6 +42,8 @@ pub trait Nodes: Sync {
 pub enum Step {
     /// Lists the host's addresses, those of the advertised address's device first.
     Addresses {},
+    /// Whether a `local` route of the host has this address. Release 0.2 lacks this step.
+    HasLocalRoute { to: IpAddr },
     /// Answer: `Resolved`.
     Resolve {
         task: Option<EndpointId>,

@@ -38,6 +38,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     })?;
     let mut taken: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
     let mut lost = Vec::new();
+    let mut publishing = Vec::new();
     for n in 1..=effort.rounds {
         let round = ui::during(&format!("round {n} of {}", effort.rounds), || round(&lab))?;
         let told: Vec<String> = round.seconds.iter().map(|(m, s)| format!("{m} {s:.3}")).collect();
@@ -46,6 +47,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
             taken.entry(metric).or_default().push(seconds);
         }
         lost.push(f64::from(round.lost));
+        publishing.push(round.publishing);
     }
     let mut figures: Vec<Figure> = METRICS
         .iter()
@@ -55,6 +57,13 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
         })
         .collect();
     figures.push(Figure::own("services", "lost_requests", "requests", &lost));
+    figures.extend(Figure::of_costs(
+        "services",
+        "publish_20000_ports_s",
+        "one port",
+        "s",
+        &publishing,
+    ));
     Ok(figures)
 }
 
@@ -62,6 +71,8 @@ struct Round {
     seconds: Vec<(&'static str, f64)>,
     /// Connections lost during the update and the scaling.
     lost: u32,
+    /// Seconds to publish 20,000 ports, and one.
+    publishing: (f64, f64),
 }
 
 /// Takes one service from creation to removal.
@@ -80,6 +91,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     eventually("the first answer", LIMIT, || Ok(tally(client, None, &one)?.ok() == 1))?;
     took("create_first_s", start);
     running(n1, 3)?;
+    let publishing = (publish(n1, "10000-29999/udp")?, publish(n1, "10000/udp")?);
 
     let start = Instant::now();
     n1.netctl("service scale web=33 --detach")?.ok()?;
@@ -120,7 +132,22 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
             .sum::<anyhow::Result<usize>>()?;
         Ok(left == 0)
     })?;
-    Ok(Round { seconds, lost })
+    Ok(Round {
+        seconds,
+        lost,
+        publishing,
+    })
+}
+
+/// Returns the seconds until all nodes have the ports, and withdraws them.
+fn publish(manager: &Host, ports: &str) -> anyhow::Result<f64> {
+    let start = Instant::now();
+    manager
+        .netctl(&format!("service update web --publish-add {ports}"))?
+        .ok()?;
+    let seconds = start.elapsed().as_secs_f64();
+    manager.netctl(&format!("service unpublish web {ports}"))?.ok()?;
+    Ok(seconds)
 }
 
 /// Kills one task, waits until its replacement takes new flows, and returns the time of the kill.

@@ -242,7 +242,7 @@ const SERVICES: &[Column] = &[
 fn services(services: &[ServiceView]) -> Table {
     let mut table = Table::new(SERVICES);
     for s in services {
-        let ports: Vec<String> = service::ports(&s.service).iter().map(ToString::to_string).collect();
+        let ports = s.service.published().texts();
         let head = vec![
             cell(&s.name),
             service::health_cell(s),

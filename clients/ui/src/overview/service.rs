@@ -73,7 +73,7 @@ impl Service {
             name: view.name.clone(),
             networks: service.spec.networks.clone(),
             vips: vips.collect(),
-            ports: service.ports.values().map(|port| port.spec.to_string()).collect(),
+            ports: service.published().texts(),
             lb: service.spec.traffic.lb.word(),
             prefer: service.spec.fields.prefer.clone(),
             ready,

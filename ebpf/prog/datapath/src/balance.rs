@@ -14,8 +14,8 @@ use crate::{
     flow_counters, host_socket,
     maps::{AFFINITY, BACKENDS, SERVICES, TARGETS},
     options,
-    parse::{Packet, TCP, of_family},
-    probation,
+    parse::{Packet, TCP, UDP, of_family},
+    port_ranges, probation,
     routes::{in_pools, route_of},
     schedule::{self, NONE},
     skb::{NEXT, SHOT, Skb},
@@ -39,17 +39,32 @@ pub(crate) enum Picked {
     Verdict(i32),
 }
 
-/// The service at an address and port, if any.
 #[inline(always)]
-pub(crate) fn service(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
-    let key = SvcKey {
+fn destination(f: &Flow, vni: u32) -> SvcKey {
+    SvcKey {
         addr: f.daddr,
         vni,
         port: f.dport,
         proto: f.net_proto as u16 & 0xff,
-    };
-    // SAFETY: an entry of a preallocated-on-demand hash stays readable during the run (freed after a grace period).
-    SERVICES.get_ptr(key).map(|v| unsafe { &*v })
+    }
+}
+
+/// The service at an address and port, if any.
+#[inline(always)]
+pub(crate) fn service(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
+    let mut key = destination(f, vni);
+    match SERVICES.get_ptr(&key) {
+        // SAFETY: an entry of a preallocated-on-demand hash stays readable during the run (freed after a grace period).
+        Some(v) => Some(unsafe { &*v }),
+        None => port_ranges::service(&mut key),
+    }
+}
+
+/// The same at a VIP, whose [`wildcard`] serves the ranges.
+#[inline(always)]
+pub(crate) fn vip_port(f: &Flow, vni: u32) -> Option<&'static SvcVal> {
+    // SAFETY: as in `service`.
+    SERVICES.get_ptr(destination(f, vni)).map(|v| unsafe { &*v })
 }
 
 /// Looks up a published port for a client task on network `vni`.
@@ -105,13 +120,13 @@ pub(crate) fn node_of(b: &Backend, v6: bool) -> Option<&'static RouteVal> {
 /// Whether the flow's source is a published port.
 #[inline(always)]
 pub(crate) fn published_source(f: &Flow) -> bool {
-    let key = SvcKey {
+    let mut key = SvcKey {
         addr: f.saddr,
         vni: 0,
         port: f.sport,
         proto: f.net_proto as u16 & 0xff,
     };
-    SERVICES.get_ptr(key).is_some()
+    SERVICES.get_ptr(&key).is_some() || port_ranges::service(&mut key).is_some()
 }
 
 /// The entry for every port of a VIP.
@@ -139,8 +154,7 @@ pub(crate) fn pick(p: &Packet, svc: &SvcVal, origin: Origin) -> Picked {
         return dropped(svc, D_SPOOF_WIRE);
     }
     if let Origin::Wire(skb) | Origin::Host(skb) = origin
-        && is_midstream(p)
-        && host_socket::exists(skb, &p.flow, p.v6)
+        && belongs_to_host(skb, p, svc)
     {
         return Picked::Verdict(NEXT);
     }
@@ -163,6 +177,15 @@ fn dropped(svc: &SvcVal, reason: u32) -> Picked {
     count(reason);
     flow_counters::service_drop(svc, reason);
     Picked::Verdict(SHOT)
+}
+
+#[inline(always)]
+fn belongs_to_host(skb: Skb, p: &Packet, svc: &SvcVal) -> bool {
+    if p.proto() == UDP {
+        // Only a range keeps the port. Resolvers pick their source ports at random, also within it.
+        return svc.tport == 0 && host_socket::exists::<UDP>(skb, &p.flow, p.v6);
+    }
+    is_midstream(p) && host_socket::exists::<TCP>(skb, &p.flow, p.v6)
 }
 
 #[inline(always)]

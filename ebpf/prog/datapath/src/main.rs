@@ -41,6 +41,7 @@ mod nat;
 mod neighbour;
 mod options;
 mod parse;
+mod port_ranges;
 mod probation;
 mod reverse_entry;
 mod reverse_nat;

@@ -1,10 +1,13 @@
 //! The table of flows: lookup, the choice of a client's port, and the moves between its maps.
 
-use aya_ebpf::{bindings::BPF_NOEXIST, helpers::generated::bpf_ktime_get_ns};
-use ebpf_abi::ipvs::TargetKey;
+use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key, helpers::generated::bpf_ktime_get_ns};
+use ebpf_abi::{
+    ipvs::{TargetKey, TargetRangeKey},
+    port_ranges::PortBlock,
+};
 
 use crate::{
-    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGETS, TRANSIENT, copied},
+    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, copied},
     packet::{FIN, RST, SYN, TCP},
 };
 
@@ -207,6 +210,10 @@ fn idle_timeout(key: &FlowKey) -> Option<u32> {
     };
     if let Some(seconds) = copied(TARGETS.get_ptr(&target)) {
         return Some(seconds);
+    }
+    let range = TargetRangeKey::new(&key.task, PortBlock::single(key.protocol as u8, key.task_port));
+    if let Some(seconds) = TARGET_RANGES.get(&Key::new(range.prefix_len, range.data)) {
+        return Some(*seconds);
     }
     target = TargetKey::COMPLETE;
     TARGETS.get_ptr(&target).is_none().then_some(u32::MAX)

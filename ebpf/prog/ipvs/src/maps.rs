@@ -1,7 +1,8 @@
 //! The maps. All networks of a node share them, since their addresses never overlap.
 
 use aya_ebpf::{
-    btf_maps::{Array, HashMap, LruHashMap, PerCpuArray},
+    bindings::BPF_F_NO_PREALLOC,
+    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
     macros::btf_map,
 };
 use ebpf_abi::ipvs::{CRC_FACTORS, MAX_TARGETS, TargetKey};
@@ -44,6 +45,10 @@ pub(crate) struct FragmentKey {
 /// Idle timeout of each target's flows, in seconds.
 #[btf_map(name = "targets")]
 pub(crate) static TARGETS: HashMap<TargetKey, u32, MAX_TARGETS> = HashMap::new();
+
+/// The same for ranges of ports.
+#[btf_map(name = "target_ranges")]
+pub(crate) static TARGET_RANGES: LpmTrie<[u32; 5], u32, MAX_TARGETS, { BPF_F_NO_PREALLOC as usize }> = LpmTrie::new();
 /// Flows that are not established, or closed. So floods and short connections evict no established flow.
 #[btf_map(name = "transient")]
 pub(crate) static TRANSIENT: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();

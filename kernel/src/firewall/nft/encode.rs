@@ -186,7 +186,9 @@ pub(super) fn new_rule(table: &str, chain: &str, rule: &NftRule) -> Part {
     });
     let needs = rule.expressions.iter().rev().find_map(|e| match e {
         Expression::Masquerade => Some(("CONFIG_NFT_MASQ", "nft_masq")),
-        Expression::Source(..) | Expression::Destination(..) => Some(("CONFIG_NFT_NAT", "nft_nat")),
+        Expression::Source(..) | Expression::Destination(..) | Expression::DestinationAddress(..) => {
+            Some(("CONFIG_NFT_NAT", "nft_nat"))
+        }
         Expression::WayBack(_) | Expression::DestinationType(_) => Some(("CONFIG_NFT_FIB_INET", "nft_fib_inet")),
         Expression::NoTrack | Expression::Flow(..) => Some(("CONFIG_NFT_CT", "nft_ct")),
         Expression::Socket(..) => Some(("CONFIG_NFT_SOCKET", "nft_socket")),

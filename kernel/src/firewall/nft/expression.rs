@@ -114,6 +114,8 @@ pub(super) fn expression(w: &mut Writer, e: &Expression) {
             let how = match how {
                 Comparison::Is => 0,
                 Comparison::IsNot => 1,
+                Comparison::AtMost => 3,
+                Comparison::AtLeast => 5,
             };
             w.be32(1, register(*at)).be32(2, how);
             value_of(w, 3, with);
@@ -147,6 +149,9 @@ pub(super) fn expression(w: &mut Writer, e: &Expression) {
                 .be32(2, protocol(*family))
                 .be32(3, register(*address))
                 .be32(5, register(*port));
+        }),
+        Expression::DestinationAddress(family, address) => named(w, "nat", |w| {
+            w.be32(1, 1).be32(2, protocol(*family)).be32(3, register(*address));
         }),
         Expression::Masquerade => named(w, "masq", |_| {}),
         Expression::NoTrack => named(w, "notrack", |_| {}),

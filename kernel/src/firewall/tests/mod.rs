@@ -109,6 +109,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         v6: Some("fd18::1".parse().unwrap()),
         answers: Default::default(),
         published: ports.into_iter().collect(),
+        ranges: BTreeSet::new(),
     }
 }
 

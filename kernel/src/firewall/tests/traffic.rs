@@ -192,3 +192,46 @@ fn a_published_port_comes_before_newer_nat_rules_of_docker() {
         }
     }
 }
+
+#[test]
+fn a_range_keeps_its_ports_and_has_the_options_of_one() {
+    for kind in kinds() {
+        let w = world(&format!("fw-range-{kind}"));
+        let mut fw = firewall(&w.node, kind, &w.folder);
+        for ((vip, _, node, stranger), client) in FAMILIES.into_iter().zip(["198.18.0.10", "fd18::10"]) {
+            for masquerade in [false, true] {
+                let mut wanted = host([]);
+                wanted.ranges.insert(mesh::ipvs::rules::PublishedRange {
+                    transport: Transport::Udp,
+                    first: 10_000,
+                    last: 30_000,
+                    on: masquerade.then(|| [ip(node), ip("127.0.0.1")].into()),
+                    to: ip(vip),
+                    allow: Allow::Only(nets(&["198.18.0.10/32", "fd18::10/128"])),
+                    networks: [model::Vni::try_from(100).unwrap()].into(),
+                    masquerade,
+                });
+                assert!(fw.apply(&wanted.rules()).unwrap());
+                assert!(!fw.apply(&wanted.rules()).unwrap(), "{kind}: a second pass");
+                let outside = udp(&w.outsider, at(client, 2000 + u16::from(masquerade)));
+                for port in [10_000, 30_000] {
+                    let backend = udp(&w.network, at(vip, port));
+                    udp(&w.outsider, at(stranger, 0))
+                        .send_to(b"no", at(node, port))
+                        .unwrap();
+                    outside.send_to(b"yes", at(node, port)).unwrap();
+                    let (text, from) = take(&backend);
+                    let seen = ip(if masquerade { node } else { client });
+                    assert_eq!((text.as_str(), from.ip()), ("yes", seen), "{kind}");
+                    backend.send_to(b"back", from).unwrap();
+                    assert_eq!(take(&outside), ("back".into(), at(node, port)), "{kind}");
+                }
+                for port in [9_999, 30_001] {
+                    let own = udp(&w.node, at(node, port));
+                    outside.send_to(b"beside", at(node, port)).unwrap();
+                    assert_eq!(take(&own).0, "beside", "{kind}");
+                }
+            }
+        }
+    }
+}

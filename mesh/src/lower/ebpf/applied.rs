@@ -62,6 +62,7 @@ impl AppliedMaps {
         let there = &self.observed;
         let new_key = |key| !had.keys.contains_key(key) && there.services.contains_key(key);
         let new_target = |key| !had.targets.contains_key(key) && there.targets.contains_key(key);
+        let new_option = |key| !had.options.contains_key(key) && there.options.contains_key(key);
         let new_backend = |key| !had.backends.contains_key(key) && self.cells.contains_key(key);
         if !had.problems.is_empty()
             || !desired.problems.is_empty()
@@ -69,6 +70,7 @@ impl AppliedMaps {
             || had.backends.keys().any(|key| self.shared.contains(key))
             || desired.keys.keys().any(new_key)
             || desired.targets.keys().any(new_target)
+            || desired.options.keys().any(new_option)
             || desired.backends.keys().any(new_backend)
         {
             return None;

@@ -7,14 +7,18 @@ use std::{
 
 use ebpf_abi::{
     Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, Mac, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey,
+    TARGET_EARLY, TARGET_HERE, TargetKey, TargetVal, options::OptionKey, port_ranges,
 };
 use model::{Feature, NodeId, Proto, Vni, spec::Lb};
 
-use super::{options, scheduler};
+use super::{
+    options,
+    published_keys::{self, addr},
+    scheduler,
+};
 use crate::{
     desired::{
-        Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, publishable,
+        Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshRange, MeshService,
     },
     distances::Distances,
     maglev::Seed,
@@ -71,14 +75,6 @@ enum Family {
     V6,
 }
 
-/// The address of a key or target.
-pub(super) fn addr(ip: IpAddr) -> Addr {
-    match ip {
-        IpAddr::V4(a) => Addr::v4(a.octets()),
-        IpAddr::V6(a) => Addr::v6(a.octets()),
-    }
-}
-
 /// An IPv4 address as the word on the wire.
 fn word(a: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(a.octets())
@@ -87,6 +83,7 @@ fn word(a: Ipv4Addr) -> u32 {
 impl DesiredMaps {
     pub(super) fn new(wanted: &DesiredMesh) -> Self {
         let mut out = DesiredMaps::default();
+        out.options.extend(published_keys::local_routes(wanted));
         let mut owners: BTreeMap<CellKey, &BackendId> = BTreeMap::new();
         for (index, service) in &wanted.services {
             let usable: Vec<(&BackendId, &Backend)> = service
@@ -252,6 +249,11 @@ impl DesiredMaps {
             let own = |p: &MeshPort| service.target(id, p).to_be();
             let mut offers: Vec<((u16, u16), u16)> = Vec::new();
             if is_local(b) {
+                for ip in [b.v4.map(IpAddr::V4), b.v6.map(IpAddr::V6)].into_iter().flatten() {
+                    let ranges = service.ranges.iter().filter(|range| !range.host);
+                    let blocks = ranges.flat_map(|range| published_keys::blocks(addr(ip), range));
+                    self.options.extend(blocks.map(|key| (key, 1)));
+                }
                 offers.extend(ports.iter().map(|(n, p)| (*n, own(p))));
                 offers.extend(service.vips.contains_key(&b.vni).then_some(((0, 0), 0)));
                 if wanted.early {
@@ -286,7 +288,7 @@ impl DesiredMaps {
         backends: &[(&BackendId, &Backend)],
         sets: &mut ServiceSets,
     ) {
-        if service.ports.is_empty() {
+        if service.ports.is_empty() && service.ranges.is_empty() {
             return;
         }
         for family in [Family::V4, Family::V6] {
@@ -330,15 +332,9 @@ impl DesiredMaps {
                 None => set,
                 Some(by) => self.set(sets, by),
             };
-            let local = wanted.local.iter();
-            let fits = |ip: &IpAddr| ip.is_ipv4() == (family == Family::V4) && publishable(ip);
-            for ip in local.filter(|ip| fits(ip) && port.on.as_ref().is_none_or(|on| on.contains(ip))) {
-                // No task reaches the loopback.
-                if vni != 0 && ip.is_loopback() {
-                    continue;
-                }
+            for addr in published_keys::addresses(wanted, port.on.as_ref(), family == Family::V6, vni) {
                 let key = SvcKey {
-                    addr: addr(*ip),
+                    addr,
                     vni,
                     port: published,
                     proto,
@@ -346,10 +342,47 @@ impl DesiredMaps {
                 let row = ServiceRow {
                     service: index,
                     tport,
-                    flags: flags | own | options::published_flags(&service.traffic, port),
+                    flags: flags | own | options::published_flags(&service.traffic, port.host),
                     set,
                 };
                 self.take_key(key, row);
+            }
+        }
+        for range in &service.ranges {
+            let (of, set) = if range.host { (&*own, set_own) } else { (all, set_all) };
+            if of.is_empty() && (range.host || family == Family::V6) {
+                continue;
+            }
+            let row = ServiceRow {
+                service: index,
+                tport: 0,
+                flags: flags | options::published_flags(&service.traffic, range.host),
+                set,
+            };
+            for addr in published_keys::addresses(wanted, range.on.as_ref(), family == Family::V6, vni) {
+                self.take_range(
+                    SvcKey {
+                        addr,
+                        vni,
+                        ..SvcKey::default()
+                    },
+                    range,
+                    row,
+                );
+            }
+        }
+    }
+
+    fn take_range(&mut self, mut key: SvcKey, range: &MeshRange, row: ServiceRow) {
+        let handle = port_ranges::handle(row.service, range.host);
+        key.set_handle(handle);
+        self.take_key(key, row);
+        for block in published_keys::blocks(key.addr, range) {
+            key.set_handle(*self.options.entry(block).or_insert(handle));
+            if let Some(holder) = self.keys.get(&key).filter(|holder| holder.service != row.service) {
+                let what = format!("all of the ports {}-{}/{}", range.first, range.last, range.proto);
+                self.problems
+                    .insert(MeshProblem::Taken(row.service, what, holder.service));
             }
         }
     }

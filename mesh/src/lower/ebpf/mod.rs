@@ -11,6 +11,7 @@ mod maglev_rows;
 mod maps;
 mod options;
 mod plan;
+mod published_keys;
 mod round_robin;
 mod scheduler;
 mod sizes;

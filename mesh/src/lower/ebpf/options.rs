@@ -6,15 +6,15 @@ use ipnet::IpNet;
 use model::spec::{SourceIp, Traffic};
 
 use super::scheduler::{self, weight};
-use crate::desired::{Backend, BackendId, MeshPort, MeshService};
+use crate::desired::{Backend, BackendId, MeshService};
 
 pub(super) fn vip_flags(traffic: &Traffic) -> u16 {
     scheduler::flags(traffic) | traffic.sticky.map_or(0, |_| SVC_STICKY)
 }
 
-pub(super) fn published_flags(traffic: &Traffic, port: &MeshPort) -> u16 {
+pub(super) fn published_flags(traffic: &Traffic, host_mode: bool) -> u16 {
     // A port of mode host has one task, and must not recall one on another node.
-    let balancing = if port.host { 0 } else { vip_flags(traffic) };
+    let balancing = if host_mode { 0 } else { vip_flags(traffic) };
     let allow = if traffic.allow_from.is_empty() { 0 } else { SVC_ALLOW };
     balancing | allow | target_flags(traffic)
 }

@@ -43,7 +43,7 @@ impl MapPlan {
             | MapStep::RemoveOption { .. }
             | MapStep::Purge { .. } => false,
             // An old view must not widen an allow list.
-            MapStep::Option { key, .. } => !existing.contains(&key.service),
+            MapStep::Option { key, .. } => !existing.contains(&key.service) && !observed.options.contains_key(key),
             MapStep::Target { key, .. } => !observed.targets.contains_key(key),
             MapStep::Backend { cell, value } => {
                 observed.backend(*cell) == Backend::default() && *value != Backend::default()
@@ -190,7 +190,10 @@ fn write_options(
     let mut room = FreeEntries::new("options", observed.sizes.options, observed.options.len());
     for (&key, &value) in &desired.options {
         let held = observed.options.get(&key);
-        let what = || format!("an allowed source or a weight of service #{}", key.service);
+        let what = || match key.service {
+            0 | u32::MAX => "a range of ports or a local route".to_owned(),
+            index => format!("an allowed source or a weight of service #{index}"),
+        };
         if held != Some(&value) && (held.is_some() || room.take(problems, what)) {
             steps.push(MapStep::Option { key, value });
         }

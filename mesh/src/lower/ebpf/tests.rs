@@ -39,6 +39,7 @@ fn nothing() -> DesiredMesh {
             .iter()
             .map(|a| a.parse().unwrap())
             .collect(),
+        local_prefixes: BTreeSet::new(),
         early: false,
         services: BTreeMap::new(),
     }
@@ -112,7 +113,7 @@ fn web(ports: &[&str], backends: impl IntoIterator<Item = (BackendId, Backend)>)
 
 fn key(ip: &str, net: u32, port: u16, proto: u16) -> SvcKey {
     SvcKey {
-        addr: desired::addr(ip.parse().unwrap()),
+        addr: published_keys::addr(ip.parse().unwrap()),
         vni: net,
         port: port.to_be(),
         proto,
@@ -239,7 +240,7 @@ fn a_service_becomes_rows() {
     };
     let (v4, v6) = (
         Addr::v4([10, 77, 1, 1]),
-        desired::addr("fd00:0:0:1::1".parse().unwrap()),
+        published_keys::addr("fd00:0:0:1::1".parse().unwrap()),
     );
     let expected = [v4, v6]
         .into_iter()

@@ -3,6 +3,8 @@
 //! A service is balanced in the sandbox of each network where it has a VIP, among its backends there. A published port
 //! leads to the VIP of the network with the most backends.
 
+mod ranges;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -15,10 +17,11 @@ use model::{
 };
 
 use super::{
-    rules::Allow,
+    rules::{Allow, PublishedRange},
     scheduler::{Scheduler, scheduler},
     table::{
-        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target, mark_of,
+        self, BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, Mark, ServiceKey, Target,
+        TargetRange, mark_of,
     },
 };
 use crate::desired::{self, Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem};
@@ -39,6 +42,10 @@ pub struct Lowered {
     pub published: BTreeMap<PublishedKey, PublishedTarget>,
     /// Ports of this node's tasks that other members may bring clients to, with their flows' idle timeout in seconds.
     pub targets: BTreeMap<Target, u32>,
+    /// Like `published`, for ranges.
+    pub ranges: BTreeSet<PublishedRange>,
+    /// Like `targets`, for ranges.
+    pub target_ranges: BTreeMap<TargetRange, u32>,
     pub problems: Vec<MeshProblem>,
 }
 
@@ -50,6 +57,7 @@ impl Lowered {
         let same = |a: &Sandbox, b: &Sandbox| {
             a.vips == b.vips
                 && a.near == b.near
+                && a.sctp_vips == b.sctp_vips
                 && a.table.timeouts == b.table.timeouts
                 && keys(&a.table) == keys(&b.table)
         };
@@ -58,6 +66,8 @@ impl Lowered {
             && other.problems.is_empty()
             && self.published == other.published
             && self.targets == other.targets
+            && self.ranges == other.ranges
+            && self.target_ranges == other.target_ranges
             && self.networks.len() == other.networks.len()
             && networks().all(|((vni, a), (of, b))| vni == of && same(a, b))
     }
@@ -71,6 +81,8 @@ pub struct Sandbox {
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
+    /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
+    pub sctp_vips: BTreeSet<IpAddr>,
 }
 
 impl Sandbox {
@@ -166,6 +178,7 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
         for port in &service.ports {
             out.publish(wanted, *index, service, port, &ways);
         }
+        out.publish_ranges(service, &ways);
     }
     for (vni, sandbox) in &mut out.networks {
         sandbox.table.timeouts = timeouts(wanted, *vni);
@@ -179,6 +192,8 @@ pub fn lower(wanted: &DesiredMesh) -> Lowered {
     }
     Lowered {
         targets: targets(wanted, &out.networks),
+        target_ranges: ranges::targets(wanted, &out.networks),
+        ranges: out.ranges,
         networks: out.networks,
         published: out.published,
         problems: out.problems.into_iter().collect(),
@@ -242,6 +257,7 @@ struct Lowering {
     /// (`ip_vs_sched_persist` in ip_vs_core.c).
     sticky_by_address: BTreeMap<Vni, BTreeSet<ServiceKey>>,
     holders: BTreeMap<(Proto, u16), Vec<PortHolder>>,
+    ranges: BTreeSet<PublishedRange>,
     problems: BTreeSet<MeshProblem>,
 }
 
@@ -356,10 +372,7 @@ impl Lowering {
             v4: None,
             v6: None,
             port: if port.host { port.target } else { port.published },
-            allow: match service.traffic.allow_from.is_empty() {
-                true => Allow::All,
-                false => Allow::Only(service.traffic.allow_from.clone()),
-            },
+            allow: Allow::of(&service.traffic),
             masquerade: service.traffic.source_ip == SourceIp::Masquerade,
         };
         let leads = |w: &PortTargets<'_>| match port.host {

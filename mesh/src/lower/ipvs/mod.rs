@@ -16,5 +16,5 @@ pub use plan::{IpvsStep, plan};
 pub use scheduler::{SchedFlags, Scheduler};
 pub use table::{
     BY_ADDRESS, Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, Mark,
-    ServiceKey, Settings, Target, mark_of,
+    ServiceKey, Settings, Target, TargetRange, mark_of,
 };

@@ -51,6 +51,15 @@ pub struct Target {
     pub port: u16,
 }
 
+/// An address, a protocol and consecutive ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TargetRange {
+    pub address: IpAddr,
+    pub proto: Proto,
+    pub first: u16,
+    pub last: u16,
+}
+
 /// Identifies a service by address family, and by packet mark or destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceKey {

@@ -27,7 +27,7 @@ pub(crate) use bind::wildcard;
 pub(crate) use port_conflicts::auto_ports_in_use;
 
 pub use bind::{bind_rpc, bind_rpc_ahead, rpc_listen};
-pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable};
+pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable, check_range};
 
 /// This node's address on disk, in the state directory.
 const FILE: &str = "node.json";

@@ -12,7 +12,7 @@ use kernel::{
     rtnl::{Link, Rtnl},
     sockdiag::{self, Holder},
 };
-use model::{ApiError, Code, PortSpec, Proto, PublishAddress};
+use model::{ApiError, Code, PortRange, PortSpec, Proto, PublishAddress};
 use netd_rpc::message::NodeAnswer;
 use overlay::names;
 
@@ -125,17 +125,37 @@ fn any_sandbox_tunnel(folder: &Path, matches: &dyn Fn(&&Link) -> bool) -> bool {
 
 /// Checks whether a port can be published here, and names its holder if not. Blocking.
 pub fn check_publishable(port: &PortSpec) -> NodeAnswer {
-    let selected = match selected_addresses(port.on) {
+    check_holders(port.on, || {
+        if port.is_auto() {
+            Ok(Vec::new())
+        } else {
+            sockdiag::holders(port.proto, port.published)
+        }
+    })
+}
+
+/// The same for a range, which the programs in `except` may hold. Only listeners count: a wide range nearly always has
+/// some outgoing connection, and that goes on.
+pub fn check_range(range: &PortRange, except: &[String]) -> NodeAnswer {
+    check_holders(range.on, || {
+        let mut all = sockdiag::listening_within(range.proto, range.numbers())?;
+        all.retain(|holder| holder.command.as_ref().is_none_or(|name| !except.contains(name)));
+        Ok(all)
+    })
+}
+
+fn check_holders(
+    on: PublishAddress,
+    holders: impl FnOnce() -> Result<Vec<Holder>, sockdiag::SockDiagError>,
+) -> NodeAnswer {
+    let selected = match selected_addresses(on) {
         Ok(selected) => selected,
         Err(why) => return NodeAnswer::Failed { why },
     };
     if selected.as_ref().is_some_and(BTreeSet::is_empty) {
         return NodeAnswer::NotHere;
     }
-    if port.is_auto() {
-        return NodeAnswer::Free;
-    }
-    match sockdiag::holders(port.proto, port.published) {
+    match holders() {
         Ok(all) => match all.iter().find(|h| overlaps(h.at.ip(), selected.as_ref())) {
             Some(holder) => NodeAnswer::Taken {
                 owner: holder.to_string(),
@@ -163,7 +183,15 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
     let here = || -> Result<Vec<(String, IpAddr)>, String> {
         let all = host::local_addresses().map_err(|e| e.to_string())?;
         let own = all.into_iter().map(|l| (l.interface, l.address));
-        Ok(own.chain([("lo".to_owned(), Ipv4Addr::LOCALHOST.into())]).collect())
+        let routes = host::local_routes().map_err(|e| e.to_string())?;
+        let routed = routes.into_iter().filter_map(|(prefix, device)| match on {
+            PublishAddress::Address(ip) => prefix.contains(&ip).then_some((device, ip)),
+            _ => (prefix.prefix_len() == prefix.max_prefix_len()).then_some((device, prefix.addr())),
+        });
+        Ok(own
+            .chain(routed)
+            .chain([("lo".to_owned(), Ipv4Addr::LOCALHOST.into())])
+            .collect())
     };
     let of = |fits: &dyn Fn(&str, IpAddr) -> bool| -> Result<Option<BTreeSet<IpAddr>>, String> {
         let all = here()?.into_iter().filter(|(name, a)| fits(name, *a));

@@ -11,7 +11,7 @@ use model::{
     row::Datapath,
 };
 use netd_agent::{
-    address::{RequiredPorts, check_ports_free, check_publishable},
+    address::{RequiredPorts, check_ports_free, check_range},
     dns_server::read_resolv_conf,
     host::local_addresses,
     runner_socket,
@@ -129,7 +129,7 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
 fn limits_of_ebpf(c: &ClusterMember) -> Vec<Finding> {
     let (intent, facts) = (c.intent(), c.facts());
     let unguarded = intent.services.iter();
-    let unguarded = unguarded.filter(|(_, s)| !s.ports.is_empty() && s.spec.traffic.allow_from.is_empty());
+    let unguarded = unguarded.filter(|(_, s)| !s.published().is_empty() && s.spec.traffic.allow_from.is_empty());
     let bypassed = firewall::bypassed_rules(&Vec::from_iter(unguarded.map(|(name, _)| name)));
     let peers = intent.nodes.keys().filter(|id| **id != c.me);
     let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
@@ -189,18 +189,21 @@ fn published_ports(c: &ClusterMember) -> Vec<Finding> {
     let ports = intent
         .services
         .iter()
-        .flat_map(|(name, s)| s.ports.values().map(move |port| (name, &port.spec)));
+        .flat_map(|(name, s)| Vec::from_iter(s.published().places().map(|port| (name, port))));
     let contested = ports.filter(|(name, port)| {
-        listening.contains(&(port.proto, port.published))
+        listening
+            .range((port.proto, port.first)..=(port.proto, port.last))
+            .next()
+            .is_some()
             && (port.mode != PublishMode::Host || intent.tasks_on(c.me).any(|(service, ..)| service == *name))
     });
     let findings = contested
         .take(MAX_CONFLICTS)
-        .filter_map(|(name, port)| match check_publishable(port) {
+        .filter_map(|(name, port)| match check_range(&port, &[]) {
             NodeAnswer::Taken { owner } => Some(Check::LISTENERS.failed(
                 format!(
-                    "service {name} publishes {}/{}, so {owner} gets no new connections",
-                    port.published, port.proto
+                    "service {name} publishes {}, so {owner} gets no new connections",
+                    port.key()
                 ),
                 "move that program or the service to another port",
             )),

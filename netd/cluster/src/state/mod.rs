@@ -19,6 +19,7 @@ mod networks;
 mod node_update;
 mod nodes;
 mod placement_check;
+mod port_ranges;
 mod ports;
 mod preview;
 mod refusal;
@@ -142,6 +143,9 @@ pub struct State {
     /// Derived from the services.
     #[serde(skip)]
     ports: ports::PortHolders,
+    /// Derived from the services that have any.
+    #[serde(skip)]
+    port_ranges: BTreeMap<Name, Vec<model::PortRange>>,
 }
 
 /// Round-robin cursors into the cluster's subnet pools.
@@ -196,6 +200,7 @@ impl Default for State {
             clock_offset: None,
             loads: BTreeMap::new(),
             ports: BTreeMap::new(),
+            port_ranges: BTreeMap::new(),
         }
     }
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Name, PortSpec, Proto, PublishMode, ServiceSpec,
+    Name, PortRange, PortSpec, Proto, PublishMode, ServiceSpec,
     intent::{PortKey, PublishedPort, Service},
-    spec::{EndpointMode, Order},
+    spec::{EndpointMode, Order, PortList},
 };
 
 use super::{Applied, Cause, CommandRefusal, State, nodes::listed};
 use crate::ipam::REST_MS;
 
 /// Per service.
-const MAX_PORTS: usize = 1024;
+const MAX_PORTS: usize = PortList::MAX_PORTS;
 
 /// The services that publish each port number and protocol. Derived from the services.
 pub(super) type PortHolders = BTreeMap<(u16, Proto), BTreeSet<(PortSpec, Name)>>;
@@ -29,6 +29,9 @@ impl State {
         let old = self.service(name)?.clone();
         if let Some(has) = old.ports.values().find(|p| p.asked() == port) {
             return Ok(Applied::Published(has.spec));
+        }
+        if old.spec.fields.port_ranges.iter().any(|range| range.includes(&port)) {
+            return Ok(Applied::Published(port));
         }
         if let Some(has) = old.ports.values().find(|p| p.spec.meets(&port)) {
             return Err(CommandRefusal::conflict(
@@ -50,7 +53,15 @@ impl State {
         let vague = port.target == port.published;
         let named = |p: &&PublishedPort| p.asked() == port || p.spec == port || vague && p.spec.key() == port.key();
         let Some(has) = old.ports.values().find(named) else {
-            let ports = old.ports.values().map(|p| p.spec.to_string()).collect();
+            let mut rest = PortList::of(&old.spec);
+            if vague && !port.is_auto() && rest.remove(&PortRange::of(&port)) > 0 {
+                let mut spec = old.spec.clone();
+                rest.store(&mut spec);
+                self.put_service(index, name, spec, Some(old))?;
+                return Ok(Applied::Published(port));
+            }
+            let ports = old.ports.values().map(|p| p.spec.to_string());
+            let ports = ports.chain(rest.ranges.iter().map(PortRange::to_string)).collect();
             let same = |p: &PublishedPort| p.asked() == port || p.spec.key() == port.key();
             let services = self.intent.services.iter();
             let mut others = services.filter(|(n, s)| *n != name && s.ports.values().any(same));
@@ -85,8 +96,7 @@ impl State {
 
     /// Whether a service holds a published port, or a part of it.
     pub fn is_published(&self, port: &PortSpec) -> bool {
-        let holders = self.ports.get(&(port.published, port.proto));
-        holders.into_iter().flatten().any(|(held, _)| held.meets(port))
+        self.holders_of(PortRange::of(port)).next().is_some()
     }
 
     pub(super) fn hold_port(&mut self, name: &Name, port: &PortSpec) {
@@ -136,9 +146,12 @@ impl State {
                 together(name, other, port)?;
             }
             self.check_port(name, port)?;
-            check_mode(name, spec, port)?;
+            check_mode(name, spec, port, port.mode)?;
         }
-        Ok(())
+        for range in &spec.fields.port_ranges {
+            check_mode(name, spec, range, range.mode)?;
+        }
+        self.check_ranges(name, spec)
     }
 
     fn check_port(&self, name: &Name, port: &PortSpec) -> Result<(), CommandRefusal> {
@@ -148,7 +161,7 @@ impl State {
         let holders = self.ports.get(&(port.published, port.proto));
         let mut others = holders.into_iter().flatten().filter(|(_, n)| n != name);
         let Some((held, other)) = others.find(|(held, _)| clash(held, port)) else {
-            return Ok(());
+            return self.check_place(name, PortRange::of(port));
         };
         let also = match (held == port, held.key() == port.key()) {
             (true, _) | (_, true) => String::new(),
@@ -203,6 +216,17 @@ impl State {
                     "use another published port",
                 ));
             }
+            let place = PortRange::of(&published.spec);
+            if let Some(range) = spec.fields.port_ranges.iter().find(|range| range.meets(&place)) {
+                return Err(CommandRefusal::conflict(
+                    Cause::new("port_held", "port", place.key()),
+                    format!(
+                        "{range} has the port {}, which was given to {port} of this service",
+                        place.key()
+                    ),
+                    format!("unpublish {port} first; it gets another number when you publish it again"),
+                ));
+            }
             ports.insert(published.spec.key(), published);
         }
         Ok(ports)
@@ -225,11 +249,14 @@ impl State {
         given.marks.push(mark);
         let mut port = *asked;
         if asked.is_auto() {
+            let ranges = self.held_ranges().map(|(_, range)| range);
+            let ranges = Vec::from_iter(ranges.chain(spec.fields.port_ranges.iter().copied()));
             let (held, busy) = (&self.ports, &self.busy);
             let free = |n: u32| {
                 u16::try_from(n).is_ok_and(|n| {
                     let taken = |proto| held.contains_key(&(n, proto));
-                    let named = spec.publish.iter().any(|p| p.published == n);
+                    let named = spec.publish.iter().any(|p| p.published == n)
+                        || ranges.iter().any(|range| range.has(asked.proto, n));
                     !busy.contains(&n) && !named && ![Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter().any(taken)
                 })
             };
@@ -295,8 +322,13 @@ fn together(name: &Name, a: &PortSpec, b: &PortSpec) -> Result<(), CommandRefusa
 }
 
 /// Whether the port's mode fits the service.
-fn check_mode(name: &Name, spec: &ServiceSpec, port: &PortSpec) -> Result<(), CommandRefusal> {
-    match port.mode {
+fn check_mode(
+    name: &Name,
+    spec: &ServiceSpec,
+    port: &dyn std::fmt::Display,
+    mode: PublishMode,
+) -> Result<(), CommandRefusal> {
+    match mode {
         PublishMode::Ingress if spec.endpoint_mode == EndpointMode::Dnsrr => Err(CommandRefusal::invalid(
             format!(
                 "{port} of {name} cannot be published by the mesh: with the endpoint mode dnsrr it has no virtual \

@@ -253,7 +253,7 @@ fn host_network(spec: &ServiceSpec) -> Checked {
         .as_ref()
         .is_some_and(|h| !matches!(h.probe, Probe::Command(_)));
     for (what, used) in [
-        ("a published port", !spec.publish.is_empty()),
+        ("a published port", !model::spec::PortList::of(spec).is_empty()),
         (
             "another network",
             spec.networks.iter().any(|name| name.as_str() != "default"),

@@ -56,6 +56,7 @@ impl State {
         for port in old.ports.values() {
             self.let_port_go(name, port, std::iter::empty());
         }
+        self.hold_ranges(name, &[]);
         self.place_missing(index);
         Ok(Applied::Done)
     }
@@ -111,7 +112,9 @@ impl State {
         let previous = old.as_ref().map(|o| rollouts::previous(o, &spec));
         let old_spec = old.as_ref().map(|o| &o.spec);
         let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.limits, s.placement.clone());
-        let hosts_change = old.as_ref().is_some_and(|o| host_ports(&o.ports) != host_ports(&ports));
+        let hosts_change = old
+            .as_ref()
+            .is_some_and(|o| host_ports(&o.ports, &o.spec) != host_ports(&ports, &spec));
         let rerun = old.is_some() && spec.job.is_some();
         if rerun {
             self.unplace(index, name);
@@ -138,6 +141,7 @@ impl State {
         for port in ports.values() {
             self.hold_port(name, &port.spec);
         }
+        self.hold_ranges(name, &spec.fields.port_ranges);
         let service = Service {
             index: number,
             spec,
@@ -353,9 +357,16 @@ impl State {
 }
 
 /// Host-mode ports, which other services may be waiting for.
-fn host_ports(ports: &BTreeMap<PortKey, PublishedPort>) -> Vec<&PortKey> {
+fn host_ports(ports: &BTreeMap<PortKey, PublishedPort>, spec: &ServiceSpec) -> Vec<PortKey> {
     let held = ports.iter().filter(|(_, p)| p.spec.mode == PublishMode::Host);
-    held.map(|(key, _)| key).collect()
+    let ranges = spec
+        .fields
+        .port_ranges
+        .iter()
+        .filter(|range| range.mode == PublishMode::Host);
+    held.map(|(key, _)| key.clone())
+        .chain(ranges.map(model::PortRange::key))
+        .collect()
 }
 
 /// The service's networks during `rollout`: those in `spec` and those of the tasks being replaced.

@@ -88,11 +88,13 @@ impl State {
 
     /// Ports that each task holds on its node, and the nodes on which other services hold one of them.
     fn host_ports(&self, ask: &mut PlacementRequest<'_>, service: &Service) {
-        let ports = service.ports.values().filter(|p| p.spec.mode == PublishMode::Host);
-        for port in ports.map(|p| &p.spec) {
-            let key = port.key();
-            let holders = self.ports.get(&(port.published, port.proto)).into_iter().flatten();
-            for (_, who) in holders.filter(|(other, who)| who != ask.service && other.meets(port)) {
+        for place in service
+            .published()
+            .places()
+            .filter(|place| place.mode == PublishMode::Host)
+        {
+            let key = place.key();
+            for (who, _) in self.holders_of(place).filter(|(who, _)| *who != ask.service) {
                 let maps = [self.intent.placements.get(who), self.intent.leaving.get(who)];
                 for node in maps.into_iter().flatten().flat_map(|p| p.keys()) {
                     ask.taken.entry(*node).or_default().insert(key.clone());
@@ -401,8 +403,10 @@ impl State {
         for (name, placed) in intent.placements.iter().chain(&intent.leaving) {
             self.count(&Placed::new(), placed, self.reserve(name));
         }
+        self.port_ranges.clear();
         self.ports.clear();
         for (name, service) in &intent.services {
+            self.hold_ranges(name, &service.spec.fields.port_ranges);
             for port in service.ports.values() {
                 self.hold_port(name, &port.spec);
             }

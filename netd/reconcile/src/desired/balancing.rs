@@ -1,6 +1,9 @@
 //! Derives this node's desired load-balancing state from the view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use cluster::{
     rows::Facts,
@@ -18,7 +21,7 @@ use model::{
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
-use super::{HostFacts, underlay};
+use super::{HostFacts, routed_addresses, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -71,6 +74,13 @@ pub(super) fn desired_mesh_for(
                     .collect(),
                 traffic: service.spec.traffic.clone(),
                 ports,
+                ranges: service
+                    .spec
+                    .fields
+                    .port_ranges
+                    .iter()
+                    .map(|range| mesh_range(range, host))
+                    .collect(),
                 ..mesh::MeshService::default()
             },
         );
@@ -176,6 +186,12 @@ pub(super) fn desired_mesh_for(
     mesh::DesiredMesh {
         node,
         local: host.addresses.clone(),
+        local_prefixes: host
+            .local_routes
+            .keys()
+            .copied()
+            .filter(|to| to.prefix_len() < to.max_prefix_len())
+            .collect(),
         early: some_translate_early(intent, facts),
         services,
     }
@@ -252,12 +268,33 @@ fn mesh_port(published: &PublishedPort, host: &HostFacts) -> MeshPort {
         target: spec.target,
         proto: spec.proto,
         host: spec.mode == PublishMode::Host,
-        on: match spec.on {
-            PublishAddress::All => None,
-            PublishAddress::Address(a) => Some(BTreeSet::from([a])),
-            PublishAddress::Device(d) => Some(host.devices.get(d.as_str()).cloned().unwrap_or_default()),
-        },
+        on: selected_addresses(spec.on, host),
         mark: published.mark,
+    }
+}
+
+fn mesh_range(range: &model::PortRange, host: &HostFacts) -> mesh::MeshRange {
+    mesh::MeshRange {
+        first: range.first,
+        last: range.last,
+        proto: range.proto,
+        host: range.mode == PublishMode::Host,
+        on: selected_addresses(range.on, host),
+    }
+}
+
+/// `None` stands for all.
+fn selected_addresses(on: PublishAddress, host: &HostFacts) -> Option<BTreeSet<IpAddr>> {
+    match on {
+        PublishAddress::All => None,
+        PublishAddress::Address(a) => Some(BTreeSet::from([a])),
+        PublishAddress::Device(d) => {
+            let own = host.devices.get(d.as_str()).into_iter().flatten().copied();
+            // `lo:80` must stay private, although `lo` is the usual device of such routes.
+            let routed =
+                routed_addresses(&host.local_routes).filter(|(_, device)| *device == d.as_str() && *device != "lo");
+            Some(own.chain(routed.map(|(address, _)| address)).collect())
+        }
     }
 }
 
@@ -347,6 +384,7 @@ mod tests {
             uplinks: Default::default(),
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
+            local_routes: Default::default(),
             direct_tunnel: true,
             floating: Default::default(),
             addresses: Default::default(),
@@ -373,6 +411,7 @@ mod tests {
             uplinks: Default::default(),
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
+            local_routes: Default::default(),
             direct_tunnel: true,
             floating: Default::default(),
             addresses: Default::default(),

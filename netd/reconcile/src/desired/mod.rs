@@ -46,6 +46,8 @@ pub struct HostFacts {
     pub devices: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Those of the addresses that are the cluster's. The node never takes one as its source.
     pub floating: BTreeSet<IpAddr>,
+    /// Destinations of `local` routes, with their devices. `addresses` has the single ones too.
+    pub local_routes: BTreeMap<ipnet::IpNet, String>,
     /// Host-side interface index of each attached endpoint.
     pub ifindex: BTreeMap<EndpointId, u32>,
 }
@@ -59,4 +61,10 @@ impl HostFacts {
             self.floating.extend(addresses);
         }
     }
+}
+
+/// The `local` routes to a single address, with their devices.
+pub(crate) fn routed_addresses(routes: &BTreeMap<ipnet::IpNet, String>) -> impl Iterator<Item = (IpAddr, &str)> {
+    let single = routes.iter().filter(|(to, _)| to.prefix_len() == to.max_prefix_len());
+    single.map(|(to, device)| (to.addr(), device.as_str()))
 }

@@ -42,12 +42,14 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
             .map(|(a, table)| (*a, answer(*table)))
             .collect(),
         published: published.collect(),
+        ranges: lowered.ranges.clone(),
     }
 }
 
 /// Empty unless a port masquerades, so that other changes of the host's addresses cost no run of iptables.
 fn masquerading_addresses(lowered: &Lowered, host: &HostFacts) -> BTreeSet<IpAddr> {
-    let is_needed = lowered.published.values().any(|port| port.masquerade);
+    let is_needed =
+        lowered.published.values().any(|port| port.masquerade) || lowered.ranges.iter().any(|range| range.masquerade);
     let usable = |address: &&IpAddr| is_needed && mesh::desired::publishable(address) && !address.is_loopback();
     host.addresses.iter().filter(usable).copied().collect()
 }
@@ -92,7 +94,8 @@ fn destination_marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     };
     let mut out = BTreeMap::new();
     for (vip, marks) in &sandbox.vips {
-        for proto in [Proto::Tcp, Proto::Udp] {
+        let sctp = sandbox.sctp_vips.contains(vip).then_some(Proto::Sctp);
+        for proto in [Proto::Tcp, Proto::Udp].into_iter().chain(sctp) {
             out.extend(marks.other.map(|m| (to(*vip, proto, None), m)));
         }
     }
@@ -122,6 +125,7 @@ mod tests {
             uplinks: ["eth0".to_owned()].into(),
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
+            local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
             addresses: Default::default(),

@@ -88,6 +88,7 @@ mod tests {
             uplinks: ["eth0".to_owned()].into(),
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
+            local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
             addresses: Default::default(),

@@ -6,11 +6,12 @@
 mod tasks;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::RangeInclusive,
     path::{Path, PathBuf},
 };
 
+use cluster::port_set::PortSet;
 use kernel::sysctl::{self, SysctlError};
 use model::{Map, Name, intent::Service};
 
@@ -23,39 +24,44 @@ const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 #[derive(Debug, Default)]
 pub(crate) struct PublishedPortNumbers {
     services: Map<Name, Service>,
-    /// How many services publish each.
-    publishers: BTreeMap<u16, usize>,
-    ports: BTreeSet<u16>,
+    /// How many services publish each first and last port.
+    publishers: BTreeMap<(u16, u16), usize>,
+    ports: PortSet,
 }
 
 impl PublishedPortNumbers {
     /// Updates the set from `services` and returns it.
-    pub(crate) fn update(&mut self, services: &Map<Name, Service>) -> &BTreeSet<u16> {
+    pub(crate) fn update(&mut self, services: &Map<Name, Service>) -> &PortSet {
         let before = std::mem::replace(&mut self.services, services.clone());
-        let ports = |service: Option<&Service>| -> Vec<u16> {
-            let ports = service.into_iter().flat_map(|s| s.ports.values());
-            ports.map(|p| p.spec.published).collect()
+        let ports = |service: Option<&Service>| -> Vec<(u16, u16)> {
+            let published = service.map(Service::published).unwrap_or_default();
+            published.places().map(|place| (place.first, place.last)).collect()
         };
+        let mut changed = false;
         for (_, was, is) in before.diff(services) {
             for port in ports(is) {
-                *self.publishers.entry(port).or_default() += 1;
-                self.ports.insert(port);
+                let publishers = self.publishers.entry(port).or_default();
+                changed |= *publishers == 0;
+                *publishers += 1;
             }
             for port in ports(was) {
                 if let Some(publishers) = self.publishers.get_mut(&port) {
                     *publishers -= 1;
                     if *publishers == 0 {
                         self.publishers.remove(&port);
-                        self.ports.remove(&port);
+                        changed = true;
                     }
                 }
             }
+        }
+        if changed {
+            self.ports = self.publishers.keys().map(|(first, last)| *first..=*last).collect();
         }
         &self.ports
     }
 
     /// The result of the last `update`.
-    pub(crate) fn ports(&self) -> &BTreeSet<u16> {
+    pub(crate) fn ports(&self) -> &PortSet {
         &self.ports
     }
 }
@@ -64,7 +70,7 @@ impl PublishedPortNumbers {
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
     file: PathBuf,
-    ours: BTreeSet<u16>,
+    ours: PortSet,
 }
 
 impl ReservedPorts {
@@ -77,16 +83,16 @@ impl ReservedPorts {
     }
 
     /// The ports that netd has reserved.
-    pub(crate) fn owned(&self) -> BTreeSet<u16> {
+    pub(crate) fn owned(&self) -> PortSet {
         self.ours.clone()
     }
 
     /// Reserves these ports and keeps other programs' entries. Returns the number of writes.
-    pub(crate) fn sync(&mut self, published: &BTreeSet<u16>) -> Result<u64, SysctlError> {
+    pub(crate) fn sync(&mut self, published: &PortSet) -> Result<u64, SysctlError> {
         let Some(range) = ephemeral_range()? else {
             return Ok(0);
         };
-        let wanted: BTreeSet<u16> = published.iter().copied().filter(|p| range.contains(p)).collect();
+        let wanted = reservable(published, &range);
         if wanted.is_empty() && self.ours.is_empty() {
             return Ok(0);
         }
@@ -114,35 +120,35 @@ fn ephemeral_range() -> Result<Option<RangeInclusive<u16>>, SysctlError> {
     Ok(ends.next().zip(ends.next()).map(|(low, high)| low..=high))
 }
 
+/// The published ports within `ephemeral`. None if they fill it, since no connection could begin then.
+fn reservable(published: &PortSet, ephemeral: &RangeInclusive<u16>) -> PortSet {
+    let ports = published.within(ephemeral);
+    if ports.len() == ephemeral.len() {
+        PortSet::default()
+    } else {
+        ports
+    }
+}
+
 /// Returns the list to write and our share of it. An entry that someone else added never becomes ours.
-fn merge(now: &BTreeSet<u16>, ours: &BTreeSet<u16>, wanted: &BTreeSet<u16>) -> (BTreeSet<u16>, BTreeSet<u16>) {
-    let foreign: BTreeSet<u16> = now.difference(ours).copied().collect();
-    let ours = wanted.difference(&foreign).copied().collect();
-    (foreign.union(&ours).copied().collect(), ours)
+fn merge(now: &PortSet, ours: &PortSet, wanted: &PortSet) -> (PortSet, PortSet) {
+    let foreign = now.difference(ours);
+    let ours = wanted.difference(&foreign);
+    (foreign.union(&ours), ours)
 }
 
 /// `80,443,8000-8010`, as the kernel prints it.
-fn parse_ports(text: &str) -> BTreeSet<u16> {
-    let mut out = BTreeSet::new();
-    for part in text.trim().split(',') {
+fn parse_ports(text: &str) -> PortSet {
+    let range = |part: &str| -> Option<RangeInclusive<u16>> {
         let (a, b) = part.split_once('-').unwrap_or((part, part));
-        if let (Ok(a), Ok(b)) = (a.trim().parse::<u16>(), b.trim().parse::<u16>()) {
-            out.extend(a..=b);
-        }
-    }
-    out
+        Some(a.trim().parse().ok()?..=b.trim().parse().ok()?)
+    };
+    text.split(',').filter_map(range).collect()
 }
 
-fn format_ports(ports: &BTreeSet<u16>) -> String {
-    let mut ranges: Vec<(u16, u16)> = Vec::new();
-    for p in ports {
-        match ranges.last_mut() {
-            Some((_, end)) if end.checked_add(1) == Some(*p) => *end = *p,
-            _ => ranges.push((*p, *p)),
-        }
-    }
-    let text = |(a, b): &(u16, u16)| if a == b { a.to_string() } else { format!("{a}-{b}") };
-    let text: Vec<String> = ranges.iter().map(text).collect();
+fn format_ports(ports: &PortSet) -> String {
+    let text = |(a, b): (u16, u16)| if a == b { a.to_string() } else { format!("{a}-{b}") };
+    let text: Vec<String> = ports.ranges().map(RangeInclusive::into_inner).map(text).collect();
     text.join(",") + "\n"
 }
 
@@ -170,7 +176,7 @@ mod tests {
         };
         let mut published = PublishedPortNumbers::default();
         let mut update =
-            |all: &[(&str, &[&str])]| -> Vec<u16> { published.update(&services(all)).iter().copied().collect() };
+            |all: &[(&str, &[&str])]| -> Vec<u16> { published.update(&services(all)).ranges().flatten().collect() };
         assert_eq!(update(&[("a", &["53/udp", "53/tcp"]), ("b", &["80"])]), [53, 80]);
         assert_eq!(update(&[("a", &["53/udp", "81"])]), [53, 81]);
         assert_eq!(update(&[("b", &["53/tcp"]), ("a", &["81"])]), [53, 81]);

@@ -6,13 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use cluster::port_set::PortSet;
 use kernel::{
     netns::{self, Netns},
     sysctl::{self, SysctlError},
 };
 use model::error::chain;
 
-use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports};
+use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports, reservable};
 use crate::error::KernelError;
 
 /// The ports that netd reserved in tasks. Saved on disk, because a task outlives netd and may have its own entries.
@@ -20,7 +21,7 @@ use crate::error::KernelError;
 pub(crate) struct TaskReservedPorts {
     file: PathBuf,
     /// By namespace; those without an entry of ours are left out.
-    ours: BTreeMap<PathBuf, BTreeSet<u16>>,
+    ours: BTreeMap<PathBuf, PortSet>,
     /// Namespaces that were brought up to date since netd started.
     synced: BTreeMap<PathBuf, TaskNamespace>,
 }
@@ -30,7 +31,7 @@ struct TaskNamespace {
     /// Host-side indices of the task's veths. They reveal a namespace that was recreated under the same path.
     devices: BTreeSet<u32>,
     range: Option<RangeInclusive<u16>>,
-    wanted: BTreeSet<u16>,
+    wanted: PortSet,
 }
 
 impl TaskReservedPorts {
@@ -52,15 +53,15 @@ impl TaskReservedPorts {
     /// of its veths. Enters only namespaces that need a change. Returns the number of writes.
     pub(crate) fn sync(
         &mut self,
-        published: &BTreeSet<u16>,
+        published: &PortSet,
         tasks: &BTreeMap<&Path, BTreeSet<u32>>,
         problems: &mut Vec<String>,
     ) -> u64 {
         let before = self.ours.clone();
         let mut writes = self.release_detached(tasks, problems);
         self.synced.retain(|path, _| tasks.contains_key(path.as_path()));
-        let published_in = |range: &Option<RangeInclusive<u16>>| -> BTreeSet<u16> {
-            let within = |r: &RangeInclusive<u16>| published.range(r.clone()).copied().collect();
+        let published_in = |range: &Option<RangeInclusive<u16>>| -> PortSet {
+            let within = |r: &RangeInclusive<u16>| reservable(published, r);
             range.as_ref().map(within).unwrap_or_default()
         };
         let mut due = Vec::new();
@@ -80,7 +81,7 @@ impl TaskReservedPorts {
             };
             let wanted = published_in(&range);
             let now = parse_ports(&now.unwrap_or_default());
-            let (list, ours) = merge(&now, self.ours.get(*path).unwrap_or(&BTreeSet::new()), &wanted);
+            let (list, ours) = merge(&now, self.ours.get(*path).unwrap_or(&PortSet::default()), &wanted);
             if ours.is_empty() {
                 self.ours.remove(*path);
             } else {
@@ -122,7 +123,7 @@ impl TaskReservedPorts {
             }
             let released = in_namespace(path, || {
                 let now = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
-                let (list, _) = merge(&now, ours, &BTreeSet::new());
+                let (list, _) = merge(&now, ours, &PortSet::default());
                 sysctl::set(RESERVED_PORTS, &format_ports(&list))
             });
             match &released {
@@ -135,9 +136,8 @@ impl TaskReservedPorts {
     }
 
     fn save(&self) {
-        let line = |(path, ports): (&PathBuf, &BTreeSet<u16>)| {
-            format!("{} {}\n", format_ports(ports).trim_end(), path.display())
-        };
+        let line =
+            |(path, ports): (&PathBuf, &PortSet)| format!("{} {}\n", format_ports(ports).trim_end(), path.display());
         let text: String = self.ours.iter().map(line).collect();
         if let Err(e) = netd_config::write_atomic(&self.file, text.as_bytes(), 0o600) {
             tracing::warn!("{}: {e}", self.file.display());
@@ -179,7 +179,7 @@ mod tests {
         let sync = |reserve: &mut TaskReservedPorts, ports: &[u16], device: u32| {
             let mut problems = Vec::new();
             let tasks = BTreeMap::from([(path.as_path(), BTreeSet::from([device]))]);
-            let writes = reserve.sync(&ports.iter().copied().collect(), &tasks, &mut problems);
+            let writes = reserve.sync(&ports.iter().map(|port| *port..=*port).collect(), &tasks, &mut problems);
             assert_eq!(problems, Vec::<String>::new());
             (writes, list(&path))
         };
@@ -199,7 +199,10 @@ mod tests {
         netns::create(&path).unwrap();
         assert_eq!(sync(&mut reserve, &[40_000], 9), (1, "40000".to_owned()));
         // One that is detached and lives on gets its list back.
-        assert_eq!(reserve.sync(&[40_000].into(), &BTreeMap::new(), &mut Vec::new()), 1);
+        assert_eq!(
+            reserve.sync(&parse_ports("40000"), &BTreeMap::new(), &mut Vec::new()),
+            1
+        );
         assert_eq!(list(&path), "");
         netns::remove(&path).unwrap();
         std::fs::remove_dir_all(&dir).unwrap();

@@ -23,6 +23,11 @@ use namespace::{Namespace, blocking};
 pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
     Ok(match step {
         Step::Addresses {} => json!(blocking(move || addresses(&agent)).await?),
+        Step::HasLocalRoute { to } => {
+            let routes =
+                blocking(|| host::local_routes().map_err(|e| ApiError::internal("the host's routes", e))).await?;
+            json!(routes.keys().any(|prefix| prefix.contains(&to)))
+        }
         Step::Resolve { task: None, name, ipv6 } => json!(resolve::on_host(&name, ipv6).await),
         Step::Resolve {
             task: Some(task),

@@ -103,6 +103,7 @@ pub(super) fn open_text(octets: &[u8]) {
     let _ = text.parse::<model::Mac>();
     let _ = text.parse::<u32>().map(model::Vni::try_from);
     let _ = text.parse::<PortSpec>().map(|p| p.to_string());
+    let _ = text.parse::<model::spec::PortList>().map(|list| list.texts());
     let _ = model::settings::parse_time(&text).map(model::settings::show_time);
     if let Some((key, value)) = text.split_once('=')
         && let Ok(change) = model::settings::Change::parse(key, value)

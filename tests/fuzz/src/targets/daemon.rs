@@ -197,6 +197,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         uplinks: ["eth0".to_owned()].into(),
         ingress_devices: Default::default(),
         reply_tables: Default::default(),
+        local_routes: Default::default(),
         direct_tunnel: true,
         floating: Default::default(),
         addresses: Default::default(),

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Display};
 
 use clap::Args;
 use ipnet::IpNet;
-use model::{ApiError, Code, Name, PortSpec, ServiceSpec};
+use model::{ApiError, Code, Name, PortRange, ServiceSpec, spec::PortList};
 
 use super::flags::{Pair, Ports, aliases::Alias, constraint, put, spread_key};
 
@@ -14,7 +14,7 @@ pub(super) enum PortChange {
 }
 
 impl PortChange {
-    pub(super) fn flags(self, ports: Vec<PortSpec>) -> ListFlags {
+    pub(super) fn flags(self, ports: PortList) -> ListFlags {
         let mut flags = ListFlags::default();
         match self {
             PortChange::Add => flags.publish_add.push(Ports(ports)),
@@ -37,7 +37,7 @@ pub(super) struct ListFlags {
     /// Publish an additional port or port range.
     #[arg(long, value_name = "PORT[:TARGET][/PROTO]")]
     publish_add: Vec<Ports>,
-    /// Remove a published port.
+    /// Remove a published port, a range, or a part of one.
     #[arg(long, value_name = "PORT[/PROTO]")]
     publish_rm: Vec<Ports>,
     /// Set a label.
@@ -126,6 +126,29 @@ pub(super) fn change<T: PartialEq + Clone + Display>(
     Ok(())
 }
 
+fn unpublish(name: &Name, spec: &mut ServiceSpec, given: &PortList) -> Result<(), ApiError> {
+    let mut list = PortList::of(spec);
+    let lacks = |what, value: &dyn Display| missing(name, what, value, PortList::of(spec).texts());
+    for port in &given.ports {
+        // `80` alone means the published port, whatever its target.
+        let removed = if port.target == port.published {
+            list.remove(&PortRange::of(port))
+        } else {
+            list.ports.extract_if(.., |own| own == port).count()
+        };
+        if removed == 0 {
+            return Err(lacks("published port", port));
+        }
+    }
+    for range in &given.ranges {
+        if list.remove(range) < range.numbers().len() {
+            return Err(lacks("published range", range));
+        }
+    }
+    list.store(spec);
+    Ok(())
+}
+
 impl ListFlags {
     pub(super) fn apply(&self, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         for (what, map, out, add) in [
@@ -146,17 +169,10 @@ impl ListFlags {
                 .flat_map(|(network, all)| all.names().iter().map(move |alias| format!("{network}:{alias}")));
             return Err(missing(name, "alias", &alias.name, has.collect()));
         }
-        for port in self.publish_rm.iter().flat_map(|Ports(p)| p) {
-            let before = spec.publish.len();
-            // `80` alone means the published port, whatever its target.
-            let same = |p: &PortSpec| p == port || (p.key() == port.key() && port.target == port.published);
-            spec.publish.retain(|p| !same(p));
-            if spec.publish.len() == before {
-                let has = spec.publish.iter().map(PortSpec::to_string).collect();
-                return Err(missing(name, "published port", port, has));
-            }
+        for Ports(given) in &self.publish_rm {
+            unpublish(name, spec, given)?;
         }
-        put(&mut spec.publish, &self.publish_add);
+        put(spec, &self.publish_add);
         change(name, "network", &mut spec.networks, &self.network_rm, &self.network_add)?;
         let p = &mut spec.placement;
         change(
@@ -198,7 +214,7 @@ pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let lists = |s: &ServiceSpec| {
         let p = &s.placement;
         [
-            ("publish", texts(&s.publish)),
+            ("publish", PortList::of(s).texts()),
             ("network", texts(&s.networks)),
             ("constraint", texts(&p.constraints)),
             ("spread", texts(&p.spread)),

@@ -19,7 +19,7 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use model::{
-    Name, PortSpec,
+    Name,
     api::{ChangeAnswer, Preview, Scale, ServiceView, TaskState, TaskView},
     intent::{RolloutState, Service},
     spec::image::without_digest,
@@ -254,13 +254,6 @@ fn state_cell(state: TaskState) -> Cell {
     Cell::toned(state_word(state), tone)
 }
 
-/// Published ports, sorted as numbers.
-pub(crate) fn ports(service: &Service) -> Vec<PortSpec> {
-    let mut ports: Vec<PortSpec> = service.ports.values().map(|p| p.spec).collect();
-    ports.sort_unstable();
-    ports
-}
-
 /// VIPs of a service, first network first.
 pub(crate) fn vips(service: &Service) -> Vec<String> {
     let order = service.spec.networks.iter();
@@ -323,7 +316,7 @@ pub(super) fn table(services: &[ServiceView]) -> Table {
     let mut table = Table::new(COLUMNS);
     for s in services {
         let networks: Vec<&str> = s.service.spec.networks.iter().map(Name::as_str).collect();
-        let ports: Vec<String> = ports(&s.service).iter().map(PortSpec::to_string).collect();
+        let ports = s.service.published().texts();
         let cells = vec![
             cell(&s.name),
             health_cell(s),

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use clap::Args;
 use model::{
-    ApiError, Code, Device, Name, PortSpec, Proto, PublishAddress, PublishMode,
+    ApiError, Code, Device, Name, PortRange, PortSpec, Proto, PublishAddress, PublishMode,
     api::{NodeView, Publish, PublishAnswer, ServiceView},
-    spec::parse_ports,
+    spec::PortList,
 };
 
 use super::{list_flags::PortChange, update};
@@ -22,7 +22,7 @@ pub(crate) struct Ports {
     /// Service name; may be omitted if only one service fits the port.
     service: Option<String>,
     /// Port, e.g. 80, 80:8080 (node port:task port), 53/udp, auto:80 (a free port in 30000-32767), 192.0.2.1:80,
-    /// 8000-8010, eth0:80 or published=80,target=8080,mode=host.
+    /// 10000-30000/udp, eth0:80 or published=80,target=8080,mode=host.
     port: Option<String>,
     /// Where the port is open: on every node, balanced over all tasks (ingress), or only on nodes with a task, reaching
     /// that task (host).
@@ -93,27 +93,56 @@ fn parse(port: &str) -> Result<PortSpec, ApiError> {
 
 /// Changes a range of ports as `service update` does, all at once. Returns `false` if `ports` is no range.
 async fn change_range(cx: &Context, ports: &Ports, change: PortChange) -> Result<bool, ApiError> {
-    let word = ports.port.as_ref().or(ports.service.as_ref());
-    let range = word
-        .and_then(|word| parse_ports(word).ok())
-        .filter(|range| range.len() > 1);
-    let Some((word, range)) = word.zip(range) else {
+    let Some(word) = ports.port.as_ref().or(ports.service.as_ref()) else {
         return Ok(false);
     };
-    let Some(service) = ports.port.as_ref().and(ports.service.as_ref()) else {
-        let message = format!("{word} is a range of ports, which needs the service's name");
-        return Err(ApiError::new(Code::Invalid, message, "netctl service ls"));
+    // A service's name alone gets its error from `parse`.
+    let is_name = word.parse::<Name>().is_ok() && !word.starts_with(|c: char| c.is_ascii_digit());
+    if is_name || word.parse::<PortSpec>().is_ok() {
+        return Ok(false);
+    }
+    let mut list: PortList = word.parse()?;
+    for port in &mut list.ports {
+        *port = ports.laid_over(*port)?;
+    }
+    for range in &mut list.ranges {
+        *range = PortRange {
+            last: range.last,
+            ..PortRange::of(&ports.laid_over(range.port(range.first))?)
+        };
+    }
+    let service = match ports.port.as_ref().and(ports.service.as_ref()) {
+        Some(name) => name.parse()?,
+        None => service_of(cx, word, &list, &change).await?,
     };
-    let range = range.into_iter().map(|port| ports.laid_over(port));
-    update::ports(
-        cx,
-        &service.parse()?,
-        range.collect::<Result<_, _>>()?,
-        change,
-        &ports.wait,
-    )
-    .await?;
+    update::ports(cx, &service, list, change, &ports.wait).await?;
     Ok(true)
+}
+
+/// The service that listens within a range to add, or publishes one to remove. Failing that, the only service.
+async fn service_of(cx: &Context, word: &str, list: &PortList, change: &PortChange) -> Result<Name, ApiError> {
+    let all: Vec<ServiceView> = cx.client.get("/v1/services").await?;
+    let targets: BTreeSet<_> = list.expanded().map(|port| (port.proto, port.target)).collect();
+    let fits = |view: &&ServiceView| match change {
+        PortChange::Add => view
+            .backends
+            .iter()
+            .flat_map(|b| &b.listening)
+            .any(|port| targets.contains(port)),
+        PortChange::Remove => PortList::of(&view.service.spec)
+            .places()
+            .any(|own| list.places().any(|place| own.meets(&place))),
+    };
+    match (&Vec::from_iter(all.iter().filter(fits))[..], &all[..]) {
+        (&[one], _) | (_, [one]) => Ok(one.name.clone()),
+        (fitting, _) => {
+            let message = format!(
+                "{} services fit the range {word}, so it needs the service's name",
+                fitting.len()
+            );
+            Err(ApiError::new(Code::Invalid, message, "netctl service ls"))
+        }
+    }
 }
 
 pub(super) async fn publish(cx: &Context, ports: Ports) -> Run {

@@ -2,8 +2,9 @@
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name, PortSpec, ServiceSpec,
+    ApiError, Code, Name, ServiceSpec,
     api::{ChangeAnswer, Preview, Replace, ServiceView},
+    spec::PortList,
 };
 
 use super::{
@@ -85,7 +86,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> Run {
 }
 
 /// Publishes or unpublishes several ports in one update.
-pub(super) async fn ports(cx: &Context, name: &Name, ports: Vec<PortSpec>, change: PortChange, wait: &WaitArgs) -> Run {
+pub(super) async fn ports(cx: &Context, name: &Name, ports: PortList, change: PortChange, wait: &WaitArgs) -> Run {
     let path = format!("/v1/services/{name}");
     let view: ServiceView = cx.client.get(&path).await?;
     let mut spec = view.service.spec.clone();
@@ -215,7 +216,7 @@ mod tests {
     #[test]
     fn a_port_is_published_beside_the_others() {
         let shown = |text: &str| {
-            let ports: Vec<String> = apply(text).unwrap().publish.iter().map(PortSpec::to_string).collect();
+            let ports: Vec<String> = apply(text).unwrap().publish.iter().map(ToString::to_string).collect();
             ports.join(" ")
         };
         for (flags, ports) in [

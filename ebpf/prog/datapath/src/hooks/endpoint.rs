@@ -8,7 +8,7 @@ use ebpf_abi::{
 
 use crate::{
     affinity,
-    balance::{Origin, Picked, pick, published, service, wildcard},
+    balance::{Origin, Picked, pick, published, vip_port, wildcard},
     counters::{count, drop},
     deliver, flow_counters,
     hooks::forward,
@@ -95,7 +95,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
             if seen != Parsed::Ports {
                 return vip_control(skb, cfg, &p, seen);
             }
-            match service(&p.flow, ep.vni) {
+            match vip_port(&p.flow, ep.vni) {
                 Some(s) => s,
                 None => match wildcard(&p.flow, ep.vni) {
                     Some(s) => s,

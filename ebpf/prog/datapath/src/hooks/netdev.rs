@@ -40,6 +40,10 @@ pub(crate) fn run(skb: Skb) -> i32 {
     if p.proto() == UDP && u32::from(p.flow.dport) == cfg.vxlan_port {
         return tunnelled(skb, cfg, &mut p);
     }
+    // A port on 127.0.0.1 is for the node's own processes. The kernel drops such a packet from the wire.
+    if p.flow.daddr.w[3] == u32::from_ne_bytes([127, 0, 0, 1]) && p.flow.daddr.w[0] == 0 {
+        return NEXT;
+    }
     let Some(svc) = service(&p.flow, 0) else { return NEXT };
     match pick(&p, svc, Origin::Wire(skb)) {
         Picked::Backend(b) => {

@@ -14,7 +14,7 @@ use crate::{
     maps::{EP_BY_ADDR, EP_BY_MAC, REVERSE, TARGETS, Target, config, scratch},
     member_check, nat,
     parse::{Packet, Parsed, of_family, parse},
-    reverse_entry,
+    port_ranges, reverse_entry,
     reverse_nat::Client,
     routes::route_of,
     skb::{NEXT, SHOT, Skb, same_mac},
@@ -231,7 +231,7 @@ fn is_early_target(p: &Packet) -> bool {
         port: p.flow.dport,
         proto: p.flow.net_proto as u16 & 0xff | TARGET_EARLY,
     };
-    TARGETS.get_ptr(key).is_some()
+    TARGETS.get_ptr(key).is_some() || port_ranges::leads_to(&p.flow.daddr, &p.flow)
 }
 
 /// Whether the packet is a reply from one of this node's published ports.
@@ -307,11 +307,11 @@ fn target(f: &Flow, addr: &Addr, port: u16) -> Option<&'static TargetVal> {
     any_port(f, addr)
 }
 
-/// Looks up the wildcard port, which only a VIP offers.
+/// Looks up the wildcard port, which only a VIP and a range offer.
 #[inline(never)]
 fn any_port(f: &Flow, addr: &Addr) -> Option<&'static TargetVal> {
     let vni = f.net_proto >> 8;
-    if route_of(vni, &f.daddr)?.kind != ROUTE_VIP {
+    if route_of(vni, &f.daddr).is_none_or(|r| r.kind != ROUTE_VIP) && !port_ranges::leads_to(addr, f) {
         return None;
     }
     let t = TARGETS.get_ptr(TargetKey {

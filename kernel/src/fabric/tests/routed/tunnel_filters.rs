@@ -229,6 +229,7 @@ fn each_ingress_node_has_its_own_flow() {
         .into(),
         v4: Some([198, 18, 0, 1].into()),
         v6: None,
+        ranges: Default::default(),
         published: Default::default(),
         answers: Default::default(),
         addresses: Default::default(),

@@ -28,6 +28,14 @@ fn any_service(index: u32) -> impl Strategy<Value = MeshService> {
             .collect();
         let mut s = service(&ports.iter().map(String::as_str).collect::<Vec<_>>(), backends);
         s.traffic = traffic;
+        let range = |port: &MeshPort| crate::MeshRange {
+            first: port.published * 10,
+            last: port.published * 10 + 6,
+            proto: port.proto,
+            host: port.host,
+            on: None,
+        };
+        s.ranges = s.ports.iter().map(range).collect();
         for v in s.vips.values_mut() {
             (v.v4, v.v6) = (Ipv4Addr::new(10, 77, 0, index as u8), None);
         }

@@ -33,7 +33,9 @@ fn ipvs_leads_to(wanted: &DesiredMesh, vip: &str, port: u16) -> BTreeSet<u8> {
     let dests = &sandbox.table.services[&ServiceKey::by_mark(mark.unwrap(), Family::of(vip))].dests;
     assert!(vip.is_ipv6() || dests.len() == 4, "far backends keep their flows");
     let chosen = dests.iter().filter(|(_, dest)| dest.weight > 0);
-    chosen.map(|(at, _)| desired::addr(at.address).octets()[15]).collect()
+    chosen
+        .map(|(at, _)| published_keys::addr(at.address).octets()[15])
+        .collect()
 }
 
 #[test]

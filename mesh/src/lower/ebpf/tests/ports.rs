@@ -283,3 +283,35 @@ fn a_port_leads_to_those_who_listen_on_it_alone() {
     );
     assert_eq!(leads(&[]), [vec![1, 2, 3], vec![1, 2, 3], vec![1, 2, 3]]);
 }
+
+#[test]
+fn a_range_costs_the_keys_of_one_port_and_changes_without_them() {
+    let with = |last| {
+        let mut wanted = web(&[], [backend(1, 1), backend(2, 2)]);
+        let range = crate::MeshRange {
+            first: 10_000,
+            last,
+            proto: model::Proto::Udp,
+            host: false,
+            on: None,
+        };
+        wanted.services.get_mut(&7).unwrap().ranges.insert(range);
+        wanted
+    };
+    let mut maps = small();
+    plan(&with(30_000), &maps)
+        .steps
+        .iter()
+        .for_each(|step| maps.apply(step));
+    // Three addresses of the node, and two each of the VIP and of the local backend.
+    assert_eq!((maps.services.len(), maps.targets.len()), (3 + 2, 2));
+    assert!((5..=5 * 30).contains(&maps.options.len()));
+    assert!(plan(&with(30_000), &maps).is_empty());
+    let steps = plan(&with(20_000), &maps).steps;
+    assert!(!steps.is_empty());
+    assert!(
+        steps
+            .iter()
+            .all(|step| matches!(step, MapStep::Option { .. } | MapStep::RemoveOption { .. }))
+    );
+}

@@ -95,6 +95,7 @@ fn wanted(services: impl IntoIterator<Item = WantedService>) -> DesiredMesh {
             .iter()
             .map(|a| a.parse().unwrap())
             .collect(),
+        local_prefixes: BTreeSet::new(),
         early: true,
         services: (7..).zip(services).collect(),
     }

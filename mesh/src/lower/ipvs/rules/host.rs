@@ -1,5 +1,7 @@
 //! The packet rules of the host's namespace (docs/design/datapaths.md, "Rules").
 
+mod ranges;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -36,6 +38,7 @@ pub struct HostRules {
     pub answers: BTreeMap<IpAddr, Mark>,
     /// Published ports. No two are of one protocol, port and address.
     pub published: BTreeSet<Published>,
+    pub ranges: BTreeSet<PublishedRange>,
 }
 
 /// A network on a node.
@@ -56,6 +59,32 @@ pub enum Allow {
     /// Only these sources; a family without a prefix is closed. The node itself and the service's own networks are
     /// always allowed.
     Only(BTreeSet<IpNet>),
+}
+
+impl Allow {
+    pub fn of(traffic: &model::spec::Traffic) -> Allow {
+        if traffic.allow_from.is_empty() {
+            Allow::All
+        } else {
+            Allow::Only(traffic.allow_from.clone())
+        }
+    }
+}
+
+/// A published range in one address family.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PublishedRange {
+    pub transport: Transport,
+    pub first: u16,
+    pub last: u16,
+    /// Addresses of the node that it answers on; none: all.
+    pub on: Option<BTreeSet<IpAddr>>,
+    /// The service's VIP, or in host mode its local task.
+    pub to: IpAddr,
+    pub allow: Allow,
+    /// The service's networks, whose tasks are always allowed.
+    pub networks: BTreeSet<model::Vni>,
+    pub masquerade: bool,
 }
 
 /// A published port.
@@ -116,7 +145,9 @@ impl HostRules {
         self.raw(&mut r);
         self.guard(&mut r);
         self.lead_back(&mut r);
+        self.guard_loopback(&mut r);
         self.translate(&mut r);
+        self.publish_ranges(&mut r);
         self.sources(&mut r);
         self.forward(&mut r);
         r
@@ -224,6 +255,24 @@ impl HostRules {
                 Prerouting,
                 [In(self.inside()), Answers(*address)],
                 Action::Mark(*mark),
+            );
+        }
+    }
+
+    /// Keeps a port on 127.0.0.1 from the node's neighbours. DNAT would come before the kernel refuses that destination.
+    fn guard_loopback(&self, r: &mut Rules) {
+        let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let bound = self
+            .published
+            .iter()
+            .map(|port| &port.on)
+            .chain(self.ranges.iter().map(|range| &range.on));
+        if bound.flatten().any(|on| on.contains(&loopback)) {
+            r.add(
+                TableName::Nat,
+                Hook::Prerouting,
+                [Match::To(loopback.into())],
+                Action::Return,
             );
         }
     }

@@ -15,7 +15,7 @@ mod sandbox;
 #[cfg(test)]
 mod tests;
 
-pub use host::{Allow, HostNetwork, HostRules, Published};
+pub use host::{Allow, HostNetwork, HostRules, Published, PublishedRange};
 pub use rule::{
     Action, Device, Holds, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport,
     families_of,

@@ -136,6 +136,8 @@ pub enum Match {
     NotTo(IpNet),
     /// Its destination port.
     Port(Transport, u16),
+    /// Its destination port is one from the first to the last.
+    Ports(Transport, u16, u16),
     /// The destination is a local address. This costs a FIB lookup, so use it only for a flow's first packet.
     Local,
     /// It begins a flow.
@@ -172,6 +174,8 @@ pub enum Action {
     MarkBy(&'static str),
     /// DNATs to the destination in the packet's list entry, if any.
     TranslateBy(&'static str),
+    /// DNATs to this address, and keeps the port.
+    Translate(IpAddr),
     /// SNATs to this address.
     Source(IpAddr),
     /// SNATs to the output device's address.
@@ -205,7 +209,7 @@ pub fn families_of(rule: &Rule) -> BTreeSet<Family> {
             _ => {}
         }
     }
-    if let Action::Source(a) = &rule.action {
+    if let Action::Source(a) | Action::Translate(a) = &rule.action {
         out.retain(|o| *o == Family::of(*a));
     }
     out

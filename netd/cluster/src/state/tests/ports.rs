@@ -240,3 +240,79 @@ fn a_port_that_leads_elsewhere_keeps_its_mark() {
         "none was given back twice, or kept"
     );
 }
+
+fn with_ranges(s: &str, ports: &str) -> Command {
+    let lists = Vec::from_iter(
+        ports
+            .split(' ')
+            .map(|text| text.parse::<model::spec::PortList>().unwrap()),
+    );
+    let single = Vec::from_iter(lists.iter().flat_map(|list| &list.ports));
+    let ranges = Vec::from_iter(lists.iter().flat_map(|list| &list.ranges));
+    service_from(s, serde_json::json!({"publish": single, "port_ranges": ranges}))
+}
+
+#[test]
+fn a_range_is_one_entry_and_its_overlaps_name_the_holder() {
+    let mut log = Log::new(1);
+    let create = with_ranges("rtp", "10000-40000/udp 5060/udp");
+    assert!(postcard::to_allocvec(&create).unwrap().len() < 250);
+    assert_eq!(create.requirement().map(|needed| needed.field), Some("port_ranges"));
+    log.ok(create);
+    log.state.port_ranges.clear();
+    log.state.derive();
+    for (ports, message, hint) in [
+        ("40000-42000/udp", "the service rtp", "only 40001-42000/udp"),
+        (
+            "9000-11000/udp,mode=host",
+            "the service rtp",
+            "unpublish rtp 10000-11000/udp",
+        ),
+        (
+            "192.0.2.1:10000:80/udp",
+            "the service rtp",
+            "outside of 10000-40000/udp",
+        ),
+        ("4000-6000/udp", "the service rtp", "4000-5059/udp and 5061-6000/udp"),
+        ("1-2000 2000-4000", "overlap", "only 2001-4000/tcp"),
+        (
+            "192.0.2.1:1-2000 192.0.2.2:80:81",
+            "only one target",
+            "192.0.2.1:81-2000",
+        ),
+        ("40001-60000", "only 999 would be left", "narrower"),
+        ("auto:80/udp", "is free", "a number of your own"),
+    ] {
+        let e = log.no(with_ranges("other", ports));
+        assert!(e.message.contains(message) && e.hint.contains(hint), "{ports}: {e:?}");
+    }
+    for (first, last) in [(0, 5), (9, 5)] {
+        log.no(service_from(
+            "other",
+            serde_json::json!({"port_ranges": [{"first": first, "last": last, "proto": "tcp"}]}),
+        ));
+    }
+    log.ok(with_ranges("web", "10000-30000 auto:80"));
+    assert!(log.service("web").ports.contains_key("30001/tcp"));
+    log.ok(publish("rtp", "20000/udp"));
+    log.ok(unpublish("rtp", "20000/udp"));
+    log.ok(publish("web", "20000/udp"));
+    assert_eq!(
+        log.service("rtp").published().texts(),
+        ["5060/udp", "10000-19999/udp", "20001-40000/udp"]
+    );
+    log.ok(Command::RemoveService { name: name("rtp") });
+    log.ok(publish("web", "20001/udp"));
+}
+
+#[test]
+fn placement_keeps_overlapping_ranges_in_host_mode_apart() {
+    let mut log = Log::new(0);
+    log.ok(with_ranges("a", "1000-3000,mode=host"));
+    log.ok(with_ranges("b", "3000-5000,mode=host"));
+    log.ok(with_ranges("c", "1000,mode=host"));
+    let runs = |log: &Log| ["a", "b", "c"].map(|s| !log.placed(s).is_empty());
+    assert_eq!(runs(&log), [true, false, false]);
+    log.ok(unpublish("a", "3000"));
+    assert_eq!(runs(&log), [true, true, false]);
+}

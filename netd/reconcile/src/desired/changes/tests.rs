@@ -104,6 +104,7 @@ fn view() -> ViewInputs {
             uplinks: BTreeSet::new(),
             ingress_devices: Default::default(),
             reply_tables: Default::default(),
+            local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
             addresses: BTreeSet::new(),

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use model::{
-    ApiError, BadValue, PortSpec, ServiceSpec,
-    spec::{EndpointMode, parse_ports},
+    ApiError, BadValue, ServiceSpec,
+    spec::{EndpointMode, PortList},
 };
 
 #[derive(Debug, Args)]
@@ -13,8 +13,8 @@ use model::{
 pub(super) struct PublishFlags {
     /// Port to publish, e.g. 80, 80:8080 (node port:task port) or 53/udp; may be repeated.
     ///
-    /// Other forms: auto:80 (a free port in 30000-32767); 8000-8010:9000-9010 (a range); 192.0.2.1:80, [2001:db8::1]:80
-    /// or eth0:80 (one address or interface); 3868/sctp;
+    /// Other forms: auto:80 (a free port in 30000-32767); 10000-30000/udp or 8000-8010:9000-9010 (a range);
+    /// 192.0.2.1:80, [2001:db8::1]:80 or eth0:80 (one address or interface); 3868/sctp;
     /// published=80,target=8080,protocol=tcp,mode=host (only on nodes that run a task).
     ///
     /// An update keeps the other published ports; '' removes them all.
@@ -38,27 +38,31 @@ pub(super) struct PublishFlags {
 
 /// The value of one `--publish`: a port, a range, or empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ports(pub(crate) Vec<PortSpec>);
+pub(crate) struct Ports(pub(crate) PortList);
 
 impl FromStr for Ports {
     type Err = BadValue;
     fn from_str(s: &str) -> Result<Self, BadValue> {
         match s {
-            "" => Ok(Ports(Vec::new())),
-            _ => parse_ports(s).map(Ports),
+            "" => Ok(Ports(PortList::default())),
+            _ => s.parse().map(Ports),
         }
     }
 }
 
-/// Merges `given` into `ports`. A port replaces one with the same published port; an empty value clears the list.
-pub(crate) fn put(ports: &mut Vec<PortSpec>, given: &[Ports]) {
-    if given.iter().any(|Ports(p)| p.is_empty()) {
-        ports.clear();
-    }
-    let given: Vec<PortSpec> = given.iter().flat_map(|Ports(p)| p).copied().collect();
-    let replaced = |has: &PortSpec| given.iter().any(|p| p == has || (!p.is_auto() && p.key() == has.key()));
-    ports.retain(|has| !replaced(has));
-    ports.extend(given);
+/// Merges `given` into `spec`. A port replaces one with the same published port; an empty value clears the list.
+pub(crate) fn put(spec: &mut ServiceSpec, given: &[Ports]) {
+    let clears = given.iter().any(|Ports(list)| list.is_empty());
+    let mut list = if clears {
+        PortList::default()
+    } else {
+        PortList::of(spec)
+    };
+    list.put(PortList {
+        ports: given.iter().flat_map(|Ports(list)| &list.ports).copied().collect(),
+        ranges: given.iter().flat_map(|Ports(list)| &list.ranges).copied().collect(),
+    });
+    list.store(spec);
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -69,7 +73,7 @@ enum EndpointModeArg {
 
 impl PublishFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        put(&mut spec.publish, &self.publish);
+        put(spec, &self.publish);
         match self.endpoint_mode {
             Some(EndpointModeArg::Vip) => spec.endpoint_mode = EndpointMode::Vip,
             Some(EndpointModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,

@@ -122,6 +122,7 @@ fn lower(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<String>, mo
             Action::NoTrack => "-j CT --notrack".to_owned(),
             Action::Mark(mark) => set_mark(*mark),
             Action::Source(a) => format!("-j SNAT --to-source {a}"),
+            Action::Translate(a) => format!("-j DNAT --to-destination {a}"),
             Action::Masquerade => "-j MASQUERADE".to_owned(),
             Action::AcceptBy(name) | Action::MarkBy(name) | Action::TranslateBy(name) => {
                 let Some(chain) = rules.lists.get(name).and_then(|l| by_list(name, l, family, more)) else {
@@ -202,6 +203,7 @@ impl Spec {
             Match::To(n) => self.to = net("-d", *n),
             Match::NotTo(n) => self.to = net("! -d", *n),
             Match::Port(t, p) => self.port = Some(port(*t, *p, *p)),
+            Match::Ports(t, first, last) => self.port = Some(port(*t, *first, *last)),
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),
             Match::Known => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),

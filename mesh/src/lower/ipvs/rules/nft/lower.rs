@@ -321,6 +321,7 @@ impl Draft {
             Match::To(n) => self.within(false, *n, Comparison::Is),
             Match::NotTo(n) => self.within(false, *n, Comparison::IsNot),
             Match::Port(t, p) => self.port(*t, *p),
+            Match::Ports(t, first, last) => self.ports(*t, *first, *last),
             Match::Local => {
                 self.say("fib daddr type local");
                 self.expressions.push(DestinationType(0));
@@ -379,6 +380,19 @@ impl Draft {
         self.load_port(0);
         self.expressions
             .push(Compare(0, Comparison::Is, port.to_be_bytes().to_vec()));
+    }
+
+    fn ports(&mut self, transport: Transport, first: u16, last: u16) {
+        self.say(format!("{transport} dport {first}-{last}"));
+        self.expressions.extend([
+            Meta(MetaKey::Transport, 0),
+            Compare(0, Comparison::Is, vec![transport.number()]),
+        ]);
+        self.load_port(0);
+        self.expressions.extend([
+            Compare(0, Comparison::AtLeast, first.to_be_bytes().to_vec()),
+            Compare(0, Comparison::AtMost, last.to_be_bytes().to_vec()),
+        ]);
     }
 
     /// Loads a list's key into registers, and returns its nft syntax.
@@ -454,6 +468,12 @@ impl Draft {
                 self.say(text);
                 self.expressions.push(Load(0, octets(*a)));
                 self.expressions.push(Source(family, 0));
+            }
+            Action::Translate(a) => {
+                self.of_family(true);
+                self.say(format!("dnat {} to {a}", self.ip()));
+                self.expressions
+                    .extend([Load(0, octets(*a)), DestinationAddress(Family::of(*a), 0)]);
             }
             Action::Masquerade => {
                 self.say("masquerade");

@@ -162,6 +162,8 @@ pub enum Expression {
     Source(Family, Register),
     /// DNAT to an address and port.
     Destination(Family, Register, Register),
+    /// DNAT to an address alone.
+    DestinationAddress(Family, Register),
     /// SNAT to the output device's address.
     Masquerade,
     NoTrack,
@@ -218,6 +220,8 @@ pub enum Header {
 pub enum Comparison {
     Is,
     IsNot,
+    AtLeast,
+    AtMost,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

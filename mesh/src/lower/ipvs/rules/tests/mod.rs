@@ -50,6 +50,7 @@ fn host() -> HostRules {
         v6: Some("fd18::1".parse().unwrap()),
         addresses: ["198.18.0.1", "198.18.0.7"].map(ip).into(),
         answers: ["198.18.9.1", "fd18:9::1"].map(|a| (ip(a), 0x6c00_0007)).into(),
+        ranges: BTreeSet::new(),
         published: BTreeSet::from([
             published(Transport::Tcp, 8080, 80),
             published(Transport::Udp, 8080, 80),
