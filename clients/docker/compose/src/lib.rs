@@ -16,6 +16,7 @@ mod merge;
 mod mounts;
 mod namespace;
 mod paths;
+mod port_addresses;
 mod ports;
 mod requests;
 mod schema;

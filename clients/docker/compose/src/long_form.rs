@@ -36,15 +36,17 @@ pub(crate) struct Expander<'a> {
     folder: &'a Path,
     variables: &'a Variables,
     ports: usize,
+    keep_port_addresses: bool,
     pub(crate) notices: Vec<String>,
 }
 
 impl<'a> Expander<'a> {
-    pub(crate) fn new(folder: &'a Path, variables: &'a Variables) -> Self {
+    pub(crate) fn new(folder: &'a Path, variables: &'a Variables, keep_port_addresses: bool) -> Self {
         Expander {
             folder,
             variables,
             ports: 0,
+            keep_port_addresses,
             notices: Vec::new(),
         }
     }
@@ -95,7 +97,7 @@ impl<'a> Expander<'a> {
         let mut ports = Vec::new();
         for port in list {
             match ShortPort::parse(&printed(port)) {
-                Some(short) => ports.extend(short.long_forms(&mut self.notices)),
+                Some(short) => ports.extend(short.long_forms(self.keep_port_addresses, &mut self.notices)),
                 None => ports.push(port.clone()),
             }
             if self.ports + ports.len() > MAX_PORTS {

@@ -36,22 +36,24 @@ impl<'a> ShortPort<'a> {
         (paired && matches!(port.protocol.as_str(), "tcp" | "udp" | "sctp")).then_some(port)
     }
 
-    pub(crate) fn long_forms(&self, notices: &mut Vec<String>) -> Vec<Value> {
+    /// With `keep_address`, it stands in the key `host_ip`.
+    pub(crate) fn long_forms(&self, keep_address: bool, notices: &mut Vec<String>) -> Vec<Value> {
         let mut pairs: Vec<(Option<u16>, u16)> = match self.published.clone() {
             Some(published) => published.map(Some).zip(self.targets.clone().cycle()).collect(),
             None => self.targets.clone().map(|target| (None, target)).collect(),
         };
         pairs.sort_by_cached_key(|(_, target)| target.to_string());
         let protocol = &self.protocol;
+        let kept = self.address.filter(|_| keep_address).map(unbracket);
         let long_form = |(published, target): (Option<u16>, u16)| {
-            if let Some(address) = self.address {
+            if let Some(address) = self.address.filter(|_| !keep_address) {
                 let published = published.map(|port| port.to_string()).unwrap_or_default();
                 let port = format!("{address}:{published}:{target}/{protocol}");
                 notices.push(format!("ignoring IP-address ({port}) service will listen on '0.0.0.0'"));
             }
             omit_empty(
                 &[],
-                json!({"mode": "ingress", "protocol": protocol, "published": published, "target": target}),
+                json!({"mode": "ingress", "protocol": protocol, "published": published, "target": target, "host_ip": kept}),
             )
         };
         pairs.into_iter().map(long_form).collect()

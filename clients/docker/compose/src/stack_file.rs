@@ -9,13 +9,15 @@ use crate::interpolation::{self, Variables};
 use crate::long_form::Expander;
 use crate::namespace::Namespace;
 use crate::requests::{self, Requests};
-use crate::{ignored, merge, paths, schema, yaml};
+use crate::{ignored, merge, paths, port_addresses, schema, yaml};
 
 #[derive(Default)]
 pub struct Options {
     pub variables: Variables,
     /// Leaves `$NAME` as it is.
     pub skip_interpolation: bool,
+    /// Turns the address of `127.0.0.1:80:80` into a label for netd. Docker's client drops it.
+    pub keep_port_addresses: bool,
 }
 
 /// One or more files, checked, merged and in long form.
@@ -43,7 +45,7 @@ impl StackFile {
     /// Like [`StackFile::load`], for files in memory. `folder` must be absolute.
     pub fn parse(contents: &[impl AsRef<[u8]>], folder: &Path, options: &Options) -> Result<StackFile> {
         let mut merged = json!({"version": format!("3.{}", schema::NEWEST)});
-        let mut expander = Expander::new(folder, &options.variables);
+        let mut expander = Expander::new(folder, &options.variables, options.keep_port_addresses);
         let mut first_version = None;
         for content in contents {
             let mut document = yaml::parse(content.as_ref())?;
@@ -66,6 +68,7 @@ impl StackFile {
             expander.expand(&mut document, minor)?;
             merge::merge(&mut merged, &document);
         }
+        port_addresses::move_to_labels(&mut merged, &mut expander.notices);
         Ok(StackFile {
             notices: expander.notices.into_iter().chain(ignored::notices(&merged)).collect(),
             document: merged,

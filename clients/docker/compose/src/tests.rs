@@ -81,3 +81,36 @@ fn no_missing_line_causes_a_panic() {
         let _ = parse(&[&lines.join("\n"), EVERY_KEY]).map(|file| file.requests("s"));
     }
 }
+
+#[test]
+fn addresses_of_ports_become_a_label() {
+    let options = Options {
+        keep_port_addresses: true,
+        ..Options::default()
+    };
+    for (lists, label, count) in [
+        (
+            &["'127.0.0.1:5432:5432', '0.0.0.0:80:80'"][..],
+            Some("127.0.0.1:5432/tcp"),
+            2,
+        ),
+        (&["'[2001:db8::1]:9-11:9-11/UDP'"], Some("[2001:db8::1]:9-11/udp"), 3),
+        (&["'127.0.0.1::80'"], Some("127.0.0.1:auto:80/tcp"), 1),
+        (
+            &["'192.0.2.1:1:2', '[::1]:1:2'"],
+            Some("192.0.2.1:1/tcp,127.0.0.1:1/tcp"),
+            1,
+        ),
+        (&["'127.0.0.1:80:80'", "'80:80'"], None, 1),
+    ] {
+        let files = Vec::from_iter(
+            lists
+                .iter()
+                .map(|list| format!("services: {{a: {{image: a, ports: [{list}]}}}}")),
+        );
+        let printed = StackFile::parse(&files, Path::new(FOLDER), &options).unwrap().to_yaml();
+        let body = &parse(&[&printed]).unwrap().requests("s").unwrap().services[0];
+        assert_eq!(body["Labels"]["netd.publish.address"].as_str(), label);
+        assert_eq!(body["EndpointSpec"]["Ports"].as_array().unwrap().len(), count);
+    }
+}

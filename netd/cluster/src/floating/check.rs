@@ -61,7 +61,7 @@ pub fn remove_command(intent: &Intent, address: IpAddr) -> Result<Command, ApiEr
     let mut ports = intent
         .services
         .iter()
-        .flat_map(|(name, s)| s.ports.values().map(move |port| (name, &port.spec)));
+        .flat_map(|(name, s)| Vec::from_iter(s.published().places().map(|port| (name, port))));
     if intent.fields.cluster.addresses.contains_key(&address)
         && let Some((name, port)) = ports.find(|(_, port)| port.on == PublishAddress::Address(address))
     {

@@ -106,8 +106,10 @@ pub(super) fn services(cluster: &Cluster, info: &NetworkInfo) -> Map<String, Val
     }
     let entry = |(name, tasks): (String, Vec<Value>)| {
         let service = cluster.services.get(&name).map(|info| &info.service);
-        let ports = service.into_iter().flat_map(|service| service.ports.values());
-        let ports = ports.map(|port| format!("Target: {}, Publish: {}", port.spec.target, port.spec.published));
+        let ports = service.map(model::intent::Service::published).unwrap_or_default();
+        let ports = ports
+            .expanded()
+            .map(|port| format!("Target: {}, Publish: {}", port.target, port.published));
         let entry = json!({
             "VIP": text(service.and_then(|service| service.vips.get(&info.name)).map(|vip| vip.v4)),
             "Ports": Vec::from_iter(ports),

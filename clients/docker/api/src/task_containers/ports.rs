@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::{EndpointId, PublishMode, spec::PublishAddress};
+use model::{EndpointId, spec::PublishAddress};
 use serde_json::{Value, json};
 
 use crate::mirror::Cluster;
@@ -22,17 +22,16 @@ pub(super) fn of_task(cluster: &Cluster, task: &str, exposed: &Value) -> Ports {
     let Some((service, slot)) = found else {
         return ports;
     };
-    for port in service.ports.values().filter(|p| p.spec.mode == PublishMode::Host) {
-        let addresses = match port.spec.on {
+    for port in service.host_ports(slot) {
+        let addresses = match port.on {
             PublishAddress::All => vec!["0.0.0.0".to_owned(), "::".to_owned()],
             PublishAddress::Address(address) => vec![address.to_string()],
             // Docker has no form for it.
             PublishAddress::Device(_) => Vec::new(),
         };
-        if let Some(target) = service.target(Some(slot), port) {
-            let bindings = ports.entry((target, port.spec.proto.to_string())).or_default();
-            bindings.extend(addresses.into_iter().map(|address| (address, port.spec.published)));
-        }
+
+        let bindings = ports.entry((port.target, port.proto.to_string())).or_default();
+        bindings.extend(addresses.into_iter().map(|address| (address, port.published)));
     }
     ports
 }

@@ -3,8 +3,8 @@
 use std::num::NonZeroU32;
 
 use model::{
-    Name, PortSpec, PublishMode, ServiceSpec,
-    spec::{Job, Mode},
+    Name, PortRange, PortSpec, PublishMode, ServiceSpec,
+    spec::{Job, Mode, PortList},
 };
 
 use super::{
@@ -106,18 +106,23 @@ fn add_alias(spec: &mut ServiceSpec, network: &Name, alias: &str) -> Result<()> 
 
 fn set_endpoint(spec: &mut ServiceSpec, endpoint: &EndpointSpec) -> Result<()> {
     spec.endpoint_mode = from_word(&endpoint.mode, "invalid resolution mode")?;
+    let mut seen = std::collections::BTreeSet::new();
+    let mut ports = Vec::new();
     for port in &endpoint.ports {
         let port = PortSpec {
             mode: from_word(&port.publish_mode, "invalid PublishMode")?,
             ..PortSpec::new(port.published_port, port.target_port, port.protocol.parse()?)
         };
-        if !spec.run().host_network && !spec.publish.contains(&port) {
-            spec.publish.push(port);
+        if !spec.run().host_network && seen.insert(port) {
+            ports.push(port);
         }
     }
+    // Docker's client sends each port of a range by itself.
+    PortList::from(ports).store(spec);
     Ok(())
 }
 
+/// Leaves out the ranges of ports: see [`add_ranges`].
 pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
     let (placement, resources) = placement::to_swarm(spec);
     let run = spec.run();
@@ -181,6 +186,36 @@ fn attachments(spec: &ServiceSpec) -> Vec<Attachment> {
     named
         .chain(spec.run().host_network.then(|| attachment(HOST_ID, &[])))
         .collect()
+}
+
+/// Lists each port of the ranges behind the single ones.
+pub(super) fn add_ranges(swarm: &mut Spec, ranges: &[PortRange]) {
+    if ranges.is_empty() {
+        return;
+    }
+    let all = &mut swarm.endpoint_spec.get_or_insert_default().ports;
+    // A single port may have the same number on another address.
+    let single: std::collections::BTreeSet<_> = all
+        .iter()
+        .map(|port| (port.published_port, port.protocol.clone()))
+        .collect();
+    let expanded = ports(&Vec::from_iter(ranges.iter().flat_map(PortRange::ports)));
+    all.extend(
+        expanded
+            .into_iter()
+            .filter(|port| !single.contains(&(port.published_port, port.protocol.clone()))),
+    );
+}
+
+pub(super) fn remove_ranges(swarm: &mut Spec, ranges: &[PortRange]) {
+    let in_range = |port: &Port| {
+        port.protocol
+            .parse()
+            .is_ok_and(|proto| ranges.iter().any(|range| range.has(proto, port.published_port)))
+    };
+    if let Some(endpoint) = &mut swarm.endpoint_spec {
+        endpoint.ports.retain(|port| !in_range(port));
+    }
 }
 
 /// Lists a port once, even if netd publishes it on several addresses.

@@ -5,7 +5,7 @@ use model::{ServiceSpec, intent::Service};
 use super::{
     container,
     placement::{self, Node},
-    prefer,
+    port_addresses, prefer,
     wire::{Port, Spec},
 };
 
@@ -30,6 +30,8 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         warnings.push("a variable without a value unsets the image's only in tasks that are replaced after all nodes run netd 0.3".to_owned());
     }
     warnings.extend(prefer::misplaced_label(spec));
+    warnings.extend(port_addresses::misplaced_label(spec));
+    warnings.extend(stored.and_then(|stored| port_addresses::opened(&stored.spec, spec)));
     Doubts { serious, warnings }
 }
 

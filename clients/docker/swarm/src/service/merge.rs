@@ -1,8 +1,8 @@
 //! Applies a client's edit to netd's specification, and leaves alone whatever the client cannot see.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::{PortSpec, ServiceSpec};
+use model::{PortSpec, PublishAddress, ServiceSpec, spec::PortList};
 use serde_json::{Value, json};
 
 use super::convert::{is_implicit, port_identity};
@@ -16,12 +16,8 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
     if wanted.run().no_healthcheck {
         spec.health = None;
     }
-    if shown.publish != wanted.publish {
-        spec.publish = wanted
-            .publish
-            .iter()
-            .flat_map(|port| on_same_addresses(port, &stored.publish))
-            .collect();
+    if PortList::of(shown) != PortList::of(wanted) {
+        on_same_addresses(&PortList::of(wanted), &PortList::of(stored)).store(&mut spec);
     }
     if shown.networks != wanted.networks && stored.networks.len() > 1 {
         spec.networks
@@ -57,8 +53,17 @@ fn edit(target: &mut Value, shown: &Value, wanted: &Value) {
 }
 
 /// A port that netctl has bound to some addresses must not open on all.
-fn on_same_addresses(port: &PortSpec, stored: &[PortSpec]) -> Vec<PortSpec> {
-    let same = stored.iter().filter(|old| port_identity(old) == port_identity(port));
-    let bound: Vec<_> = same.map(|old| PortSpec { on: old.on, ..*port }).collect();
-    if bound.is_empty() { vec![*port] } else { bound }
+fn on_same_addresses(wanted: &PortList, stored: &PortList) -> PortList {
+    let mut bound: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
+    for old in stored.expanded() {
+        bound.entry(port_identity(&old)).or_default().push(old.on);
+    }
+    let mut ports = Vec::new();
+    for port in wanted.expanded() {
+        match bound.get(&port_identity(&port)) {
+            Some(addresses) => ports.extend(addresses.iter().map(|on| PortSpec { on: *on, ..port })),
+            None => ports.push(port),
+        }
+    }
+    ports.into()
 }

@@ -15,6 +15,7 @@ mod networks;
 mod operations;
 mod placement;
 mod policies;
+mod port_addresses;
 mod prefer;
 mod privileges;
 mod render;

@@ -22,7 +22,10 @@ pub(super) async fn prepare(netd: &Client, spec: &ServiceSpec, all: &[NetworkInf
 
 /// Swarm runs a service without any network, whereas each task of netd has one.
 async fn restore_ingress(netd: &Client, spec: &ServiceSpec) -> Result<String> {
-    if spec.publish.iter().any(|port| port.mode == PublishMode::Ingress) {
+    if model::spec::PortList::of(spec)
+        .places()
+        .any(|port| port.mode == PublishMode::Ingress)
+    {
         return Err(Error::failed_precondition(
             "service needs ingress network, but no ingress network is present",
         ));

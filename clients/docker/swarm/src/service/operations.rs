@@ -283,14 +283,16 @@ async fn port_conflict(netd: &Client, name: &str, key: &str) -> Option<Error> {
     let mut others = services
         .iter()
         .filter(|other| !other.name.as_str().eq_ignore_ascii_case(name));
-    let (holder, port) = others.find_map(|other| Some((other, other.service.ports.get(key)?.spec)))?;
+    let wanted: model::PortSpec = key.parse().ok()?;
+    let is_it = |held: &model::PortRange| held.on == wanted.on && held.has(wanted.proto, wanted.published);
+    let (holder, port) = others.find_map(|other| Some((other, other.service.published().places().find(is_it)?)))?;
     let kind = match port.mode {
         PublishMode::Ingress => "an ingress",
         PublishMode::Host => "a host-published",
     };
     Some(Error::invalid_argument(format!(
         "port '{}' is already in use by service '{}' ({}) as {kind} port",
-        port.published,
+        wanted.published,
         render::name(&holder.name, &holder.service.spec),
         holder.meta.id
     )))

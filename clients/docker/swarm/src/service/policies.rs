@@ -2,7 +2,7 @@
 
 use model::{
     PublishMode, ServiceSpec,
-    spec::{DockerHealth, Mode, Order, Probe, Restart, RestartScope, RollingUpdate},
+    spec::{DockerHealth, Mode, Order, PortList, Probe, Restart, RestartScope, RollingUpdate},
 };
 
 use super::{
@@ -62,7 +62,7 @@ pub(super) fn fit_older_nodes(spec: &mut ServiceSpec) -> Vec<String> {
 
 fn starts_first_with_host_port(spec: &ServiceSpec) -> bool {
     [spec.update.order, spec.rollback.order].contains(&Order::StartFirst)
-        && spec.publish.iter().any(|port| port.mode == PublishMode::Host)
+        && PortList::of(spec).places().any(|port| port.mode == PublishMode::Host)
 }
 
 fn stop_first(spec: &mut ServiceSpec) {

@@ -57,7 +57,7 @@ pub fn spec(name: &Name, spec: &ServiceSpec, ids: &impl Ids) -> Value {
 
 /// The `Spec` of a task.
 pub fn task_template(spec: &ServiceSpec, ids: &impl Ids) -> Value {
-    with_ids(spec_annotation::restore("", spec), ids)["TaskTemplate"].take()
+    with_ids(spec_annotation::restore_without_ranges("", spec), ids)["TaskTemplate"].take()
 }
 
 fn with_ids(mut swarm: Spec, ids: &impl Ids) -> Value {

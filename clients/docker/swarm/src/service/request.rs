@@ -7,7 +7,7 @@ use super::{
     check, container, convert, defaults, doubts,
     merge::merge,
     placement::{self, Node},
-    policies, prefer, spec_annotation,
+    policies, port_addresses, prefer, spec_annotation,
     wire::Spec,
 };
 use crate::{
@@ -94,6 +94,7 @@ pub(super) fn specification(
             spec.env.insert(ServiceSpec::RESTART.into(), stored.changed.to_string());
         }
     }
+    port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
     if upgraded {
         set_newer_fields(&mut spec, swarm, stored);
     }
@@ -122,8 +123,9 @@ fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Servic
     spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
     let unset = |swarm: &Spec| container::unset_variables(&swarm.task_template.container_spec.env);
     // A service from release 0.2 must not lose its tasks to this field when it is only scaled.
-    let keeps_tasks =
-        |old: &ServiceSpec| !old.replaces(spec) && unset(&spec_annotation::restore("", old)) == unset(swarm);
+    let keeps_tasks = |old: &ServiceSpec| {
+        !old.replaces(spec) && unset(&spec_annotation::restore_without_ranges("", old)) == unset(swarm)
+    };
     if !stored.is_some_and(|stored| keeps_tasks(&stored.spec)) {
         spec.fields.unset_env = unset(swarm);
     }

@@ -16,6 +16,9 @@ const ANNOTATION: &str = "docker.spec";
 
 /// Annotates `spec`, so that [`restore`] returns `swarm`.
 pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
+    // Their order alone could outgrow the annotation.
+    let mut swarm = swarm.clone();
+    convert::remove_ranges(&mut swarm, &spec.fields.port_ranges);
     match difference(&json!(convert::to_swarm(name, spec)), &json!(swarm)) {
         Some(tree) => spec.annotations.insert(ANNOTATION.into(), tree.to_string()),
         None => spec.annotations.remove(ANNOTATION),
@@ -24,6 +27,12 @@ pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
 
 /// Ignores a damaged annotation, which any client of netd could write.
 pub(super) fn restore(name: &str, spec: &ServiceSpec) -> Spec {
+    let mut swarm = restore_without_ranges(name, spec);
+    convert::add_ranges(&mut swarm, &spec.fields.port_ranges);
+    swarm
+}
+
+pub(super) fn restore_without_ranges(name: &str, spec: &ServiceSpec) -> Spec {
     let converted = convert::to_swarm(name, spec);
     let restored = tree(spec).and_then(|tree| {
         let mut swarm = json!(converted);

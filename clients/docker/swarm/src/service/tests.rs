@@ -347,3 +347,49 @@ fn a_setting_that_netd_changes_gets_a_warning() {
         assert!(warnings(place, &fields).contains(words), "{fields}");
     }
 }
+
+/// Publishes 5432 and a range, the latter in another order than netd's.
+fn with_range(label: &str, stored: Option<&ServiceSpec>) -> Result<ServiceSpec> {
+    let port = |n: u16, proto| json!({"PublishedPort": n, "TargetPort": n, "Protocol": proto});
+    let ports = Vec::from_iter((9000..=11_000).rev().map(|n| port(n, "udp")).chain([port(5432, "tcp")]));
+    let body = json!({
+        "Name": "web",
+        "Labels": {"netd.publish.address": label},
+        "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
+        "EndpointSpec": {"Ports": ports},
+    });
+    let stored = stored.map(|spec| Service {
+        spec: spec.clone(),
+        ..Service::default()
+    });
+    request::specification(&"web".parse().unwrap(), &request::read(&body)?, stored.as_ref(), &[])
+}
+
+#[test]
+fn a_range_is_joined_and_the_label_binds_ports() {
+    let mut stored = None;
+    for (label, ports) in [
+        ("127.0.0.1:5432:5432", "127.0.0.1:5432/tcp 9000-11000/udp"),
+        (
+            " [2001:db8::1], '127.0.0.1:5432'",
+            "127.0.0.1:5432/tcp [2001:db8::1]:9000-11000/udp",
+        ),
+        ("eth0:9000-11000/UDP", "5432/tcp eth0:9000-11000/udp"),
+        ("", "5432/tcp 9000-11000/udp"),
+    ] {
+        let spec = with_range(label, stored.as_ref()).unwrap();
+        assert_eq!(model::spec::PortList::of(&spec).texts().join(" "), ports);
+        assert!(json!(spec).to_string().len() < 2000);
+        assert_eq!(with_range(label, Some(&spec)).unwrap(), spec);
+        let shown = super::spec(&"web".parse().unwrap(), &spec, &());
+        assert_eq!(shown["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2002);
+        stored = Some(spec);
+    }
+    for (label, words) in [
+        ("127.0.0.1:5433", "does not publish 5433"),
+        ("5432", "no address"),
+        ("::1", "127.0.0.1"),
+    ] {
+        assert!(with_range(label, None).unwrap_err().message.contains(words), "{label}");
+    }
+}

@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use model::{
-    api::{NetworkInfo, TaskIds, TaskState},
-    spec::PublishMode,
-};
+use model::api::{NetworkInfo, TaskIds, TaskState};
 use serde_json::{Value, json};
 
 use super::{Task, Tasks};
@@ -143,19 +140,13 @@ fn error(task: &Task<'_>) -> Option<String> {
 }
 
 fn host_ports(task: &Task<'_>) -> Vec<Value> {
-    let service = &task.service.service;
-    let ports = service
-        .ports
-        .values()
-        .filter(|port| port.spec.mode == PublishMode::Host);
-    let ports = ports.filter_map(|port| {
-        let target = service.target(Some(task.slot), port)?;
-        Some(json!({
-            "Protocol": port.spec.proto,
-            "TargetPort": target,
-            "PublishedPort": port.spec.published,
+    let ports = task.service.service.host_ports(task.slot).map(|port| {
+        json!({
+            "Protocol": port.proto,
+            "TargetPort": port.target,
+            "PublishedPort": port.published,
             "PublishMode": "host",
-        }))
+        })
     });
     ports.collect()
 }

@@ -1,7 +1,7 @@
 //! Carries out the steps of a plan, and stops at the first that fails.
 
 use model::{
-    ApiError, Code, Name, PortSpec,
+    ApiError, Code, Name, PortRange, PortSpec,
     api::{ChangeAnswer, FileKind, NodeChange, Publish, PublishAnswer, ServiceView},
 };
 use netd_swarm::{file, network, service};
@@ -16,6 +16,8 @@ use crate::{
     progress::Progress,
     wait::{self, Poller, RolloutTarget},
 };
+
+const TAKE: &str = "/v1/publish?take_from=dockerd,docker-proxy";
 
 pub(super) struct Importer<'a> {
     pub(super) cx: &'a Context,
@@ -57,6 +59,7 @@ impl Importer<'_> {
             Step::UpdateService(body) => drop(service::apply(client, body, &self.options(body)?).await?),
             Step::AwaitService(name) => self.await_service(name).await?,
             Step::TakePort(name, port) => self.take_port(name, *port).await?,
+            Step::TakeRange(name, range) => self.take_range(name, *range).await?,
             Step::CloseTrialPort(name, port) => self.close_port(name, *port).await?,
             Step::Drain(time) => tokio::time::sleep(*time).await,
             Step::StopOriginal { original, pinned } => self.manager.stop(original, *pinned, self.wait.timeout).await?,
@@ -114,8 +117,19 @@ impl Importer<'_> {
     }
 
     async fn take_port(&self, name: &Name, port: PortSpec) -> Run {
-        // A trial port may have got this number while Swarm had no listener on it.
-        if PortSpec::AUTO.contains(&port.published) {
+        self.close_trial_ports_at(PortRange::of(&port)).await?;
+        self.change_port(TAKE, name, port).await
+    }
+
+    async fn take_range(&self, name: &Name, range: PortRange) -> Run {
+        self.close_trial_ports_at(range).await?;
+        self.change_port(&format!("{TAKE}&last={}", range.last), name, range.port(range.first))
+            .await
+    }
+
+    /// A trial port may have got such a number while Swarm had no listener on it.
+    async fn close_trial_ports_at(&self, place: PortRange) -> Run {
+        if place.numbers().any(|number| PortSpec::AUTO.contains(&number)) {
             let services: Vec<ServiceView> = self.cx.client.get("/v1/services").await?;
             for copy in services
                 .iter()
@@ -125,14 +139,13 @@ impl Importer<'_> {
                     .service
                     .ports
                     .values()
-                    .filter(|own| own.auto && own.spec.meets(&port))
+                    .filter(|own| own.auto && PortRange::of(&own.spec).meets(&place))
                 {
                     self.close_port(&copy.name, trial.asked()).await?;
                 }
             }
         }
-        self.change_port("/v1/publish?take_from=dockerd,docker-proxy", name, port)
-            .await
+        Ok(())
     }
 
     async fn close_port(&self, name: &Name, port: PortSpec) -> Run {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use model::{Name, NodeId, PortSpec};
+use model::{Name, NodeId, PortRange, PortSpec};
 use serde_json::Value;
 
 use super::source::{Original, items, text};
@@ -22,6 +22,7 @@ pub(super) enum Step {
     UpdateService(Value),
     AwaitService(Name),
     TakePort(Name, PortSpec),
+    TakeRange(Name, PortRange),
     CloseTrialPort(Name, PortSpec),
     Drain(Duration),
     /// The only step that changes the swarm.
@@ -47,12 +48,16 @@ impl fmt::Display for Step {
             Step::UpdateService(body) => write!(f, "update service {}", summary(body)),
             Step::AwaitService(name) => write!(f, "wait until {name} is ready"),
             Step::TakePort(name, port) => write!(f, "take port {} for {name}", port.key()),
+            Step::TakeRange(name, range) => write!(f, "take ports {} for {name}", range.key()),
             Step::CloseTrialPort(name, port) => write!(f, "close the trial port of {name}:{}", port.target),
             Step::Drain(time) => write!(f, "leave the swarm {time:?} for its open connections"),
             Step::StopOriginal { original, .. } => write!(f, "STOP {} in the swarm", original.name),
         }
     }
 }
+
+/// Most ports in a summary.
+const MAX_PORTS: usize = 20;
 
 /// `web: nginx:1.27, replicas 3, port auto:80, node.role==worker`
 fn summary(body: &Value) -> String {
@@ -64,11 +69,15 @@ fn summary(body: &Value) -> String {
         None => "job".to_owned(),
     };
     let mut parts = vec![image.unwrap_or_default().to_owned(), mode];
-    for port in items(&body["EndpointSpec"]["Ports"]) {
+    let ports = items(&body["EndpointSpec"]["Ports"]);
+    for port in ports.iter().take(MAX_PORTS) {
         parts.push(match port["PublishedPort"].as_u64() {
             None | Some(0) => format!("port auto:{}", port["TargetPort"]),
             Some(published) => format!("port {published}:{}", port["TargetPort"]),
         });
+    }
+    if ports.len() > MAX_PORTS {
+        parts.push(format!("{} more ports", ports.len() - MAX_PORTS));
     }
     parts.extend(
         items(&task["Placement"]["Constraints"])

@@ -29,6 +29,7 @@ impl Files {
             &Options {
                 variables,
                 skip_interpolation,
+                keep_port_addresses: true,
             },
         )
         .map_err(refused)

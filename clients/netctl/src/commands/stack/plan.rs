@@ -1,8 +1,9 @@
 //! Checks a whole stack against the cluster, without changing anything.
 
 use model::{
-    ApiError, Code, Name, PortSpec, PublishMode, ServiceSpec,
+    ApiError, Code, Name, PortRange, ServiceSpec,
     api::{FileKind, PlacementView, Preview, ServiceInfo},
+    spec::PortList,
 };
 use netd_client::Client;
 use netd_compose::Requests;
@@ -57,7 +58,7 @@ impl<'a> Planner<'a> {
             }
             match prune && stack_of(&info.service.spec.labels) == Some(self.stack) {
                 true => plan.pruned.push(info),
-                false => ports.extend(info.service.ports.values().map(|port| (&info.name, port.spec))),
+                false => ports.extend(info.service.published().places().map(|port| (&info.name, port))),
             }
         }
         check_ports(&plan.services, ports)?;
@@ -147,11 +148,9 @@ impl<'a> Planner<'a> {
         Ok(services)
     }
 
-    fn is_held(&self, port: &PortSpec, except: &Name) -> bool {
-        let others = self.cluster.services.iter().filter(|info| info.name != *except);
-        others
-            .flat_map(|info| info.service.ports.values())
-            .any(|held| clash(&held.spec, port))
+    fn is_held(&self, port: &PortRange, except: &Name) -> bool {
+        let mut others = self.cluster.services.iter().filter(|info| info.name != *except);
+        others.any(|info| holds(info, port))
     }
 
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
@@ -161,7 +160,8 @@ impl<'a> Planner<'a> {
         spec.fields
             .literal_aliases
             .retain(|network, _| spec.networks.contains(network));
-        spec.publish.retain(|port| !self.is_held(port, name));
+        spec.publish.retain(|port| !self.is_held(&PortRange::of(port), name));
+        spec.fields.port_ranges.retain(|range| !self.is_held(range, name));
         let run = spec.run_mut();
         for (kind, references, own) in [
             (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
@@ -203,28 +203,27 @@ fn order_by_ports(services: &mut [PlannedService]) -> Run {
 }
 
 fn takes_port_of(taker: &PlannedService, holder: &PlannedService) -> bool {
-    let mut held = holder.stored.iter().flat_map(|info| info.service.ports.values());
-    taker.name != holder.name && held.any(|held| taker.spec.publish.iter().any(|port| clash(&held.spec, port)))
+    let takes = |info: &ServiceInfo| PortList::of(&taker.spec).places().any(|port| holds(info, &port));
+    taker.name != holder.name && holder.stored.is_some_and(takes)
+}
+
+fn holds(info: &ServiceInfo, port: &PortRange) -> bool {
+    info.service.published().places().any(|held| held.clashes(port))
 }
 
 /// `held` lists the ports of the services that the plan leaves alone.
-fn check_ports<'a>(services: &'a [PlannedService], mut held: Vec<(&'a Name, PortSpec)>) -> Run {
+fn check_ports<'a>(services: &'a [PlannedService], mut held: Vec<(&'a Name, PortRange)>) -> Run {
     for PlannedService { name, spec, .. } in services {
-        for port in &spec.publish {
-            if let Some((holder, _)) = held.iter().find(|(_, other)| clash(other, port)) {
+        for port in PortList::of(spec).places().filter(|port| port.first != 0) {
+            if let Some((holder, other)) = held.iter().find(|(_, other)| other.clashes(&port)) {
                 let message = format!(
                     "service {name}: port '{}' is already in use by service '{holder}'",
-                    port.published
+                    port.within(other).first
                 );
                 return Err(ApiError::new(Code::Conflict, message, "publish another port"));
             }
-            held.push((name, *port));
+            held.push((name, port));
         }
     }
     Ok(())
-}
-
-/// Placement keeps two ports in host mode apart.
-fn clash(a: &PortSpec, b: &PortSpec) -> bool {
-    !a.is_auto() && a.meets(b) && [a.mode, b.mode].contains(&PublishMode::Ingress)
 }

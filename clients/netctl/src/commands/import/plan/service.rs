@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::{Name, NodeId, PortSpec, ServiceSpec};
+use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec};
 use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
@@ -30,6 +30,8 @@ pub(super) struct Move<'a> {
     ports: Vec<PortSpec>,
     /// Those of them that Swarm still holds.
     held_ports: Vec<PortSpec>,
+    /// The same for ranges, which get no trial ports.
+    held_ranges: Vec<PortRange>,
     existing: Option<&'a ServiceSpec>,
 }
 
@@ -74,6 +76,7 @@ impl<'a> Move<'a> {
             origin: String::new(),
             ports: spec.publish,
             held_ports: Vec::new(),
+            held_ranges: Vec::new(),
             existing,
         };
         planned.choose_order(inputs);
@@ -84,7 +87,7 @@ impl<'a> Move<'a> {
             netd_swarm::derived_id(&[&planned.body.to_string()])
         );
         if inputs.shares_hosts() {
-            planned.use_trial_ports();
+            planned.use_trial_ports(spec.fields.port_ranges);
         }
         Ok(Some(planned))
     }
@@ -148,18 +151,31 @@ impl<'a> Move<'a> {
     }
 
     /// Replaces the ports that Swarm holds by automatic ones, which show that the copy listens.
-    fn use_trial_ports(&mut self) {
+    fn use_trial_ports(&mut self, mut ranges: Vec<PortRange>) {
+        ranges.retain(|range| !self.existing.is_some_and(|own| own.fields.port_ranges.contains(range)));
+        self.held_ranges = ranges;
         let is_held =
             |port: &&PortSpec| !port.is_auto() && !self.existing.is_some_and(|own| own.publish.contains(port));
         self.held_ports = self.ports.iter().filter(is_held).copied().collect();
         let mut ports: Vec<Value> = Vec::new();
         for mut port in self.original.ports.iter().cloned() {
+            let number = port["PublishedPort"]
+                .as_u64()
+                .and_then(|n| u16::try_from(n).ok())
+                .unwrap_or(0);
+            if self
+                .held_ranges
+                .iter()
+                .any(|held| held.numbers().contains(&number) && port["Protocol"] == held.proto.to_string())
+            {
+                continue;
+            }
             let is_this =
                 |held: &PortSpec| port["PublishedPort"] == held.published && port["Protocol"] == held.proto.to_string();
             if self.held_ports.iter().any(is_this) {
                 port["PublishedPort"] = 0.into();
             }
-            if !ports.contains(&port) {
+            if port["PublishedPort"] != 0 || !ports.contains(&port) {
                 ports.push(port);
             }
         }
@@ -176,7 +192,7 @@ impl<'a> Move<'a> {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.has_taken_over() && self.held_ports.is_empty() && self.close_trial_ports().next().is_none()
+        self.has_taken_over() && self.take_ports().next().is_none() && self.close_trial_ports().next().is_none()
     }
 
     /// Makes the copy without tasks, so that netd can refuse it before the original stops.
@@ -216,6 +232,11 @@ impl<'a> Move<'a> {
         self.held_ports
             .iter()
             .map(|port| Step::TakePort(self.name.clone(), *port))
+            .chain(
+                self.held_ranges
+                    .iter()
+                    .map(|range| Step::TakeRange(self.name.clone(), *range)),
+            )
     }
 
     pub(super) fn close_trial_ports(&self) -> impl Iterator<Item = Step> {

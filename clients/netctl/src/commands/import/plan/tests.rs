@@ -72,6 +72,10 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
             view.service.spec.publish.retain(|own| own != port);
             view.service.spec.publish.extend((!port.is_auto()).then_some(port));
         }
+        Step::TakeRange(name, range) => {
+            let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
+            view.service.spec.fields.port_ranges.push(*range);
+        }
         Step::StopOriginal { original, .. } => {
             let stopped =
                 json!({"ID": original.id, "Spec": original.stopped_spec(), "Endpoint": {"Ports": original.ports}});
@@ -148,4 +152,19 @@ fn a_foreign_service_of_the_same_name_stays() {
         matches!(about_web[..], [line] if line.contains("is no copy")),
         "{plan:?}"
     );
+}
+
+#[test]
+fn a_wide_range_moves_in_one_step() {
+    let mut swarm = shop();
+    let mut cluster = same_hosts();
+    let port = |n: u16| json!({"Protocol": "udp", "PublishedPort": n, "TargetPort": n, "PublishMode": "ingress"});
+    swarm.services[0].ports.extend((10_000..=12_000).map(port));
+    let plan = lines(&swarm, &cluster, &hand_over());
+    assert_eq!(plan[3], "create service web: shop:1, replicas 1, port auto:80");
+    assert_eq!(plan[9], "take ports 10000-12000/udp for web");
+    for step in Plan::new(&swarm, &cluster, &hand_over()).unwrap().steps {
+        apply(&step, &mut swarm, &mut cluster);
+    }
+    assert_eq!(lines(&swarm, &cluster, &hand_over()), [""; 0]);
 }

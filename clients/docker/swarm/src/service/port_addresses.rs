@@ -1,0 +1,121 @@
+//! The label that keeps published ports on one address. Swarm's specification has no field for that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{PortSpec, Proto, PublishAddress, ServiceSpec, spec::PortList};
+
+use crate::{Error, Result};
+
+/// `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
+const LABEL: &str = "netd.publish.address";
+/// Bounds what the label expands to: every port of three protocols on two addresses.
+const MAX_PORTS: usize = 6 << 16;
+
+/// The published number and the protocol, and the target of an automatic port.
+type Identity = (u16, Proto, Option<u16>);
+
+fn identity(port: &PortSpec) -> Identity {
+    (port.published, port.proto, port.is_auto().then_some(port.target))
+}
+
+#[derive(Default)]
+struct Addresses {
+    by_port: BTreeMap<Identity, BTreeSet<PublishAddress>>,
+    others: BTreeSet<PublishAddress>,
+}
+
+impl Addresses {
+    fn read(spec: &ServiceSpec) -> Result<Addresses> {
+        let mut out = Addresses::default();
+        let mut count = 0;
+        let label = spec.labels.get(LABEL).map_or("", String::as_str);
+        let entries = label.split(|c: char| c.is_whitespace() || ",\"'".contains(c));
+        for entry in entries.filter(|entry| !entry.is_empty()) {
+            if let Ok(ip) = entry.trim_matches(['[', ']']).parse() {
+                out.others.insert(PublishAddress::address(ip).map_err(refusal)?);
+                count += PortList::of(spec).expanded().count();
+            } else {
+                for port in entry.parse::<PortList>().map_err(refusal)?.expanded() {
+                    if port.on == PublishAddress::All {
+                        return Err(refusal(format!("{entry} has no address; write 127.0.0.1:{entry}")));
+                    }
+                    out.by_port.entry(identity(&port)).or_default().insert(port.on);
+                    count += 1;
+                }
+            }
+            if count > MAX_PORTS {
+                return Err(refusal(format!(
+                    "it names more than {MAX_PORTS} ports; use fewer addresses"
+                )));
+            }
+        }
+        Ok(out)
+    }
+
+    fn of(&self, port: &PortSpec) -> &BTreeSet<PublishAddress> {
+        self.by_port.get(&identity(port)).unwrap_or(&self.others)
+    }
+}
+
+fn refusal(why: impl std::fmt::Display) -> Error {
+    Error::invalid_argument(format!("the label {LABEL}: {why}"))
+}
+
+/// Binds the ports that the label names, and opens those that only the label of `stored` named.
+pub(super) fn apply(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+    let label = spec.labels.get(LABEL);
+    let old_label = stored.and_then(|stored| stored.labels.get(LABEL));
+    // A service on the host's network publishes nothing.
+    if label.or(old_label).is_none() || spec.run().host_network {
+        return Ok(());
+    }
+    let list = PortList::of(spec);
+    let wanted = Addresses::read(spec)?;
+    // With a mistyped number, the real port would be open to everybody.
+    if label != old_label || stored.is_none_or(|stored| PortList::of(stored) != list) {
+        let published: BTreeSet<Identity> = list.expanded().map(|port| identity(&port)).collect();
+        if let Some((number, proto, target)) = wanted.by_port.keys().find(|port| !published.contains(port)) {
+            let port = PortSpec::new(*number, target.unwrap_or(*number), *proto);
+            return Err(refusal(format!(
+                "the service does not publish {port}; correct the label, or publish that port"
+            )));
+        }
+    }
+    let before = stored
+        .and_then(|stored| Addresses::read(stored).ok())
+        .unwrap_or_default();
+    let mut ports = Vec::new();
+    for port in list.expanded() {
+        if !wanted.of(&port).is_empty() {
+            ports.extend(wanted.of(&port).iter().map(|on| PortSpec { on: *on, ..port }));
+        } else if before.of(&port).contains(&port.on) {
+            ports.push(PortSpec {
+                on: PublishAddress::All,
+                ..port
+            });
+        } else {
+            ports.push(port);
+        }
+    }
+    let mut seen = BTreeSet::new();
+    ports.retain(|port| seen.insert(*port));
+    PortList::from(ports).store(spec);
+    Ok(())
+}
+
+/// A warning if a port has left the label. `docker stack deploy` drops the one that `netctl stack deploy` has added.
+pub(super) fn opened(stored: &ServiceSpec, spec: &ServiceSpec) -> Option<String> {
+    let before = Addresses::read(stored).ok()?;
+    let port = PortList::of(spec)
+        .expanded()
+        .find(|port| port.on == PublishAddress::All && !before.of(port).is_empty())?;
+    Some(format!(
+        "the port {port} is now open on all addresses; to undo that, set the label {LABEL}={}",
+        stored.labels.get(LABEL)?
+    ))
+}
+
+pub(super) fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
+    let is_misplaced = spec.run().container_labels.contains_key(LABEL);
+    is_misplaced.then(|| format!("the label {LABEL} has no effect on a container; move it to deploy.labels"))
+}
