@@ -8,7 +8,7 @@ use lab::{Host, eventually};
 use tests::{SERVICE, address_kept, create_app_network, create_web, in_cluster, inspect_service, tally};
 
 /// Checks that a client's connections are refused.
-fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
+pub(crate) fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
     // The client's kernel reports an ICMPv6 refusal only after one retransmission, a second later.
     let seen = tally(client, None, &format!("--to {to} -n 3 --timeout-ms 2500"))?;
     let by_filter = std::env::var_os("NETD_LAB_HOST").is_some() && seen.failed.contains_key("unreachable");

@@ -1,0 +1,66 @@
+//! A stack with a port on loopback and a wide range, deployed by both commands.
+
+use std::{fs, time::Duration};
+
+use anyhow::ensure;
+use lab::eventually;
+use tests::{
+    docker_api::{self, docker},
+    in_lab, inspect_service,
+};
+
+use crate::published_ports::refused;
+
+const FILE: &str = "
+version: '3.8'
+services:
+  db:
+    image: listener:1
+    entrypoint: httpd -f -p 12000
+    ports: ['127.0.0.1:5432:12000', '9000-12000:9000-12000']
+";
+
+#[test]
+fn a_stack_keeps_its_address_and_its_range() {
+    in_lab("stack-ports", 1, |lab| {
+        docker_api::form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let client = lab.client()?;
+        n1.import_image("listener:1", &[], &[])?;
+        let file = lab.folder().join("shop.yml").display().to_string();
+        let deploy = format!("stack deploy --resolve-image never -c {file} shop");
+        let has = |ports: [&str; 2]| {
+            let published = inspect_service(n1, "shop_db")?.service.published().texts();
+            ensure!(published == ports, "{published:?}");
+            Ok(())
+        };
+        let private = ["127.0.0.1:5432:12000/tcp", "9000-12000/tcp"];
+
+        fs::write(&file, FILE)?;
+        n1.netctl(&deploy)?.ok()?;
+        has(private)?;
+        for (host, to) in [(n1, "127.0.0.1:5432".to_owned()), (client, n1.at(12_000))] {
+            eventually(&to, Duration::from_secs(60), || {
+                Ok(host.sh(&format!("curl -sm 5 http://{to}/"))?.success())
+            })?;
+        }
+        refused(client, &n1.at(5432))?;
+        let listed = docker(n1, "service ls")?.ok()?.stdout;
+        ensure!(listed.contains("*:9000-12000->9000-12000/tcp"), "{listed}");
+        let said = docker(n1, "service create -d --no-resolve-image -p 10000:80 listener:1")?.all();
+        ensure!(
+            said.contains("port '10000' is already in use by service 'shop_db'"),
+            "{said}"
+        );
+
+        let said = docker(n1, &deploy)?.ok()?.all();
+        ensure!(said.contains("5432:12000/tcp is now open on all addresses"), "{said}");
+        has(["5432:12000/tcp", "9000-12000/tcp"])?;
+        fs::write(
+            &file,
+            format!("{FILE}    deploy: {{labels: ['netd.publish.address=127.0.0.1:5432']}}"),
+        )?;
+        docker(n1, &deploy)?.ok()?;
+        has(private)
+    });
+}
