@@ -107,6 +107,8 @@ pub struct OverlayEndpoint {
     pub backend: bool,
     /// Another program adds interfaces and routes to the namespace too. Its default route wins.
     pub shared: bool,
+    /// Its IPv4 default route names the host's address, since programs for Docker look for their host there.
+    pub via_host: bool,
 }
 
 impl OverlayEndpoint {

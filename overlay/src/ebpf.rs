@@ -86,7 +86,7 @@ pub(crate) fn tasks(
     }
     for (path, mut endpoints) in by_task {
         // Clients name networks in any order, and one ordinary network must give a way out.
-        endpoints.sort_by_key(|(_, ep, network)| (network.internal, ep.interface.len(), &ep.interface));
+        endpoints.sort_by_key(|(_, ep, network)| (network.internal, !ep.via_host, ep.interface.len(), &ep.interface));
         let first = |v4: bool| {
             let mut able = endpoints.iter().map(|(_, ep, _)| *ep);
             able.find(|ep| ep.addresses().any(|a| a.is_ipv4() == v4))
@@ -273,7 +273,18 @@ fn task_side(
         space
             .addresses
             .extend(IpNet::new(address, length).map(|net| (name.clone(), net)));
-        let gateway = names::gateway(address);
+        let default = if address.is_ipv4() { ways.v4 } else { ways.v6 };
+        let via_host = ep.via_host && address.is_ipv4() && default == Some(ep.vni) && !network.internal;
+        let host = node.own4.filter(|_| via_host).map(IpAddr::V4);
+        if let Some(host) = host {
+            // VPN clients add routes through the gateway, which the kernel accepts only if it is on the link.
+            let key = RouteKey {
+                table: MAIN,
+                to: host.into(),
+            };
+            space.routes.insert(key, Route::unicast(name, None, Some(address)));
+        }
+        let gateway = host.unwrap_or(names::gateway(address));
         space.neighbours.insert((name.clone(), gateway), node.mac);
         let mut route = |table, to| {
             let route = Route {
@@ -283,7 +294,6 @@ fn task_side(
             space.routes.insert(RouteKey { table, to }, route);
         };
         let everything = default_of(address);
-        let default = if address.is_ipv4() { ways.v4 } else { ways.v6 };
         if default == Some(ep.vni) {
             route(MAIN, everything);
         }

@@ -159,6 +159,7 @@ impl World {
                 extra: Default::default(),
                 backend: true,
                 shared: false,
+                via_host: false,
             };
             d.endpoints.insert(id.parse().unwrap(), ep);
         }

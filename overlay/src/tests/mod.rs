@@ -79,5 +79,6 @@ pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> Overlay
         extra: Default::default(),
         backend: true,
         shared: false,
+        via_host: false,
     }
 }

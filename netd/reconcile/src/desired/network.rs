@@ -88,6 +88,7 @@ pub fn desired_overlay(
             extra: BTreeSet::new(),
             backend: e.service.is_some(),
             shared: e.docker,
+            via_host: e.follows_swarm && !e.docker,
         };
         Some((id.clone(), wanted))
     });

@@ -179,6 +179,7 @@ impl Cluster {
                 extra: Default::default(),
                 backend: true,
                 shared: false,
+                via_host: false,
             };
             (format!("{task}.{net}").parse().unwrap(), ep)
         });
