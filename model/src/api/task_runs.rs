@@ -79,6 +79,7 @@ impl TaskIds {
 
     /// A slot as Swarm counts it: from 0 in a job, and always 0 in a global service.
     pub fn swarm_slot(spec: &ServiceSpec, slot: u32) -> u32 {
+        let slot = crate::intent::SlotSet::stands_for(slot).unwrap_or(slot);
         match spec.mode {
             Mode::Global => 0,
             Mode::Replicated => slot.saturating_sub(u32::from(spec.job.is_some())),

@@ -42,6 +42,13 @@ impl SlotSet {
     pub const HIGHEST: u32 = 2_000_000_000;
     /// Most slots in a set. A start-first update doubles the slots of the largest service; the other half is reserve.
     pub const MOST: u32 = 4 * ServiceSpec::MAX_REPLICAS;
+    /// In a start-first update, the slot `STAND_INS + n` runs with the identity of a replicated service's slot `n`.
+    pub const STAND_INS: u32 = 500_000_000;
+
+    /// The slot that `slot` is the stand-in of.
+    pub fn stands_for(slot: u32) -> Option<u32> {
+        slot.checked_sub(Self::STAND_INS).filter(|own| *own < Self::STAND_INS)
+    }
 
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.iter().flat_map(|(a, b)| *a..=*b)

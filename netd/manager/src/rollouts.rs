@@ -78,6 +78,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
                 name,
                 served.entry(name.clone()).or_default(),
             );
+            rollouts.differs_by_slot = cluster::rollout::differs_by_slot(&intent, &service.spec);
             let step = rollouts.step(now, name, service, &slot_nodes);
             due = [due, step.next].into_iter().flatten().min();
             for command in step.commands {

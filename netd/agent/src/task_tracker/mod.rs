@@ -255,7 +255,7 @@ impl TaskTracker {
             let rollout = service.rollout.as_ref()?;
             let nth = rollout.surge.iter().position(|extra| extra == slot)?;
             let pending = cluster::placement::slots::all(rollout.pending.iter().map(|group| &group.slots));
-            pending.iter().take(nth + 1).last()
+            model::intent::SlotSet::stands_for(slot).or_else(|| pending.iter().take(nth + 1).last())
         });
         Ok(())
     }

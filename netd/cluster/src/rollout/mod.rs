@@ -10,6 +10,7 @@
 
 mod plan;
 mod slot_watch;
+mod stand_ins;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use model::{
 
 use crate::{job, state::Command};
 use slot_watch::{PreviousTask, SlotWatch, patience};
+pub use stand_ins::differs_by_slot;
 
 /// Time for a new task to become ready, on top of the service's drain, stop and start periods. After that it has
 /// failed.
@@ -92,6 +94,8 @@ pub struct Rollouts {
     services: BTreeMap<Name, RolloutMemory>,
     /// See [`crate::moves::always_start_first`].
     pub always_start_first: bool,
+    /// Set it before each step: [`differs_by_slot`] for that service.
+    pub differs_by_slot: bool,
 }
 
 /// The leader's observations of one rollout.
@@ -117,6 +121,9 @@ struct RolloutMemory {
     /// Whether surge slots were requested. `no_room` records that they did not fit.
     asked: bool,
     no_room: bool,
+    differs_by_slot: bool,
+    /// The slots whose stand-ins the last step has requested.
+    asked_stand_ins: BTreeSet<u32>,
 }
 
 impl Rollouts {
@@ -155,6 +162,8 @@ impl Rollouts {
                 ..RolloutMemory::default()
             };
         }
+        // Release 0.2 knows no stand-ins.
+        memory.differs_by_slot = self.differs_by_slot && !self.always_start_first;
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         // Such a move waits for its batch, so the batch must not wait for the move.
         slots.iter_mut().for_each(|slot| slot.leaving &= !stops_first);

@@ -8,7 +8,7 @@ use model::{
     spec::{FailureAction, Mode, Monitor, Order, RollingUpdate},
 };
 
-use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::patience};
+use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::patience, stand_ins};
 use crate::{
     fault_injection::{self, Mutant},
     placement::slots::union,
@@ -89,19 +89,21 @@ pub(super) fn plan(
     };
     // Stack files monitor for minutes, and expect no extra task meanwhile.
     let only_monitors = service.spec.monitor_overlaps && failed == 0 && main().all(|s| !s.pending && s.settled);
-    let surge = match only_monitors {
-        true => SlotSet::default(),
-        false => surge(memory, service, rules, slots, at_once),
-    };
-    let mut batch = Vec::new();
-    if waiting == 0 || fault_injection::on(Mutant::RollAll) {
-        let due = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
-        if memory.began && now < due {
-            step.next = Some(step.next.map_or(due, |at| at.min(due)));
-        } else {
-            batch = next_batch(slots, rules, memory.no_room, at_once);
-        }
+    let mut is_due = waiting == 0 || fault_injection::on(Mutant::RollAll);
+    let due = memory.idle_since.unwrap_or(now) + Duration::from_millis(rules.delay_ms);
+    if is_due && memory.began && now < due {
+        step.next = Some(step.next.map_or(due, |at| at.min(due)));
+        is_due = false;
     }
+    let (batch, surge) = if only_monitors {
+        (Vec::new(), SlotSet::default())
+    } else if memory.differs_by_slot && rules.order == Order::StartFirst {
+        stand_ins::advance(memory, slots, at_once, is_due)
+    } else {
+        let surge = surge(memory, service, rules, slots, at_once);
+        let batch = is_due.then(|| next_batch(slots, rules, memory.no_room, at_once));
+        (batch.unwrap_or_default(), surge)
+    };
     if !batch.is_empty() || surge != rollout.surge {
         memory.began |= !batch.is_empty();
         step.commands.push(Command::Advance {
@@ -200,6 +202,7 @@ fn surge(
             let used = slots
                 .iter()
                 .map(|s| s.slot)
+                .filter(|slot| SlotSet::stands_for(*slot).is_none())
                 .max()
                 .unwrap_or(0)
                 .max(service.spec.replicas);

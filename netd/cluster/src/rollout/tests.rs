@@ -64,6 +64,38 @@ fn slots_are_replaced_some_at_a_time() {
 }
 
 #[test]
+fn stand_ins_keep_every_slot_served_and_add_none() {
+    for (command, parallelism, end) in [("b", 1, "b"), ("b", 2, "b"), ("b", 0, "b"), ("broken", 1, "a")] {
+        let rule = rules(parallelism, Order::StartFirst, FailureAction::Rollback);
+        let mut w = World::new(3, with("a", 3, rule.clone()));
+        w.differs_by_slot = true;
+        w.run(5_000);
+        w.replace(with(command, 3, rule));
+        for _ in 0..600 {
+            w.run(100);
+            assert_eq!(w.identities(), [1, 2, 3].into(), "{command} {parallelism}");
+        }
+        assert_eq!((w.running(end), w.slot_nodes()), (3, 3));
+    }
+}
+
+#[test]
+fn a_slot_without_room_for_its_stand_in_stops_first() {
+    let [old, new] = ["a", "b"].map(|command| {
+        let mut spec = with(command, 3, rules(1, Order::StartFirst, FailureAction::Pause));
+        spec.placement = serde_json::from_str(r#"{"max_per_node":1}"#).unwrap();
+        spec
+    });
+    let mut w = World::new(3, old);
+    w.differs_by_slot = true;
+    w.run(5_000);
+    w.replace(new);
+    w.least = 2;
+    w.finish(60_000);
+    assert_eq!(w.running("b"), 3);
+}
+
+#[test]
 fn what_is_changed_around_the_tasks_replaces_none() {
     let rules = rules(1, Order::StopFirst, FailureAction::Pause);
     let mut w = World::new(3, with("a", 3, rules.clone()));
@@ -434,19 +466,21 @@ fn order() -> impl Strategy<Value = Order> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     /// Without deaths or scaling, no update, rollback or drain takes more tasks out of service than allowed.
     #[test]
     fn as_many_are_ready_as_was_promised(
         seed in any::<u64>(),
         replicas in 1..8u32,
+        differs_by_slot in any::<bool>(),
         parallelism in 1..4u32,
         order in order(),
         events in prop::collection::vec((0..6_000u64, event()), 0..6),
     ) {
         let rule = rules(parallelism, order, FailureAction::Pause);
         let mut w = World::seeded(4, with("a", replicas, rule.clone()), seed);
+        w.differs_by_slot = differs_by_slot;
         w.run(5_000);
         w.replace(with("b", replicas, rule.clone()));
         w.least = match order {
@@ -475,11 +509,13 @@ proptest! {
     fn it_ends_whatever_happens(
         seed in any::<u64>(),
         parallelism in 0..4u32,
+        differs_by_slot in any::<bool>(),
         order in order(),
         events in prop::collection::vec((0..4_000u64, event()), 0..12),
     ) {
         let rule = rules(parallelism, order, FailureAction::Continue);
         let mut w = World::seeded(4, with("a", 4, rule.clone()), seed);
+        w.differs_by_slot = differs_by_slot;
         w.run(5_000);
         for (wait, e) in events {
             w.run(wait);
@@ -502,6 +538,7 @@ proptest! {
             w.activate(n);
         }
         w.finish(400_000);
+        prop_assert_eq!(w.identities().len() as u32, w.slot_nodes());
         let replicas = w.service().spec.replicas;
         prop_assert_eq!(w.slot_nodes(), replicas);
         let command = w.service().spec.command[0].clone();

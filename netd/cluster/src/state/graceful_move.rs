@@ -63,9 +63,14 @@ pub(super) fn promote(placed: &mut Placed, extra: &mut Placed, replicas: u32) {
     if has >= replicas || extra.is_empty() {
         return;
     }
-    let mut spare = all(extra.values());
+    let mut spare = promotable(&all(extra.values()));
     let grown = take_lowest(&mut spare, replicas - has);
     join(placed, take(extra, &grown));
+}
+
+/// A stand-in never becomes a regular slot: two slots would have one identity.
+pub(super) fn promotable(surge: &SlotSet) -> SlotSet {
+    minus(surge, &SlotSet(vec![(SlotSet::STAND_INS, 2 * SlotSet::STAND_INS - 1)]))
 }
 
 /// Adds a placement to another.

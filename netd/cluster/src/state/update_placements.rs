@@ -207,7 +207,9 @@ impl State {
         let others = slots::minus(&slots::minus(&slots::all(before.values()), &surge), &dropped);
         let others = slots::union(&others, &self.ended_slots(name));
         if service.spec.mode == Mode::Replicated {
-            slots::take_lowest(&mut dropped, service.spec.replicas.saturating_sub(others.len()));
+            let missing = service.spec.replicas.saturating_sub(others.len());
+            let kept = slots::take_lowest(&mut graceful_move::promotable(&dropped), missing);
+            dropped = slots::minus(&dropped, &kept);
         }
         let mut placed = (*before).clone();
         graceful_move::take(&mut placed, &dropped);

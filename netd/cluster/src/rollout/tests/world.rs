@@ -64,6 +64,7 @@ pub(super) struct World {
     pub(super) cursed: Option<u32>,
     /// Failing commands now succeed.
     pub(super) healed: bool,
+    pub(super) differs_by_slot: bool,
 }
 
 /// A service's spec that runs `command`.
@@ -93,6 +94,7 @@ impl World {
             fewest: u32::MAX,
             cursed: None,
             healed: false,
+            differs_by_slot: false,
         };
         let node = |n: u8| NewNode {
             hostname: format!("host{n}"),
@@ -204,6 +206,14 @@ impl World {
         slots.len() as u32
     }
 
+    /// The values of `.Task.Slot` among the ready tasks.
+    pub(super) fn identities(&self) -> BTreeSet<u32> {
+        let ready = self.tasks.iter().filter(|(_, t)| t.state == Life::Ready);
+        ready
+            .map(|((_, slot), _)| model::intent::SlotSet::stands_for(*slot).unwrap_or(*slot))
+            .collect()
+    }
+
     /// Processes that are ready and run `command`.
     pub(super) fn tasks_of(&self, command: &str) -> BTreeSet<u64> {
         let ready = self.tasks.values();
@@ -266,6 +276,7 @@ impl World {
     fn tick(&mut self) {
         self.now += STEP;
         self.nodes();
+        self.leader.differs_by_slot = self.differs_by_slot;
         self.lead();
         self.check();
     }
