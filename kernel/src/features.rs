@@ -9,7 +9,7 @@ use overlay::Filter;
 use crate::{
     bpf::probe,
     fabric::{self, Lack},
-    firewall::{NatBypass, ebpf_table},
+    firewall::{NatBypass, dns_port, ebpf_table},
     ipvs::Ipvs,
     netns::{self, NetnsError},
     rtnl::{
@@ -45,17 +45,23 @@ pub fn lacks(datapath: Datapath) -> Result<Vec<Lack>, NetnsError> {
     Ok(lacks)
 }
 
-/// Features of Linux 5.12 that only some tasks need, each with its use.
+/// Features that only some tasks need, each with its use.
 pub fn lacks_for_tasks() -> Result<Vec<&'static str>, NetnsError> {
     let anywhere = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53);
     let owns_tables = netns::run_in_new(|| NatBypass::open(anywhere, Ipv4Addr::UNSPECIFIED).is_ok())?;
+    let diverts = netns::run_in_new(|| dns_port::divert(Ipv4Addr::LOCALHOST).is_ok())?;
+    let lacks_nft = || netns::run_in_new(|| ebpf_table::set(&Filter::default()).is_err());
     // SAFETY: the kernel refuses the size 0 before it follows a pointer.
     let sets_mounts = Errno::result(unsafe { libc::syscall(libc::SYS_mount_setattr, -1, 0usize, 0, 0usize, 0usize) });
     let trials = [
         // A kernel without nf_tables is no old one.
         (
             "tables of nf_tables with an owner, for names in containers of `docker run`",
-            owns_tables || netns::run_in_new(|| ebpf_table::set(&Filter::default()).is_err())?,
+            owns_tables || lacks_nft()?,
+        ),
+        (
+            "the module nft_socket (CONFIG_NFT_SOCKET), for tasks that listen on 0.0.0.0:53",
+            diverts || lacks_nft()?,
         ),
         (
             "mount_setattr, for the mounts of processes",

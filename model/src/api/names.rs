@@ -21,7 +21,7 @@ pub struct NamesStatus {
     pub kernel_answers: u64,
     /// Queries that reached netd since it started.
     pub daemon_queries: u64,
-    /// Why the kernel does not answer in every namespace.
+    /// Why the kernel does not answer in every namespace, or else why tasks cannot bind port 53.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Address and port on which netd answers processes of the host.

@@ -61,7 +61,7 @@ enum State {
     Loaded(Box<Loaded>),
     /// The kernel holds nothing, for this reason.
     Unavailable(String),
-    /// The same after a failed write, which needs attention.
+    /// The same after a failed write or a refusal of the verifier, which needs attention.
     Failed(String),
 }
 
@@ -236,7 +236,10 @@ impl KernelNames {
             tracing::info!("netd answers all names itself: {error}");
         }
         let reason = match error {
-            BpfError::Program { .. } => "the kernel refused the program; netd's log has the details".to_owned(),
+            BpfError::Program { .. } => {
+                let reason = "its verifier refused netd's program; hint: report that with netd's log, and set dns.kernel = \"off\"";
+                return self.withdraw(State::Failed(reason.to_owned()));
+            }
             BpfError::Missing { .. } => error.to_string(),
             _ => {
                 self.retry_at = Some(Instant::now() + RETRY);
@@ -276,5 +279,22 @@ fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Namespace)>) {
         if let Err(e) = names::detach(&namespace.netns) {
             tracing::debug!(netns = %namespace.path.display(), "cannot detach the DNS program: {}", chain(&e));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_program_is_a_problem() {
+        let mut names = KernelNames::new(&Config::default(), watch::Sender::default().subscribe());
+        names.pins = std::env::temp_dir().join(format!("netd-no-pins-{}", std::process::id()));
+        names.refreshed_file = names.pins.join("refreshed");
+        names.load_failed(&BpfError::Program {
+            program: "names",
+            reason: "invalid access".into(),
+        });
+        assert!(names.problem().unwrap().contains("verifier refused"));
     }
 }

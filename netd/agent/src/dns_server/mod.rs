@@ -254,13 +254,14 @@ impl DnsServer {
 
     /// Where names are answered.
     pub async fn status(&self) -> NamesStatus {
-        let kernel = self.with_kernel(|names| names.status()).await;
+        let kernel = self.with_kernel(|names| names.status()).await.unwrap_or_default();
         let (stats, host) = (self.stats(), self.host_listener.borrow().clone());
         NamesStatus {
             namespaces: stats.namespaces,
             daemon_queries: stats.udp + stats.tcp,
             host_listener: host.and_then(Result::ok).map(Into::into),
-            ..kernel.unwrap_or_default()
+            reason: kernel.reason.or_else(port_diversion::refusal),
+            ..kernel
         }
     }
 

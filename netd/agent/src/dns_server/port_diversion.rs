@@ -3,7 +3,7 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddrV4},
-    sync::{Arc, Once},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -17,6 +17,13 @@ use super::serve::Sockets;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
 const CHECKS_APART: Duration = Duration::from_secs(4);
+
+/// Why the kernel refuses the rules. That holds for all namespaces.
+static REFUSAL: OnceLock<String> = OnceLock::new();
+
+pub(super) fn refusal() -> Option<String> {
+    REFUSAL.get().cloned()
+}
 
 /// The rules that lead port 53 to a listener.
 #[derive(Clone)]
@@ -57,8 +64,10 @@ pub(super) fn open(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Sockets>
                 return Ok(sockets);
             }
             Err(e) => {
-                static WARNING: Once = Once::new();
-                WARNING.call_once(|| tracing::warn!("tasks cannot bind 0.0.0.0:53 on this node: {}", chain(&e)));
+                let why = format!("tasks cannot bind 0.0.0.0:53 on this node: {}", chain(&e));
+                if REFUSAL.set(why.clone()).is_ok() {
+                    tracing::warn!("{why}");
+                }
             }
         }
     }
