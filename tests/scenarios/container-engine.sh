@@ -20,5 +20,5 @@ running "$NAME-remote"
 explained() { docker service logs "$NAME-remote" 2>&1 | grep -c 'does not support reading'; }
 [ "$ORCHESTRATOR" = swarm ] || wait_for is 1 explained
 # A copy that went on trying would have repeated itself by now.
-sleep 2
+overtake n1
 echo "notes that the log cannot be read: $(explained)"

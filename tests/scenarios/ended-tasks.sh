@@ -30,7 +30,7 @@ docker node update --availability drain n2 >/dev/null
 wait_for is n1 node_of witness
 running witness
 docker node update --availability active n2 >/dev/null
-sleep 1
+overtake n2
 runs drained
 echo "listed: $(states seed | xargs), $(states failure | xargs)"
 

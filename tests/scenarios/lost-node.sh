@@ -14,5 +14,5 @@ running witness
 docker node update --availability active n1 >/dev/null
 crash n2
 wait_for is 2 lines witness
-sleep 1
+overtake n1
 echo "seed=$(lines seed) once=$(lines once)"

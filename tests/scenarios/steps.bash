@@ -76,3 +76,11 @@ outcome() {
     shift
     if "$@" >&2; then echo "$what: yes"; else echo "$what: no"; fi
 }
+
+# A task that was wrongly started before this step is ahead of the two runs that it waits for.
+overtake() {
+    create "$NAME-later" --constraint "node.hostname==$1" --mount "type=bind,src=$DIR,dst=/d" --restart-delay 500ms \
+        "$IMAGE" sh -c "echo >>/d/later-$1"
+    wait_for awk 'END {exit NR < 2}' "$DIR/later-$1"
+    docker service rm "$NAME-later" >/dev/null
+}

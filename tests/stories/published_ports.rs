@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
-use tests::{SERVICE, address_kept, create_app_network, create_web, in_cluster, inspect_service, tally};
+use tests::{
+    SERVICE, address_kept, create_app_network, create_web, in_cluster, inspect_service, managers::http, tally,
+};
 
 /// Checks that a client's connections are refused.
 pub(crate) fn refused(client: &Host, to: &str) -> anyhow::Result<()> {
@@ -74,8 +76,36 @@ fn chosen_by_the_log_and_kept() {
             let range = ports.iter().filter(|port| port.target >= 9000);
             ensure!(range.count() == count, "{ports:?}");
         }
-        Ok(())
+        a_new_listener_is_reached_at_once(lab)
     });
+}
+
+/// As passive FTP needs. The backend's netd is down, so no node can have learned of the listener.
+fn a_new_listener_is_reached_at_once(lab: &lab::Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    let client = lab.client()?;
+    let ftp = r#"{"networks":["app"],"ports_optional":true,"attachable":true,"replicas":0,
+        "publish":[{"published":21,"target":80},{"published":21100,"target":21100}]}"#;
+    let (status, answer) = http(&n1.socket(), "PUT", "/v1/services/ftp", None, ftp)?;
+    ensure!(status == 200, "{answer}");
+    n1.attach("caller", "app", None)?;
+    n2.attach("ftp", "app", Some("ftp"))?;
+    n2.serve_in_netns("ftp", "control", &["lab-tool", "serve", "--port", "80"])?;
+    eventually("the control port to answer", Duration::from_secs(60), || {
+        tests::all_answered(client, None, &format!("--to {} -n 1", n1.at(21))).map(|_| true)
+    })?;
+    let vips = inspect_service(n1, "ftp")?.service.vips;
+    let vip = vips.values().next().context("ftp has no VIP")?.v4;
+    refused(client, &n1.at(21_100))?;
+    n2.kill_netd()?;
+    n2.serve_in_netns("ftp", "data", &["lab-tool", "serve", "--port", "21100"])?;
+    for to in [n1.at(21_100), n1.at_v6(21_100)] {
+        tests::all_answered(client, None, &format!("--to {to} -n 3"))?;
+    }
+    tests::all_answered(n1, Some("caller"), &format!("--to {vip}:21100 -n 3"))?;
+    n2.start_netd()?;
+    Ok(())
 }
 
 #[test]

@@ -122,6 +122,7 @@ fn commands() -> Vec<Command> {
     ]
     .into_iter()
     .chain(job_with_a_secret())
+    .chain(ended_tasks())
     .chain(named_fields())
     .chain([further_subnet()])
     .collect()
@@ -163,6 +164,27 @@ fn job_with_a_secret() -> [Command; 5] {
         }
         .annotated([("c".into(), Some("d".into()))].into()),
         Command::RemoveFile { kind, name: name() },
+    ]
+}
+
+fn ended_tasks() -> [Command; 2] {
+    let name: Name = sure("seed".parse());
+    let spec = r#"{"command":["work"],"replicas":4,"restart":{"condition":"none"}}"#;
+    let on = |node| BTreeMap::from([(NodeId(node), (1..=4).collect())]);
+    [
+        Command::CreateService {
+            name: name.clone(),
+            spec: sure(serde_json::from_str(spec)),
+        },
+        Command::EndTasks {
+            service: name,
+            // The index of the command before.
+            generation: 27,
+            ends: JobEnds {
+                completed: on(1),
+                failed: on(4),
+            },
+        },
     ]
 }
 
