@@ -4,7 +4,7 @@
 //! Only files with the id of a container's run are fetched for each start.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Permissions},
     io::{self, Write},
     os::unix::fs::{MetadataExt, PermissionsExt, fchown},
@@ -45,6 +45,9 @@ const AT_ONCE: usize = 8;
 pub(crate) struct PreparedFiles {
     /// A read-only bind mount for each file.
     pub(crate) mounts: Vec<Mount>,
+    /// The user and the group of each, as the task counts them.
+    #[serde(default)]
+    pub(crate) owners: BTreeMap<PathBuf, (u32, u32)>,
     pub(crate) registry_auth: Option<Payload>,
     /// See [`origin`].
     origin: Value,
@@ -139,12 +142,14 @@ impl SecretFiles {
         let folder = self.folder.canonicalize()?.join(task.id.as_str());
         fs::create_dir(&folder)?;
         let mut mounts = Vec::new();
+        let mut owners = BTreeMap::new();
         for (number, wanted) in fetched.files.into_iter().enumerate() {
             let source = folder.join(number.to_string());
             let mut file = File::create_new(&source)?;
             file.write_all(&wanted.data.0)?;
             fchown(&file, Some(wanted.uid), Some(wanted.gid))?;
             file.set_permissions(Permissions::from_mode(wanted.mode))?;
+            owners.insert(source.clone(), (wanted.uid, wanted.gid));
             mounts.push(Mount {
                 kind: MountKind::Bind,
                 source: source.display().to_string(),
@@ -155,6 +160,7 @@ impl SecretFiles {
         }
         let prepared = PreparedFiles {
             mounts,
+            owners,
             registry_auth: fetched.registry_auth,
             origin: origin(task),
             run,

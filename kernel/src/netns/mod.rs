@@ -4,6 +4,7 @@
 //! the wrong one.
 
 mod process;
+mod user_owned;
 
 use std::{
     fs, io,
@@ -18,6 +19,7 @@ use nix::{
 };
 
 pub use process::{Process, ProcessError, Spawn, boot_id, open_many};
+pub use user_owned::create_user_owned;
 
 use crate::rtnl::{
     NetlinkError, Rtnl, RtnlError,

@@ -3,18 +3,32 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::spec::DriverOptions;
+
 /// The part of a network that each node's Docker has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DockerNetwork {
-    /// `meta.id` of netd's network. Docker's network has it in the label `netd.twin`.
+    /// `meta.id` of netd's network. Docker's network has it in the label `netd.twin`. Empty for Docker's own `bridge`.
     pub id: String,
     /// Body (JSON) of Docker's `POST /networks/create`, without that label.
     pub request: String,
+    /// Driver options of the container.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub options: DriverOptions,
 }
 
 impl DockerNetwork {
     pub const LABEL: &str = "netd.twin";
+
+    /// The network `bridge`, which every engine has.
+    pub fn default_bridge(options: DriverOptions) -> DockerNetwork {
+        DockerNetwork {
+            id: String::new(),
+            request: json!({"Name": "bridge"}).to_string(),
+            options,
+        }
+    }
 
     fn parsed(&self) -> Value {
         Value::Object(serde_json::from_str(&self.request).unwrap_or_default())

@@ -8,7 +8,7 @@ use super::{DockerNetwork, GenericResource, TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
-use crate::spec::{DockerHealth, Health, Limits, PortSpec, Resources, Restart, RunSpec};
+use crate::spec::{BindOptions, DockerHealth, DriverOptions, Health, Limits, PortSpec, Resources, Restart, RunSpec};
 
 /// Most tasks in an answer to `GET /v1/tasks`.
 pub const MAX_TASKS: usize = 10_000;
@@ -323,6 +323,10 @@ pub struct TaskDetails {
     pub gateway_hosts: BTreeSet<String>,
     /// Reserved generic resources by kind. The runner chooses `count` of the `names` that no other task has.
     pub resources: BTreeMap<String, GenericResource>,
+    /// Further options for each of `run.mounts`. Empty if none has any.
+    pub bind_options: Vec<BindOptions>,
+    /// Driver options of its overlays. netd names the interfaces, and the runner sets their sysctls.
+    pub network_options: BTreeMap<Name, DriverOptions>,
     /// Why the task must be rejected: one of its templates has failed.
     pub invalid: Option<String>,
 }

@@ -134,6 +134,15 @@ json! {
         /// Variables of the image that the containers do not get.
         #[since(0, 3)]
         pub unset_env: BTreeSet<String>,
+        /// Further options of the containers' bind mounts, by target.
+        #[since(0, 3)]
+        pub bind_options: BTreeMap<String, super::BindOptions>,
+        /// Driver options of the containers, by network.
+        #[since(0, 3)]
+        pub network_options: BTreeMap<Name, super::DriverOptions>,
+        /// If set, the containers also join Docker's network `bridge`, with these driver options.
+        #[since(0, 3)]
+        pub default_bridge: Option<super::DriverOptions>,
         /// Whether a task that moves to another node ends before its successor starts. Default: `update.order` for a
         /// service from Docker's API or with a writable volume or bind mount, else `start-first`.
         #[since(0, 3)]

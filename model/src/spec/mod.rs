@@ -1,6 +1,7 @@
 //! Specifications from users: networks, services, published ports.
 
 mod docker_health;
+mod driver_options;
 mod file_kind;
 mod health;
 pub mod image;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::Vni;
 
 pub use docker_health::DockerHealth;
+pub use driver_options::DriverOptions;
 pub use file_kind::FileKind;
 pub use health::{Health, Probe};
 pub use job::Job;
@@ -39,7 +41,7 @@ pub use json::ServiceFields;
 pub use lb::Lb;
 pub use limits::Limits;
 pub use locality::Locality;
-pub use mount::{FileReference, Mount, MountKind};
+pub use mount::{BindOptions, FileReference, Mount, MountKind, Submounts};
 pub use placement::{PlacementSpec, Resources, Strategy};
 pub use policies::{Policies, RestartBackoff, RestartScope, Unplaced};
 pub use port::{PortKey, PortSpec, PublishAddress, PublishMode, parse_ports};

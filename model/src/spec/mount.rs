@@ -55,6 +55,30 @@ pub struct Mount {
     pub exec: bool,
 }
 
+/// Further options of a container's bind mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct BindOptions {
+    /// Creates a missing source as a folder.
+    #[serde(skip_serializing_if = "is_default")]
+    pub create_source: bool,
+    /// The file systems below a read-only bind. Default: read-only if the node's runtime can make them so.
+    #[serde(skip_serializing_if = "is_default")]
+    pub submounts: Option<Submounts>,
+}
+
+/// Access to the file systems below a read-only bind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Submounts {
+    /// They stay as on the host.
+    Writable,
+    /// They are read-only, or the task does not start.
+    ReadOnly,
+}
+
 /// Origin of the files of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -176,6 +176,9 @@ impl ServiceSpec {
             || self.fields.generic_resources != new.fields.generic_resources
             || self.fields.gateway_hosts != new.fields.gateway_hosts
             || self.fields.unset_env != new.fields.unset_env
+            || self.fields.bind_options != new.fields.bind_options
+            || self.fields.network_options != new.fields.network_options
+            || self.fields.default_bridge != new.fields.default_bridge
             || lead_elsewhere(&self.publish, &new.publish)
     }
 

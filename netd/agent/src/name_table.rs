@@ -89,7 +89,8 @@ pub fn served_namespaces(
     address: Ipv4Addr,
 ) -> BTreeMap<EndpointNs, dns::View> {
     let mut sorted: Vec<&Endpoint> = endpoints.values().filter(|e| e.attached).collect();
-    sorted.sort_by_key(|e| (e.interface.len(), &e.interface));
+    // A task may choose the names of its interfaces, and its first endpoint has its settings.
+    sorted.sort_by_key(|e| (e.slot.is_none() || e.primary.is_some(), e.interface.len(), &e.interface));
     let mut out = BTreeMap::new();
     for e in sorted {
         let namespace = EndpointNs {

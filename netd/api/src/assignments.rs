@@ -182,7 +182,8 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
         docker_networks: spec
             .networks
             .iter()
-            .filter_map(|name| docker_network(intent, name))
+            .filter_map(|name| docker_network(intent, spec, name))
+            .chain(spec.fields.default_bridge.clone().map(DockerNetwork::default_bridge))
             .collect(),
         command: spec.command.clone(),
         env: filled(&spec.env, &task),
@@ -209,10 +210,11 @@ fn assignment(me: NodeId, intent: &Intent, name: &Name, service: &Service, slot:
     }
 }
 
-fn docker_network(intent: &Intent, name: &Name) -> Option<DockerNetwork> {
+fn docker_network(intent: &Intent, spec: &ServiceSpec, name: &Name) -> Option<DockerNetwork> {
     Some(DockerNetwork {
         request: intent.fields.networks.get(name)?.docker_network.clone()?,
         id: intent.meta(&ObjectKey::Network(name.clone())).id,
+        options: spec.fields.network_options.get(name).cloned().unwrap_or_default(),
     })
 }
 
@@ -222,6 +224,19 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
     details.spelling = (spelling != task.service.as_str()).then(|| spelling.to_owned());
     details.unset_env.clone_from(&fields.unset_env);
     details.gateway_hosts.clone_from(&fields.gateway_hosts);
+    if !fields.bind_options.is_empty() {
+        let all = task
+            .spec
+            .run()
+            .mounts
+            .iter()
+            .map(|m| fields.bind_options.get(&m.target).copied());
+        details.bind_options = all.map(Option::unwrap_or_default).collect();
+    }
+    details.network_options.clone_from(&fields.network_options);
+    details
+        .network_options
+        .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
     details.invalid = task.check_settings().err().map(|e| e.message);
     for (kind, &count) in &fields.generic_resources {
         let engine = EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations);

@@ -77,6 +77,17 @@ fn question(spec: &ServiceSpec) -> TaskCheck {
         limits: spec.limits,
         ..TaskCheck::default()
     };
+    for mount in &mut task.run.mounts {
+        // The runner creates it, so any existing source will do for the check.
+        if spec
+            .fields
+            .bind_options
+            .get(&mount.target)
+            .is_some_and(|options| options.create_source)
+        {
+            mount.source = "/".into();
+        }
+    }
     if task.run.image.is_some() {
         task.command.clone_from(&spec.command);
         task.env

@@ -4,6 +4,7 @@
 //! nothing and asks no daemon, because dockerd may be blocked until it returns.
 
 use std::{
+    collections::BTreeMap,
     env,
     ffi::OsString,
     fs,
@@ -13,7 +14,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
 /// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations. Further
@@ -25,6 +26,8 @@ const DOCKER_NETWORKS: &str = "NETD_DOCKER_NETWORKS=1";
 const SHIM_PATH: &str = "netd-bin";
 /// The file in a bundle with the runtime's words, a line each. Calls after `create` do not name the bundle.
 const RUNTIME_FILE: &str = "netd-runtime";
+/// netd-run's file beside the link to the namespace: `writable` or `readonly`, by the target of a bind.
+const SUBMOUNTS_FILE: &str = "submounts";
 
 fn main() -> ExitCode {
     let mut args = env::args_os();
@@ -129,15 +132,28 @@ fn rewrite(bundle: &Path) -> anyhow::Result<(Value, String)> {
     let path = bundle.join("config.json");
     let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut config = serde_json::from_slice(&text)?;
-    let words = join_namespace(&mut config)?;
-    protect_submounts(&mut config, || knows_rro(&words));
+    let (netns, words) = join_namespace(&mut config)?;
+    let chosen = match fs::read(netns.with_file_name(SUBMOUNTS_FILE)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
+        text => serde_json::from_slice(&text?)?,
+    };
+    protect_submounts(&mut config, &chosen, || knows_rro(&words))?;
     fs::write(&path, config.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
     Ok((config, words))
 }
 
 /// Makes read-only binds read-only throughout. dockerd does so only from release 25 on, and only for runtimes that its
 /// configuration lists.
-fn protect_submounts(config: &mut Value, knows_rro: impl FnOnce() -> bool) {
+fn protect_submounts(
+    config: &mut Value,
+    chosen: &BTreeMap<PathBuf, String>,
+    knows_rro: impl FnOnce() -> bool,
+) -> anyhow::Result<()> {
+    let choice = |mount: &Value| {
+        chosen
+            .get(Path::new(mount["destination"].as_str()?))
+            .map(String::as_str)
+    };
     let is_exposed = |mount: &&mut Value| {
         let has = |option: &str| {
             mount["options"]
@@ -146,6 +162,7 @@ fn protect_submounts(config: &mut Value, knows_rro: impl FnOnce() -> bool) {
         };
         has("rbind")
             && has("ro")
+            && choice(mount) != Some("writable")
             && mount["source"]
                 .as_str()
                 .is_some_and(|source| Path::new(source).is_dir())
@@ -158,7 +175,13 @@ fn protect_submounts(config: &mut Value, knows_rro: impl FnOnce() -> bool) {
     if !exposed.is_empty() && knows_rro() {
         let options = exposed.into_iter().filter_map(|mount| mount["options"].as_array_mut());
         options.for_each(|options| options.push("rro".into()));
+    } else if let Some(mount) = exposed.iter().find(|mount| choice(mount) == Some("readonly")) {
+        bail!(
+            "the runtime cannot make the mounts below {} read-only; hint: upgrade to runc 1.1",
+            mount["destination"]
+        );
     }
+    Ok(())
 }
 
 /// runc has the mount option `rro` from release 1.1 on.
@@ -170,8 +193,8 @@ fn knows_rro(words: &str) -> bool {
         .is_some_and(|all| all.iter().any(|option| option == "rro"))
 }
 
-/// Returns the words of the runtime.
-fn join_namespace(config: &mut Value) -> anyhow::Result<String> {
+/// Returns the namespace's path, and the words of the runtime.
+fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
     let env = list(config, "/process/env")?;
     let path = |entry: &Value| Some(entry.as_str()?.strip_prefix(NETNS)?.to_owned());
     let netns = env.iter().find_map(path);
@@ -187,11 +210,19 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<String> {
     let namespaces = list(config, "/linux/namespaces")?;
     namespaces.retain(|namespace| namespace["type"] != "network");
     namespaces.push(json!({"type": "network", "path": netns}));
+    if let Some(user) = namespaces.iter_mut().find(|namespace| namespace["type"] == "user") {
+        let owner = fs::canonicalize(netns)?.with_extension("userns");
+        ensure!(
+            owner.exists(),
+            "the task was attached before Docker ran with userns-remap; hint: await its next try"
+        );
+        user["path"] = json!(owner.to_string_lossy());
+    }
     // This hook of engine 20.10 would switch IPv6 off in the namespace.
     if let Ok(hooks) = list(config, "/hooks/prestart") {
         hooks.retain(|hook| has_docker_networks || hook["args"][0] != "libnetwork-setkey");
     }
-    Ok(words.to_owned())
+    Ok((netns.into(), words.to_owned()))
 }
 
 fn list<'a>(config: &'a mut Value, pointer: &str) -> anyhow::Result<&'a mut Vec<Value>> {
@@ -229,6 +260,14 @@ mod tests {
             let error = join_namespace(&mut config(variable)).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");
         }
+    }
+
+    #[test]
+    fn an_old_runtime_starts_no_container_that_insists_on_read_only_submounts() {
+        let mut config = json!({"mounts": [{"source": "/", "destination": "/host", "options": ["rbind", "ro"]}]});
+        assert!(protect_submounts(&mut config, &BTreeMap::new(), || false).is_ok());
+        let chosen = BTreeMap::from([("/host/".into(), "readonly".into())]);
+        assert!(protect_submounts(&mut config, &chosen, || false).is_err());
     }
 
     #[test]

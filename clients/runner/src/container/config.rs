@@ -9,7 +9,7 @@ use std::{
 use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
 use serde_json::{Value, json};
 
-use super::{engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, runtime::EngineInfo};
+use super::{bind_options, engine::OWNER_LABEL, history::HISTORY_LABEL, own_files, runtime::EngineInfo};
 use crate::task::TaskOrder;
 
 /// Everything that a container is made from. It has no `Debug`, because it holds credentials.
@@ -19,6 +19,8 @@ pub(crate) struct ContainerStart {
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) resolv_conf: PathBuf,
     pub(crate) log: PathBuf,
+    /// The user and the group of each secret and config, as the container counts them.
+    pub(crate) owners: BTreeMap<PathBuf, (u32, u32)>,
     /// Docker's `AuthConfig` for the image's registry, as JSON.
     pub(crate) auth: Option<Vec<u8>>,
 }
@@ -175,6 +177,7 @@ impl ContainerStart {
     fn mounts(&self, hosts: &Path) -> Vec<Value> {
         let run = &self.order.task.run;
         let mut mounts: Vec<Value> = run.mounts.iter().filter(|m| !m.exec).map(mount).collect();
+        bind_options::tell_docker(&self.order.task, &mut mounts);
         let files = [
             (&*self.resolv_conf, "/etc/resolv.conf", run.read_only),
             (hosts, "/etc/hosts", run.read_only),

@@ -19,6 +19,7 @@ pub(super) fn join_first(config: &mut Value, task: &Assignment) {
     };
     config["NetworkDisabled"] = json!(false);
     config["HostConfig"]["NetworkMode"] = json!(first.name());
+    config["NetworkingConfig"] = json!({"EndpointsConfig": {first.name(): {"DriverOpts": first.options}}});
     // Docker's resolver gets the names that netd does not know.
     config["HostConfig"]["Dns"] = json!(task.run.dns);
     if let Some(env) = config["Env"].as_array_mut() {
@@ -31,7 +32,8 @@ impl Engine {
     pub(super) async fn join_further(&self, container: &str, task: &Assignment) -> Result<(), DockerError> {
         for network in task.docker_networks.iter().skip(1) {
             let path = format!("/networks/{}/connect", escape(&network.name()));
-            match self.docker.post::<()>(&path, &json!({"Container": container})).await {
+            let body = json!({"Container": container, "EndpointConfig": {"DriverOpts": network.options}});
+            match self.docker.post::<()>(&path, &body).await {
                 // An interrupted try has connected it.
                 Err(e) if e.to_string().contains("already") => {}
                 connected => connected?,
@@ -41,7 +43,7 @@ impl Engine {
     }
 
     pub(super) async fn create_networks(&self, task: &Assignment) -> Result<(), DockerError> {
-        for network in &task.docker_networks {
+        for network in task.docker_networks.iter().filter(|network| !network.id.is_empty()) {
             let _alone = CREATING.lock().await;
             self.create_network(network).await.map_err(|e| match e {
                 DockerError::Refused { message, .. } => refusal(format!(

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io, time::Duration};
 
-use kernel::netns::{self, Netns, Process};
+use kernel::netns::Process;
 use model::spec::Health;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -12,11 +12,12 @@ use tokio::{
 };
 
 use super::{
-    config::{ContainerStart, is_device_sysctl, log_driver},
+    bind_options,
+    config::{ContainerStart, log_driver},
     engine::{Engine, PATIENCE, RETRY},
     exit::{ContainerState, stop_requested},
     image::{Image, Refresh},
-    log_options, own_files,
+    interface_sysctls, log_options, own_files,
     runtime::{EngineInfo, NO_WRAPPER, lacks_containerd, lacks_wrapper},
 };
 use crate::{docker::DockerError, files, process, task::CheckRules};
@@ -108,7 +109,7 @@ impl Engine {
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, String> {
         self.write_files(name, start).map_err(|e| self.unwritable(name, &e))?;
-        set_device_sysctls(start).map_err(|e| process::why(e.as_ref()))?;
+        interface_sysctls::set(start).map_err(|e| process::why(e.as_ref()))?;
         let mut away_since = self.state().away_since;
         loop {
             let (why, move_away) = match self.try_launch(name, start, stop, delay).await {
@@ -201,6 +202,11 @@ impl Engine {
                 "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
             ));
         }
+        if info.major() < 25 && bind_options::needs_engine_25(&start.order.task) {
+            return Err(StartError::Unfit(
+                "bind-recursive=readonly on the host's network needs Docker 25; hint: upgrade Docker on this node",
+            ));
+        }
         let reference = start.order.task.run.image.as_deref().unwrap_or_default();
         let progress = |why| drop(delay.send_replace(Delay { why, move_away: false }));
         let refresh = match start.order.task.swarm_containers {
@@ -214,7 +220,27 @@ impl Engine {
         Ok((info, image))
     }
 
+    async fn prepare_binds(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> anyhow::Result<()> {
+        let folder = self.folder(name);
+        let remap = if info.remaps_users() { self.remap().await? } else { None };
+        if let Some(remap) = &remap {
+            remap.chown(&folder.join("hosts"), (0, 0))?;
+            remap.chown(&start.resolv_conf, (0, 0))?;
+        }
+        for (path, &(uid, gid)) in &start.owners {
+            match &remap {
+                Some(remap) => remap.chown(path, (uid, gid))?,
+                // The files outlive a change of the engine's setting.
+                None => std::os::unix::fs::chown(path, Some(uid), Some(gid))?,
+            }
+        }
+        bind_options::prepare(&start.order.task, &folder, remap.as_ref())
+    }
+
     async fn create_and_start(&self, name: &str, start: &ContainerStart, info: &EngineInfo) -> Result<(), StartError> {
+        self.prepare_binds(name, start, info)
+            .await
+            .map_err(|e| StartError::Failed(process::why(e.as_ref())))?;
         let (owner, folder) = (&self.shared.owner, self.folder(name));
         let mut config = start.config(info, owner, &folder);
         own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
@@ -266,20 +292,4 @@ impl Engine {
             started => Ok(started?),
         }
     }
-}
-
-fn set_device_sysctls(start: &ContainerStart) -> anyhow::Result<()> {
-    for (key, value) in start
-        .order
-        .task
-        .run
-        .sysctls
-        .iter()
-        .filter(|(key, _)| is_device_sysctl(key))
-    {
-        netns::run_in(&Netns::open(&start.netns)?, || {
-            kernel::sysctl::set(&key.replace('.', "/"), value)
-        })??;
-    }
-    Ok(())
 }

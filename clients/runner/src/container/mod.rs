@@ -4,6 +4,7 @@
 //! process itself, so neither traffic nor a stop depends on dockerd.
 
 mod api_socket;
+mod bind_options;
 mod check;
 mod config;
 mod description;
@@ -17,7 +18,9 @@ mod forgotten;
 mod health_file;
 mod history;
 mod host_gateway;
+mod id_map;
 mod image;
+mod interface_sysctls;
 mod launch;
 mod log_copy;
 mod log_options;
@@ -27,6 +30,7 @@ mod probe;
 mod runtime;
 mod runtime_trial;
 mod sweep;
+mod userns;
 
 pub(crate) use api_socket::api_mounts;
 pub(crate) use check::ImageCheck;

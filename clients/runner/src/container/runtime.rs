@@ -62,6 +62,10 @@ impl EngineInfo {
         self.runtimes.contains_key(RUNTIME)
     }
 
+    pub(super) fn remaps_users(&self) -> bool {
+        self.security_options.iter().flatten().any(|o| o == "name=userns")
+    }
+
     pub(super) fn has_selinux(&self) -> bool {
         self.security_options.iter().flatten().any(|o| o == "name=selinux")
     }
@@ -82,8 +86,8 @@ impl EngineInfo {
     /// The runtime to ask for, or the reason why this engine cannot run tasks.
     pub(super) fn runtime(&self) -> Result<&'static str, &'static str> {
         let mut options = self.security_options.iter().flatten();
-        if options.any(|o| o == "name=userns" || o == "name=rootless") {
-            Err("Docker runs rootless or with userns-remap on this node, so containers cannot join netd's networks")
+        if options.any(|o| o == "name=rootless") {
+            Err("Docker runs rootless on this node, so containers cannot join netd's networks")
         } else if self.default_runtime().is_none() {
             Err(
                 "Docker's default-runtime is a shim of containerd, under which tasks cannot run; hint: give it a path in daemon.json",
@@ -126,7 +130,14 @@ mod tests {
             (r#"{"ServerVersion":"20.10.24","Runtimes":{"netd":{}}}"#, Some(RUNTIME)),
             (r#"{"ServerVersion":"28.5.2","SecurityOptions":null}"#, Some(SHIM)),
             (r#"{"ServerVersion":"28.5.2","Runtimes":{"netd":{}}}"#, Some(RUNTIME)),
-            (r#"{"ServerVersion":"28.5.2","SecurityOptions":["name=userns"]}"#, None),
+            (
+                r#"{"ServerVersion":"28.5.2","SecurityOptions":["name=userns"]}"#,
+                Some(SHIM),
+            ),
+            (
+                r#"{"ServerVersion":"28.5.2","SecurityOptions":["name=rootless"]}"#,
+                None,
+            ),
             (
                 r#"{"ServerVersion":"28.5.2","DefaultRuntime":"kata","Runtimes":{"kata":{}}}"#,
                 None,

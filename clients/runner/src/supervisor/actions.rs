@@ -21,14 +21,19 @@ impl Supervisor {
         let netd = self.netd.clone();
         let (id, turn) = (id.clone(), slot.turn.clone());
         match action {
-            TaskAction::Attach(body) => {
+            TaskAction::Attach(mut body) => {
                 let engine = self.engine.clone();
                 let run = slot
                     .task
                     .current_run()
                     .filter(|run| run.image.is_some() && !run.host_network)
                     .cloned();
+                let awaits_container = run.is_some() && slot.container.is_none();
                 tokio::spawn(async move {
+                    if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, turn.clone(), &id).await {
+                        return send(&sender, SupervisorMessage::Attached(id, Err(format!("{e:#}")))).await;
+                    }
+                    body.netns = engine.own_netns(&id);
                     let mut answer = netd.attach(turn, &id, &body).await;
                     if let (Ok(view), Some(run)) = (&mut answer, run)
                         && let Err(e) = engine.apply_dns(&netd, &id, &run, view).await
@@ -59,9 +64,13 @@ impl Supervisor {
                 if let Some(drain) = slot.drain.take() {
                     drain.abort();
                 }
+                let engine = self.engine.clone();
                 tokio::spawn(async move {
                     let event = match netd.detach(turn, &id).await {
-                        Ok(()) => TaskEvent::Detached,
+                        Ok(()) => match engine.remove_namespaces(&id) {
+                            Ok(()) => TaskEvent::Detached,
+                            Err(e) => TaskEvent::NotDetached(e.to_string()),
+                        },
                         Err(e) => {
                             tracing::warn!("{id}: not detached: {e}");
                             TaskEvent::NotDetached(e.message)
@@ -182,7 +191,7 @@ impl Supervisor {
     }
 
     /// Continues a start once the task's secrets and configs are there.
-    pub(super) fn launch(&mut self, id: EndpointId, files: PreparedFiles) {
+    pub(super) fn launch(&mut self, id: EndpointId, mut files: PreparedFiles) {
         let Some(mut order) = self.slots.get(&id).and_then(|slot| slot.order.clone()) else {
             return;
         };
@@ -192,9 +201,9 @@ impl Supervisor {
         if !self.claim_resources(&id, &order.task) {
             return;
         }
-        order.task.run.mounts.extend(files.mounts);
+        order.task.run.mounts.append(&mut files.mounts);
         match order.task.run.image {
-            Some(_) => self.start_container(id, order, files.registry_auth),
+            Some(_) => self.start_container(id, order, files),
             None => self.start_process(id, order),
         }
     }

@@ -3,10 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use kernel::netns::Process;
-use model::{
-    EndpointId,
-    api::{Payload, TaskState},
-};
+use model::{EndpointId, api::TaskState};
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -20,6 +17,7 @@ use crate::{
     container::{ContainerRecord, ContainerStart, Delay, Engine, Launched, api_mounts},
     messages::{SupervisorMessage, send},
     pidfd,
+    secret_files::PreparedFiles,
     task::{ProcessEnd, TaskEvent, TaskOrder},
 };
 
@@ -49,7 +47,7 @@ impl TaskSlot {
 }
 
 impl Supervisor {
-    pub(super) fn start_container(&self, id: EndpointId, mut order: TaskOrder, auth: Option<Payload>) {
+    pub(super) fn start_container(&self, id: EndpointId, mut order: TaskOrder, files: PreparedFiles) {
         let Some(
             slot @ TaskSlot {
                 container: Some(container),
@@ -70,7 +68,8 @@ impl Supervisor {
             addresses: slot.addresses.clone(),
             resolv_conf: self.store.files(&id).resolv_conf,
             log: self.logs.path(&id),
-            auth: auth.map(|auth| auth.0),
+            owners: files.owners,
+            auth: files.registry_auth.map(|auth| auth.0),
         };
         let (engine, sender) = (self.engine.clone(), self.sender.clone());
         tokio::spawn(async move {

@@ -170,10 +170,11 @@ impl Supervisor {
         tokio::task::spawn_blocking(move || logs.tend(&living));
     }
 
-    /// Updates the tasks' copies of host files, and removes leftover secrets.
+    /// Updates the tasks' copies of host files, and removes leftover secrets and namespaces.
     fn tend_files(&self) {
         let unfinished = self.slots.iter().filter(|(_, s)| s.done.is_none());
         self.secrets.sweep(&unfinished.map(|(id, _)| id).collect());
+        self.engine.sweep_namespaces(|id| self.slots.contains_key(id));
         let running = self
             .slots
             .iter()

@@ -70,8 +70,13 @@ impl Agent {
         let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
         let (path, owns_netns) = self.open_namespace(&req, &id).await?;
         let added = async {
+            let chosen = Vec::from_iter(
+                wanted
+                    .iter()
+                    .map(|w| request::chosen_interface(&self.intent(), &req, &w.network)),
+            );
             let interfaces = self
-                .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, wanted.len())
+                .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, &chosen)
                 .await?;
             let mut group = BTreeMap::new();
             for (w, interface) in wanted.iter().zip(interfaces) {
@@ -174,14 +179,29 @@ impl Agent {
                 format!("{} is the host's own namespace", path.display()),
                 "ip netns add NAME",
             )),
+            Ok(ns) if req.ephemeral => Ok((self.path_of_task(&ns).unwrap_or(path), false)),
             Ok(_) => Ok((path, owns_netns)),
             Err(e) if e.is_absent() => Err(ApiError::new(Code::NotFound, e.to_string(), "lsns -t net")),
             Err(e) => Err(ApiError::internal("the namespace", e)),
         }
     }
 
-    /// The first free interface names in the namespace, such as `eth0`.
-    async fn free_interface_names(&self, path: &Path, prefix: &str, count: usize) -> Result<Vec<String>, ApiError> {
+    /// The reconciler tells namespaces apart by their paths, so an endpoint that joins a task must use the task's.
+    fn path_of_task(&self, ns: &Netns) -> Option<PathBuf> {
+        let of_task = |e: &Endpoint| (e.slot.is_some() && e.primary.is_none()).then(|| e.netns.clone());
+        let paths: Vec<PathBuf> = self.endpoints().all().values().filter_map(of_task).collect();
+        paths
+            .into_iter()
+            .find(|path| Netns::open(path).is_ok_and(|other| other.id() == ns.id()))
+    }
+
+    /// Fills the gaps of `chosen` with the first free interface names in the namespace, such as `eth0`.
+    async fn free_interface_names(
+        &self,
+        path: &Path,
+        prefix: &str,
+        chosen: &[Option<String>],
+    ) -> Result<Vec<String>, ApiError> {
         let existing = {
             let path = path.to_owned();
             tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {
@@ -207,19 +227,18 @@ impl Agent {
                 .filter(|e| e.netns == path)
                 .map(|e| e.interface.clone()),
         );
-        let free: Vec<String> = (0..1_000)
+        taken.extend(chosen.iter().flatten().cloned());
+        let mut free = (0..1_000)
             .map(|i| format!("{prefix}{i}"))
-            .filter(|n| !taken.contains(n))
-            .take(count)
-            .collect();
-        if free.len() != count {
-            return Err(ApiError::new(
+            .filter(|n| !taken.contains(n));
+        let names: Option<Vec<String>> = chosen.iter().map(|name| name.clone().or_else(|| free.next())).collect();
+        names.ok_or_else(|| {
+            ApiError::new(
                 Code::Conflict,
                 "the namespace has a thousand devices",
                 "another namespace",
-            ));
-        }
-        Ok(free)
+            )
+        })
     }
 
     /// Waits until an endpoint is programmed in the kernel.
@@ -271,6 +290,14 @@ impl Agent {
             return Ok(false);
         };
         self.remove_endpoint(id).await?;
+        // Those that have joined an ended task must not keep its namespace.
+        let shares = |(id, other): (&EndpointId, &Endpoint)| {
+            (other.extras.ephemeral && other.netns == e.netns).then(|| id.clone())
+        };
+        let guests: Vec<EndpointId> = self.endpoints().all().iter().filter_map(shares).collect();
+        for guest in guests {
+            self.remove_if_ended(&guest).await?;
+        }
         if e.owns_netns && !self.endpoints().all().values().any(|o| o.netns == e.netns) {
             self.remove_namespace(e.netns).await;
         }

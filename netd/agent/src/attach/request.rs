@@ -110,6 +110,18 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
     Some(spec.run.as_ref()?.dns.clone())
 }
 
+/// The name that the task's service has chosen for its interface. With a local driver, Docker's interface gets it.
+pub(super) fn chosen_interface(intent: &Intent, req: &EndpointCreate, network: &Name) -> Option<String> {
+    let (spec, _) = intent.services.get(req.service.as_ref()?)?.template(req.slot?);
+    let name = spec.fields.network_options.get(network)?.interface()?;
+    intent
+        .fields
+        .network(network)
+        .docker_network
+        .is_none()
+        .then(|| name.to_owned())
+}
+
 /// Whether the request is for a task whose names follow Swarm's rules.
 pub(super) fn follows_swarm(intent: &Intent, req: &EndpointCreate) -> bool {
     let service = req.service.as_ref().and_then(|name| intent.services.get(name));

@@ -1,6 +1,8 @@
-//! Validates a service's platforms, generic resources, gateway hosts and unset variables.
+//! Validates a service's platforms, generic resources, gateway hosts, unset variables, and options of binds and networks.
 
-use model::ServiceSpec;
+use std::collections::BTreeSet;
+
+use model::{ServiceSpec, spec::MountKind};
 
 use super::CommandRefusal;
 
@@ -36,7 +38,12 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         is_variable,
         "--env-unset NAME",
     )?;
+    binds(spec)?;
+    driver_options(spec)?;
     for (what, used) in [
+        ("an option of a bind", !fields.bind_options.is_empty()),
+        ("a driver option", !fields.network_options.is_empty()),
+        ("the network bridge", fields.default_bridge.is_some()),
         ("a generic resource", !fields.generic_resources.is_empty()),
         ("a variable to unset", !fields.unset_env.is_empty()),
     ] {
@@ -44,6 +51,53 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
             return Err(CommandRefusal::invalid(
                 format!("{what} needs an image"),
                 "leave it out, or give the service an image",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn binds(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    for (target, options) in &spec.fields.bind_options {
+        let mut binds = spec.run().mounts.iter().filter(|m| m.kind == MountKind::Bind);
+        let fault = match binds.find(|m| m.target == *target) {
+            None => "has no bind mount there",
+            Some(bind) if options.submounts.is_some() && !bind.read_only => "that bind is not read-only",
+            Some(_) => continue,
+        };
+        let message = format!("the service has bind options for {target:.80}, but {fault}");
+        return Err(CommandRefusal::invalid(message, "leave them out"));
+    }
+    Ok(())
+}
+
+fn driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+    let fields = &spec.fields;
+    if let Some(network) = fields.network_options.keys().find(|name| !spec.networks.contains(name)) {
+        let message = format!("the service has driver options for the network {network}, but is not on it");
+        return Err(CommandRefusal::invalid(message, format!("--network {network}")));
+    }
+    if fields.default_bridge.is_some() && spec.run().host_network {
+        let message = "a service in the host's network cannot be on the network bridge";
+        return Err(CommandRefusal::invalid(message, "leave one of them out"));
+    }
+    let mut taken = BTreeSet::from(["lo", "all", "default", ".", ".."]);
+    // `dev_valid_name()` of net/core/dev.c.
+    let is_valid = |name: &str| name.len() < 16 && name.chars().all(|c| c.is_ascii_graphic() && !"/:%".contains(c));
+    for options in fields.network_options.values().chain(&fields.default_bridge) {
+        if let Some(name) = options
+            .interface()
+            .filter(|name| !is_valid(name) || !taken.insert(*name))
+        {
+            return Err(CommandRefusal::invalid(
+                format!("the interface name {name:.80} is invalid or taken"),
+                "give each network an ifname of its own, with up to 15 letters or digits",
+            ));
+        }
+        if let Err(entry) = options.sysctls("") {
+            return Err(CommandRefusal::invalid(
+                format!("{entry:.80} is not a sysctl of an interface"),
+                "write it as net.ipv4.conf.IFNAME.log_martians=1",
             ));
         }
     }
@@ -75,4 +129,41 @@ pub(super) fn places_otherwise(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     old.platforms != new.platforms
         || old.swarm_placement != new.swarm_placement
         || old.generic_resources != new.generic_resources
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn driver_options_stay_within_their_interface() {
+        for (network, key, value, is_valid) in [
+            ("a", "ifname", " front ", true),
+            ("a", "ifname", "taken", false),
+            ("a", "ifname", "all", false),
+            ("a", "ifname", "a/b", false),
+            ("a", "ifname", "sixteen-letters-", false),
+            ("b", "ifname", "front", false),
+            (
+                "a",
+                "sysctls",
+                "net.ipv4.conf.IFNAME.a = 1, net.ipv6.neigh.ifname.b=2,",
+                true,
+            ),
+            ("a", "sysctls", "net.ipv4.conf.all.a=1", false),
+            ("a", "sysctls", "net.ipv4.conf.IFNAME.a", false),
+            ("a", "sysctls", "net.ipv4.conf.IFNAME.a/b=1", false),
+        ] {
+            let spec = json!({
+                "networks": ["a"], "run": {"image": "web"},
+                "network_options": {network: {format!("com.docker.network.endpoint.{key}"): value}},
+                "default_bridge": {"com.docker.network.endpoint.ifname": "taken"},
+            });
+            assert_eq!(
+                super::check(&serde_json::from_value(spec).unwrap()).is_ok(),
+                is_valid,
+                "{value}"
+            );
+        }
+    }
 }

@@ -89,6 +89,7 @@ impl State {
             |net: &Name| !spec.networks.contains(net) && old.as_ref().is_some_and(|o| o.spec.networks.contains(net));
         spec.aliases.retain(|net, _| !left(net));
         spec.fields.literal_aliases.retain(|net, _| !left(net));
+        spec.fields.network_options.retain(|net, _| !left(net));
         match self.intent.fields.cluster.extended_syntax {
             true => self.check(name, &super::extended_syntax::reduced(&spec))?,
             false => self.check(name, &spec)?,

@@ -28,6 +28,8 @@ for folder in /etc /usr/local/bin; do
     mount -t overlay -o lowerdir=$folder,upperdir=$own/upper,workdir=$own/work overlay $folder
 done
 mount --bind "$1/resolv.conf" /etc/resolv.conf
+# For userns-remap.
+echo nobody:200000:65536 | tee /etc/subuid > /etc/subgid
 mkdir -p /etc/docker /etc/containerd /run/docker-data
 mount -t tmpfs -o mode=711 tmpfs /run/docker-data
 echo '{"data-root": "/run/docker-data", "storage-driver": "overlay2", "insecure-registries": ["198.18.0.0/24"]}' \

@@ -13,11 +13,12 @@ use serde_json::Value;
 use super::{
     containers,
     lookup::{self, Found},
+    task_joining::TaskContainer,
 };
 use crate::{
     api::Api,
     http::{Answer, Request, escape},
-    overlay_twins, socket_mounts, task_containers,
+    overlay_twins, socket_mounts,
 };
 
 pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer {
@@ -66,14 +67,25 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
 }
 
 pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answer {
-    task_containers::refuse_network_change(api, &mut request, "--network-add").await?;
+    let mut body = request.json().await?;
+    if let Some(task) = TaskContainer::named_in(api, &body).await {
+        match overlay(api, term).await? {
+            // As in Swarm, a task may also join a closed network that its node is on.
+            Some(info) if !network::is_attachable(&info) && !is_in_use_here(api, &info) => {
+                return Err(not_attachable(&info));
+            }
+            Some(info) if network::docker_network(&info).is_none() => {
+                return task.connect(api, &info, field(&body, "EndpointConfig")).await;
+            }
+            _ => task.require_sandbox(term)?,
+        }
+    }
     let Some(info) = prepare(api, term).await? else {
         return api.dockerd.forward(request).await;
     };
     if !network::is_attachable(&info) {
         return Err(not_attachable(&info));
     }
-    let mut body = request.json().await?;
     if let Some(settings) = field_mut(&mut body, &["EndpointConfig"]) {
         forget_assigned(settings);
     }
@@ -82,11 +94,26 @@ pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answ
 }
 
 pub(crate) async fn disconnect(api: &Api, mut request: Request, term: &str) -> Answer {
-    task_containers::refuse_network_change(api, &mut request, "--network-rm").await?;
+    let body = request.json().await?;
     if let Some(info) = overlay(api, term).await? {
+        if network::docker_network(&info).is_none()
+            && let Some(task) = TaskContainer::named_in(api, &body).await
+        {
+            return task.disconnect(api, &info).await;
+        }
         request.path = format!("/networks/{}/disconnect", network::name(&info));
     }
     api.dockerd.forward(request).await
+}
+
+fn is_in_use_here(api: &Api, info: &NetworkInfo) -> bool {
+    let cluster = api.mirror.last();
+    let me = cluster.me().map(|me| me.id);
+    !network::is_ingress(info)
+        && cluster
+            .endpoints
+            .values()
+            .any(|e| e.vni == info.network.vni && Some(e.at.node) == me)
 }
 
 /// For a container, a network of dockerd wins over an overlay of the same name.

@@ -6,5 +6,6 @@ pub(crate) mod joining;
 mod lookup;
 pub(crate) mod of_services;
 pub(crate) mod read;
+mod task_joining;
 pub(crate) mod traffic;
 pub(crate) mod write;

@@ -44,14 +44,24 @@ async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
     // A sample of `one-shot` has no id.
     let path = format!("/containers/{}/json", sample["id"].as_str().unwrap_or(name));
     let container = api.dockerd.get(&path).await.ok()?;
-    let is_task = container["Config"]["Labels"][TASK_LABEL].is_string();
-    let prefix = match is_task && container["HostConfig"]["NetworkMode"] == "none" {
-        true => "eth",
-        false => names_overlay(&api.mirror.last(), &container).then_some("netd")?,
+    let cluster = api.mirror.last();
+    let labels = &container["Config"]["Labels"];
+    let is_task = labels[TASK_LABEL].is_string();
+    let prefix = match container["HostConfig"]["NetworkMode"].as_str()? {
+        "none" if is_task => "eth",
+        "host" => return None,
+        _ => (is_task || names_overlay(&cluster, &container)).then_some("netd")?,
     };
+    let service = labels["netd.service"]
+        .as_str()
+        .and_then(|name| cluster.services.get(name));
+    let options = service
+        .iter()
+        .flat_map(|info| info.service.spec.fields.network_options.values());
+    let chosen: Vec<&str> = options.filter_map(|options| options.interface()).collect();
     let table = fs::read_to_string(format!("/proc/{}/net/dev", container["State"]["Pid"].as_u64()?)).ok()?;
     for (name, counters) in table.lines().filter_map(interface) {
-        if name.starts_with(prefix) {
+        if name.starts_with(prefix) || chosen.contains(&name) {
             sample["networks"][name] = counters.into();
         }
     }

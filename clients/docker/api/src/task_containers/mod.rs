@@ -5,7 +5,7 @@ mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netd_swarm::{Error, Filters, Result};
+use netd_swarm::{Filters, Result};
 use serde_json::{Map, Value, json};
 
 pub(crate) use health::record_health_events;
@@ -13,7 +13,7 @@ pub(crate) use health::record_health_events;
 use crate::{
     api::Api,
     http::{Request, escape},
-    task_label::{TASK_LABEL, running_task},
+    task_label::running_task,
 };
 
 /// The filters that dockerd cannot apply to tasks.
@@ -95,21 +95,5 @@ impl OwnFilter {
             key if running_task(container).is_some() => values.any(|wanted| ports::has(container, key, wanted)),
             _ => for_dockerd,
         }
-    }
-}
-
-/// Refuses to connect a task's container to a network, or to disconnect it.
-pub(crate) async fn refuse_network_change(api: &Api, request: &mut Request, flag: &str) -> Result<()> {
-    let body = request.json().await?;
-    let name = netd_swarm::json::field(&body, "Container").as_str().unwrap_or_default();
-    let container = inspect(api, name).await.unwrap_or_default();
-    let labels = &container["Config"]["Labels"];
-    match labels["com.docker.swarm.service.name"].as_str() {
-        Some(service) if labels[TASK_LABEL].is_string() && container["HostConfig"]["NetworkMode"] == "none" => {
-            Err(Error::invalid(format!(
-                "{name} is a task, whose networks are those of its service; try: docker service update {flag} NETWORK {service}"
-            )))
-        }
-        _ => Ok(()),
     }
 }

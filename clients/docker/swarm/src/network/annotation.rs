@@ -72,6 +72,7 @@ pub fn docker_network(info: &NetworkInfo) -> Option<DockerNetwork> {
     Some(DockerNetwork {
         request: NetworkAnnotation::read(&info.annotations)?.local?.to_string(),
         id: info.meta.id.clone(),
+        options: Default::default(),
     })
 }
 

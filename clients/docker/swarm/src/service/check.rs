@@ -173,25 +173,16 @@ pub(super) fn warnings(spec: &Spec) -> Vec<String> {
     let task = &spec.task_template;
     let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     let mut configs = spec.update_config.iter().chain(&spec.rollback_config);
-    let mut binds = task.container_spec.mounts.iter().flat_map(|mount| &mount.bind_options);
     let all = [
         (
             ports.any(|port| port.publish_mode == "host") && configs.any(|config| config.order == "start-first"),
             "only one task on a node can hold a port in host mode, so without a free node tasks are replaced stop-first",
         ),
         (
-            task.networks.iter().any(|network| !network.driver_opts.is_empty()),
-            "netd ignores the driver options of a service's networks",
-        ),
-        (
             task.resources
                 .iter()
                 .any(|r| r.swap_bytes.or(r.memory_swappiness).is_some()),
             "netd ignores SwapBytes and MemorySwappiness",
-        ),
-        (
-            binds.any(|bind| bind.create_mountpoint || bind.read_only_non_recursive),
-            "netd ignores the bind options CreateMountpoint and ReadOnlyNonRecursive",
         ),
     ];
     all.into_iter()

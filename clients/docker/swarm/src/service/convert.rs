@@ -8,7 +8,7 @@ use model::{
 };
 
 use super::{
-    container,
+    container, options,
     placement::{self, Node},
     policies,
     wire::{
@@ -77,7 +77,7 @@ fn set_mode(spec: &mut ServiceSpec, mode: wire::Mode) {
 fn attach(spec: &mut ServiceSpec, attachment: Attachment) -> Result<()> {
     match attachment.target.as_str() {
         HOST_ID => spec.run_mut().host_network = true,
-        // It gives a task only the way out, which netd's networks have themselves.
+        // `Options` has it.
         BRIDGE_ID => {}
         name => {
             let name: Name = name.parse()?;
@@ -126,7 +126,7 @@ fn set_endpoint(spec: &mut ServiceSpec, endpoint: &EndpointSpec) -> Result<()> {
 pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
     let (placement, resources) = placement::to_swarm(spec);
     let run = spec.run();
-    Spec {
+    let mut swarm = Spec {
         name: name.to_owned(),
         labels: spec.labels.clone(),
         task_template: TaskTemplate {
@@ -150,7 +150,9 @@ pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
             mode: to_word(spec.endpoint_mode),
             ports: ports(&spec.publish),
         }),
-    }
+    };
+    options::show(&spec.fields, &mut swarm);
+    swarm
 }
 
 fn mode(spec: &ServiceSpec) -> wire::Mode {

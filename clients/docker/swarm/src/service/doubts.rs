@@ -4,6 +4,7 @@ use model::{ServiceSpec, intent::Service};
 
 use super::{
     container,
+    options::Options,
     placement::{self, Node},
     port_addresses, prefer,
     wire::{Port, Spec},
@@ -28,6 +29,9 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         .collect();
     if container::unset_variables(&task.container_spec.env) != spec.fields.unset_env {
         warnings.push("a variable without a value unsets the image's only in tasks that are replaced after all nodes run netd 0.3".to_owned());
+    }
+    if !Options::of(swarm).are_in(&spec.fields) {
+        warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced after all nodes run netd 0.3".to_owned());
     }
     warnings.extend(prefer::misplaced_label(spec));
     warnings.extend(port_addresses::misplaced_label(spec));

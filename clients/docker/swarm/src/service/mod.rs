@@ -13,6 +13,7 @@ mod merge;
 mod mounts;
 mod networks;
 mod operations;
+mod options;
 mod placement;
 mod policies;
 mod port_addresses;

@@ -17,7 +17,7 @@ pub(super) fn to_netd(mount: wire::Mount) -> Result<Mount> {
         .iter()
         .map(String::as_str)
         .find(|option| !matches!(*option, "exec" | "noexec"));
-    if let Some(option) = unknown.or(bind.read_only_force_recursive.then_some("ReadOnlyForceRecursive")) {
+    if let Some(option) = unknown {
         let text = format!(
             "netd does not support the option {option} of the mount at {}",
             mount.target

@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::{
     check, container, convert, defaults, doubts,
     merge::merge,
+    options::Options,
     placement::{self, Node},
     policies, port_addresses, prefer, spec_annotation,
     wire::Spec,
@@ -95,7 +96,8 @@ pub(super) fn specification(
         }
     }
     port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
-    if upgraded {
+    // The leader refuses the latter while a node is older.
+    if upgraded || Options::of(swarm).protect_host() {
         set_newer_fields(&mut spec, swarm, stored);
     }
     prefer::follow_label(&mut spec, stored.map(|stored| &stored.spec))?;
@@ -122,12 +124,14 @@ fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Servic
     let task = &swarm.task_template;
     spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
     let unset = |swarm: &Spec| container::unset_variables(&swarm.task_template.container_spec.env);
-    // A service from release 0.2 must not lose its tasks to this field when it is only scaled.
+    // A service from release 0.2 must not lose its tasks to these fields when it is only scaled.
     let keeps_tasks = |old: &ServiceSpec| {
-        !old.replaces(spec) && unset(&spec_annotation::restore_without_ranges("", old)) == unset(swarm)
+        let before = spec_annotation::restore_without_ranges("", old);
+        !old.replaces(spec) && unset(&before) == unset(swarm) && Options::of(&before) == Options::of(swarm)
     };
     if !stored.is_some_and(|stored| keeps_tasks(&stored.spec)) {
         spec.fields.unset_env = unset(swarm);
+        Options::of(swarm).store(&mut spec.fields);
     }
     let rules = |spec: &ServiceSpec| {
         (

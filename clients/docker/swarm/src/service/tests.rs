@@ -204,6 +204,21 @@ fn newer_fields_wait_until_all_nodes_know_them() {
         (TASK, platforms, r#""platforms":["linux/arm64"]"#),
         (
             TASK,
+            r#""Networks":[{"Target":"a","DriverOpts":{"o":"1"}}]"#,
+            r#""networks":["a"],"network_options":{"a":{"o":"1"}}"#,
+        ),
+        (
+            TASK,
+            r#""Networks":[{"Target":"x0bridge00000000000000000"}]"#,
+            r#""default_bridge":{}"#,
+        ),
+        (
+            CONTAINER,
+            r#""Mounts":[{"Type":"bind","Source":"/s","Target":"/t","BindOptions":{"CreateMountpoint":true}}]"#,
+            r#""run":{"mounts":[{"type":"bind","source":"/s","target":"/t"}]},"bind_options":{"/t":{"create_source":true}}"#,
+        ),
+        (
+            TASK,
             r#""Resources":{"Limits":{"MemoryBytes":9000000}}"#,
             r#""limits":{"memory":9000000},"swarm_placement":true"#,
         ),

@@ -57,6 +57,15 @@ fn changed(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec<Str
     args.files.apply(&args.name, &mut spec)?;
     args.parts.apply(&args.name, &mut spec)?;
     args.run_parts.apply(&args.name, &mut spec)?;
+    // A mount that goes or changes takes its options along.
+    let dropped = before
+        .run()
+        .mounts
+        .iter()
+        .filter(|old| !spec.run().mounts.contains(old));
+    for mount in Vec::from_iter(dropped) {
+        spec.fields.bind_options.remove(&mount.target);
+    }
     if !args.command.is_empty() {
         spec.command.clone_from(&args.command);
     }

@@ -160,6 +160,9 @@ impl<'a> Planner<'a> {
         spec.fields
             .literal_aliases
             .retain(|network, _| spec.networks.contains(network));
+        spec.fields
+            .network_options
+            .retain(|network, _| spec.networks.contains(network));
         spec.publish.retain(|port| !self.is_held(&PortRange::of(port), name));
         spec.fields.port_ranges.retain(|range| !self.is_held(range, name));
         let run = spec.run_mut();

@@ -1,0 +1,62 @@
+//! Options of bind mounts that netd-run follows itself, since older engines lack them.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt,
+    path::Path,
+};
+
+use anyhow::Context as _;
+use model::{api::Assignment, spec::Submounts};
+use serde_json::Value;
+
+use super::userns::Remap;
+
+/// netd-runc reads this file beside the link to the namespace. An image could set a variable.
+const SUBMOUNTS_FILE: &str = "submounts";
+
+fn submounts(task: &Assignment) -> BTreeMap<&str, Submounts> {
+    let binds = task.run.mounts.iter().zip(&task.details.bind_options);
+    binds
+        .filter_map(|(mount, options)| Some((mount.target.as_str(), options.submounts?)))
+        .collect()
+}
+
+/// On the host's network a container starts without netd-runc.
+pub(super) fn needs_engine_25(task: &Assignment) -> bool {
+    task.run.host_network && submounts(task).values().any(|access| *access == Submounts::ReadOnly)
+}
+
+/// Creates missing sources, and leaves netd-runc its instructions in the container's `folder`.
+pub(super) fn prepare(task: &Assignment, folder: &Path, remap: Option<&Remap>) -> anyhow::Result<()> {
+    for (mount, options) in task.run.mounts.iter().zip(&task.details.bind_options) {
+        let source = Path::new(&mount.source);
+        if options.create_source && source.is_absolute() && !source.exists() {
+            let created = DirBuilder::new().recursive(true).mode(0o755).create(source);
+            created
+                .and_then(|()| remap.map_or(Ok(()), |remap| remap.chown(source, (0, 0))))
+                .with_context(|| format!("cannot create {}, the source of a bind", mount.source))?;
+        }
+    }
+    let chosen = submounts(task);
+    if !chosen.is_empty() {
+        let path = folder.join(SUBMOUNTS_FILE);
+        fs::write(&path, serde_json::to_vec(&chosen)?).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Completes the `Mounts` of a container.
+pub(super) fn tell_docker(task: &Assignment, mounts: &mut [Value]) {
+    let chosen = submounts(task);
+    for mount in mounts {
+        let key = match mount["Target"].as_str().and_then(|target| chosen.get(target)) {
+            Some(Submounts::Writable) => "ReadOnlyNonRecursive",
+            // dockerd would refuse it for netd-runc, whose features it does not know.
+            Some(Submounts::ReadOnly) if task.run.host_network => "ReadOnlyForceRecursive",
+            _ => continue,
+        };
+        mount["BindOptions"][key] = true.into();
+    }
+}
