@@ -14,7 +14,10 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
-use crate::{Map, Name, NodeId, Shared, defaults::is_default, field_set::field_set, floating::AddressSpec};
+use crate::{
+    Map, Name, NodeId, Shared, Vni, defaults::is_default, field_set::field_set, floating::AddressSpec, ledger::Ledger,
+    spec::Ipam,
+};
 
 field_set! {
     /// Settings of the cluster, and its objects of new kinds.
@@ -54,6 +57,12 @@ field_set! {
         #[since(0, 3)]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub further_subnets: Vec<IpNet>,
+        /// See [`crate::NetworkSpec::ipam`].
+        #[since(0, 3)]
+        pub ipam: Ipam,
+        /// Allows a subnet smaller than a /24, which release 0.2 refuses.
+        #[since(0, 3)]
+        pub small_subnet: bool,
     }
 }
 
@@ -79,6 +88,9 @@ pub struct Fields {
     /// A node whose fields are all at their defaults has no entry.
     #[serde(skip_serializing_if = "Map::is_empty")]
     pub nodes: Map<NodeId, NodeFields>,
+    /// Single addresses by network. Only the log writes them, so they are in no entity tag and no patch.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub ledgers: Map<Vni, Ledger>,
 }
 
 impl Fields {

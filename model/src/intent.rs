@@ -2,6 +2,7 @@
 //! log's state machine. Workers receive it as a stream of [`IntentDelta`]. Both keep the last version on disk.
 
 mod delta;
+mod holders;
 mod job;
 mod record;
 mod service;

@@ -17,6 +17,7 @@ pub mod ids;
 pub mod intent;
 mod json_only;
 pub mod json_text;
+pub mod ledger;
 pub mod map;
 mod release;
 pub mod row;

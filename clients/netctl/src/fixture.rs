@@ -115,6 +115,7 @@ pub(crate) fn networks() -> Vec<NetworkView> {
             },
             services: vec![name("api"), name("web")],
             endpoints: 3,
+            addresses: None,
             blocks: BTreeMap::from([
                 (NodeId(1), vec!["10.77.16.0/28".to_owned()]),
                 (NodeId(2), vec!["10.77.16.16/28".to_owned()]),
@@ -136,6 +137,7 @@ pub(crate) fn networks() -> Vec<NetworkView> {
             },
             services: Vec::new(),
             endpoints: 0,
+            addresses: None,
             blocks: BTreeMap::new(),
             here: None,
         },

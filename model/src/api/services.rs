@@ -31,6 +31,9 @@ pub struct NetworkView {
     pub services: Vec<Name>,
     /// Number of endpoints on all nodes.
     pub endpoints: u32,
+    /// How full the network is. Absent in answers of releases before 0.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<super::AddressUsage>,
     /// Address blocks assigned to nodes: prefixes by node.
     pub blocks: BTreeMap<NodeId, Vec<String>>,
     /// Place of the network in the kernel of the node that answers; null: it is not there yet.

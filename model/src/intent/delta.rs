@@ -10,6 +10,7 @@ use crate::{
     defaults::is_default,
     fields::{ClusterFields, Fields, NetworkFields, NodeFields},
     ids::{Name, NodeId, Vni},
+    ledger::{Grant, Ledger},
     map::Map,
     settings::ClusterSettings,
 };
@@ -53,6 +54,24 @@ pub struct FieldsDelta {
     networks: BTreeMap<Name, Option<NetworkFields>>,
     #[serde(skip_serializing_if = "is_default")]
     nodes: BTreeMap<NodeId, Option<NodeFields>>,
+    #[serde(skip_serializing_if = "is_default")]
+    ledgers: BTreeMap<Vni, Option<LedgerDelta>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LedgerDelta {
+    grants: BTreeMap<u32, Option<Grant>>,
+    recalled: BTreeMap<u32, u64>,
+}
+
+impl LedgerDelta {
+    fn between(old: Option<&Ledger>, new: &Ledger) -> LedgerDelta {
+        LedgerDelta {
+            grants: changes(&old.unwrap_or(&Ledger::default()).grants, &new.grants),
+            recalled: new.recalled.clone(),
+        }
+    }
 }
 
 impl FieldsDelta {
@@ -61,6 +80,11 @@ impl FieldsDelta {
             cluster: (old.cluster != new.cluster).then(|| new.cluster.clone()),
             networks: changes(&old.networks, &new.networks),
             nodes: changes(&old.nodes, &new.nodes),
+            ledgers: old
+                .ledgers
+                .diff(&new.ledgers)
+                .map(|(vni, old, new)| (*vni, new.map(|new| LedgerDelta::between(old, new))))
+                .collect(),
         }
     }
 
@@ -70,6 +94,15 @@ impl FieldsDelta {
         }
         take(&mut to.networks, self.networks);
         take(&mut to.nodes, self.nodes);
+        for (vni, delta) in self.ledgers {
+            let Some(delta) = delta else {
+                to.ledgers.remove(&vni);
+                continue;
+            };
+            let ledger = to.ledgers.or_default(vni);
+            take(&mut ledger.grants, delta.grants);
+            ledger.recalled = delta.recalled;
+        }
     }
 }
 

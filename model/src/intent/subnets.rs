@@ -88,6 +88,19 @@ impl Network {
         first.checked_add(u32::from(a) - u32::from(subnet.network()))
     }
 
+    /// Like [`Network::offset`], for both families. `None` for an IPv6 address without an IPv4 counterpart.
+    pub fn offset_of(&self, address: IpAddr) -> Option<u32> {
+        match address {
+            IpAddr::V4(a) => self.offset(a),
+            IpAddr::V6(a) => {
+                let offset = a.to_bits().checked_sub(self.subnet6?.network().to_bits())?;
+                u32::try_from(offset)
+                    .ok()
+                    .filter(|offset| self.offset(self.v4(*offset)) == Some(*offset))
+            }
+        }
+    }
+
     /// The prefixes of a block. The IPv4 one ends with its subnet.
     pub fn block(&self, number: u32) -> (Ipv4Net, Option<Ipv6Net>) {
         let at = number.saturating_mul(BLOCK);

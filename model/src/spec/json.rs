@@ -169,6 +169,15 @@ json! {
         /// Published ranges of ports, 256 at most. Each costs about as much as one port of `publish`.
         #[since(0, 3)]
         pub port_ranges: Vec<super::PortRange>,
+        /// VIPs that the service must have, at most one on each network. Either family decides both. Default: free ones.
+        #[since(0, 3)]
+        pub fixed_vips: BTreeSet<std::net::IpAddr>,
+        /// Addresses for the slots, in their order. A network with one of them needs one for each replica.
+        #[since(0, 3)]
+        pub fixed_ips: Vec<std::net::IpAddr>,
+        /// Whether each slot keeps the address that netd chooses, on the networks without `fixed_ips`.
+        #[since(0, 3)]
+        pub keep_ips: bool,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Specifications from users: networks, services, published ports.
 
+mod addresses;
 mod docker_health;
 mod driver_options;
 mod file_kind;
@@ -32,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Vni;
 
+pub use addresses::Ipam;
 pub use docker_health::DockerHealth;
 pub use driver_options::DriverOptions;
 pub use file_kind::FileKind;
@@ -58,7 +60,7 @@ pub use traffic::{FlowTimeouts, SourceIp, Sticky, Timeouts, Traffic};
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkSpec {
-    /// IPv4 subnet, /8 to /24. It must not overlap another network or a route of a host. Default: a free part of
+    /// IPv4 subnet, /8 to /29. It must not overlap another network or a route of a host. Default: a free part of
     /// `default-addr-pool`.
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub subnet: Option<Ipv4Net>,
@@ -86,6 +88,12 @@ pub struct NetworkSpec {
     #[serde(serialize_with = "crate::json_only::serialize")]
     #[serde(deserialize_with = "crate::json_only::deserialize")]
     pub docker_network: Option<String>,
+    /// Limits on the addresses that the network gives out.
+    // The log holds it in `NetworkFields`.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub ipam: Ipam,
     // The log holds the last two fields in `Command::Annotated`.
     /// User-defined labels.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]

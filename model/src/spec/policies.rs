@@ -64,7 +64,7 @@ impl ServiceSpec {
                 restart_backoff: RestartBackoff::Constant,
             },
             false => Policies {
-                move_order: match self.writes_data() {
+                move_order: match self.writes_data() || self.fields.has_fixed_ips() {
                     true => self.update.order,
                     false => Order::StartFirst,
                 },

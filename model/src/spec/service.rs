@@ -179,6 +179,8 @@ impl ServiceSpec {
             || self.fields.bind_options != new.fields.bind_options
             || self.fields.network_options != new.fields.network_options
             || self.fields.default_bridge != new.fields.default_bridge
+            || self.fields.fixed_ips != new.fields.fixed_ips
+            || self.fields.keep_ips != new.fields.keep_ips
             || lead_elsewhere(&self.publish, &new.publish)
     }
 

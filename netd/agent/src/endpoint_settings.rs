@@ -44,7 +44,10 @@ impl Agent {
             part_of: e.primary.clone(),
             state: e.state(&intent),
             resolv_conf: self.names.resolv_conf(),
-            problem: e.problem.clone().or_else(|| self.names.namespace_problem(&e.netns)),
+            problem: e
+                .address_problem(&intent, self.me)
+                .or_else(|| e.problem.clone())
+                .or_else(|| self.names.namespace_problem(&e.netns)),
             extras: EndpointExtras {
                 healthy: e.health(),
                 ..e.extras.clone()

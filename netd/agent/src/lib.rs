@@ -54,7 +54,7 @@ use datapath::{DatapathInputs, Reconciled, StartDatapath};
 use datapath_handle::DatapathHandle;
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 use ended_jobs::EndedJobs;
-use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks};
+use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks, return_addresses};
 use floating::FloatingAddresses;
 use gossip::{Gossip, GossipConfig};
 use local_view::LocalView;
@@ -250,6 +250,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });
         self.spawn_with(|a| async move { a.names.keep_namespaces(&a.endpoints, &a.datapath).await });
         self.spawn_with(|a| async move { release_unused_blocks(&a.endpoints, &a.view, &a.to_manager).await });
+        self.spawn_with(|a| async move { return_addresses(&a.endpoints, &a.view, &a.to_manager).await });
         self.spawn(manager_outages::log(self.to_manager.connected()));
         self.spawn_with(|a| async move { a.tasks.keep_history(&a.config.node.state_dir).await });
         let keeper = self.credentials.keeper(

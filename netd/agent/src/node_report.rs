@@ -32,6 +32,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(addresses.borrow().problem.clone());
         problems.extend(agent.tasks.disk_problem());
         problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
+        problems.extend(agent.endpoints().address_problems(&placed, agent.me));
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());
         agent.to_manager.report(NodeReport {

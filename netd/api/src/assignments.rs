@@ -41,6 +41,8 @@ pub(crate) struct RunnerWatch {
     withheld: BTreeMap<EndpointId, RunnerName>,
     /// The facts behind its tasks, while a change of them can start or stop one.
     facts: Option<Arc<Facts>>,
+    /// Whether a slot waits for an endpoint to go whose row does not count.
+    awaits_detach: bool,
     /// A caller that may only read is no runner.
     _presence: Option<RunnerGuard>,
 }
@@ -58,6 +60,7 @@ impl RunnerWatch {
             sent: None,
             withheld: BTreeMap::new(),
             facts: None,
+            awaits_detach: false,
         }
     }
 
@@ -69,6 +72,7 @@ impl RunnerWatch {
     pub(crate) fn line(&mut self, c: Option<&ClusterMember>, assigned: &AssignmentWatch) -> Option<Vec<u8>> {
         self.withheld.clear();
         self.facts = None;
+        self.awaits_detach = false;
         let intent = c.map(|c| c.intent());
         let now = match c.zip(intent.as_deref()) {
             // The intent is missing, or older than before the restart. That must not look like an empty assignment.
@@ -98,6 +102,7 @@ impl RunnerWatch {
         tokio::select! {
             () = c.tasks().slot_released(&self.withheld) => {}
             () = self.facts_changed(c), if self.facts.is_some() => {}
+            () = tokio::time::sleep(RECHECK), if self.awaits_detach => {}
         }
     }
 
@@ -129,6 +134,7 @@ impl RunnerWatch {
             if awaits_upgrade || matches!(withheld, Some(Withheld::Behind(_))) {
                 self.facts = Some(facts.clone());
             }
+            self.awaits_detach |= withheld == Some(Withheld::LostAddress);
             match withheld {
                 None => {}
                 Some(Withheld::Ended) if spec.job.is_none() => {

@@ -5,7 +5,7 @@ use model::{
     Code, EndpointId, Name,
     api::{
         EndpointAliases, EndpointCreate, EndpointDns, EndpointDrain, EndpointDrained, EndpointHealth, EndpointRemoved,
-        EndpointView, EndpointWeight, Reservation,
+        EndpointView, EndpointWeight, Reservation, ReservationRequest,
     },
 };
 
@@ -107,7 +107,11 @@ pub(crate) async fn aliases(
     Ok(Answer(d.cluster()?.set_aliases(&id, &req.aliases)?))
 }
 
-pub(crate) async fn reserve(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Reservation>, Fail> {
+pub(crate) async fn reserve(
+    State(d): State<ApiState>,
+    path: Path<String>,
+    Body(req): Body<ReservationRequest>,
+) -> Result<Answer<Reservation>, Fail> {
     let network: Name = segment(path)?;
-    Ok(Answer(d.cluster()?.reserve(&network).await?))
+    Ok(Answer(d.cluster()?.reserve(&network, req.address).await?))
 }

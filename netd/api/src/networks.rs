@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use axum::extract::{Path, State};
 use cluster::{
+    addresses::{LONGEST_WITH_POOLS, usage},
     state::{Applied, Command, check_subnet_count, etag},
     view,
 };
@@ -63,6 +64,7 @@ pub(crate) fn view(c: &ClusterMember, intent: &Intent, name: &Name, network: &Ne
             .map(|(n, _)| n.clone())
             .collect(),
         endpoints: endpoints as u32,
+        addresses: usage(intent, &facts, |other| other == name).remove(name),
         blocks,
         here: c.reconciled().locations.networks.get(&network.vni).cloned(),
     }
@@ -121,6 +123,10 @@ async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Resu
     let asked: Vec<IpNet> = spec.subnets().collect();
     fields.further_subnets = std::mem::take(&mut spec.further_subnets);
     check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
+    fields.ipam = std::mem::take(&mut spec.ipam);
+    fields.small_subnet = spec
+        .subnet
+        .is_some_and(|subnet| subnet.prefix_len() > LONGEST_WITH_POOLS);
     let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
     subnets::make_room(c, name, &asked, spec.vni).await?;
     let hint = format!("netctl network create {name}\nit takes a free subnet");

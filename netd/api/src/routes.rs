@@ -47,6 +47,7 @@ const FEATURES: &[&str] = &[
     "endpoint-dns", "literal-aliases",
     "further-subnets", "prefer",
     "port-ranges",
+    "fixed-addresses", "small-subnets",
 ];
 
 #[rustfmt::skip]

@@ -103,6 +103,7 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());
+    problems.extend(c.endpoints().address_problems(&c.intent(), c.me));
     problems.extend(
         c.role_problem()
             .map(|why| format!("this node's role is not applied yet: {why}")),

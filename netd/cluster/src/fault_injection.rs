@@ -55,6 +55,10 @@ mutants! {
     FreeVip,
     /// gives blocks out again without a rest
     NoQuarantine,
+    /// moves a fixed address before its living node has returned it
+    MoveFixedEarly,
+    /// lends addresses of a recalled block that its node still uses
+    LendUsedAddress,
     /// keeps tasks on drained nodes
     IgnoreDrain,
     /// places a slot twice

@@ -4,6 +4,7 @@
 //! It uses no clock, socket, thread or ambient randomness. Time, entropy and bytes come in as arguments; decisions and
 //! bytes go out. netd and the simulator drive it.
 
+pub mod addresses;
 pub mod fault_injection;
 pub mod files;
 pub mod floating;

@@ -20,6 +20,7 @@ impl Check {
     pub const CLOCK: Check = Check("clock");
     pub const NEIGHBOURS: Check = Check("neighbours");
     pub const CONNTRACK: Check = Check("conntrack");
+    pub const NETWORKS: Check = Check("networks");
     pub const DISK: Check = Check("disk");
     pub const NAMES: Check = Check("names");
     pub const PREFER: Check = Check("prefer");
@@ -27,7 +28,7 @@ impl Check {
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 15] = [
+    const ORDER: [Check; 16] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -38,6 +39,7 @@ impl Check {
         Check::CLOCK,
         Check::NEIGHBOURS,
         Check::CONNTRACK,
+        Check::NETWORKS,
         Check::DISK,
         Check::NAMES,
         Check::PREFER,

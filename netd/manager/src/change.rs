@@ -150,24 +150,28 @@ impl Manager {
             self.require_bound("If-Match")?;
         }
         let id = request_id::is_bound().then(request_id::next).flatten();
-        let remembered = || Some(self.remembered(id?, condition)?.map_err(E::from));
+        let remembered = || self.remembered(id?, condition);
         if let Some(first) = remembered() {
-            return first;
+            return Ok(first?);
         }
         let checked = async {
             let command = prepare.await?;
             self.check_releases(&command)?;
             self.allow_syntax(&command).await?;
-            Ok::<_, E>(command)
+            let room = self.make_room(&command, crate::addresses::CLIENT_PATIENCE).await?;
+            Ok::<_, E>((command, room))
         };
-        let command = match (checked.await, condition) {
+        let (command, room) = match checked.await {
+            Ok(checked) => checked,
             // A concurrent try of this request may have overtaken the checks.
-            (Err(e), _) => return remembered().unwrap_or(Err(e)),
-            (Ok(command), Condition::Tags(tags)) => Command::IfMatch {
+            Err(e) => return Ok(remembered().ok_or(e)??),
+        };
+        let command = match condition {
+            Condition::Tags(tags) => Command::IfMatch {
                 tags: self.resolve_version(tags.clone(), &command),
                 command: Box::new(command),
             },
-            (Ok(command), _) => command,
+            _ => command,
         };
         let note = Note::of(&command);
         let result = self.propose_as(id.or_else(request_id::next), command).await;
@@ -175,14 +179,15 @@ impl Manager {
             // A successor refused it, and its note is not here yet. Without the note the refusal stands.
             let _ = tokio::time::timeout(crate::ASK, self.settle()).await;
         }
-        remembered().unwrap_or_else(|| {
+        let changed = remembered().unwrap_or_else(|| {
             let (revision, applied) = result?;
             Ok(Changed {
                 revision,
                 applied,
                 note,
             })
-        })
+        });
+        changed.map_err(|e| room.explain(e).into())
     }
 
     fn remembered(&self, id: u128, condition: &Condition) -> Option<Result<Changed, ApiError>> {

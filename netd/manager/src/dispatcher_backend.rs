@@ -7,6 +7,7 @@ use std::{
 };
 
 use cluster::{
+    addresses::AddressRequest,
     raft::Message,
     state::{Applied, Command, NewNode, State},
     view::fields_known_to_newcomer,
@@ -135,6 +136,15 @@ impl DispatcherBackend for ManagerBackend {
             self.propose(Command::ReleaseBlocks { node, vni, blocks }).await?;
             Ok(())
         })
+    }
+
+    fn request_addresses(
+        &self,
+        node: NodeId,
+        vni: Vni,
+        request: AddressRequest,
+    ) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move { self.manager()?.request_addresses(node, vni, request).await })
     }
 
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_check;
+mod addresses;
 pub mod backup;
 mod bootstrap;
 mod change;
@@ -101,6 +102,8 @@ pub struct Manager {
     leader: watch::Sender<Leader>,
     secrets: LastRead,
     members: Mutex<Members>,
+    /// Serialises the commands that compete for scarce addresses.
+    address_turn: tokio::sync::Mutex<()>,
     open_requests: request_id::OpenRequests,
     running: Mutex<JoinSet<()>>,
 }
@@ -165,6 +168,7 @@ impl Manager {
             leader: watch::Sender::new(Leader::Nobody),
             secrets: LastRead::default(),
             members: Mutex::default(),
+            address_turn: tokio::sync::Mutex::default(),
             open_requests: request_id::OpenRequests::default(),
             running: Mutex::default(),
             node: node.clone(),

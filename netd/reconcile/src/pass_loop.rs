@@ -80,7 +80,7 @@ fn needs_same_kernel_state(a: &Intent, b: &Intent) -> bool {
         && a.nodes == b.nodes
         && a.networks == b.networks
         && a.services == b.services
-        && a.blocks == b.blocks
+        && a.has_same_address_holders(b)
         && a.placements == b.placements
         && a.leaving == b.leaving
         && a.settings.data_path_port == b.settings.data_path_port

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::seal::GossipKey;
+use cluster::{addresses::AddressRequest, seal::GossipKey};
 use model::{
     api::{CheckAnswer, EngineDescription, TaskCheck, TaskStatus},
     error::ApiError,
@@ -155,6 +155,8 @@ pub enum ManagerRequest {
     Raft { old: u64 },
     /// Returns unused address blocks. Releases before 0.2 do not answer.
     ReleaseBlocks { vni: Vni, blocks: BTreeSet<u32> },
+    /// Takes or returns single addresses. Releases before 0.3 do not answer.
+    Addresses { vni: Vni, request: AddressRequest },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -165,6 +167,7 @@ pub enum ManagerReply {
     Left,
     Raft { id: u64 },
     Released,
+    Addresses { revision: u64 },
 }
 
 /// A query or its answer. Either may hold a secret, so `Debug` shows nothing of it.

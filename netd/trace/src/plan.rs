@@ -46,6 +46,8 @@ pub(crate) struct Plan {
     pub entry: Option<NodeId>,
     /// The network that contains the destination, with all its subnets.
     pub network: Option<(Name, Vec<IpNet>)>,
+    /// Whom the log keeps the destination for, in words.
+    pub kept_for: Option<String>,
     pub service: Option<Balanced>,
     pub candidates: Vec<Candidate>,
     /// Host names of all nodes above.
@@ -112,6 +114,9 @@ impl Plan {
                     true => Some("a port of mode host leads only to tasks on its own node".to_owned()),
                     false => service.problem.clone().or_else(|| placed_on(view, name)),
                 },
+            }),
+            kept_for: network.and_then(|(_, network)| {
+                cluster::addresses::holder_in_words(view.intent, network.vni, network.offset_of(to.ip())?)
             }),
             source,
             entry,

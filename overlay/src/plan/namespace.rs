@@ -9,7 +9,7 @@ use super::{Planner, Stage};
 use crate::{
     objects::{FilterPosition, Ns, ObservedNamespace, WantedNamespace},
     step::OverlayStep,
-    tc_filter::{Classifier, Match, PROGRAM_HANDLE},
+    tc_filter::{Classifier, FilterAction, Match, PROGRAM_HANDLE},
 };
 
 impl Planner<'_> {
@@ -159,6 +159,10 @@ impl Planner<'_> {
                 && classifier.as_ref().is_some_and(is_program);
             match priorities.get(&(&position.link, position.hook, position.priority)) {
                 Some(successor) if is_replaceable && is_program(successor) => {}
+                // The filter of a block works on until its single addresses have theirs.
+                Some(successor) if classifier.is_some_and(|c| pass_side_by_side(&c, successor)) => {
+                    obsolete.push(position)
+                }
                 Some(_) => steps.push((set, delete(position))),
                 None => obsolete.push(position),
             }
@@ -237,4 +241,20 @@ impl Planner<'_> {
         }
         self.staged.extend(steps);
     }
+}
+
+/// Whether both pass a member's sources of one family, so that one priority can hold both.
+fn pass_side_by_side(a: &Classifier, b: &Classifier) -> bool {
+    let is_ipv4 = |c: &Classifier| match (c.on, c.verdict) {
+        (
+            Match::Frame {
+                mac: Some(_),
+                source: Some(source),
+                ..
+            },
+            FilterAction::Pass,
+        ) => Some(source.addr().is_ipv4()),
+        _ => None,
+    };
+    is_ipv4(a).is_some() && is_ipv4(a) == is_ipv4(b)
 }

@@ -5,10 +5,12 @@ mod request;
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use cluster::addresses::Want;
 use kernel::netns::{self, Netns};
 use model::{
     ApiError, Code, EndpointId, Name,
@@ -20,6 +22,7 @@ use crate::{
     Agent,
     endpoints::{Endpoint, EndpointProcess, TaskOrigin},
 };
+use address::Addresses;
 use request::RequestedEndpoint;
 
 pub(crate) use request::check_membership;
@@ -28,20 +31,41 @@ pub(crate) use request::check_membership;
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Agent {
-    /// Holds a free address of this node for a coming endpoint.
-    pub async fn reserve(&self, network: &Name) -> Result<Reservation, ApiError> {
-        address::reserve(&self.endpoints, &self.view, &self.to_manager, network).await
+    /// Holds this address, or any free one, for a coming endpoint.
+    pub async fn reserve(&self, network: &Name, address: Option<IpAddr>) -> Result<Reservation, ApiError> {
+        self.endpoint_addresses().reserve(network, address).await
+    }
+
+    fn endpoint_addresses(&self) -> Addresses<'_> {
+        Addresses {
+            endpoints: &self.endpoints,
+            view: &self.view,
+            to_manager: &self.to_manager,
+        }
     }
 
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
-        let _turn = self.endpoints.lock_attach().await;
+        let mut turn = self.endpoints.lock_attach().await;
         let wanted = request::validate(&self.intent(), self.me, &id, &req)?;
         let process = request::identify_process(&req)?;
         self.remove_if_ended(&id).await?;
+        let addresses = self.endpoint_addresses();
+        let want = req
+            .service
+            .clone()
+            .zip(req.slot)
+            .map_or(Want::Any, |(service, slot)| Want::Task(service, slot));
+        if self.endpoints().get(&id).is_none() {
+            let unaddressed = wanted.iter().skip(usize::from(req.address.is_some()));
+            let wants: Vec<_> = unaddressed.map(|w| (w.vni, want.clone())).collect();
+            turn = addresses.obtain(turn, &wants).await?;
+        }
+        let _turn = turn;
         let known = self.endpoints().group(&id);
         if let Some(e) = known.get(&id) {
             request::check_repeated((&id, e), &known, &req, &wanted, &self.intent())?;
+            request::check_addresses_kept(&known, &self.intent(), self.me)?;
             if let Some(weight) = req.weight {
                 self.set_weight(&id, weight)?;
             }
@@ -68,6 +92,11 @@ impl Agent {
         self.check_weight(extras.weight)?;
         let task = req.service.as_ref().zip(req.slot);
         let runner = task.and_then(|(service, slot)| self.tasks.acting_runner(&EndpointId::task(service, slot)));
+        let choose = |w: &RequestedEndpoint| match req.address {
+            Some(address) if w.id == id => addresses.claim(&w.network, address),
+            _ => addresses.choose(w.vni, &want),
+        };
+        let offsets = wanted.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
         let (path, owns_netns) = self.open_namespace(&req, &id).await?;
         let added = async {
             let chosen = Vec::from_iter(
@@ -79,11 +108,7 @@ impl Agent {
                 .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, &chosen)
                 .await?;
             let mut group = BTreeMap::new();
-            for (w, interface) in wanted.iter().zip(interfaces) {
-                let offset = match req.address {
-                    Some(address) if w.id == id => address::claim(&self.endpoints, &self.view, &w.network, address)?,
-                    _ => address::allocate_offset(&self.endpoints, &self.view, &self.to_manager, w.vni).await?,
-                };
+            for ((w, interface), (offset, chosen_at)) in wanted.iter().zip(interfaces).zip(offsets) {
                 let endpoint = Endpoint {
                     vni: w.vni,
                     network: w.network.clone(),
@@ -91,6 +116,7 @@ impl Agent {
                     owns_netns,
                     interface,
                     offset,
+                    chosen_at,
                     service: req.service.clone(),
                     slot: req.slot,
                     primary: (w.id != id).then(|| id.clone()),

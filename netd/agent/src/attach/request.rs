@@ -186,3 +186,20 @@ pub(super) fn check_repeated(
     let refusal = ApiError::new(Code::Conflict, message, format!("netctl endpoint rm {primary}"));
     Err(refusal.because("exists").about("endpoint", id))
 }
+
+/// Refuses a repeated request for endpoints that the kernel will not get again.
+pub(super) fn check_addresses_kept(
+    known: &BTreeMap<EndpointId, Endpoint>,
+    intent: &Intent,
+    me: NodeId,
+) -> Result<(), ApiError> {
+    let Some((id, problem)) = known
+        .iter()
+        .find_map(|(id, e)| Some((id, e.address_problem(intent, me)?)))
+    else {
+        return Ok(());
+    };
+    let (why, hint) = model::hint::split(&problem);
+    let refusal = ApiError::new(Code::Conflict, format!("endpoint {id}: {why}"), hint);
+    Err(refusal.because("wrong_state").about("endpoint", id))
+}

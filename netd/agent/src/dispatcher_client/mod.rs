@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::seal::GossipKey;
+use cluster::{addresses::AddressRequest, seal::GossipKey};
 use driver::{ClientInputs, ClientOutputs};
 use model::{
     api::IntentTransfers,
@@ -133,6 +133,14 @@ impl DispatcherClient {
     pub async fn release_blocks(&self, vni: Vni, blocks: BTreeSet<u32>) -> Result<(), ApiError> {
         match self.request(ManagerRequest::ReleaseBlocks { vni, blocks }).await? {
             ManagerReply::Released => Ok(()),
+            _ => Err(wrong_reply()),
+        }
+    }
+
+    /// Takes or returns single addresses. Returns the revision of the intent that has the result.
+    pub async fn request_addresses(&self, vni: Vni, request: AddressRequest) -> Result<u64, ApiError> {
+        match self.request(ManagerRequest::Addresses { vni, request }).await? {
+            ManagerReply::Addresses { revision } => Ok(revision),
             _ => Err(wrong_reply()),
         }
     }

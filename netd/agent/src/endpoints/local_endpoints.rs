@@ -1,16 +1,22 @@
 //! Shares the table of endpoints between the agent's tasks, and notifies them of its changes.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+};
 
-use model::{ApiError, Code, EndpointId};
+use model::{ApiError, Code, EndpointId, Vni};
 use tokio::sync::watch;
 
 use super::listening_ports;
 use super::{Endpoint, Endpoints};
 
-/// Lock order: [`Self::lock_attach`], then [`Self::table`].
+type AskingLocks = BTreeMap<Vni, Arc<tokio::sync::Mutex<()>>>;
+
+/// Lock order: [`Self::lock_asking`], [`Self::lock_attach`], then [`Self::table`].
 pub(crate) struct LocalEndpoints {
     attach_lock: tokio::sync::Mutex<()>,
+    asking: Mutex<AskingLocks>,
     /// Shared with the reconciler.
     table: Arc<Mutex<Endpoints>>,
     version: watch::Sender<u64>,
@@ -20,6 +26,7 @@ impl LocalEndpoints {
     pub(crate) fn new(table: Arc<Mutex<Endpoints>>) -> Self {
         LocalEndpoints {
             attach_lock: tokio::sync::Mutex::new(()),
+            asking: Mutex::default(),
             table,
             version: watch::Sender::new(0),
         }
@@ -28,6 +35,23 @@ impl LocalEndpoints {
     /// Serialises attach, detach and all else that allocates or frees addresses.
     pub(crate) async fn lock_attach(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.attach_lock.lock().await
+    }
+
+    /// Serialises the requests for addresses of a network, since one new block serves many endpoints.
+    pub(crate) async fn lock_asking(&self, vni: Vni) -> tokio::sync::OwnedMutexGuard<()> {
+        let lock = self.asking_locks().entry(vni).or_default().clone();
+        lock.lock_owned().await
+    }
+
+    pub(crate) fn is_asking(&self) -> bool {
+        !self.asking_locks().is_empty()
+    }
+
+    /// The locks that somebody holds or waits for.
+    fn asking_locks(&self) -> MutexGuard<'_, AskingLocks> {
+        let mut locks = self.asking.lock().unwrap_or_else(|e| e.into_inner());
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks
     }
 
     /// Never held over an await.

@@ -6,6 +6,7 @@ pub mod listening_ports;
 mod local_endpoints;
 mod process;
 mod reservations;
+mod single_addresses;
 mod task_names;
 #[cfg(test)]
 mod tests;
@@ -18,11 +19,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use cluster::addresses::{AddressSpace, Returned};
 use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
     EndpointId, EndpointState, Intent, Mac, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
-    intent::{BLOCK, Network, PublishedPort, Service},
+    intent::{Network, PublishedPort, Service},
     row::{Aliases, EndpointExtras},
 };
 use serde::{Deserialize, Serialize};
@@ -30,6 +32,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use local_endpoints::{LocalEndpoints, not_found};
 pub use process::EndpointProcess;
 pub(crate) use reservations::RESERVATION;
+pub(crate) use single_addresses::return_addresses;
 pub(crate) use unused_blocks::release_unused_blocks;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
@@ -49,6 +52,9 @@ pub struct Endpoint {
     pub interface: String,
     /// Host offset in the network's subnets.
     pub offset: u32,
+    /// Revision of the intent that `offset` was chosen from.
+    #[serde(default)]
+    pub chosen_at: u64,
     pub service: Option<Name>,
     pub slot: Option<u32>,
     /// The primary endpoint, if this one is on a task's additional network. Both are attached and detached together.
@@ -162,6 +168,9 @@ struct EndpointsFile {
     /// Blocks being returned to the log. No addresses are allocated from them.
     #[serde(default)]
     released: BTreeSet<(Vni, u32)>,
+    /// Single addresses and recalled blocks that this node has given up.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    returned: BTreeMap<Vni, Returned>,
     /// Random, and new with each write. It ties the lines of [`ExtrasLog`] to this table.
     #[serde(default)]
     epoch: Option<u64>,
@@ -279,7 +288,7 @@ impl Endpoints {
                     .map(|(_, o, _)| *o),
             )
             .collect();
-        let network = intent.network_by_vni(vni);
+        let space = AddressSpace::of(intent, vni).ok_or(NoAddress::NeedBlock)?;
         let blocks = intent
             .blocks
             .get(&vni)
@@ -287,23 +296,10 @@ impl Endpoints {
             .flatten()
             .filter(|(_, owner)| **owner == me);
         blocks
-            .filter(|(k, _)| !self.stored.released.contains(&(vni, **k)))
-            .flat_map(|(k, _)| k * BLOCK..(k + 1) * BLOCK)
-            .find(|o| !taken.contains(o) && network.is_some_and(|(_, n)| n.is_host(*o)))
+            .filter(|(k, _)| self.may_use_block(intent, me, vni, **k))
+            .flat_map(|(k, _)| space.dynamic_in(*k))
+            .find(|o| !taken.contains(o))
             .ok_or(NoAddress::NeedBlock)
-    }
-
-    /// Addresses left in this node's blocks of a network.
-    pub fn free_count(&self, intent: &Intent, me: NodeId, vni: Vni) -> u32 {
-        let blocks = intent
-            .blocks
-            .get(&vni)
-            .into_iter()
-            .flatten()
-            .filter(|(_, owner)| **owner == me)
-            .count() as u32;
-        let used = self.stored.endpoints.values().filter(|e| e.vni == vni).count() as u32;
-        (blocks * BLOCK).saturating_sub(used)
     }
 
     /// An endpoint, followed by its secondary endpoints.

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use cluster::addresses::AddressSpace;
 use model::{EndpointId, Intent, NodeId, Vni, intent::BLOCK};
 
 use super::{Endpoints, now_s};
@@ -37,14 +38,16 @@ impl Endpoints {
     /// Whether a new endpoint may take this address. After its reservation has expired, it must be free.
     pub(crate) fn may_claim(&self, intent: &Intent, me: NodeId, vni: Vni, offset: u32) -> bool {
         let now = now_s();
-        let block = offset / BLOCK;
-        let stored = &self.stored;
         let holds = |(v, o, until): &(Vni, u32, u64)| (*v, *o) == (vni, offset) && *until > now;
-        intent.blocks.get(&vni).and_then(|blocks| blocks.get(&block)) == Some(&me)
-            && intent.network_by_vni(vni).is_some_and(|(_, n)| n.is_host(offset))
-            && !stored.released.contains(&(vni, block))
-            && !stored.endpoints.values().any(|e| (e.vni, e.offset) == (vni, offset))
-            && (stored.reserved.iter().any(holds) || !stored.quarantined.iter().any(holds))
+        if self.all().values().any(|e| (e.vni, e.offset) == (vni, offset)) {
+            return false;
+        }
+        if self.stored.reserved.iter().any(holds) {
+            return intent.address_holder(vni, offset) == Some(me);
+        }
+        self.may_use_block(intent, me, vni, offset / BLOCK)
+            && AddressSpace::of(intent, vni).is_some_and(|space| space.is_dynamic(offset))
+            && !self.is_quarantined(vni, offset)
     }
 }
 

@@ -37,6 +37,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
+        chosen_at: 0,
         attached: true,
         problem: None,
         extras: Default::default(),

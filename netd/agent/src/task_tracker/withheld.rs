@@ -7,6 +7,7 @@ use cluster::{
 use model::{
     EndpointId, Intent,
     api::{TaskState, TaskStatus},
+    intent::Service,
     spec::Unplaced,
 };
 
@@ -21,6 +22,8 @@ pub enum Withheld {
     Leaving,
     /// The record of its end may be lost.
     Doubted,
+    /// Its task has lost an address, and must end before the next one gets another.
+    LostAddress,
     /// It waits for this task to end.
     Behind(Predecessor),
 }
@@ -54,6 +57,9 @@ impl TaskTracker {
         if moves.must_stop(&name, me, slot) {
             return Some(Withheld::Leaving);
         }
+        if self.has_lost_address(intent, id, service) {
+            return Some(Withheld::LostAddress);
+        }
         let leaving = moves.is_leaving(&name, me, slot);
         // The endpoint of a task that is still stopping, or that a reboot has ended, does not count.
         let attached = || {
@@ -74,6 +80,17 @@ impl TaskTracker {
         moves.predecessor(&name, me, slot).map(Withheld::Behind)
     }
 
+    fn has_lost_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
+        if intent.fields.ledgers.is_empty() {
+            return false;
+        }
+        let table = self.endpoints.table();
+        let further = service.networks().filter_map(|network| table.get(&id.on(network)));
+        further
+            .chain(table.get(id))
+            .any(|e| e.has_lost_address(intent, self.view.me()))
+    }
+
     /// Puts the reason into the status of a slot that no runner has got. Returns whether there is one.
     pub(super) fn explain_withheld(
         &self,
@@ -87,7 +104,7 @@ impl TaskTracker {
             return false;
         }
         let (state, message) = match self.withheld(intent, moves, id, false) {
-            None | Some(Withheld::Ended) => return false,
+            None | Some(Withheld::Ended | Withheld::LostAddress) => return false,
             Some(Withheld::Leaving) => {
                 if status.state == TaskState::Accepted {
                     let last = self.statuses.borrow().last_end(id).cloned();

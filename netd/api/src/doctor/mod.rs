@@ -2,6 +2,7 @@
 
 mod examination;
 mod floating;
+mod networks;
 mod own_host;
 pub(crate) mod step;
 
@@ -54,7 +55,7 @@ pub(crate) async fn examine(
     let examination = Examination::begin(&d, &caller, &nodes).await?;
     let (links, hosts) = tokio::join!(examination.links(), examination.hosts());
     Ok(Answer(netd_doctor::report(
-        [examination.members(), links, hosts, labels].concat(),
+        [examination.members(), links, hosts, labels, networks::examine(&c)].concat(),
     )))
 }
 

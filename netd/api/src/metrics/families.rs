@@ -30,6 +30,7 @@ pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
     raft(out, c);
     reconciler(out, c);
     backends(out, c);
+    addresses(out, c);
     dns(out, c);
 }
 
@@ -123,6 +124,16 @@ fn reconciler(out: &mut Exposition, c: &ClusterMember) {
         .value(reconciled.writes.runs);
     out.counter("netd_reconcile_writes_total", "Writes to the kernel.")
         .value(reconciled.writes.total);
+}
+
+fn addresses(out: &mut Exposition, c: &ClusterMember) {
+    let intent = c.intent();
+    out.gauge("netd_network_addresses", "Used and free addresses of a network.");
+    for (name, usage) in cluster::addresses::usage(&intent, &c.facts(), |name| !intent.fields.is_removed(name)) {
+        for (state, count) in [("used", usage.used), ("free", usage.capacity - usage.used)] {
+            out.sample(&[("network", name.as_str()), ("state", state)], count);
+        }
+    }
 }
 
 fn backends(out: &mut Exposition, c: &ClusterMember) {

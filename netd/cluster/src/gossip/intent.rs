@@ -50,7 +50,7 @@ impl GossipNode {
     /// The owners whose rows the new intent may accept or reject differently ([`grant`]).
     fn owners_to_recheck(&self, now: &Intent) -> Vec<NodeId> {
         let before = &self.intent;
-        if before.nodes != now.nodes || before.networks != now.networks || before.blocks != now.blocks {
+        if before.nodes != now.nodes || before.networks != now.networks || !before.has_same_address_holders(now) {
             return self.table.owners().collect();
         }
         let services = before.services.diff(&now.services).map(|(name, _, _)| name);

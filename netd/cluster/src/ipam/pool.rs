@@ -172,6 +172,17 @@ impl Pool {
         self.used.len()
     }
 
+    /// How many numbers are free for certain. Some quarantines may have ended too.
+    pub(crate) fn available(&self) -> u32 {
+        self.size().saturating_sub((self.used.len() + self.rests.len()) as u32)
+    }
+
+    /// The quarantined numbers, each with the remaining ms.
+    pub(crate) fn quarantined(&self, now_ms: u64) -> impl Iterator<Item = (u32, u64)> {
+        let lasting = self.resting.iter().filter(move |(until, _)| *until > now_ms);
+        lasting.map(move |(until, number)| (*number, until - now_ms))
+    }
+
     /// The size of the range.
     pub fn size(&self) -> u32 {
         self.end - self.first

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use model::{
     ids::NodeId,
-    intent::{BLOCK, Intent, Network},
+    intent::{Intent, Network},
     row::{EndpointRow, EndpointState, NodeRow, Row, RowBody},
 };
 
@@ -20,7 +20,7 @@ pub enum Masked {
     /// It has no address.
     #[error("it has no address")]
     NoAddress,
-    /// An address lies outside the blocks of its owner.
+    /// An address lies outside the blocks of its owner, and is not granted to it singly.
     #[error("an address lies outside its owner's blocks")]
     ForeignAddress,
     /// There is no such service.
@@ -113,9 +113,9 @@ fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Maske
     let owns = |offset: Option<u32>| {
         offset
             // Blocks never cover the VIP pool. Check anyway, since a hijacked VIP would be the worst case.
-            .filter(|o| *o >= net.vip_pool())
-            .and_then(|o| intent.blocks.get(&e.vni)?.get(&(o / BLOCK)))
-            == Some(&owner)
+            .filter(|o| *o >= net.vip_pool() || intent.grant(e.vni, *o).is_some())
+            .and_then(|o| intent.address_holder(e.vni, o))
+            == Some(owner)
     };
     let v4_ok = e.v4.is_none_or(|a| owns(net.offset(a)));
     let v6_ok = e.v6.is_none_or(|a| owns(offset6(net, a)));

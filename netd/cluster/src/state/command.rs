@@ -10,6 +10,8 @@ use model::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::addresses::AddressChange;
+
 /// A log entry: a command with its request id and log time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
@@ -260,6 +262,8 @@ pub enum Command {
         generation: u64,
         ends: JobEnds,
     },
+    /// Changes the single addresses of a network. Since release 0.3.
+    Addresses { vni: Vni, change: AddressChange },
 }
 
 impl Command {
@@ -372,6 +376,7 @@ impl Command {
             | Command::RemoveFile { .. }
             | Command::EndJobTasks { .. }
             | Command::EndTasks { .. }
+            | Command::Addresses { .. }
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -387,6 +392,10 @@ impl Command {
                 release: Release(0, 3),
                 field: "patch",
             })),
+            Command::Addresses { .. } => Some(Requirement {
+                release: Release(0, 3),
+                field: "ledgers",
+            }),
             // Older nodes would start the slots all the same.
             Command::EndTasks { .. } => Some(Requirement {
                 release: Release(0, 3),

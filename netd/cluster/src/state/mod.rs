@@ -15,6 +15,7 @@ mod files;
 mod further_subnets;
 mod graceful_move;
 mod jobs;
+mod ledgers;
 mod networks;
 mod node_update;
 mod nodes;
@@ -29,6 +30,7 @@ mod requests;
 mod resource;
 mod roles;
 mod rollouts;
+mod room;
 mod run_check;
 mod secrets;
 mod services;
@@ -120,7 +122,7 @@ pub struct State {
     autos: Pool,
     /// Ports of that pool that hosts use, as last seen.
     busy: BTreeSet<u16>,
-    /// Offsets of VIPs and numbers of blocks, per network.
+    /// Offsets of VIPs and numbers of blocks, for each network without a ledger.
     nets: BTreeMap<Vni, NetPools>,
     /// The nodes that each service avoids, with the expiry in ms of log time.
     avoided: BTreeMap<Name, BTreeMap<NodeId, u64>>,
@@ -295,6 +297,7 @@ impl State {
             Command::Unpublish { service, port } => self.unpublish(index, service, *port),
             Command::AssignBlock { node, vni } => self.assign_block(index, *node, *vni),
             Command::ReleaseBlocks { node, vni, blocks } => self.release_blocks(index, *node, *vni, blocks),
+            Command::Addresses { vni, change } => self.change_addresses(index, *vni, change),
             Command::SetSecrets(secrets) => self.set_secrets(index, secrets),
             Command::SetRole { node, role, rpc } => self.set_role(index, *node, *role, rpc.as_deref()),
             Command::RenewRaft { node, old } => self.renew_raft(index, *node, *old),

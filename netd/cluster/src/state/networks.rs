@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network};
+use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network, ledger::Ledger, spec::Ipam};
 
 use super::{Applied, Cause, CommandRefusal, NetPools, State, nodes::listed};
-use crate::ipam::{self, BLOCK_REST_MS, NumberError, REST_MS};
+use crate::{
+    addresses::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS},
+    ipam::{self, BLOCK_REST_MS, NumberError, REST_MS},
+};
 
 /// Minimum MTU of IPv6 (RFC 8200 5) and of IPv4 (RFC 791).
 const MIN_MTU6: u16 = 1280;
@@ -35,7 +38,13 @@ impl State {
                 format!("--mtu {least} or more, or none"),
             ));
         }
-        let (subnet, next_v4) = self.choose_v4(spec, avoid)?;
+        let fields = self.intent.fields.network(name);
+        let longest = if fields.small_subnet {
+            LONGEST_PREFIX
+        } else {
+            LONGEST_WITH_POOLS
+        };
+        let (subnet, next_v4) = self.choose_v4(spec, longest, avoid)?;
         let (subnet6, next_v6) = match six {
             true => {
                 let (net, next) = self.choose_v6(spec, avoid)?;
@@ -44,12 +53,7 @@ impl State {
             false => (None, None),
         };
         let further_subnets = self.initial_subnets(name, spec)?;
-        // Allocates the VNI, so no refusal may follow.
         let vni = self.choose_vni(spec.vni)?;
-        if let Some(pools) = &mut self.pools {
-            pools.next_v4 = next_v4.unwrap_or(pools.next_v4);
-            pools.next_v6 = next_v6.unwrap_or(pools.next_v6);
-        }
         let network = Network {
             vni,
             subnet,
@@ -58,12 +62,29 @@ impl State {
             internal: spec.internal,
             mtu: spec.mtu,
         };
-        self.nets.insert(vni, NetPools::new(&network));
+        if let Err(refusal) = AddressSpace::new(&self.intent, name, &network).check() {
+            self.vnis.give_back(vni.get());
+            return Err(refusal.into());
+        }
+        if let Some(pools) = &mut self.pools {
+            pools.next_v4 = next_v4.unwrap_or(pools.next_v4);
+            pools.next_v6 = next_v6.unwrap_or(pools.next_v6);
+        }
+        if fields.small_subnet || fields.ipam != Ipam::default() {
+            self.change(index).fields.ledgers.insert(vni, Ledger::default());
+        } else {
+            self.nets.insert(vni, NetPools::new(&network));
+        }
         self.change(index).networks.insert(name.clone(), network);
         Ok(Applied::Network { vni, subnet, subnet6 })
     }
 
-    fn choose_v4(&self, spec: &NetworkSpec, avoid: &[IpNet]) -> Result<(Ipv4Net, Option<u32>), CommandRefusal> {
+    fn choose_v4(
+        &self,
+        spec: &NetworkSpec,
+        longest: u8,
+        avoid: &[IpNet],
+    ) -> Result<(Ipv4Net, Option<u32>), CommandRefusal> {
         let taken: Vec<(String, Ipv4Net)> = self
             .subnets()
             .filter_map(|(name, net)| match net {
@@ -76,7 +97,7 @@ impl State {
             }))
             .collect();
         if let Some(net) = spec.subnet {
-            ipam::check_v4(net, 8, 24).map_err(|e| {
+            ipam::check_v4(net, 8, longest).map_err(|e| {
                 CommandRefusal::invalid(format!("the subnet {net} cannot be used: {e}"), "--subnet 10.77.0.0/16")
             })?;
             let clash = taken.iter().find(|(_, t)| t.contains(&net) || net.contains(t));
@@ -223,6 +244,7 @@ impl State {
         intent.networks.remove(name);
         intent.fields.networks.remove(name);
         intent.blocks.remove(&vni);
+        intent.fields.ledgers.remove(&vni);
         self.nets.remove(&vni);
         self.vnis.release(vni.get(), now, REST_MS);
         Ok(Applied::Done)
@@ -267,6 +289,12 @@ impl State {
 
     pub(super) fn assign_block(&mut self, index: u64, node: NodeId, vni: Vni) -> Result<Applied, CommandRefusal> {
         self.node(node)?;
+        if self.has_ledger(vni) {
+            let block = self.try_edit_ledger(index, vni, |allocator| {
+                allocator.assign_block(node).ok_or_else(|| allocator.full())
+            });
+            return block.map(Applied::Block);
+        }
         let now = self.now_ms;
         let Some(net) = self.nets.get_mut(&vni) else {
             return Err(CommandRefusal::not_found(
@@ -306,6 +334,9 @@ impl State {
         if mine.is_empty() {
             return Ok(Applied::Unchanged);
         }
+        self.edit_ledger(index, vni, |allocator| {
+            mine.iter().for_each(|block| allocator.release_block(*block))
+        });
         let now = self.now_ms;
         let intent = self.change(index);
         if let Some(blocks) = intent.blocks.get_mut(&vni) {

@@ -124,6 +124,7 @@ impl State {
         }
         let now = self.now_ms;
         self.removed_at = index;
+        self.edit_ledgers(index, |allocator| allocator.remove_node(id));
         let intent = self.change(index);
         intent.nodes.remove(&id);
         intent.fields.nodes.remove(&id);

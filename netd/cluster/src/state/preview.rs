@@ -37,6 +37,7 @@ impl State {
             Proposal::Spec(spec) => {
                 super::extended_syntax::of_service(&copy.intent, &copy.files, name, spec)?;
                 copy.change(index).fields.apply(&super::extended_syntax::patch());
+                copy.assume_room(index, name, spec);
                 let old = copy.intent.services.get(name).cloned();
                 copy.put_service(index, name, (**spec).clone(), old)?
             }

@@ -105,6 +105,7 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         mtu,
         vni,
         docker_network: _,
+        ipam: _,
         labels: _,
         annotations: _,
     } = *spec;

@@ -202,6 +202,7 @@ impl State {
             net.vips.begin_anew(now, REST_MS);
             net.blocks.begin_anew(now, BLOCK_REST_MS);
         }
+        self.skip_next_addresses(index);
         for n in self.change(index).nodes.values_mut() {
             (n.role, n.rpc, n.raft) = (Role::Worker, None, None);
         }

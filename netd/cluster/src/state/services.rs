@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, PublishMode, ServiceSpec,
     fields::FieldSet,
-    intent::{ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
+    intent::{Network, ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
     spec::EndpointMode,
 };
 
@@ -48,6 +48,7 @@ impl State {
         self.unplace(index, name);
         self.change(index).services.remove(name);
         self.avoided.remove(name);
+        self.release_addresses(index, name);
         let now = self.now_ms;
         self.indices.release(old.index, now, REST_MS);
         for (net, vip) in &old.vips {
@@ -103,13 +104,18 @@ impl State {
         };
         let mut given = AllocatedForService::default();
         let networks: BTreeSet<Name> = networks(&spec, rollout.as_ref());
-        let (number, vips, ports) = match self.give(&spec, &networks, old.as_ref(), &mut given) {
+        let addresses = self.allocate_addresses(index, name, &spec, rollout.as_ref(), &networks)?;
+        let (number, vips, ports) = match self.give(&spec, &networks, &addresses.vips, old.as_ref(), &mut given) {
             Ok(got) => got,
             Err(refusal) => {
                 self.take_back(&given);
                 return Err(refusal);
             }
         };
+        for allocated in addresses.allocated {
+            self.store_ledger(index, allocated);
+        }
+        let is_update = old.is_some();
         let previous = old.as_ref().map(|o| rollouts::previous(o, &spec));
         let old_spec = old.as_ref().map(|o| &o.spec);
         let placing = |s: &ServiceSpec| (s.mode, s.replicas, s.has_tasks(), s.limits, s.placement.clone());
@@ -156,6 +162,9 @@ impl State {
         };
         self.weigh(name, reserve, service.spec.placement.reserve);
         self.change(index).services.insert(name.clone(), service);
+        if is_update {
+            self.release_addresses(index, name);
+        }
         if replan {
             let tasks = |s: &State| -> u64 {
                 let placed = s.intent.placements.get(name);
@@ -177,6 +186,7 @@ impl State {
 
     /// Releases resources that only replaced tasks needed.
     pub(super) fn release_unused(&mut self, index: u64, name: &Name) {
+        self.release_addresses(index, name);
         let Some(service) = self.intent.services.get(name) else {
             return;
         };
@@ -269,6 +279,7 @@ impl State {
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;
+        crate::addresses::check_service(&self.intent, name, spec)?;
         self.check_placement(name, &spec.placement)?;
         self.check_job(name, spec)?;
         self.check_references(name, spec)?;
@@ -281,6 +292,7 @@ impl State {
         &mut self,
         spec: &ServiceSpec,
         networks: &BTreeSet<Name>,
+        from_ledgers: &BTreeMap<Name, u32>,
         old: Option<&Service>,
         given: &mut AllocatedForService,
     ) -> Result<(u32, BTreeMap<Name, Vip>, BTreeMap<String, PublishedPort>), CommandRefusal> {
@@ -304,11 +316,18 @@ impl State {
             if spec.endpoint_mode == EndpointMode::Dnsrr {
                 break;
             }
-            if let Some(vip) = old.and_then(|o| o.vips.get(name)) {
+            if let Some(vip) = old
+                .and_then(|o| o.vips.get(name))
+                .filter(|_| !from_ledgers.contains_key(name))
+            {
                 vips.insert(name.clone(), *vip);
                 continue;
             }
             let network = self.network(name)?.clone();
+            if let Some(offset) = from_ledgers.get(name) {
+                vips.insert(name.clone(), vip_at(&network, *offset));
+                continue;
+            }
             let pool = self.nets.get_mut(&network.vni).map(|n| &mut n.vips);
             let Some(offset) = pool.and_then(|p| p.take(now)) else {
                 return Err(CommandRefusal::conflict(
@@ -321,13 +340,7 @@ impl State {
                 ));
             };
             given.vips.push((network.vni, offset));
-            vips.insert(
-                name.clone(),
-                Vip {
-                    v4: network.v4(offset),
-                    v6: network.v6(offset),
-                },
-            );
+            vips.insert(name.clone(), vip_at(&network, offset));
         }
         let ports = self.give_ports(spec, old, &mut given.ports)?;
         Ok((number, vips, ports))
@@ -354,6 +367,13 @@ impl State {
         if let (Some(offset), Some(net)) = (offset, self.nets.get_mut(&network.vni)) {
             net.vips.release(offset, now, REST_MS);
         }
+    }
+}
+
+fn vip_at(network: &Network, offset: u32) -> Vip {
+    Vip {
+        v4: network.v4(offset),
+        v6: network.v6(offset),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use cluster::state::Secret;
+use cluster::{addresses::AddressRequest, state::Secret};
 use futures_util::future::BoxFuture;
 use model::{
     api::NodeHealth,
@@ -64,6 +64,13 @@ pub trait DispatcherBackend: Send + Sync + 'static {
     fn need_block(&self, node: NodeId, vni: Vni) -> BoxFuture<'_, Result<u32, ApiError>>;
     /// Takes blocks back from a node that does not use them.
     fn release_blocks(&self, node: NodeId, vni: Vni, blocks: Vec<u32>) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Gives or takes back single addresses, and returns the revision that has the result.
+    fn request_addresses(
+        &self,
+        node: NodeId,
+        vni: Vni,
+        request: AddressRequest,
+    ) -> BoxFuture<'_, Result<u64, ApiError>>;
     /// Answers a read of a path such as `/v1/services/web/tasks` for a node: HTTP status and JSON.
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)>;
     /// A node's gossip address, when it is known.

@@ -364,6 +364,7 @@ mod tests {
             loopback: Default::default(),
             names: Default::default(),
             follows_swarm: false,
+            chosen_at: 0,
             attached: false,
             problem: None,
             extras: Default::default(),

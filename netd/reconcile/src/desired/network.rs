@@ -44,6 +44,7 @@ pub fn desired_overlay(
         let both = [Some(IpAddr::V4(vip.v4)), vip.v6.map(IpAddr::V6)];
         vips.entry(name).or_default().extend(both.into_iter().flatten());
     }
+    let mut singles: BTreeMap<NodeId, BTreeSet<(Vni, IpAddr)>> = BTreeMap::new();
     let mut networks = BTreeMap::new();
     for (name, n) in &intent.networks {
         for (number, owner) in intent.blocks.get(&n.vni).into_iter().flatten() {
@@ -51,6 +52,17 @@ pub fn desired_overlay(
             let of = blocks.entry(*owner).or_default();
             of.insert((n.vni, v4.into()));
             of.extend(v6.map(|b| (n.vni, b.into())));
+        }
+        let grants = intent
+            .fields
+            .ledgers
+            .get(&n.vni)
+            .into_iter()
+            .flat_map(|ledger| &ledger.grants);
+        for (offset, node) in grants.filter_map(|(offset, grant)| Some((*offset, grant.node?))) {
+            let of = singles.entry(node).or_default();
+            of.insert((n.vni, n.v4(offset).into()));
+            of.extend(n.v6(offset).map(|a| (n.vni, a.into())));
         }
         let network = overlay::OverlayNetwork {
             subnet: n.subnet,
@@ -72,11 +84,12 @@ pub fn desired_overlay(
                 vtep,
                 mac: row.mac,
                 blocks,
-                singles: BTreeSet::new(),
+                singles: singles.get(id).cloned().unwrap_or_default(),
             },
         ))
     });
-    let local = endpoints.iter().filter_map(|(id, e)| {
+    let addressed = endpoints.iter().filter(|(_, e)| !e.has_lost_address(intent, host.me));
+    let local = addressed.filter_map(|(id, e)| {
         let network = intent.network_by_vni(e.vni)?.1;
         let wanted = overlay::OverlayEndpoint {
             vni: e.vni,

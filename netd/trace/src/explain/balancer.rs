@@ -173,7 +173,11 @@ impl<'a> Walk<'a> {
     /// The destination is an endpoint's own address.
     pub(super) fn direct(&mut self, node: NodeId) -> Next<&'a Candidate> {
         let Some(endpoint) = self.plan.candidates.first() else {
-            let detail = format!("no task or service has the address {}", self.seen.probe.to.ip());
+            let address = self.seen.probe.to.ip();
+            let detail = match &self.plan.kept_for {
+                Some(holder) => format!("{address} is kept for {holder}, but nothing runs with it"),
+                None => format!("no task or service has the address {address}"),
+            };
             self.missing(
                 node,
                 failed(

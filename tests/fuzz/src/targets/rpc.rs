@@ -106,6 +106,13 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
         id: 4,
         request: ManagerRequest::NeedBlock { vni },
     }));
+    all.extend(vni.map(|vni| ToManager::Request {
+        id: 5,
+        request: ManagerRequest::Addresses {
+            vni,
+            request: cluster::addresses::AddressRequest::Return([(9, 40)].into()),
+        },
+    }));
     frames(&all)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::addresses::{AddressChange, AddressRequest, Want};
 use cluster::state::{Command, Envelope, InitCluster, JobEnds, NewNode, Secret, State};
 use model::{
     ClusterSettings, Name, NetworkSpec, NodeId, ServiceSpec, Vni,
@@ -125,6 +126,7 @@ fn commands() -> Vec<Command> {
     .chain(ended_tasks())
     .chain(named_fields())
     .chain([further_subnet()])
+    .chain(single_addresses(sure(Vni::try_from(Vni::FIRST))))
     .collect()
 }
 
@@ -186,6 +188,28 @@ fn ended_tasks() -> [Command; 2] {
             },
         },
     ]
+}
+
+/// They come last, since they give the network a ledger.
+fn single_addresses(vni: Vni) -> impl Iterator<Item = Command> {
+    let request = |request| AddressChange::Request(NodeId(1), request);
+    let changes = [
+        AddressChange::Open,
+        request(AddressRequest::Take(Want::Any)),
+        request(AddressRequest::Take(Want::At(9))),
+        request(AddressRequest::Take(Want::Task(sure("named".parse()), 1))),
+        AddressChange::Recall([256].into()),
+        request(AddressRequest::Split {
+            block: 256,
+            recalled: 40,
+            in_use: [(4096, None)].into(),
+        }),
+        AddressChange::Reclaim(NodeId(1), AddressRequest::Return([(9, 40)].into())),
+        AddressChange::EndQuarantine(50),
+    ];
+    changes
+        .into_iter()
+        .map(move |change| Command::Addresses { vni, change })
 }
 
 /// Only debug builds have the field `example`. In the others the patches and the service are empty.

@@ -1,5 +1,6 @@
 //! Table and property tests of the state machine, and their fixtures.
 
+mod addresses;
 mod conditions;
 mod ended_slots;
 #[cfg(debug_assertions)]
@@ -207,7 +208,14 @@ fn check(state: &State) {
         for (net, vip) in &s.vips {
             let network = &i.networks[net];
             let offset = network.offset(vip.v4).unwrap();
-            assert!((1..network.vip_pool()).contains(&offset));
+            if state.has_ledger(network.vni) {
+                assert_eq!(
+                    i.grant(network.vni, offset).unwrap().owner,
+                    model::ledger::Owner::Vip(name.clone())
+                );
+            } else {
+                assert!((1..network.vip_pool()).contains(&offset));
+            }
             assert_eq!(vip.v6, network.v6(offset));
             assert!(vips.insert((network.vni, offset)));
         }
@@ -291,6 +299,10 @@ fn check(state: &State) {
         let (_, net) = i.network_by_vni(*vni).expect("blocks of a network that is gone");
         for (number, owner) in blocks {
             assert!(net.block_numbers().contains(number) && i.nodes.contains_key(owner));
+            assert!(
+                (0..BLOCK).all(|n| i.grant(*vni, number * BLOCK + n).is_none()),
+                "in a block and granted singly"
+            );
         }
     }
     let again = State::decode(&state.encode().unwrap()).unwrap();

@@ -104,6 +104,10 @@ async fn execute(dispatcher: &Dispatcher, node: NodeId, request: ManagerRequest)
                 .await
                 .map(|()| ManagerReply::Released)
         }
+        ManagerRequest::Addresses { vni, request } => {
+            let revision = backend.request_addresses(node, vni, request).await?;
+            Ok(ManagerReply::Addresses { revision })
+        }
         ManagerRequest::Query { path } => {
             let (status, body) = backend.query(node, path.0).await;
             Ok(ManagerReply::Query {

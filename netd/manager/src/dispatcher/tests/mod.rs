@@ -112,6 +112,14 @@ impl DispatcherBackend for FakeBackend {
         });
         Box::pin(async { Ok(()) })
     }
+    fn request_addresses(
+        &self,
+        node: NodeId,
+        _: Vni,
+        _: cluster::addresses::AddressRequest,
+    ) -> BoxFuture<'_, Result<u64, ApiError>> {
+        Box::pin(async move { Ok(node.0) })
+    }
     fn query(&self, node: NodeId, path: String) -> BoxFuture<'_, (u16, String)> {
         Box::pin(async move { (200, format!("{node} reads {path}")) })
     }

@@ -41,7 +41,7 @@ impl ViewInputs {
     pub(crate) fn has_same_topology(&self, before: &ViewInputs) -> bool {
         self.has_same_host(before)
             && same_attachments(&before.endpoints, &self.endpoints)
-            && self.intent.blocks == before.intent.blocks
+            && self.intent.has_same_address_holders(&before.intent)
             && same_node_rows(&before.facts, &self.facts)
     }
 

@@ -1,0 +1,152 @@
+//! Changes a copy of one network's ledger and blocks. The log takes the copy over unless the command is refused.
+
+mod nodes;
+mod services;
+
+use std::collections::BTreeMap;
+
+use model::{
+    ApiError, Intent, NodeId,
+    intent::BLOCK,
+    ledger::{Grant, Ledger, Owner},
+};
+
+use super::{
+    change::AddressChange,
+    refusals,
+    space::{AddressSpace, offsets_of},
+};
+use crate::ipam::BLOCK_REST_MS;
+
+/// Nodes get no whole block unless more than this many are free. It would soon be recalled.
+const SPARE_BLOCKS: usize = 3;
+
+pub(crate) struct Allocator<'a> {
+    pub intent: &'a Intent,
+    pub space: AddressSpace<'a>,
+    pub ledger: Ledger,
+    pub blocks: BTreeMap<u32, NodeId>,
+    /// Index of the command.
+    pub revision: u64,
+    pub now_ms: u64,
+}
+
+impl Allocator<'_> {
+    pub(crate) fn apply(&mut self, change: &AddressChange) -> Result<(), ApiError> {
+        match change {
+            AddressChange::Open => {}
+            AddressChange::Recall(blocks) => {
+                for block in blocks.iter().filter(|block| self.blocks.contains_key(block)) {
+                    self.ledger.recalled.entry(*block).or_insert(self.revision);
+                }
+            }
+            AddressChange::EndQuarantine(applied) => {
+                self.forget(|grant| grant.is_quarantined() && grant.since <= *applied)
+            }
+            AddressChange::Reclaim(node, _) if !self.is_down(*node) => {}
+            AddressChange::Request(node, request) | AddressChange::Reclaim(node, request) => {
+                self.request(*node, request)?
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn expire_quarantines(&mut self) {
+        let now = self.now_ms;
+        self.forget(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
+    }
+
+    /// The offsets that netd may choose now, lowest first.
+    pub(crate) fn free(&self) -> impl Iterator<Item = u32> {
+        let offsets = self.unassigned_blocks().flat_map(|block| self.space.dynamic_in(block));
+        offsets.filter(|offset| !self.ledger.grants.contains_key(offset))
+    }
+
+    pub(crate) fn grant(&mut self, offset: u32, owner: Owner, node: Option<NodeId>) {
+        let since = self.revision;
+        self.ledger.grants.insert(offset, Grant { owner, node, since });
+    }
+
+    pub(crate) fn quarantine(&mut self, offset: u32, for_ms: u64) {
+        if self.space.is_dynamic(offset) {
+            self.grant(offset, Owner::Quarantine(self.now_ms.saturating_add(for_ms)), None);
+        } else {
+            self.ledger.grants.remove(&offset);
+        }
+    }
+
+    pub(crate) fn release_block(&mut self, block: u32) {
+        self.blocks.remove(&block);
+        self.ledger.recalled.remove(&block);
+        for offset in offsets_of(block) {
+            self.quarantine(offset, BLOCK_REST_MS);
+        }
+    }
+
+    /// The blocks that a node may get, lowest first.
+    pub(crate) fn free_blocks(&self) -> impl Iterator<Item = u32> {
+        self.unassigned_blocks().filter(|block| {
+            // One missing address is the subnet's last, or a gateway. A subnet below a block's size lacks more.
+            *block >= self.space.network.block_numbers().start
+                && offsets_of(*block).all(|offset| !self.ledger.grants.contains_key(&offset))
+                && self.space.dynamic_in(*block).count() + 1 >= BLOCK as usize
+        })
+    }
+
+    pub(crate) fn assign_block(&mut self, node: NodeId) -> Option<u32> {
+        self.free_blocks().nth(SPARE_BLOCKS)?;
+        let block = self.free_blocks().next()?;
+        self.blocks.insert(block, node);
+        Some(block)
+    }
+
+    pub(crate) fn full(&self) -> ApiError {
+        let quarantined = self.ledger.grants.values().filter(|grant| grant.is_quarantined());
+        refusals::full(&self.space, quarantined.count(), self.blocks.len())
+    }
+
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.intent.nodes.get(&node).is_none_or(|node| node.down)
+    }
+
+    fn unassigned_blocks(&self) -> impl Iterator<Item = u32> {
+        self.space.blocks().filter(|block| !self.blocks.contains_key(block))
+    }
+
+    fn first_free(&self) -> Result<u32, ApiError> {
+        self.free().next().ok_or_else(|| self.full())
+    }
+
+    /// Refuses an offset that a user asks for, unless nobody has it. Its quarantine does not count.
+    fn check_free(&self, offset: u32) -> Result<(), ApiError> {
+        self.space.check_fixed(offset)?;
+        if let Some(node) = self.blocks.get(&(offset / BLOCK)) {
+            return Err(refusals::in_block(self.intent, &self.space, offset, *node));
+        }
+        let grant = self.ledger.grants.get(&offset);
+        let Some(owner) = grant.and_then(|grant| refusals::owner_in_words(&grant.owner)) else {
+            return Ok(());
+        };
+        let holder = refusals::holder_in_words(self.intent, self.space.network.vni, offset);
+        Err(refusals::held(&self.space, offset, &holder.unwrap_or(owner)))
+    }
+
+    /// Copies, so that the caller can change the ledger.
+    fn grants_where(&self, wanted: impl Fn(&Grant) -> bool) -> Vec<(u32, Grant)> {
+        let found = self.ledger.grants.iter().filter(|(_, grant)| wanted(grant));
+        found.map(|(offset, grant)| (*offset, grant.clone())).collect()
+    }
+
+    /// The address stays on its node.
+    fn set_owner(&mut self, offset: u32, owner: Owner) {
+        if let Some(grant) = self.ledger.grants.get_mut(&offset) {
+            grant.owner = owner;
+        }
+    }
+
+    fn forget(&mut self, ended: impl Fn(&Grant) -> bool) {
+        for (offset, _) in self.grants_where(ended) {
+            self.ledger.grants.remove(&offset);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Words for an address that cannot be given.
+
+use model::{ApiError, Code, Intent, Name, NodeId, Vni, ledger::Owner};
+
+use super::space::AddressSpace;
+
+/// The way out of a full network.
+pub fn grow_hint(network: &Name) -> String {
+    format!("netctl network update {network} --subnet-add CIDR")
+}
+
+pub(super) fn hostname(intent: &Intent, node: NodeId) -> String {
+    intent
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |node| node.hostname.clone())
+}
+
+/// Such as `the task db.1 on n2`. `None` if the address is not granted singly.
+pub fn holder_in_words(intent: &Intent, vni: Vni, offset: u32) -> Option<String> {
+    let grant = intent.grant(vni, offset)?;
+    let owner = owner_in_words(&grant.owner)?;
+    Some(match grant.node {
+        Some(node) => format!("{owner} on {}", hostname(intent, node)),
+        None => owner,
+    })
+}
+
+pub(super) fn owner_in_words(owner: &Owner) -> Option<String> {
+    Some(match owner {
+        Owner::Vip(service) => format!("the service {service} as its VIP"),
+        Owner::Fixed(service, None) => format!("the service {service}"),
+        Owner::Fixed(service, Some(slot)) | Owner::Task(service, slot) => format!("the task {service}.{slot}"),
+        Owner::Endpoint => "an endpoint".to_owned(),
+        Owner::Quarantine(_) => return None,
+    })
+}
+
+pub fn held(space: &AddressSpace<'_>, offset: u32, holder: &str) -> ApiError {
+    let address = space.network.v4(offset);
+    let message = format!("{address} in the network {} belongs to {holder}", space.name);
+    let error = ApiError::new(Code::Conflict, message, "choose another address, or remove its holder");
+    error.because("in_use").about("address", address)
+}
+
+pub(super) fn in_block(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
+    let holder = format!("a block of {}, which has not given it up", hostname(intent, node));
+    let mut error = held(space, offset, &holder);
+    error.hint = "try again when that node is ready, or choose another address\nnetctl node ls".to_owned();
+    error
+}
+
+pub(super) fn full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) -> ApiError {
+    let mut message = format!(
+        "the network {space} is full: all {} addresses are taken",
+        space.capacity()
+    );
+    if blocks > 0 {
+        message += &format!("; nodes hold {blocks} blocks of them");
+    }
+    if quarantined > 0 {
+        message += &format!("; {quarantined} are in quarantine until all nodes have applied their removal");
+    }
+    let error = ApiError::new(Code::Conflict, message, grow_hint(space.name));
+    error.because("exhausted").about("network", space.name)
+}

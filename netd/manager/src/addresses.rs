@@ -1,0 +1,113 @@
+//! The leader frees the addresses that a command needs, by the steps of [`cluster::addresses`].
+
+use std::time::{Duration, Instant};
+
+use cluster::{
+    addresses::{AddressChange, AddressRequest, Observed, Step},
+    state::Command,
+};
+use model::{ApiError, NodeId, Release, Vni};
+use tokio::sync::MutexGuard;
+
+use crate::{AGAIN, Manager};
+
+/// Covers the default stop grace of removed tasks, and stays below the clients' timeout.
+pub(crate) const CLIENT_PATIENCE: Duration = Duration::from_secs(15);
+/// Stays below the timeout of a node's request.
+const NODE_PATIENCE: Duration = Duration::from_secs(6);
+/// The row of an endpoint that was just removed may take this long to go.
+const ROW_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) enum Room<'a> {
+    Plenty,
+    /// No other command takes scarce addresses until this is dropped.
+    Held {
+        _turn: MutexGuard<'a, ()>,
+    },
+    /// A node's release knows no ledger.
+    OnlyPools(ApiError),
+}
+
+impl Room<'_> {
+    /// Names the node that keeps a full network from using all its addresses.
+    pub(crate) fn explain(&self, mut error: ApiError) -> ApiError {
+        let is_full = error.reason == "exhausted" && error.about.as_ref().is_some_and(|about| about.kind == "network");
+        if let Room::OnlyPools(older) = self
+            && is_full
+        {
+            error.message = format!("{}; {}", error.message, older.message);
+            error.hint.clone_from(&older.hint);
+        }
+        error
+    }
+}
+
+impl Manager {
+    /// Hold the result until the command is applied, or another one may take the freed address.
+    pub(crate) async fn make_room(&self, command: &Command, patience: Duration) -> Result<Room<'_>, ApiError> {
+        if !self.store.with(|state| state.competes_for_addresses(command)) {
+            return Ok(Room::Plenty);
+        }
+        if let Err(older) = self.require_fields(Release(0, 3), "using more of its addresses") {
+            return Ok(Room::OnlyPools(older));
+        }
+        let began = Instant::now();
+        let mut turn = self.address_turn.lock().await;
+        while let Some((vni, step)) = self.room_step(command) {
+            if began.elapsed() > patience {
+                // Log time passes only with commands, and a node that lags leaves quarantines to run out.
+                self.change_addresses(vni, AddressChange::Open).await?;
+                break;
+            }
+            match step {
+                Step::Proceed => break,
+                Step::Propose(change) => self.change_addresses(vni, change).await?,
+                Step::Held(refusal) if began.elapsed() > ROW_DELAY => return Err(refusal),
+                Step::Held(_) | Step::Wait => {
+                    drop(turn);
+                    tokio::time::sleep(AGAIN).await;
+                    turn = self.address_turn.lock().await;
+                }
+            }
+        }
+        Ok(Room::Held { _turn: turn })
+    }
+
+    /// Returns the revision that has the result.
+    pub(crate) async fn request_addresses(
+        &self,
+        node: NodeId,
+        vni: Vni,
+        request: AddressRequest,
+    ) -> Result<u64, ApiError> {
+        self.require_fields(Release(0, 3), "a borrowed or fixed address")?;
+        let change = AddressChange::Request(node, request);
+        let command = Command::Addresses { vni, change };
+        let _room = self.make_room(&command, NODE_PATIENCE).await?;
+        match self.store.with(|state| state.address_refusal(&command)) {
+            Some(refusal) => Err(refusal),
+            None => Ok(self.propose(command).await?.0),
+        }
+    }
+
+    fn room_step(&self, command: &Command) -> Option<(Vni, Step)> {
+        let facts = self.node.facts();
+        let nodes = self.progress(0, &self.node.intent(), &facts, self.node.me).nodes;
+        let observed = Observed {
+            facts: &facts,
+            applied: nodes
+                .iter()
+                .filter(|node| node.living)
+                .map(|node| (node.id, node.applied))
+                .collect(),
+        };
+        self.store.with(|state| state.address_step(command, &observed))
+    }
+
+    async fn change_addresses(&self, vni: Vni, change: AddressChange) -> Result<(), ApiError> {
+        // Under an id of its own, so that a repeat of a client's request finds its commands under theirs.
+        self.propose_as(None, Command::Addresses { vni, change })
+            .await
+            .map(drop)
+    }
+}
