@@ -5,6 +5,7 @@ import { byId, h, patch } from "./dom.js";
 import { readings, signIn } from "./feed.js";
 import { age, sentence } from "./format.js";
 import { handleKey } from "./keyboard.js";
+import { networkSection } from "./networks.js";
 import { footnotes, matching, serviceTable } from "./services.js";
 
 /** Readings are due every 2 s. */
@@ -52,6 +53,7 @@ function render() {
   patch(byId("matches"), `${services.length}${of}`, view.node !== null && ` on ${view.nodeName(view.node)}`);
   patch(byId("services"), serviceTable(services, view));
   patch(byId("footnotes"), footnotes(overview));
+  patch(byId("networks"), networkSection(overview));
 }
 
 /** Renders all that depends on the age of the reading. */

@@ -19,6 +19,7 @@ pub(crate) const ASSETS: &[(&str, &str, &str)] = &[
     ("/format.js", JS, include_str!("../page/format.js")),
     ("/keyboard.js", JS, include_str!("../page/keyboard.js")),
     ("/marks.js", JS, include_str!("../page/marks.js")),
+    ("/networks.js", JS, include_str!("../page/networks.js")),
     ("/path.js", JS, include_str!("../page/path.js")),
     ("/services.js", JS, include_str!("../page/services.js")),
 ];

@@ -20,6 +20,8 @@ use crate::{
 const DRIVER: &str = "netd";
 /// Holds the overlay's id.
 pub(crate) const LABEL: &str = DockerNetwork::LABEL;
+/// Marks a twin that accepts `--ip`. Those of release 0.2 do not.
+const TAKES_FIXED: &str = "netd.fixed-addresses";
 /// Pause after a removal that failed.
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -78,10 +80,11 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
         "Name": name,
         "CheckDuplicate": true,
         "Driver": DRIVER,
-        "IPAM": {"Driver": DRIVER, "Options": {"network": info.name}},
+        // dockerd allows `--ip` only in a subnet that was named. This one covers a network that grows.
+        "IPAM": {"Driver": DRIVER, "Options": {"network": info.name}, "Config": [{"Subnet": "0.0.0.0/0"}]},
         "EnableIPv6": info.network.subnet6.is_some(),
         "Internal": info.network.internal,
-        "Labels": {LABEL: info.meta.id},
+        "Labels": {LABEL: info.meta.id, TAKES_FIXED: ""},
     });
     dockerd.post("/networks/create", &twin).await.map(drop).map_err(|e| {
         let hint = match e.status {
@@ -91,6 +94,30 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
         // After a 404, `docker run` would pull the image.
         Error::new(500, format!("Could not attach to network {name}: {e}{hint}"))
     })
+}
+
+/// Replaces a twin of release 0.2. Its containers refer to it by id, so it must have none.
+pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {
+    let alone = CHANGING.lock().await;
+    let twins = list(dockerd).await?;
+    let is_old = |twin: &&Value| owner(twin) == Some(&info.meta.id) && twin["Labels"][TAKES_FIXED].is_null();
+    let Some(old) = twins.iter().find(is_old) else {
+        return Ok(());
+    };
+    let name = network::name(info);
+    let filters = escape(&json!({"network": [name]}).to_string());
+    let users = dockerd
+        .get(&format!("/containers/json?all=1&filters={filters}"))
+        .await?;
+    if let Some(user) = users[0]["Names"][0].as_str().map(|user| user.trim_start_matches('/')) {
+        return Err(Error::invalid(format!(
+            "fixed addresses on {name} need this node's containers to leave it once, since they joined under netd 0.2; \
+             try: docker network disconnect {name} {user}"
+        )));
+    }
+    remove(dockerd, old).await?;
+    drop(alone);
+    ensure(dockerd, info).await
 }
 
 async fn create_local(dockerd: &Dockerd, local: &DockerNetwork) -> Result<()> {

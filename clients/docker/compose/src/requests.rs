@@ -72,7 +72,15 @@ fn network(namespace: Namespace, name: &str, network: &Value) -> Value {
 }
 
 fn ipam(ipam: &Value) -> Value {
-    let pool = |pool: &Value| omit_empty(&[], json!({"Subnet": pool["subnet"]}));
+    let pool = |pool: &Value| {
+        let fields = json!({
+            "Subnet": pool["subnet"],
+            "IPRange": pool["ip_range"],
+            "Gateway": pool["gateway"],
+            "AuxiliaryAddresses": pool["aux_addresses"],
+        });
+        omit_empty(&[], fields)
+    };
     let pools: Vec<Value> = items(&ipam["config"]).iter().map(pool).collect();
     match (text(&ipam["driver"]), (!pools.is_empty()).then_some(pools)) {
         ("", None) => Value::Null,

@@ -16,11 +16,15 @@ use serde_json::{Value, json};
 
 use crate::{
     driver::{Driver, interrupted, invalid, patiently},
-    store::{Offer, age},
+    store::{Offer, Stage, age},
 };
 
 pub(crate) const ADDRESS_SPACE: &str = "netd";
 pub(crate) const CREATE: &str = "docker network create -d netd --ipam-driver netd --ipam-opt network=NAME NAME";
+pub(crate) const RESERVE_IN_NETD: &str =
+    "leave out --gateway and --aux-address, and give them to netctl network create";
+/// The pool that stands for all IPv4 subnets of a network. dockerd allows `--ip` only if a pool was named.
+const ANY_POOL: &str = "0.0.0.0/0";
 /// How long an offer keeps the next one waiting. Docker takes it up within milliseconds, unless dockerd dies.
 const OFFER_TURN: Duration = Duration::from_secs(3);
 
@@ -39,6 +43,8 @@ pub(crate) struct AddressRequest {
     #[serde(rename = "PoolID")]
     pool_id: String,
     address: String,
+    #[serde(default)]
+    options: Value,
 }
 
 pub(crate) async fn networks(driver: &Driver) -> Result<Vec<NetworkView>, ApiError> {
@@ -87,16 +93,17 @@ pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Resul
     };
     let asked = request.pool.parse::<IpNet>().ok();
     let subnet = view.network.subnets().find(|own| Some(*own) == asked).unwrap_or(first);
-    if !request.sub_pool.is_empty() || !request.pool.is_empty() && asked != Some(subnet) {
+    let is_named = !request.pool.is_empty() && request.pool != ANY_POOL;
+    if !request.sub_pool.is_empty() || is_named && asked != Some(subnet) {
         return Err(invalid(
-            format!("netd's network {name} uses all of {subnet}"),
+            format!("netd's network {name} has the subnet {subnet}, and its own ranges"),
             "leave out --subnet and --ip-range",
         ));
     }
     // The host routes the subnet or parts of it. Docker would ask for another one for ever, unless the user chose it.
-    let pool = match request.v6 || !request.pool.is_empty() {
+    let pool = match request.v6 || is_named {
         true => subnet.to_string(),
-        false => "0.0.0.0/0".to_owned(),
+        false => ANY_POOL.to_owned(),
     };
     // Without a gateway, Docker would request an address for one.
     let data = json!({"com.docker.network.gateway": IpNet::from(subnet.network())});
@@ -104,23 +111,34 @@ pub(crate) async fn request_pool(driver: &Driver, request: PoolRequest) -> Resul
 }
 
 pub(crate) async fn request_address(driver: &Driver, request: AddressRequest) -> Result<Value, ApiError> {
-    if !request.address.is_empty() {
+    if request.options["RequestAddressType"] == "com.docker.network.gateway" {
         return Err(invalid(
             format!(
-                "cannot assign {}: netd chooses addresses from this node's blocks",
+                "the gateway {} belongs to netd's network, not to Docker's",
                 request.address
             ),
-            "leave out --ip, --ip6, --gateway and --aux-address; --network-alias gives a stable name",
+            RESERVE_IN_NETD,
         ));
     }
+    let asked: Option<IpAddr> = request.address.parse().ok();
     let unknown = || invalid(format!("{:?} is no pool of netd", request.pool_id), CREATE);
     let (network, subnet) = request.pool_id.split_once('/').ok_or_else(unknown)?;
     let (network, subnet): (Name, IpNet) = (network.parse()?, subnet.parse().map_err(|_| unknown())?);
     let address = match subnet {
-        IpNet::V4(_) => Some(IpAddr::V4(offer(driver, &network).await?.v4)),
+        IpNet::V4(_) => Some(IpAddr::V4(offer(driver, &network, asked).await?.v4)),
         IpNet::V6(_) => {
             let offer = last_offer(driver, &network).ok_or_else(|| interrupted("the container's IPv4 address"))?;
-            offer.reservation.v6.map(IpAddr::V6)
+            let paired = offer.reservation.v6.map(IpAddr::V6);
+            if let Some((asked, paired)) = asked.zip(paired).filter(|(asked, paired)| asked != paired) {
+                return Err(invalid(
+                    format!(
+                        "cannot assign {asked}: netd pairs the container's address {} with {paired}",
+                        offer.reservation.v4
+                    ),
+                    "give --ip with the same host number as --ip6, or --ip alone",
+                ));
+            }
+            paired
         }
     };
     let address = match address {
@@ -150,10 +168,14 @@ async fn with_prefix(driver: &Driver, name: &Name, pool: IpNet, address: IpAddr)
 
 /// Reserves both addresses of an endpoint. Nothing links Docker's request for IPv6 to that for IPv4, so a network has
 /// one open offer at a time.
-async fn offer(driver: &Driver, network: &Name) -> Result<Reservation, ApiError> {
-    let (path, body) = (format!("/v1/networks/{network}/reservations"), json!({}));
+async fn offer(driver: &Driver, network: &Name, asked: Option<IpAddr>) -> Result<Reservation, ApiError> {
+    let path = format!("/v1/networks/{network}/reservations");
+    let body = json!({"address": asked});
     let reservation: Reservation = patiently(|| driver.netd.post(&path, &body)).await?;
     let _turn = driver.offering.lock().await;
+    if let Some(asked) = asked {
+        check_asked(driver, asked, &reservation)?;
+    }
     while last_offer(driver, network).is_some_and(|o| o.reservation.v6.is_some() && age(o.since) < OFFER_TURN) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -168,6 +190,34 @@ async fn offer(driver: &Driver, network: &Name) -> Result<Reservation, ApiError>
         });
     })?;
     Ok(reservation)
+}
+
+/// netd renews a reservation for whoever asks, so it cannot tell a repeated start from a second container.
+fn check_asked(driver: &Driver, asked: IpAddr, reservation: &Reservation) -> Result<(), ApiError> {
+    if asked != reservation.v4 {
+        return Err(invalid(
+            format!("cannot assign {asked}: fixed addresses need netd 0.3"),
+            "upgrade netd on this node",
+        ));
+    }
+    let is_starting = driver.store.read(|state| {
+        let mut starting = state
+            .endpoints
+            .values()
+            .filter(|e| matches!(e.stage, Stage::Created | Stage::Joining));
+        starting.any(|e| asked == e.address)
+            || state
+                .offers
+                .iter()
+                .any(|o| asked == o.reservation.v4 && age(o.since) < OFFER_TURN)
+    });
+    if is_starting {
+        return Err(invalid(
+            format!("{asked} belongs to a container that is starting on this node"),
+            "choose another address",
+        ));
+    }
+    Ok(())
 }
 
 fn last_offer(driver: &Driver, network: &Name) -> Option<Offer> {

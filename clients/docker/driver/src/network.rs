@@ -27,6 +27,8 @@ pub(crate) struct CreateNetwork {
 struct Pool {
     address_space: String,
     gateway: Option<Ipv4Net>,
+    #[serde(default)]
+    aux_addresses: Value,
 }
 
 #[derive(Deserialize)]
@@ -74,6 +76,12 @@ pub(crate) async fn create(driver: &Driver, request: CreateNetwork) -> Result<Va
     else {
         return Err(invalid("the network needs IPv4 addresses from netd", CREATE));
     };
+    if pool.aux_addresses.as_object().is_some_and(|all| !all.is_empty()) {
+        return Err(invalid(
+            "other nodes would not know this --aux-address",
+            ipam::RESERVE_IN_NETD,
+        ));
+    }
     let options = request.options["com.docker.network.generic"].as_object();
     if let Some(option) = options.and_then(|options| options.keys().next()) {
         return Err(invalid(
@@ -130,8 +138,8 @@ pub(crate) async fn create_endpoint(driver: &Driver, request: CreateEndpoint) ->
 fn check_options(request: &CreateEndpoint) -> Result<(), ApiError> {
     if !request.interface.mac_address.is_empty() {
         return Err(invalid(
-            "netd derives the MAC from the IP address",
-            "leave out --mac-address",
+            "an overlay of netd is routed, so no other container would see this MAC; netd derives it from the IP address",
+            "leave out --mac-address: --ip gives a constant MAC, and a macvlan or bridge network takes any",
         ));
     }
     let mut keys = request

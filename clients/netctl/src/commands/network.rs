@@ -5,6 +5,7 @@ use ipnet::{IpNet, Ipv6Net};
 use model::{
     ApiError, Code, Name, NetworkSpec, Vni,
     api::{AddSubnets, ChangeAnswer, NetworkView},
+    spec::Ipam,
 };
 
 use super::service::Pair;
@@ -57,7 +58,7 @@ pub(crate) enum Verb {
 pub(crate) struct Create {
     /// Network name; must be a DNS label.
     name: Name,
-    /// Subnet, /8 to /24 for IPv4; may be repeated; default: a free one of the cluster's pool.
+    /// Subnet, /8 to /29 for IPv4; may be repeated; default: a free one of the cluster's pool.
     #[arg(long, value_name = "CIDR", value_delimiter = ',', value_parser = subnet)]
     subnet: Vec<IpNet>,
     /// Give tasks IPv6 addresses too.
@@ -66,6 +67,15 @@ pub(crate) struct Create {
     /// IPv6 subnet, /48 to /104; implies --ipv6; default: a free /64 of the cluster's ULA prefix.
     #[arg(long, value_name = "CIDR")]
     subnet6: Option<Ipv6Net>,
+    /// Part of the IPv4 subnet that netd chooses addresses from; the rest is left for fixed ones; may be repeated.
+    #[arg(long, value_name = "CIDR")]
+    ip_range: Vec<String>,
+    /// Address that no task or service gets; may be repeated.
+    #[arg(long, value_name = "[NAME=]ADDRESS")]
+    aux_address: Vec<String>,
+    /// Address that is kept free as the subnet's gateway; tasks still route through their node.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Vec<String>,
     /// Isolate the network: tasks cannot reach the outside or resolve external names.
     #[arg(long)]
     internal: bool,
@@ -144,7 +154,12 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
     if let Some(n) = args.subnet6.filter(|n| n.trunc() != *n) {
         return Err(slip("--subnet6", n.to_string(), n.trunc().to_string()));
     }
+    let mut ipam = Ipam::default();
+    ipam.add_ranges(&args.ip_range.join(","))?;
+    ipam.add_aux_addresses(&args.aux_address.join(","))?;
+    ipam.add_gateways(&args.gateway.join(","))?;
     let mut spec = NetworkSpec {
+        ipam,
         ipv6: args.ipv6 || args.subnet6.is_some(),
         subnet6: args.subnet6,
         internal: args.internal,

@@ -2,6 +2,7 @@
 
 mod address;
 mod backend;
+mod network;
 mod node;
 mod service;
 mod traffic;
@@ -19,6 +20,7 @@ use serde::Serialize;
 
 pub use address::Address;
 pub use backend::{Backend, BackendState};
+pub use network::Network;
 pub use node::Node;
 pub use service::{Ingress, Service, Vip};
 pub use traffic::Rates;
@@ -46,6 +48,7 @@ pub struct Overview {
     pub subnets: BTreeMap<Name, Vec<String>>,
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
+    pub networks: Vec<Network>,
     pub services: Vec<Service>,
 }
 
@@ -73,6 +76,7 @@ impl Overview {
                 .collect(),
             nodes,
             addresses: Vec::new(),
+            networks: status.networks.iter().filter_map(Network::new).collect(),
             services: status.services.iter().map(service).collect(),
         }
     }

@@ -6,7 +6,7 @@ use model::api::NetworkInfo;
 use netd_swarm::{Filters, Result, network};
 use serde_json::{Map, Value, json};
 
-use super::endpoints;
+use super::{endpoints, fixed_address};
 use crate::{
     api::Api,
     http::{Answer, Request, Response},
@@ -111,7 +111,9 @@ fn show_overlay(cluster: &Cluster, twins: &[Value], settings: &mut Value) {
     let twin = twins.iter().find(|twin| twin["Id"] == settings["NetworkID"]);
     if let Some(info) = twin.and_then(|twin| overlay_twins::overlay_of(cluster, twin)) {
         settings["NetworkID"] = network::id(info).into();
-        settings["IPAMConfig"] = json!({"IPv4Address": settings["IPAddress"]});
+        if !fixed_address::is_marked(settings) {
+            settings["IPAMConfig"] = json!({"IPv4Address": settings["IPAddress"]});
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use netd_swarm::{
 use serde_json::Value;
 
 use super::{
-    containers,
+    containers, fixed_address,
     lookup::{self, Found},
     task_joining::TaskContainer,
 };
@@ -36,6 +36,7 @@ pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer 
                 refuse_tasks_twin(&info)?;
                 term = network::name(&info).to_owned();
                 forget_assigned(&mut settings);
+                fixed_address::prepare(api, &info, &mut settings).await?;
             }
             endpoints.insert(term, settings);
         }
@@ -88,6 +89,7 @@ pub(crate) async fn connect(api: &Api, mut request: Request, term: &str) -> Answ
     }
     if let Some(settings) = field_mut(&mut body, &["EndpointConfig"]) {
         forget_assigned(settings);
+        fixed_address::prepare(api, &info, settings).await?;
     }
     request.path = format!("/networks/{}/connect", network::name(&info));
     api.dockerd.forward(request.with_json(&body)).await
@@ -151,13 +153,14 @@ fn not_attachable(info: &NetworkInfo) -> Error {
     Error::new(500, format!("Could not attach to network {name}: {cause}"))
 }
 
-/// Tools that recreate a container send back what they inspected. dockerd does not know the overlay's id, and the driver
-/// would refuse the old addresses.
+/// Tools that recreate a container send back what they inspected. dockerd does not know the overlay's id, and another
+/// container may have the old addresses by now.
 fn forget_assigned(settings: &mut Value) {
     if field(settings, "NetworkID").as_str().is_none_or(str::is_empty) {
         return;
     }
-    for key in ["NetworkID", "IPAMConfig", "MacAddress"] {
+    let assigned = (!fixed_address::is_marked(settings)).then_some("IPAMConfig");
+    for key in ["NetworkID", "MacAddress"].into_iter().chain(assigned) {
         if let Some(value) = field_mut(settings, &[key]) {
             *value = Value::Null;
         }

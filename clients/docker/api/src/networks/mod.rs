@@ -2,6 +2,7 @@
 
 pub(crate) mod containers;
 pub(crate) mod endpoints;
+mod fixed_address;
 pub(crate) mod joining;
 mod lookup;
 pub(crate) mod of_services;

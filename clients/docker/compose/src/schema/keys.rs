@@ -154,7 +154,11 @@ const NETWORK: Rule = Fields(&[
     ("labels", 0, PAIRS),
     ("x-*", 7, Any),
 ]);
-const POOL: Rule = Fields(&[("subnet", 0, Text)]);
+/// Docker's client knows only `subnet`. The other keys are those of Compose.
+const POOL: Rule = Fields(&[
+    ("subnet ip_range gateway", 0, Text),
+    ("aux_addresses", 0, Fields(&[("*", 0, Text)])),
+]);
 
 const VOLUME: Rule = Fields(&[
     ("name", 4, Text),

@@ -4,6 +4,7 @@
 
 mod annotation;
 mod answer;
+mod ipam;
 mod operations;
 mod request;
 mod target;

@@ -76,13 +76,8 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     let mut warnings = Vec::from_iter(unmet_protection(&name, &spec.annotations));
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;
-        if !pool.range.is_empty() || !pool.auxiliary_addresses.is_empty() {
-            warnings.push(format!(
-                "network {name} uses all of {}: netd ignores --ip-range and --aux-address",
-                pool.subnet
-            ));
-        }
     }
+    warnings.extend(super::ipam::limit_addresses(&mut spec, &annotation.ipam.config)?);
     Ok(Creation { name, spec, warnings })
 }
 

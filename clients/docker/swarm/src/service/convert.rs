@@ -50,6 +50,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     spec.run_mut().log_driver = given(log.name);
     spec.run_mut().log_options = log.options;
     set_mode(&mut spec, swarm.mode);
+    set_addresses(&mut spec)?;
     for attachment in task.networks {
         attach(&mut spec, attachment)?;
     }
@@ -58,6 +59,15 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     }
     policies::allow_newer(&mut spec);
     Ok(spec)
+}
+
+/// Docker's client sends no `ipv4_address`, so labels stand in. Those of the service win over those of its containers.
+fn set_addresses(spec: &mut ServiceSpec) -> Result<()> {
+    let label = |key: &str| spec.labels.get(key).or(spec.run().container_labels.get(key)).cloned();
+    let vips = label("netd.vip").unwrap_or_default();
+    let ips = label("netd.ip").unwrap_or_default();
+    spec.fields.set_vips(&vips)?;
+    Ok(spec.fields.set_ips(&ips)?)
 }
 
 fn set_mode(spec: &mut ServiceSpec, mode: wire::Mode) {

@@ -82,7 +82,7 @@ pub(super) fn network(inputs: Inputs, network: &Value, notes: &mut Vec<String>) 
             "network {name} has the driver {driver:?}; for an overlay, try: netctl network create {name}"
         ));
     }
-    // Swarm's /24 is too small for a block on each node.
+    // A subnet from netd's pool has a block for each node, unlike Swarm's /24.
     let mut body = json!({});
     for key in [
         "Name",

@@ -1,5 +1,6 @@
 //! Flags of a service spec. `create` applies them to the defaults, `update` to the current spec.
 
+mod addresses;
 pub(super) mod aliases;
 mod env_file;
 mod files;
@@ -36,6 +37,8 @@ pub(super) struct SpecFlags {
     #[command(flatten)]
     traffic: traffic::TrafficFlags,
     #[command(flatten)]
+    addresses: addresses::AddressFlags,
+    #[command(flatten)]
     run: run::RunFlags,
     #[command(flatten)]
     image: image::ImageFlags,
@@ -56,6 +59,7 @@ impl SpecFlags {
         self.policies.apply(spec);
         self.publish.apply(spec)?;
         self.traffic.apply(spec)?;
+        self.addresses.apply(spec)?;
         self.run.apply(spec);
         self.placement.apply(spec)?;
         self.files.apply(spec);

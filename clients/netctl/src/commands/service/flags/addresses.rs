@@ -1,0 +1,28 @@
+//! Flags for fixed addresses.
+
+use clap::Args;
+use model::{ApiError, ServiceSpec};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Fixed addresses")]
+pub(super) struct AddressFlags {
+    /// VIP of the service, at most one for each network; default: auto, a free one.
+    #[arg(long, value_name = "ADDRESS|auto")]
+    vip: Vec<String>,
+    /// Addresses that follow the slots, one for each replica, with commas; keep lets netd choose them; default: auto,
+    /// any free address for each new task.
+    #[arg(long, value_name = "ADDRESSES|keep|auto")]
+    ip: Vec<String>,
+}
+
+impl AddressFlags {
+    pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+        if !self.vip.is_empty() {
+            spec.fields.set_vips(&self.vip.join(","))?;
+        }
+        if !self.ip.is_empty() {
+            spec.fields.set_ips(&self.ip.join(","))?;
+        }
+        Ok(())
+    }
+}

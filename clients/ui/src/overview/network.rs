@@ -1,0 +1,25 @@
+//! How full a network is.
+
+use model::{Name, api::NetworkView};
+use serde::Serialize;
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Network {
+    pub name: Name,
+    pub used: u32,
+    pub capacity: u32,
+    pub nearly_full: bool,
+}
+
+impl Network {
+    /// `None` if the node's release does not count addresses.
+    pub(super) fn new(view: &NetworkView) -> Option<Network> {
+        let usage = view.addresses.as_ref()?;
+        Some(Network {
+            name: view.name.clone(),
+            used: usage.used,
+            capacity: usage.capacity,
+            nearly_full: usage.is_nearly_full(),
+        })
+    }
+}
