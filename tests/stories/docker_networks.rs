@@ -242,7 +242,15 @@ fn refusals(n1: &Host) -> Result<()> {
         (format!("{CREATE} network=absent x"), "netctl network create absent"),
         (format!("{CREATE} network=app --subnet 10.9.0.0/24 x"), "10.77.0.0/16"),
         (format!("{CREATE} network=app --internal x"), "is not internal"),
-        (run("fixed --ip 10.77.99.9"), "leave out --ip"),
+        (run("fixed --ip 10.77.255.255"), "the last address"),
+        (
+            format!("{CREATE} network=app --subnet 10.77.0.0/16 --gateway 10.77.9.1 x"),
+            "leave out --gateway",
+        ),
+        (
+            format!("{CREATE} network=app --subnet 10.77.0.0/16 --aux-address a=10.77.9.2 x"),
+            "--aux-address",
+        ),
         (run("app --mac-address 02:00:00:00:00:09"), "leave out --mac-address"),
         (run("name=app,driver-opt=netd.service=absent"), "no service absent"),
     ] {

@@ -5,6 +5,7 @@
 #![cfg(test)]
 #![allow(clippy::disallowed_methods, reason = "what is promised in seconds is measured")]
 
+mod addresses;
 mod api_changes;
 mod api_reference;
 mod autolock;
@@ -16,6 +17,7 @@ mod datapath_switch;
 mod discovery;
 mod disk_failures;
 mod dns;
+mod docker_addresses;
 mod docker_all_nodes;
 mod docker_api_tasks;
 mod docker_deployments;

@@ -66,7 +66,7 @@ fn formats() -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// A log is mostly preallocated space, so an archive takes only a few kilobytes.
-fn tar(words: &str, archive: &Path, folder: &Path) -> anyhow::Result<()> {
+pub(crate) fn tar(words: &str, archive: &Path, folder: &Path) -> anyhow::Result<()> {
     let mut tar = Command::new("tar");
     tar.arg(words).arg(archive).arg("-C").arg(folder);
     if words.contains('c') {

@@ -84,6 +84,8 @@ pub(crate) struct Oracle {
     nodes_gone: BTreeSet<NodeId>,
     /// Gossip keys that removed nodes may know.
     pub leaked_keys: BTreeSet<u32>,
+    /// The last revision in which each node was down or removed.
+    pub last_down: BTreeMap<NodeId, u64>,
     blocks_free: BTreeMap<(Vni, u32), u64>,
     vips_free: BTreeMap<(Vni, Vip), u64>,
 }
@@ -325,9 +327,13 @@ impl Oracle {
                 self.rafts_gone.insert(raft);
             }
         }
+        let down = new.nodes.iter().filter(|(_, node)| node.down).map(|(id, _)| id);
+        self.last_down
+            .extend(down.chain(&self.nodes_gone).map(|id| (*id, new.revision)));
         self.addresses_changed(old, new, now)
     }
 
+    /// In a ledger the leader may end a quarantine early. Invariant 21 covers these networks.
     fn addresses_changed(&mut self, old: &Intent, new: &Intent, now: u64) -> Check {
         for (name, was) in &old.networks {
             match new.networks.get(name) {
@@ -360,6 +366,7 @@ impl Oracle {
                 }
                 if let Some(free) = self.vips_free.remove(&(net, *vip))
                     && now < free + REST_MS
+                    && !new.fields.ledgers.contains_key(&net)
                 {
                     return broken(7, format!("VIP {vip:?} of {name} rested {} ms", now - free));
                 }
@@ -383,6 +390,7 @@ impl Oracle {
                 }
                 if let Some(free) = self.blocks_free.remove(&(*net, *number))
                     && now < free + BLOCK_REST_MS
+                    && !new.fields.ledgers.contains_key(net)
                 {
                     return broken(8, format!("block {number} of {net} rested {} ms", now - free));
                 }

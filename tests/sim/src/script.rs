@@ -203,6 +203,19 @@ pub enum Want {
         network: u8,
         replicas: u32,
     },
+    /// Creates a network of this size, smaller than a /24.
+    SmallNetwork {
+        network: u8,
+        prefix: u8,
+    },
+    /// Creates a service once the leader has made room. `first` is the offset of the first of its fixed addresses.
+    Addressed {
+        service: u8,
+        network: u8,
+        replicas: u32,
+        first: Option<u32>,
+        keep: bool,
+    },
     /// Changes its replicas.
     Scale {
         service: u8,
@@ -325,6 +338,21 @@ impl Script {
             Act::fault(kind, &mut rng, hosts, usual, at, &mut acts);
             at += rng.range(50, 900);
         }
+        // A stream of its own leaves the other acts of a seed as they are.
+        let mut rng = Rng::new(seed, 21);
+        if agents && rng.chance(500) {
+            for at in (begin..begin + length).step_by(200) {
+                let want = Want::about_addresses(&mut rng, at < begin + 600);
+                acts.push((
+                    at,
+                    Act::Want {
+                        client: 0,
+                        want,
+                        twice: false,
+                    },
+                ));
+            }
+        }
         acts.sort_by_key(|a| a.0);
         Script { seed, shape, acts }
     }
@@ -357,6 +385,29 @@ impl Script {
 }
 
 impl Want {
+    fn about_addresses(rng: &mut Rng, is_early: bool) -> Want {
+        let service = 6 + rng.below(5) as u8;
+        // Nodes get blocks of the /25, and fixed addresses fall into them.
+        let (network, prefix, first) = if rng.chance(600) {
+            (3, 25, rng.range(16, 50))
+        } else {
+            (4, 29, rng.range(1, 4))
+        };
+        let replicas = rng.range(1, 3) as u32;
+        match rng.below(10) {
+            _ if is_early => Want::SmallNetwork { network, prefix },
+            0..6 => Want::Addressed {
+                service,
+                network,
+                replicas,
+                first: rng.chance(400).then_some(first as u32),
+                keep: rng.chance(300),
+            },
+            6..8 => Want::Scale { service, replicas },
+            _ => Want::RemoveService { service },
+        }
+    }
+
     fn any(rng: &mut Rng, hosts: u8) -> Want {
         let service = rng.below(6) as u8;
         let network = rng.below(3) as u8;

@@ -23,7 +23,7 @@ use cluster::{
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
 use ipnet::{Ipv4Net, Ipv6Net};
-use model::{ClusterSettings, NetworkSpec, NodeId, Vni, intent::Role};
+use model::{ClusterSettings, NetworkSpec, NodeId, intent::Role};
 
 use self::{
     agent::CLUSTER,
@@ -87,8 +87,8 @@ pub(crate) struct World {
     /// Nodes that the administrator wants demoted.
     pub(crate) demoting: BTreeSet<NodeId>,
     pub(crate) removing: BTreeSet<NodeId>,
-    /// The host that uses each address.
-    pub(crate) addresses: BTreeMap<(Vni, u32), usize>,
+    /// Commands for which the leader makes room first.
+    pub(crate) awaiting_room: Vec<Command>,
     /// Hashes of the rows that each node signed.
     pub(crate) signed: BTreeMap<NodeId, BTreeSet<u64>>,
     pub(crate) old: Vec<(usize, usize, Packet)>,
@@ -145,7 +145,7 @@ impl World {
             homes: BTreeMap::new(),
             demoting: BTreeSet::new(),
             removing: BTreeSet::new(),
-            addresses: BTreeMap::new(),
+            awaiting_room: Vec::new(),
             signed: BTreeMap::new(),
             old: vec![],
             unique: 0,

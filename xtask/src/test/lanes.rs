@@ -19,7 +19,15 @@ pub(super) struct LongLane {
 }
 
 pub(super) const OPERATIONS: LongLane = LongLane {
-    stories: &["broken_labs", "monitoring", "netctl_lab", "package", "page", "trace"],
+    stories: &[
+        "addresses",
+        "broken_labs",
+        "monitoring",
+        "netctl_lab",
+        "package",
+        "page",
+        "trace",
+    ],
     with_release: &["page"],
     kernel_tests: None,
     packages: packages::OPERATIONS,

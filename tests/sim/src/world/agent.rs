@@ -1,6 +1,7 @@
 //! A simulated agent: follows the intent, holds blocks and endpoints, gossips rows and detects failures. It wraps the
 //! same cores as netd, without sockets.
 
+mod addresses;
 mod agree;
 mod floating;
 mod gossip;
@@ -14,7 +15,10 @@ use std::{
 };
 
 use cluster::{
+    addresses::{Returned, Want, is_lost},
     gossip::{Counters, GossipEvent, SavedView},
+    moves::Moves,
+    rows::Facts,
     state::Command,
 };
 use model::{
@@ -30,10 +34,7 @@ use super::{
     World,
     client::{Purpose, of_host},
 };
-use crate::{
-    event::Packet,
-    oracle::{Check, broken},
-};
+use crate::{event::Packet, oracle::Check};
 
 /// Id of the simulated cluster.
 pub(crate) const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
@@ -63,6 +64,7 @@ pub(crate) struct SimEndpoint {
     vni: Vni,
     offset: u32,
     generation: u64,
+    chosen_at: u64,
 }
 
 impl SimEndpoint {
@@ -85,6 +87,7 @@ pub(crate) struct NodeDisk {
     used: BTreeSet<(Vni, u32)>,
     /// Blocks that are being given back.
     releasing: BTreeSet<(Vni, u32)>,
+    pub returned: BTreeMap<Vni, Returned>,
     counters: Counters,
     gossip_view: SavedView,
     /// The host's blocks may contain addresses that it has forgotten.
@@ -121,7 +124,8 @@ impl World {
         }
         self.endpoints(host)?;
         self.floating_round(host)?;
-        self.tick_gossip(host)
+        self.tick_gossip(host)?;
+        self.check_accepted(host)
     }
 
     pub(crate) fn on_packet(&mut self, from: usize, host: usize, packet: Packet) -> Check {
@@ -160,6 +164,9 @@ impl World {
         self.blocks(host, me, &view);
         let mut wanted: BTreeMap<(Name, u32), (Vni, u64)> = BTreeMap::new();
         for (name, s, slot) in view.tasks_on(me) {
+            if Moves::new(&view, &Facts::default()).must_stop(name, me, slot) {
+                continue;
+            }
             let (spec, generation) = s.template(slot);
             if let Some(n) = spec.networks.first().and_then(|n| view.networks.get(n)) {
                 wanted.insert((name.clone(), slot), (n.vni, generation));
@@ -167,9 +174,12 @@ impl World {
         }
         let have = self.hosts[host].kept.endpoints.clone();
         for ((service, slot), e) in have {
-            if wanted.get(&(service.clone(), slot)) != Some(&(e.vni, e.generation)) {
+            let lost = is_lost(&view, me, e.vni, e.offset, e.chosen_at);
+            if lost {
+                self.check_loss(me, e)?;
+            }
+            if lost || wanted.get(&(service.clone(), slot)) != Some(&(e.vni, e.generation)) {
                 self.hosts[host].kept.endpoints.remove(&(service.clone(), slot));
-                self.addresses.remove(&(e.vni, e.offset));
                 self.put(host, endpoint_key(&service, slot), RowBody::Tombstone)?;
             }
         }
@@ -179,28 +189,23 @@ impl World {
                 self.put(host, endpoint_key(&service, slot), row)?;
                 continue;
             }
-            let Some(offset) = self.address(host, me, &view, vni) else {
-                if self.clients[of_host(host)].is_idle() {
-                    self.order(of_host(host), Command::AssignBlock { node: me, vni }, Purpose::Other);
-                }
+            let Some(offset) = self.address(host, me, &view, vni, (&service, slot)) else {
+                self.ask_for_address(host, me, &view, vni, Want::Task(service, slot));
                 continue;
             };
-            if let Some(other) = self.addresses.insert((vni, offset), host) {
-                return broken(
-                    7,
-                    format!("hosts {other} and {host} both use address {offset} of {vni}"),
-                );
-            }
             let e = SimEndpoint {
                 vni,
                 offset,
                 generation,
+                chosen_at: view.revision,
             };
+            self.check_sole_user(host, e)?;
             self.hosts[host].kept.used.insert((vni, offset));
             self.hosts[host].kept.endpoints.insert((service.clone(), slot), e);
             let row = endpoint_row(host, &view, &service, slot, e);
             self.put(host, endpoint_key(&service, slot), row)?;
         }
+        self.return_addresses(host, me, &view);
         self.remove_stale_rows(host)
     }
 
@@ -214,14 +219,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    fn address(&self, host: usize, me: NodeId, view: &Intent, vni: Vni) -> Option<u32> {
-        let kept = &self.hosts[host].kept;
-        let blocks = view.blocks.get(&vni)?.iter();
-        let mine = blocks.filter(|(k, owner)| **owner == me && !kept.releasing.contains(&(vni, **k)));
-        let mut offsets = mine.flat_map(|(k, _)| k * BLOCK..(k + 1) * BLOCK);
-        offsets.find(|o| !kept.used.contains(&(vni, *o)))
     }
 
     /// Releases empty blocks, and those that may contain forgotten addresses.

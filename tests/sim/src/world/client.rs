@@ -8,6 +8,7 @@ use cluster::{
 };
 use model::{
     Name, NetworkSpec, NodeId, PortSpec, ServiceSpec,
+    fields::{NetworkFields, ObjectPatch, Patch},
     ids::Proto,
     intent::{Availability, Role},
     settings::{Change, Key, Value},
@@ -38,6 +39,7 @@ const TRIES: u32 = 14;
 #[derive(Clone, Copy)]
 pub(super) enum LeaderTask {
     Demotion,
+    Addresses,
     NodeMonitor,
     KeyRotation,
 }
@@ -126,6 +128,45 @@ impl World {
                     ..ServiceSpec::default()
                 },
             },
+            Want::SmallNetwork { network: n, prefix } => {
+                let mut fields = NetworkFields::default();
+                fields.small_subnet = true;
+                let spec = NetworkSpec {
+                    subnet: World::subnet(n).subnets(prefix).ok()?.next(),
+                    ..NetworkSpec::default()
+                };
+                let patch = ObjectPatch::Network(network(n), Patch::between(&NetworkFields::default(), &fields));
+                Command::CreateNetwork {
+                    name: network(n),
+                    spec,
+                    avoid: vec![],
+                }
+                .with_fields(patch)
+            }
+            Want::Addressed {
+                service,
+                network: n,
+                replicas,
+                first,
+                keep,
+            } => {
+                let mut spec = ServiceSpec {
+                    networks: vec![network(n)],
+                    replicas,
+                    command: vec!["run".into()],
+                    ..ServiceSpec::default()
+                };
+                let listed = first
+                    .into_iter()
+                    .flat_map(|first| World::subnet(n).hosts().skip(first as usize - 1).take(3));
+                spec.fields.fixed_ips = listed.map(Into::into).collect();
+                spec.fields.keep_ips = keep;
+                self.awaiting_room.push(Command::CreateService {
+                    name: name("svc", service),
+                    spec,
+                });
+                return None;
+            }
             Want::Scale { service, replicas } => Command::Scale {
                 name: name("svc", service),
                 replicas,

@@ -204,11 +204,10 @@ impl World {
         h.disk.wipe();
         let lost = std::mem::take(&mut h.kept);
         h.kept.forgetful = true;
+        // A real node cannot lose this alone: it would lose its identity too.
+        h.kept.returned = lost.returned;
         h.view = Arc::default();
         (h.used, h.amnesia, h.tainted, h.renewing) = (0, true, None, false);
-        for e in lost.endpoints.values() {
-            self.addresses.retain(|at, _| *at != e.place());
-        }
         self.clients[of_host(host)] = super::client::Client::default();
     }
 

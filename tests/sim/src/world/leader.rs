@@ -45,6 +45,7 @@ impl World {
         };
         if settled {
             self.roll(host)?;
+            self.make_room(host);
         }
         self.change_members(host, me, &intent, &status);
         self.collect_reports(host);

@@ -76,10 +76,7 @@ impl World {
                 h.stop();
                 h.removed = true;
                 h.disk.wipe();
-                let gone = std::mem::take(&mut h.kept);
-                for e in gone.endpoints.values() {
-                    self.addresses.retain(|at, _| *at != e.place());
-                }
+                h.kept = Default::default();
             }
             return Ok(());
         };

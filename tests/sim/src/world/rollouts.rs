@@ -59,16 +59,22 @@ impl World {
     fn slot_node(&self, leader: usize, name: &Name, node: NodeId, slot: u32, leaving: bool) -> SlotNode {
         let at = self.host_of(node).filter(|at| self.connected(*at, leader));
         let endpoint = at.and_then(|at| self.hosts[at].kept.endpoints.get(&(name.clone(), slot)));
+        // A stop-first move waits for this report.
+        let has_stopped = leaving && at.is_some() && endpoint.is_none();
         SlotNode {
             slot,
             node,
             leaving,
             alive: at.is_some(),
-            seen: endpoint.map(|e| ObservedTask {
-                state: TaskState::Running,
-                generation: e.generation(),
-                ready: true,
-                fit: true,
+            seen: (endpoint.is_some() || has_stopped).then(|| ObservedTask {
+                state: if has_stopped {
+                    TaskState::Shutdown
+                } else {
+                    TaskState::Running
+                },
+                generation: endpoint.map_or(0, |e| e.generation()),
+                ready: !has_stopped,
+                fit: !has_stopped,
                 restarts: 0,
                 process: None,
                 declined: false,
@@ -98,6 +104,20 @@ fn allowed(name: &Name, service: &model::intent::Service, slot_nodes: &[SlotNode
                         "slots of {name} are replaced while {} of the last ones is not ready",
                         p.slot
                     ),
+                ),
+                None => Ok(()),
+            }
+        }
+        Command::Release { slots, node, .. } if service.spec.fields.has_fixed_ips() => {
+            let is_released = |p: &&SlotNode| p.leaving && p.node == *node && slots.contains(p.slot);
+            match slot_nodes
+                .iter()
+                .filter(is_released)
+                .find(|p| p.seen.as_ref().is_some_and(|seen| seen.ready) && !runs(p.slot))
+            {
+                Some(p) => broken(
+                    10,
+                    format!("slot {} of {name} is released while it runs on {node}", p.slot),
                 ),
                 None => Ok(()),
             }

@@ -73,9 +73,13 @@ impl World {
         Ok(())
     }
 
-    /// Whether some network has no block left: then not every task gets an address.
+    /// Whether some network has no block left, or with a ledger no address: then not every task gets an address.
     fn blocks_are_short(&self, intent: &Intent) -> bool {
         intent.networks.values().any(|n| {
+            if let Some(ledger) = intent.fields.ledgers.get(&n.vni) {
+                let taken = ledger.grants.values().filter(|grant| !grant.is_quarantined());
+                return taken.count() as u32 == n.size() - 2;
+            }
             let given = intent.blocks.get(&n.vni).map_or(0, BTreeMap::len);
             let resting = self.oracle.resting_blocks(n.vni);
             given + resting >= n.block_numbers().len()
