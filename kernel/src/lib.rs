@@ -28,6 +28,7 @@ pub mod sysctl;
 pub mod tap;
 pub mod traffic;
 pub mod underlay;
+pub mod wireguard;
 pub mod xfrm;
 
 #[cfg(test)]

@@ -15,7 +15,12 @@ use serde::{Deserialize, Serialize};
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
 use crate::{
-    Map, Name, NodeId, Shared, Vni, defaults::is_default, field_set::field_set, floating::AddressSpec, ledger::Ledger,
+    Map, Name, NodeId, Shared, Vni,
+    defaults::is_default,
+    encryption::{DEFAULT_PORT, EncryptionPhase, Registration},
+    field_set::field_set,
+    floating::AddressSpec,
+    ledger::Ledger,
     spec::Ipam,
 };
 
@@ -37,6 +42,15 @@ field_set! {
         /// Floating addresses. Their holders are facts.
         #[since(0, 3)]
         pub addresses: BTreeMap<IpAddr, AddressSpec>,
+        /// The setting `encryption`. See also [`Fields::wants_encryption`].
+        #[since(0, 3)]
+        pub encryption: bool,
+        /// The setting `encryption-port`.
+        #[since(0, 3)]
+        pub encryption_port: Option<u16>,
+        /// The leader moves it one step at a time.
+        #[since(0, 3)]
+        pub encryption_phase: EncryptionPhase,
     }
 }
 
@@ -63,6 +77,9 @@ field_set! {
         /// Allows a subnet smaller than a /24, which release 0.2 refuses.
         #[since(0, 3)]
         pub small_subnet: bool,
+        /// See [`crate::NetworkSpec::encrypted`].
+        #[since(0, 3)]
+        pub encrypted: bool,
     }
 }
 
@@ -73,6 +90,12 @@ field_set! {
         #[since(99, 0)]
         #[doc(hidden)]
         pub example: Vec<String>,
+        /// The leader copies it from the node's report.
+        #[since(0, 3)]
+        pub wireguard: Option<Registration>,
+        /// Each change makes the node replace its WireGuard key.
+        #[since(0, 3)]
+        pub key_generation: u64,
     }
 }
 
@@ -105,6 +128,33 @@ impl Fields {
 
     pub fn node(&self, id: NodeId) -> NodeFields {
         self.nodes.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub fn encrypted_networks(&self) -> impl Iterator<Item = &Name> {
+        self.networks
+            .iter()
+            .filter(|(_, fields)| fields.encrypted)
+            .map(|(name, _)| name)
+    }
+
+    /// Whether the setting or a network asks for encryption.
+    pub fn wants_encryption(&self) -> bool {
+        self.cluster.encryption || self.encrypted_networks().next().is_some()
+    }
+
+    /// `None` unless encryption is being switched.
+    pub fn next_encryption_phase(&self) -> Option<EncryptionPhase> {
+        self.cluster.encryption_phase.step(self.wants_encryption())
+    }
+
+    /// Whether the network must get no endpoint yet.
+    pub fn awaits_encryption(&self, network: &Name) -> bool {
+        self.cluster.encryption_phase != EncryptionPhase::On
+            && self.networks.get(network).is_some_and(|fields| fields.encrypted)
+    }
+
+    pub fn encryption_port(&self) -> u16 {
+        self.cluster.encryption_port.unwrap_or(DEFAULT_PORT)
     }
 
     pub fn apply(&mut self, patch: &ObjectPatch) {

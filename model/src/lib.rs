@@ -8,6 +8,7 @@ pub mod api;
 mod copy_on_write;
 pub mod datapath_features;
 mod defaults;
+pub mod encryption;
 pub mod error;
 mod field_set;
 pub mod fields;

@@ -341,6 +341,7 @@ fn addresses(vtep: IpAddr) -> NodeAddresses {
         gossip: at(7946),
         data_path: vtep,
         source: vtep,
+        named_device: None,
         problem: None,
     }
 }

@@ -9,6 +9,8 @@ use std::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{EndpointId, Mac, NodeId, Vni};
 
+use crate::protection::Protection;
+
 /// A node's desired overlay. The default is empty, as for a node in no cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DesiredOverlay {
@@ -20,6 +22,7 @@ pub struct DesiredOverlay {
     pub endpoints: BTreeMap<EndpointId, OverlayEndpoint>,
     /// The other members.
     pub remotes: BTreeMap<NodeId, RemoteNode>,
+    pub protection: Protection,
 }
 
 impl DesiredOverlay {

@@ -13,6 +13,7 @@ use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     names,
     objects::{Filter, Link, LinkKind, Ns, Route, RouteKey, Rule, Sysctl, WantedNamespace, WantedObjects, ranges},
+    protection::TunnelKind,
 };
 
 /// `RT_TABLE_MAIN`.
@@ -45,6 +46,14 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
     };
     let Some(node) = &desired.node else { return out };
     host(&mut out.host, node, abilities);
+    for kind in desired.protection.receiving() {
+        let name = kind.node_device();
+        vxlan(&mut out.host, name, node, abilities);
+        if *kind == TunnelKind::Encrypted {
+            out.socket_namespaces
+                .insert(name.to_owned(), desired.protection.namespace.clone());
+        }
+    }
     if !desired.networks.is_empty() {
         let subnets = |internal_too: bool| {
             let of = desired.networks.values().filter(move |n| internal_too || !n.internal);
@@ -54,6 +63,7 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
             pools: subnets(true),
             outside: subnets(false),
             tunnel: Some((node.vtep, node.vxlan_port)),
+            tunnel_device: desired.protection.device.clone(),
         });
     }
     tasks(&mut out, desired, node, abilities, |out, id, ep, mtu| {
@@ -128,25 +138,28 @@ pub(crate) fn set(space: &mut WantedNamespace, family: &str, device: &str, key: 
 
 /// The host's objects. They exist even without tasks, so that published ports answer.
 fn host(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
+    // Only on lo; see "A published port on the node itself" in docs/design/contracts.md.
+    set(space, "ipv4", "lo", "accept_local", Sysctl::is("1"));
+    set(space, "ipv4", "lo", "route_localnet", Sysctl::is("1"));
+    forward(space, node, abilities);
+}
+
+fn vxlan(space: &mut WantedNamespace, name: &str, node: &OverlayNode, abilities: Abilities) {
     let link = Link {
         kind: LinkKind::Vxlan { port: node.vxlan_port },
         alias: names::VXLAN_ALIAS.to_owned(),
         mac: node.mac,
         mtu: VXLAN_MTU,
     };
-    space.links.insert(names::VXLAN.to_owned(), link);
-    // Only on lo; see "A published port on the node itself" in docs/design/contracts.md.
-    set(space, "ipv4", "lo", "accept_local", Sysctl::is("1"));
-    set(space, "ipv4", "lo", "route_localnet", Sysctl::is("1"));
+    space.links.insert(name.to_owned(), link);
     // The programs ask the routing tables where a reply goes, and bpf_ipv4_fib_lookup() and bpf_ipv6_fib_lookup() of
     // net/core/filter.c say "not forwarded" for a device that does not forward itself.
-    set(space, "ipv4", names::VXLAN, "forwarding", Sysctl::is("1"));
+    set(space, "ipv4", name, "forwarding", Sysctl::is("1"));
     if abilities.ipv6 {
-        set(space, "ipv6", names::VXLAN, "disable_ipv6", Sysctl::is("0"));
-        set(space, "ipv6", names::VXLAN, "forwarding", Sysctl::is("1"));
-        set(space, "ipv6", names::VXLAN, "accept_ra", Sysctl::is("0"));
+        set(space, "ipv6", name, "disable_ipv6", Sysctl::is("0"));
+        set(space, "ipv6", name, "forwarding", Sysctl::is("1"));
+        set(space, "ipv6", name, "accept_ra", Sysctl::is("0"));
     }
-    forward(space, node, abilities);
 }
 
 /// Enables forwarding, on as few devices as possible.

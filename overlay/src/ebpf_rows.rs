@@ -8,7 +8,9 @@ use std::{
 use ebpf_abi as abi;
 use ebpf_abi::{
     Addr, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, MemberVal, NodeCfg, PoolKey, RouteKey, RouteVal,
-    underlay::{CFG_IPV6_TUNNEL, OWN_VTEP, vtep_handle},
+    underlay::{
+        CFG_IPV6_TUNNEL, CFG_ONE_DEVICE, ENCRYPTED_IFINDEX, OWN_VTEP, TUNNEL_DEVICE, inner_address, vtep_handle,
+    },
 };
 use ipnet::IpNet;
 use model::{Mac, NodeId, Vni};
@@ -47,6 +49,10 @@ pub(crate) fn addr(ip: IpAddr) -> Addr {
 
 fn word(a: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(a.octets())
+}
+
+fn first_word(word: u32) -> Addr {
+    Addr { w: [word, 0, 0, 0] }
 }
 
 fn six(a: Option<Ipv6Addr>) -> Addr {
@@ -94,7 +100,7 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
     // The MAC ends with the node's id.
     let [.., a, b, c] = node.mac.0;
     let substitute = node.own4.unwrap_or(Ipv4Addr::new(240, a, b, c));
-    let (own, flags) = match node.vtep {
+    let (own, mut flags) = match node.vtep {
         // A task would send its replies to its own loopback.
         IpAddr::V4(own) if own.is_loopback() => (substitute, node.flags & !abi::CFG_DIRECT),
         IpAddr::V4(own) => (own, node.flags),
@@ -103,7 +109,26 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
             (substitute, (node.flags & !abi::CFG_DIRECT) | CFG_IPV6_TUNNEL)
         }
     };
-    out.config = observed.host_index(names::VXLAN).map(|vxlan_ifindex| NodeCfg {
+    let phase = desired.protection.phase;
+    if phase.receives_encrypted() {
+        // The direct way uses the host's routes and devices, past WireGuard.
+        flags &= !abi::CFG_DIRECT;
+    }
+    if let Some(name) = &desired.protection.device {
+        flags |= CFG_ONE_DEVICE;
+        out.vtep_addrs.extend(
+            observed
+                .host_index(name)
+                .map(|index| (TUNNEL_DEVICE, first_word(index))),
+        );
+    }
+    let device = if phase.sends_encrypted() {
+        // Even if the device is missing: the former configuration would send plain packets.
+        Some(ENCRYPTED_IFINDEX)
+    } else {
+        observed.host_index(names::VXLAN)
+    };
+    out.config = device.map(|vxlan_ifindex| NodeCfg {
         abi: abi::ABI,
         vtep: word(own),
         vxlan_ifindex,
@@ -150,6 +175,9 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
         if remote.vtep.is_ipv6() {
             out.vtep_addrs.insert(word(vtep), addr(remote.vtep));
             out.vtep_handles.insert(addr(remote.vtep), word(vtep));
+        } else if phase.receives_encrypted() {
+            out.vtep_handles
+                .insert(first_word(inner_address(id.0 as u32)), word(vtep));
         }
         // The low half of the id is what the programs report; ids are given out from 1 on.
         out.members.insert(

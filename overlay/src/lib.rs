@@ -17,8 +17,10 @@ pub mod ipvs;
 pub mod names;
 mod objects;
 mod plan;
+mod protection;
 mod step;
 mod tc_filter;
+pub mod wireguard;
 
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
 pub use ebpf::{Abilities, want};
@@ -29,6 +31,7 @@ pub use objects::{
     ranges,
 };
 pub use plan::{Conflict, OverlayPlan, plan};
+pub use protection::{Protection, TunnelKind, inner_address};
 pub use step::{LinkUpdate, OverlayStep, device_of};
 pub use tc_filter::{
     Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE,

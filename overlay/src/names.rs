@@ -9,11 +9,17 @@ use model::{EndpointId, Mac, Vni};
 
 /// The external VXLAN device.
 pub const VXLAN: &str = "nx0";
+/// Its counterpart inside WireGuard.
+pub const ENCRYPTED_VXLAN: &str = "nxe0";
+/// The WireGuard device.
+pub const WIREGUARD: &str = "nw0";
+/// Alias of [`WIREGUARD`], and of the `lo` of its namespace.
+pub const WIREGUARD_ALIAS: &str = "netd:wireguard";
 /// Prefix of the endpoints' host side veths. The packet filter recognises tasks' devices by it.
 pub const VETH_PREFIX: &str = "nv";
 /// Prefix of netd's aliases.
 pub const MARK: &str = "netd:";
-/// Alias of [`VXLAN`].
+/// Alias of [`VXLAN`] and [`ENCRYPTED_VXLAN`].
 pub const VXLAN_ALIAS: &str = "netd:vxlan:nx0";
 /// A task's IPv4 gateway. It is link-local (RFC 3927), so it is in no network's subnet.
 pub const GATEWAY4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
@@ -91,10 +97,15 @@ pub fn tunnel(vni: Vni) -> String {
     format!("nx{vni}")
 }
 
-/// The network whose [`tunnel`] has this name.
+/// Its counterpart inside WireGuard.
+pub fn encrypted_tunnel(vni: Vni) -> String {
+    format!("nxe{vni}")
+}
+
+/// The network whose [`tunnel`] or [`encrypted_tunnel`] has this name.
 pub fn network_of_tunnel(name: &str) -> Option<Vni> {
-    let vni = Vni::try_from(name.strip_prefix("nx")?.parse::<u32>().ok()?).ok()?;
-    (tunnel(vni) == name).then_some(vni)
+    let vni = Vni::try_from(name.strip_prefix("nx")?.trim_start_matches('e').parse::<u32>().ok()?).ok()?;
+    (tunnel(vni) == name || encrypted_tunnel(vni) == name).then_some(vni)
 }
 
 /// Alias of [`tunnel`].

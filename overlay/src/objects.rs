@@ -192,6 +192,8 @@ pub struct Filter {
     /// Data-path address and UDP port of this node's VXLAN, which is exempt from conntrack. Tracking it is useless and
     /// would cost about 5 % per mesh connection.
     pub tunnel: Option<(IpAddr, u16)>,
+    /// The only device that carries packets for that port.
+    pub tunnel_device: Option<String>,
 }
 
 /// Subnets as disjoint ranges that do not touch, as an interval set needs them.
@@ -225,6 +227,8 @@ pub struct WantedObjects {
     pub sandboxes: BTreeMap<PathBuf, Sandbox>,
     /// The directory to sweep for netd's unwanted sandboxes. `None` skips the sweep.
     pub sandbox_folder: Option<PathBuf>,
+    /// By name, the VXLAN devices whose sockets are in another namespace than the host's.
+    pub socket_namespaces: BTreeMap<String, PathBuf>,
     /// Tasks' namespaces.
     pub tasks: BTreeMap<PathBuf, WantedNamespace>,
     /// The packet filter.

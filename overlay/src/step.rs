@@ -27,6 +27,8 @@ pub struct LinkUpdate {
 pub enum OverlayStep {
     /// Makes the external VXLAN device in the host's namespace.
     CreateVxlan {
+        /// The namespace that creates it and keeps its socket, if that is not the host's.
+        socket_in: Option<PathBuf>,
         name: String,
         /// UDP port.
         port: u16,
@@ -47,6 +49,8 @@ pub enum OverlayStep {
     },
     /// Makes a network's VXLAN device in the host's namespace and moves it into the sandbox.
     CreateTunnel {
+        /// The namespace that creates it and keeps its socket, if that is not the host's.
+        socket_in: Option<PathBuf>,
         sandbox: PathBuf,
         name: String,
         tunnel: Tunnel,

@@ -5,7 +5,7 @@ use std::fmt;
 use ipnet::IpNet;
 use model::{Mac, Vni};
 
-use crate::names;
+use crate::{names, protection::TunnelKind};
 
 /// The start of netd's priority range (ASCII `n`, then 0). Filters outside the range are foreign.
 pub const FIRST_PRIORITY: u16 = 0x6e00;
@@ -75,6 +75,7 @@ pub enum FilterAction {
     /// Redirects to a network's VXLAN device with this source MAC, bypassing routes, the packet filter and IPVS.
     Redirect {
         tunnel: Vni,
+        kind: TunnelKind,
         /// Source MAC.
         source: Mac,
     },
@@ -86,7 +87,7 @@ impl FilterAction {
     /// The device that the action redirects to.
     pub fn device(&self) -> Option<String> {
         match self {
-            FilterAction::Redirect { tunnel, .. } => Some(names::tunnel(*tunnel)),
+            FilterAction::Redirect { tunnel, kind, .. } => Some(kind.network_device(*tunnel)),
             FilterAction::ToHost(_) => Some(names::SANDBOX_END.to_owned()),
             _ => None,
         }
@@ -136,8 +137,8 @@ impl fmt::Display for Classifier {
             FilterAction::Recall => f.write_str(" mark 0x0 connmark continue"),
             FilterAction::Reassemble => f.write_str(" ct continue"),
             FilterAction::OfProgram => f.write_str(" direct-action"),
-            FilterAction::Redirect { tunnel, source } => {
-                write!(f, " src_mac {source} redirect dev {}", names::tunnel(tunnel))
+            FilterAction::Redirect { tunnel, kind, source } => {
+                write!(f, " src_mac {source} redirect dev {}", kind.network_device(tunnel))
             }
             FilterAction::ToHost(mac) => write!(f, " dst_mac {mac} redirect dev {}", names::SANDBOX_END),
         }

@@ -315,6 +315,7 @@ pub(crate) fn status() -> Status {
             runs: 17,
         },
         names: None,
+        encryption: None,
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

@@ -501,7 +501,7 @@ fn unready(name: &Name, waited: Duration, v: &ServiceProgress) -> ApiError {
     ApiError::new(code, message, format!("netctl service ps {name}"))
 }
 
-fn not_converged(message: String, hint: &str) -> ApiError {
+pub(crate) fn not_converged(message: String, hint: &str) -> ApiError {
     ApiError::new(Code::NotConverged, message, hint)
 }
 

@@ -119,9 +119,9 @@ function chip(node, tabStop, view) {
   );
 }
 
-function facts({ role, address, datapath, version, behind }) {
+function facts({ role, address, datapath, version, encryption, behind }) {
   const all = [role, address, { ebpf: "eBPF", ipvs: "IPVS" }[datapath], version && `netd ${version}`];
-  return [...all, behind && "lacks the newest change"].filter(Boolean).join(" · ");
+  return [...all, encryption, behind && "lacks the newest change"].filter(Boolean).join(" · ");
 }
 
 function notes({ nodes, gaps }) {

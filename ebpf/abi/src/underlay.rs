@@ -19,3 +19,19 @@ pub const MAX_L3_DEVICES: u32 = 4096;
 pub const fn vtep_handle(node: u32) -> u32 {
     (node & 0x00ff_ffff).to_be()
 }
+
+/// Flag of the node: `CFG_DIRECT` applies to one device. Its ifindex is the first word at [`TUNNEL_DEVICE`].
+pub const CFG_ONE_DEVICE: u32 = 0x4000;
+
+/// A key of `vtep_addrs` that names no node.
+pub const TUNNEL_DEVICE: u32 = u32::MAX;
+
+/// The fixed ifindex of the VXLAN device inside WireGuard. So one word of the configuration selects both the device and
+/// its kind of addresses, and no packet can meet half of a switch.
+pub const ENCRYPTED_IFINDEX: u32 = 0x4f00_0000;
+
+/// A node's address inside WireGuard, in the host's order: the low 24 bits of its id, in 10.0.0.0/8. On an IPv4
+/// underlay it is the first word of a key of `vtep_handles`.
+pub const fn inner_address(node: u32) -> u32 {
+    0x0a00_0000 | (node & 0x00ff_ffff)
+}

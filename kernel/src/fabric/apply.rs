@@ -6,6 +6,7 @@ use std::{
     path::Path,
 };
 
+use ebpf_abi::underlay::ENCRYPTED_IFINDEX;
 use nix::errno::Errno;
 use overlay::{LinkUpdate, Ns, OverlayPlan, OverlayStep, Route, RouteKey, RouteKind, Rule, Stray};
 
@@ -208,6 +209,14 @@ impl NamespaceWorker {
                 far: Ns::Sandbox(path) | Ns::Task(path),
                 ..
             } => self.with_far(step, path, create_veth).map(|()| None),
+            OverlayStep::CreateVxlan {
+                socket_in: Some(origin),
+                ..
+            }
+            | OverlayStep::CreateTunnel {
+                socket_in: Some(origin),
+                ..
+            } => self.create_from(origin, step).map(|()| None),
             OverlayStep::CreateTunnel { sandbox, .. } => self.with_far(step, sandbox, create_tunnel).map(|()| None),
             OverlayStep::CreateSandbox { path, alias } => sandbox::create(path, alias).map(|()| None),
             OverlayStep::RemoveSandbox { path } => netns::remove(path).map(|()| None).map_err(StepError::from),
@@ -236,6 +245,20 @@ impl NamespaceWorker {
         verdict(step, results)
     }
 
+    /// Creates a VXLAN device in `origin`, where its socket stays, and moves it to its place.
+    fn create_from(&mut self, origin: &Path, step: &OverlayStep) -> Result<(), StepError> {
+        let mut rtnl = Netns::open(origin)?.rtnl()?;
+        if !sandbox::is_marked(&mut rtnl, overlay::names::WIREGUARD_ALIAS)? {
+            return Err(StepError::Skipped(origin.display().to_string()));
+        }
+        let results = match step {
+            OverlayStep::CreateTunnel { sandbox, .. } => rtnl.execute(&create_tunnel(step, &Netns::open(sandbox)?))?,
+            _ => rtnl.execute(&create_encrypted_vxlan(step, &Netns::current()?))?,
+        };
+        self.indices = None;
+        verdict(step, results)
+    }
+
     /// Whether a step may be queued behind those that wait.
     fn waits(&self, step: &OverlayStep) -> bool {
         !matches!(
@@ -244,6 +267,7 @@ impl NamespaceWorker {
                 | OverlayStep::SetFilter(_)
                 | OverlayStep::RemoveFilter
                 | OverlayStep::CreateVeth { .. }
+                | OverlayStep::CreateVxlan { socket_in: Some(_), .. }
                 | OverlayStep::CreateTunnel { .. }
                 | OverlayStep::CreateSandbox { .. }
                 | OverlayStep::RemoveSandbox { .. }
@@ -342,6 +366,7 @@ impl NamespaceWorker {
                 mac,
                 mtu,
                 alias,
+                ..
             } => {
                 self.indices = None;
                 vec![
@@ -509,6 +534,7 @@ fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     /// Base ifindex, far above those that the kernel assigns: ASCII "N", with the VNI in the low bits.
     const INDEX: u32 = 0x4e00_0000;
     let OverlayStep::CreateTunnel {
+        socket_in,
         name,
         tunnel,
         mac,
@@ -519,7 +545,8 @@ fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     else {
         return Vec::new();
     };
-    let index = INDEX | tunnel.vni.get();
+    let base = if socket_in.is_some() { ENCRYPTED_IFINDEX } else { INDEX };
+    let index = base | tunnel.vni.get();
     let change = LinkChange {
         mtu: Some(*mtu),
         alias: Some(alias),
@@ -529,6 +556,29 @@ fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
         request::create_vxlan_at(index, name, tunnel.vni.get(), tunnel.port, tunnel.local, *mac),
         request::change_link(&LinkRef::Index(index), &change),
         request::move_link(&LinkRef::Index(index), netns.as_fd()),
+    ]
+}
+
+/// A device keeps its ifindex when it moves, and the programs know this one by it.
+fn create_encrypted_vxlan(step: &OverlayStep, host: &Netns) -> Vec<Request> {
+    let OverlayStep::CreateVxlan {
+        name,
+        port,
+        mac,
+        mtu,
+        alias,
+        ..
+    } = step
+    else {
+        return Vec::new();
+    };
+    vec![
+        request::at_index(
+            ENCRYPTED_IFINDEX,
+            request::create_external_vxlan(name, *port, *mac, *mtu),
+        ),
+        mark(name, alias),
+        request::move_link(&LinkRef::Index(ENCRYPTED_IFINDEX), host.as_fd()),
     ]
 }
 

@@ -26,7 +26,7 @@ pub(super) fn create(path: &Path, alias: &str) -> Result<(), StepError> {
     }
 }
 
-fn is_marked(rtnl: &mut Rtnl, alias: &str) -> Result<bool, RtnlError> {
+pub(super) fn is_marked(rtnl: &mut Rtnl, alias: &str) -> Result<bool, RtnlError> {
     let lo = rtnl.link_by_index(1)?;
     Ok(lo.is_some_and(|lo| lo.alias.as_deref() == Some(alias)))
 }

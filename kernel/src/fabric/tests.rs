@@ -132,6 +132,7 @@ impl World {
             singles: Default::default(),
         };
         DesiredOverlay {
+            protection: Default::default(),
             node: Some(node),
             networks: [
                 (vni(4096), network("10.77.0.0/16", Some("fd00:77::/64"))),

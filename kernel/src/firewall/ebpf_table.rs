@@ -20,7 +20,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh::lower::ipvs::rules::{
     Hook, TableName, Transport,
-    nft::{Change, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict, change},
+    nft::{
+        Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
+        change,
+    },
 };
 use overlay::{Filter, Range, names::VETH_PREFIX};
 
@@ -75,12 +78,16 @@ fn table(filter: &Filter) -> NftTable {
         equal(&[0; 4]),
     ];
 
-    let tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, "saddr", (SOURCE_V4, SOURCE_V6))));
+    let mut tunnel = Vec::from_iter(filter.tunnel.map(|t| untracked(t, "saddr", (SOURCE_V4, SOURCE_V6))));
     let mut spoof = Vec::from_iter(
         filter
             .tunnel
             .map(|t| untracked(t, "daddr", (DESTINATION_V4, DESTINATION_V6))),
     );
+    if let Some(((_, port), device)) = filter.tunnel.zip(filter.tunnel_device.as_deref()) {
+        tunnel.insert(0, confined(port, "oifname", MetaKey::Out, device));
+        spoof.insert(0, confined(port, "iifname", MetaKey::In, device));
+    }
     spoof.extend([
         rule("iifname lo accept", &[&meta_is(MetaKey::In, &loopback), &[ACCEPT]]),
         rule("iifname nv* accept", &[&from_task, &[ACCEPT]]),
@@ -154,6 +161,24 @@ fn untracked((address, port): (IpAddr, u16), side: &str, offsets: (u32, u32)) ->
             &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
             &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
             &[Expression::NoTrack, ACCEPT],
+        ],
+    )
+}
+
+/// Drops tunnel packets on other devices. It names no address, since the VXLAN socket listens on all.
+fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
+    let mut name = device.as_bytes().to_vec();
+    name.resize(libc::IFNAMSIZ, 0);
+    rule(
+        &format!("udp dport {port} {side} != {device} drop"),
+        &[
+            &meta_is(MetaKey::Transport, &[Transport::Udp.number()]),
+            &[load(Header::Transport, 2, 2), equal(&port.to_be_bytes())],
+            &[
+                Expression::Meta(key, 0),
+                Expression::Compare(0, Comparison::IsNot, name),
+                DROP,
+            ],
         ],
     )
 }

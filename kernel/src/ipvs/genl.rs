@@ -4,24 +4,13 @@ use netlink_sys::protocols::NETLINK_GENERIC;
 use nix::errno::Errno;
 
 use super::{IpvsError, autoload};
-use crate::netlink::{Answer, Attrs, NetlinkError, Refusal, Request, Socket, Writer};
+pub(super) use crate::netlink::generic::{attrs, family_id, get_family, request};
+use crate::netlink::{Answer, NetlinkError, Refusal, Request, Socket, Writer};
 
-/// `GENL_ID_CTRL` of linux/genetlink.h.
-const CONTROL: u16 = 0x10;
-/// `CTRL_CMD_GETFAMILY`.
-const GET_FAMILY: u8 = 3;
-/// Version of the controller's messages.
-const CONTROL_VERSION: u8 = 1;
-/// `CTRL_ATTR_FAMILY_ID`.
-const FAMILY_ID: u16 = 1;
-/// `CTRL_ATTR_FAMILY_NAME`.
-const FAMILY_NAME: u16 = 2;
 /// `IPVS_GENL_NAME` of linux/ip_vs.h.
 const NAME: &str = "IPVS";
 /// `IPVS_GENL_VERSION`.
 const VERSION: u8 = 1;
-/// Size of `struct genlmsghdr`: command, version, two reserved bytes.
-const HEADER: usize = 4;
 
 /// A socket and the number that the kernel gave the family when its module was loaded.
 pub(super) struct Genl {
@@ -74,31 +63,6 @@ impl Genl {
 
     pub(super) fn execute(&mut self, requests: &[Request]) -> Result<Vec<Result<(), Refusal>>, NetlinkError> {
         self.socket.execute(requests)
-    }
-}
-
-pub(super) fn get_family(name: &str) -> Request {
-    request(CONTROL, GET_FAMILY, CONTROL_VERSION, |w| {
-        w.string(FAMILY_NAME, name);
-    })
-}
-
-pub(super) fn family_id(answer: &Answer) -> Option<u16> {
-    attrs(answer).u16(FAMILY_ID)
-}
-
-/// The attributes after `struct genlmsghdr`.
-pub(super) fn attrs(answer: &Answer) -> Attrs<'_> {
-    Attrs(answer.body.get(HEADER..).unwrap_or_default())
-}
-
-pub(super) fn request(kind: u16, command: u8, version: u8, build: impl FnOnce(&mut Writer)) -> Request {
-    let mut w = Writer(vec![command, version, 0, 0]);
-    build(&mut w);
-    Request {
-        kind,
-        flags: 0,
-        body: w.0,
     }
 }
 

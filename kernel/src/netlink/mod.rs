@@ -10,6 +10,7 @@
 
 mod attrs;
 mod error;
+pub(crate) mod generic;
 
 use std::{
     os::fd::{AsFd, BorrowedFd},

@@ -151,12 +151,23 @@ pub fn create_vxlan(
 /// Like [`create_vxlan`] without a remote, and with a fixed ifindex. Later requests in the chain use that index, so
 /// they cannot hit a foreign device of the same name.
 pub fn create_vxlan_at(index: u32, name: &str, vni: u32, port: u16, local: IpAddr, mac: Mac) -> Request {
-    let mut request = create_vxlan(name, vni, port, local, None, Some(mac));
+    at_index(index, create_vxlan(name, vni, port, local, None, Some(mac)))
+}
+
+/// Fixes the ifindex of the device that `request` creates.
+pub fn at_index(index: u32, mut request: Request) -> Request {
     // `ifi_index` of `struct ifinfomsg`.
     if let Some(position) = request.body.get_mut(4..8) {
         position.copy_from_slice(&index.to_ne_bytes());
     }
     request
+}
+
+pub fn create_wireguard(name: &str) -> Request {
+    new_link(
+        vec![LinkAttribute::IfName(name.to_owned())],
+        vec![LinkInfo::Kind(InfoKind::Wireguard)],
+    )
 }
 
 pub fn create_bridge(name: &str) -> Request {

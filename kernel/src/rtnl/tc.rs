@@ -16,7 +16,7 @@ use crate::netlink::{Attrs, Request, Writer};
 mod action;
 mod program;
 
-pub(crate) use program::{EgressProgram, set_egress_program};
+pub(crate) use program::{EgressProgram, set_classic_program, set_egress_program};
 
 /// Name of the flow program, in its object and in its filters.
 pub(crate) const FLOW_PROGRAM: &str = "netd_flows";
@@ -446,6 +446,7 @@ mod tests {
                 marked(0x6f00_0000, 0xff00_0000),
                 FilterAction::Redirect {
                     tunnel: network(),
+                    kind: overlay::TunnelKind::Plain,
                     source: member,
                 },
             ),

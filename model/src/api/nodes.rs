@@ -202,6 +202,9 @@ pub struct Status {
     /// Where this node answers DNS queries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub names: Option<super::NamesStatus>,
+    /// This node's encrypted tunnels; absent while encryption is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<super::EncryptionView>,
     /// Current problems on this node.
     pub problems: Vec<String>,
 }

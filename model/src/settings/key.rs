@@ -125,7 +125,11 @@ impl FromStr for Key {
             let shown: String = s.chars().take(80).collect();
             SettingError {
                 message: format!("{shown:?} is no setting of the cluster"),
-                hint: format!("one of: {}, {}", all.join(", "), super::WORKER_ACCESS),
+                hint: format!(
+                    "one of: {}, encryption, encryption-port, {}",
+                    all.join(", "),
+                    super::WORKER_ACCESS
+                ),
             }
         })
     }

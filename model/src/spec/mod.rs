@@ -94,6 +94,12 @@ pub struct NetworkSpec {
     #[serde(serialize_with = "crate::json_only::serialize")]
     #[serde(deserialize_with = "crate::json_only::deserialize")]
     pub ipam: Ipam,
+    /// Turns encryption between nodes on, for the whole cluster. The network gets no endpoint before that is done.
+    // The log holds it in `NetworkFields`.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(serialize_with = "crate::json_only::serialize")]
+    #[serde(deserialize_with = "crate::json_only::deserialize")]
+    pub encrypted: bool,
     // The log holds the last two fields in `Command::Annotated`.
     /// User-defined labels.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::rows::Facts;
+use cluster::{encryption::EncryptionReport, rows::Facts};
 use model::{
     ApiError, EndpointId, Intent, NodeId, Vni,
     api::{DatapathLocation, KernelWrites},
@@ -55,6 +55,21 @@ pub struct Reconciled {
     /// The floating addresses on which the data path serves.
     pub floating: BTreeSet<IpAddr>,
     pub locations: RuleLocations,
+    /// `None` while encryption is off.
+    pub encryption: Option<EncryptionStatus>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct EncryptionStatus {
+    pub report: EncryptionReport,
+    /// Full packets exceed the underlay's MTU.
+    pub fragmented: bool,
+    /// The peers that answer probes.
+    pub reached: BTreeSet<NodeId>,
+    /// The last handshake with each peer, in seconds since 1970.
+    pub handshakes: BTreeMap<NodeId, u64>,
+    /// Those of the pass's problems that concern WireGuard.
+    pub problems: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use kernel::rtnl::{Address, Link, PolicyRule, Route, RouteKind, Rtnl, RtnlError};
+use netd_rpc::NamedDevice;
 
 /// A documentation address (RFC 5737). A route lookup for it yields the default route's source address, without sending
 /// anything.
@@ -23,7 +24,7 @@ const BY_KERNEL: u8 = 2;
 
 /// Names of devices that netd makes on the host's side.
 fn is_netd_device(name: &str) -> bool {
-    name == overlay::names::VXLAN || name.starts_with("nv")
+    name == overlay::names::VXLAN || name == overlay::names::ENCRYPTED_VXLAN || name.starts_with("nv")
 }
 
 /// Whether the kernel has IPv6. Constant until reboot.
@@ -182,6 +183,18 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
             .map(|l| l.index)
             .collect(),
     })
+}
+
+/// The device to which the plain tunnel is confined. A missing one counts, since that is when packets would stray.
+pub fn tunnel_device(rtnl: &mut Rtnl, named: &NamedDevice) -> Result<Option<String>, RtnlError> {
+    let (NamedDevice::DataPath(name) | NamedDevice::Advertised(name)) = named;
+    let confines = rtnl.link(name)?.is_none_or(|link| match named {
+        // These hold an address for routed fabrics, and carry no packet.
+        NamedDevice::DataPath(_) => !link.loopback && link.kind.as_deref() != Some("dummy"),
+        // The name of a card only selects an address, and some peers may lie behind another card.
+        NamedDevice::Advertised(_) => matches!(link.kind.as_deref(), Some("wireguard" | "tun" | "xfrm")),
+    });
+    Ok(confines.then(|| name.clone()))
 }
 
 /// Local addresses that policy rules route through a table other than `main`, with that table. Found by a route lookup

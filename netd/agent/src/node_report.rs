@@ -17,6 +17,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut holding = agent.credentials.holding_changes();
     let mut addresses = agent.address_changes();
     let mut dns_problems = agent.names.server().problems();
+    let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     loop {
@@ -45,6 +46,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             machine: hardware::describe(addresses.borrow_and_update().data_path),
             datapath: agent.datapath.chosen().why.clone(),
             engine: runners.engine().map(Box::new),
+            encryption: pass.encryption.as_ref().map(|status| status.report.clone()),
             // Tasks that run here go on without a runner.
             idle: runners.all_missing(now) && !agent.endpoints().all().values().any(|e| e.slot.is_some()),
         });
@@ -52,6 +54,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             () = tokio::time::sleep_until(deadline.unwrap_or(now).into()), if deadline.is_some() => Ok(()),
             r = runner_changes.changed() => r,
             r = holding.changed() => r,
+            r = encryption_wait.changed() => r,
             r = dns_problems.changed() => r,
             r = addresses.changed() => r,
             r = reconciled.changed() => r,

@@ -15,6 +15,7 @@ mod change;
 mod cluster;
 mod condition;
 mod doctor;
+mod encryption;
 mod endpoints;
 mod exec;
 mod feed;

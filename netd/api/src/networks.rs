@@ -120,6 +120,10 @@ pub(crate) async fn one(State(d): State<ApiState>, path: Path<String>) -> Result
 async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, Fail> {
     let mut fields = NetworkFields::default();
     fields.docker_network = spec.docker_network.take();
+    fields.encrypted = std::mem::take(&mut spec.encrypted);
+    if fields.encrypted {
+        refuse_plain_namesake(&c.intent(), name)?;
+    }
     let asked: Vec<IpNet> = spec.subnets().collect();
     fields.further_subnets = std::mem::take(&mut spec.further_subnets);
     check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
@@ -138,6 +142,20 @@ async fn creation(c: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Resu
     }
     .with_fields(fields)
     .annotated(BTreeMap::new()))
+}
+
+/// The log compares only subnets and the like, and would call such a network unchanged.
+fn refuse_plain_namesake(intent: &Intent, name: &Name) -> Result<(), ApiError> {
+    let fields = intent.fields.network(name);
+    if !intent.networks.contains_key(name) || fields.removed || fields.encrypted {
+        return Ok(());
+    }
+    let message = format!("network {name} exists already, and does not require encryption");
+    Err(
+        ApiError::new(Code::Conflict, message, "netctl cluster update encryption=on")
+            .because("exists")
+            .about("network", name),
+    )
 }
 
 pub(crate) async fn create(
@@ -167,6 +185,9 @@ pub(crate) async fn create(
         }
         _ => format!("network {name} is unchanged"),
     };
+    if c.intent().fields.awaits_encryption(&name) {
+        message += "\nit turns encryption on for the whole cluster, and its tasks start when that is done";
+    }
     if top_level {
         message += &format!(
             "\nwarning: .{name} is a top-level domain too. In tasks a service SERVICE of this network hides the public name \

@@ -17,7 +17,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, audit, cluster, doctor, endpoints, exec, feed,
+    assignments, audit, cluster, doctor, encryption, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     flows, internal,
     leader_route::{
@@ -48,6 +48,7 @@ const FEATURES: &[&str] = &[
     "further-subnets", "prefer",
     "port-ranges",
     "fixed-addresses", "small-subnets",
+    "encryption",
 ];
 
 #[rustfmt::skip]
@@ -87,6 +88,8 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/discover", Here, Administer, cluster::discover, "Look up managers in a registry"),
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader, Administer, settings::update, "Change settings"),
+        route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
+        route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),
         route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
         route("POST /v1/trace/steps", Here, Operate, trace::step, "One node's part in a trace").on_any_node(),
         route("GET /v1/nodes", View, Read, nodes::list, "List nodes"),
@@ -94,6 +97,7 @@ fn on_socket() -> Vec<Route> {
         route("POST /v1/nodes/{id}", Leader, Administer, nodes::update, "Change availability, labels or task limit"),
         route("DELETE /v1/nodes/{id}", Leader, Administer, nodes::remove, "Remove a node"),
         route("POST /v1/nodes/{id}/role", Leader, Administer, nodes::role, "Promote or demote"),
+        route("POST /v1/nodes/{id}/rekey", Leader, Administer, encryption::rekey, "Replace its WireGuard key"),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::on, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),

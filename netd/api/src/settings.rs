@@ -1,7 +1,10 @@
 //! `/v1/cluster` and `/v1/cluster/update`: settings of the cluster.
 
 use axum::extract::State;
-use cluster::state::{Applied, Command, etag};
+use cluster::{
+    encryption::settings::{self as encryption, EncryptionChange},
+    state::{Applied, Command, etag},
+};
 use ipnet::Ipv4Net;
 use model::{
     Code,
@@ -51,7 +54,10 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
             revision: intent.revision,
             managers: count(intent.nodes.values().filter(|n| n.role == Role::Manager).count()),
             nodes: count(intent.nodes.len()),
-            table: table.chain(access.map(cap_setting::view)).collect(),
+            table: table
+                .chain(encryption::views(&intent.fields))
+                .chain(access.map(cap_setting::view))
+                .collect(),
             settings: intent.settings.clone(),
         },
     ))
@@ -77,17 +83,24 @@ pub(crate) async fn update(
     if let Some(pools) = further_pools {
         fields.further_addr_pools = pools;
     }
+    let encryption = EncryptionChange::take(&mut req.set)?;
+    encryption.apply(&mut fields);
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
     let mut set: Vec<String> = changes
         .iter()
         .map(|change| with_pools(change.key, change.show(), &fields.further_addr_pools))
         .collect();
+    set.extend(encryption.show());
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
     let command = Command::UpdateSettings(changes)
         .with_fields(ObjectPatch::Cluster(Patch::between(&*before, &fields)))
         .annotated(req.annotations);
-    let Changed { revision, applied, .. } = commit(&c, &condition, async { Ok(command) }).await?;
+    let prepare = async {
+        encryption.check(&c.intent())?;
+        Ok(command)
+    };
+    let Changed { revision, applied, .. } = commit(&c, &condition, prepare).await?;
     let mut changed = applied != Applied::Unchanged;
     // The log may refuse the other settings but never this one, so it comes last.
     if let Some(role) = access {

@@ -56,6 +56,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
                 writes: Default::default(),
                 counters: Default::default(),
                 names: None,
+                encryption: None,
                 problems: d.problems(),
             }));
         }
@@ -91,6 +92,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
         writes: reconciled.writes,
         counters: c.datapath().read_counters().await,
         names: Some(c.names().server().status().await),
+        encryption: c.encryption(),
         problems,
     }))
 }
@@ -100,6 +102,7 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     let mut problems = c.reconciled().problems.clone();
     problems.extend(c.addresses().problem);
     problems.extend(c.floating().failure());
+    problems.extend(c.encryption_switch_problem());
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());

@@ -5,6 +5,7 @@
 //! bytes go out. netd and the simulator drive it.
 
 pub mod addresses;
+pub mod encryption;
 pub mod fault_injection;
 pub mod files;
 pub mod floating;

@@ -247,6 +247,11 @@ impl Config {
         self.beside_bpffs_dir("-ipvs")
     }
 
+    /// The namespace of WireGuard. In `netns_dir` an endpoint could ask for its name.
+    pub fn tunnel_namespace(&self) -> PathBuf {
+        self.node.run_dir.join("tunnel")
+    }
+
     fn beside_bpffs_dir(&self, suffix: &str) -> PathBuf {
         let mut name = self.node.bpffs_dir.file_name().unwrap_or_default().to_owned();
         name.push(suffix);

@@ -16,6 +16,7 @@ impl Check {
     pub const FIREWALL: Check = Check("firewall");
     pub const PORTS: Check = Check("ports");
     pub const MTU: Check = Check("mtu");
+    pub const ENCRYPTION: Check = Check("encryption");
     pub const LISTENERS: Check = Check("listeners");
     pub const CLOCK: Check = Check("clock");
     pub const NEIGHBOURS: Check = Check("neighbours");
@@ -28,13 +29,14 @@ impl Check {
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 16] = [
+    const ORDER: [Check; 17] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
         Check::FIREWALL,
         Check::PORTS,
         Check::MTU,
+        Check::ENCRYPTION,
         Check::LISTENERS,
         Check::CLOCK,
         Check::NEIGHBOURS,

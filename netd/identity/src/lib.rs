@@ -16,6 +16,7 @@ mod join_token;
 mod tests;
 mod tls;
 mod vault;
+mod wireguard_keys;
 
 use model::ids::NodeId;
 
@@ -27,6 +28,7 @@ pub use external_signer::CertificateSigner;
 pub use join_token::{JoinToken, TokenLimiter, read_token};
 pub use tls::{PeerId, Tls, admit_manager, admit_node, admit_node_at, binding, connect_pinned, former, manages};
 pub use vault::{LOG_KEY, LockedNode, UnlockKey, Vault};
+pub use wireguard_keys::WireguardKeys;
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {

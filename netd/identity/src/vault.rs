@@ -30,7 +30,7 @@ pub(crate) const KEY: &str = "key.pem";
 
 pub(crate) const CREDENTIALS: &str = "credentials.json";
 
-const FOLDER: &str = "identity";
+pub(crate) const FOLDER: &str = "identity";
 const LOCK: &str = "lock";
 /// The files that `autolock` seals.
 const SEALED: [&str; 3] = [KEY, CREDENTIALS, LOG_KEY];

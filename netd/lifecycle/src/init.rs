@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::state::Command;
+use cluster::{encryption::settings::EncryptionChange, state::Command};
 use model::{
     ApiError, ClusterSettings,
     api::{ClusterInit, ClusterInitAnswer, worker_access},
+    encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
     settings::{Change, take_further_pools},
@@ -49,6 +50,14 @@ impl Daemon {
             .map_or(Ok(worker_access::DEFAULT), worker_access::parse)?;
         let further_pools = take_further_pools(&mut req.settings)?.unwrap_or_default();
         cluster::state::check_pools(&further_pools)?;
+        let mut fields = ClusterFields::default();
+        fields.further_addr_pools = further_pools;
+        EncryptionChange::take(&mut req.settings)?.apply(&mut fields);
+        if fields.encryption {
+            netd_agent::encryption::check_host(&self.hostname).await?;
+            // A single node has nobody to keep in step with.
+            fields.encryption_phase = EncryptionPhase::On;
+        }
         let settings = self.initial_settings(&req)?;
         let config = addressing.effective(&self.config);
         self.ensure_ports_free(Some(config.cluster.listen), &config, settings.data_path_port)
@@ -62,9 +71,7 @@ impl Daemon {
         let entered = async {
             addressing.save(&self.config)?;
             let c = self.start_member(credentials.clone(), Some(first), None).await?;
-            if !further_pools.is_empty() {
-                let mut fields = ClusterFields::default();
-                fields.further_addr_pools = further_pools;
+            if fields != ClusterFields::default() {
                 let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
                 c.manager()?
                     .propose(Command::SetFields { patch, command: None })

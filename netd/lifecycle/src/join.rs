@@ -143,6 +143,9 @@ impl Daemon {
         let entered = async {
             self.ensure_ports_free(None, &config, Some(port)).await?;
             ensure_outside_networks(&intent, &now)?;
+            if intent.fields.cluster.encryption_phase.receives_encrypted() {
+                netd_agent::encryption::check_host(&self.hostname).await?;
+            }
             addressing.save(&self.config)?;
             let c = self.start_member(credentials.clone(), None, Some(intent)).await?;
             self.save_credentials(&credentials)?;

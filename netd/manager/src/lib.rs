@@ -11,6 +11,7 @@ mod change;
 mod cluster_tasks;
 mod dispatcher;
 mod dispatcher_backend;
+mod encryption;
 mod engines;
 mod intent_notices;
 mod jobs;

@@ -92,6 +92,9 @@ pub(crate) async fn run(m: Weak<Manager>) {
         if let Err(e) = removed_networks::delete_unused(&m, &intent, &facts).await {
             tracing::warn!("cannot delete a removed network: {}", e.message);
         }
+        if let Err(e) = crate::encryption::advance(&m, &intent).await {
+            tracing::warn!("cannot advance encryption: {}", e.message);
+        }
         move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);
         tokio::time::sleep(ROUNDS_APART).await;

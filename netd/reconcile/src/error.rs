@@ -2,7 +2,7 @@
 
 use kernel::{
     bpf::BpfError, fabric::ObserveError, firewall::FirewallError, ipvs::IpvsError, netns::NetnsError, rtnl::RtnlError,
-    sysctl::SysctlError,
+    sysctl::SysctlError, wireguard::WireguardError,
 };
 use model::{ApiError, Code, error::chain};
 use netd_agent::datapath_choice::LastDatapathError;
@@ -27,6 +27,8 @@ pub enum KernelError {
     Firewall(#[from] FirewallError),
     #[error(transparent)]
     Netns(#[from] NetnsError),
+    #[error(transparent)]
+    Wireguard(#[from] WireguardError),
     /// IPVS is required but unavailable.
     #[error("datapath.mode is ipvs, and {0}, or datapath.mode = \"auto\"")]
     NoIpvs(String),

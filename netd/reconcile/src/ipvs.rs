@@ -147,12 +147,12 @@ impl Ipvs {
         self.host.firewall.kind() == FirewallKind::Iptables
     }
 
-    pub(crate) fn locations(&self) -> RuleLocations {
+    pub(crate) fn locations(&self, tunnel: overlay::TunnelKind) -> RuleLocations {
         let of = |(vni, n): (&Vni, &SandboxHandles)| {
             let kind = n.filter.firewall.kind();
             (
                 *vni,
-                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, n.table.as_ref()),
+                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, n.table.as_ref(), tunnel),
             )
         };
         RuleLocations {

@@ -9,6 +9,7 @@ mod address_grace;
 mod conntrack;
 pub mod desired;
 mod ebpf;
+mod encryption;
 mod error;
 mod foreign_chains;
 mod ipvs;

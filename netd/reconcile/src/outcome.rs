@@ -8,7 +8,10 @@ use std::{
 
 use kernel::fabric::Round;
 use model::{EndpointId, error::chain};
-use netd_agent::{datapath::RuleLocations, endpoints::Endpoint};
+use netd_agent::{
+    datapath::{EncryptionStatus, RuleLocations},
+    endpoints::Endpoint,
+};
 
 /// Describes the failed steps.
 pub(crate) fn failed_steps(round: &Round) -> Vec<String> {
@@ -36,6 +39,7 @@ pub struct PassOutcome {
     /// The floating addresses on which the data path serves.
     pub floating: BTreeSet<IpAddr>,
     pub locations: RuleLocations,
+    pub encryption: Option<EncryptionStatus>,
     /// Set if the data-path address has just disappeared and nothing was written. The next pass runs on an event, or
     /// after this long.
     pub postponed_for: Option<Duration>,

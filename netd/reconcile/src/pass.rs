@@ -11,7 +11,7 @@ use std::{
 use cluster::{port_set::PortSet, rows::Facts, view};
 use kernel::{firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
 use mesh::ipvs::Family;
-use model::{EndpointId, Intent, error::chain, row::Datapath};
+use model::{EndpointId, Intent, encryption::EncryptionPhase, error::chain, row::Datapath};
 use netd_agent::{
     datapath::{ChosenDatapath, DatapathInputs},
     datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath},
@@ -19,11 +19,13 @@ use netd_agent::{
     host,
 };
 use netd_config::Config;
+use overlay::TunnelKind;
 
 use crate::{
     address_grace::AddressGrace,
     desired::{self, HostFacts},
     ebpf::Ebpf,
+    encryption::Encryption,
     error::KernelError,
     foreign_chains::ForeignChains,
     ipvs::Ipvs,
@@ -45,6 +47,7 @@ pub struct KernelHandles {
     dirs: DatapathDirs,
     chosen: ChosenDatapath,
     datapath: DatapathHandles,
+    encryption: Encryption,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
@@ -114,6 +117,7 @@ impl KernelHandles {
             dirs,
             chosen,
             datapath,
+            encryption: Encryption::open(config),
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
             cached_host: None,
@@ -159,6 +163,7 @@ impl KernelHandles {
     /// Makes the next pass resync all objects, including unchanged ones.
     pub fn request_resync(&mut self) {
         self.cached_host = None;
+        self.encryption.request_resync();
         match &mut self.datapath {
             DatapathHandles::Ebpf(e) => e.request_resync(),
             DatapathHandles::Ipvs(i) => i.request_resync(),
@@ -173,6 +178,7 @@ impl KernelHandles {
     /// Whether `poll_for_changes` must be called periodically.
     pub fn needs_polling(&self) -> bool {
         self.polls_own_rules()
+            || self.encryption.needs_polling()
             || self.foreign_chains.needs_polling()
             || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.awaits_traffic())
     }
@@ -185,7 +191,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(e) => e.must_grow(),
             DatapathHandles::Ipvs(i) => i.was_changed_externally(),
         };
-        datapath_changed || foreign_changed
+        self.encryption.poll() || datapath_changed || foreign_changed
     }
 
     /// The flag to set when another program changes its packet filter.
@@ -218,6 +224,7 @@ impl KernelHandles {
         }
         self.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
+        self.encryption.remove()?;
         Ok(())
     }
 
@@ -235,9 +242,14 @@ impl KernelHandles {
         if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, publish_addresses, &mut outcome) {
             outcome.problems.push(chain(&e));
         }
+        let mut tunnel = TunnelKind::Plain;
+        if let Some(status) = &mut outcome.encryption {
+            status.report.pass_problem = outcome.problems.first().cloned();
+            tunnel = TunnelKind::sending_in(status.report.phase);
+        }
         outcome.locations = match &self.datapath {
-            DatapathHandles::Ebpf(e) => e.locations(intent),
-            DatapathHandles::Ipvs(i) => i.locations(),
+            DatapathHandles::Ebpf(e) => e.locations(intent, tunnel),
+            DatapathHandles::Ipvs(i) => i.locations(tunnel),
         };
         outcome
     }
@@ -277,6 +289,12 @@ impl KernelHandles {
                 1500
             }
         };
+        let mut protection = self.encryption.pass(inputs, intent, facts, underlay_mtu, outcome);
+        let named_device = inputs.addresses.borrow().named_device.clone();
+        if let Some(named) = &named_device {
+            protection.device = host::tunnel_device(&mut self.rtnl, named)?;
+        }
+        let phase = protection.phase;
 
         let mut addresses = observed_host.addresses.clone();
         addresses.extend(desired::routed_addresses(&observed_host.local_routes).map(|(address, _)| address));
@@ -297,6 +315,7 @@ impl KernelHandles {
                 Datapath::Ebpf => BTreeMap::new(),
             },
             direct_tunnel: false,
+            protection,
             floating: Default::default(),
             addresses,
             local_routes: observed_host.local_routes.clone(),
@@ -354,16 +373,27 @@ impl KernelHandles {
             DatapathHandles::Ebpf(_) => false,
             DatapathHandles::Ipvs(i) => i.uses_shared_chains(),
         };
+        let ports = [
+            (phase != EncryptionPhase::On).then_some(intent.settings.data_path_port),
+            (phase != EncryptionPhase::Off).then(|| intent.fields.encryption_port()),
+        ];
         let required = RequiredTraffic {
             // In a shared chain, our own rules already come first.
             devices: (!in_shared_chains).then(|| overlay::names::VETH_PREFIX.to_owned()),
-            tunnel: Some((Family::of(vtep), intent.settings.data_path_port)),
+            tunnels: ports
+                .into_iter()
+                .flatten()
+                .map(|port| (Family::of(vtep), port))
+                .collect(),
             uplink,
             forwards_ports: self.chosen.datapath == Datapath::Ipvs,
         };
         outcome.writes += self.foreign_chains.sync(required)?;
         outcome.obstacles = self.foreign_chains.obstacles().to_vec();
         outcome.warnings.extend_from_slice(&outcome.obstacles);
+        if phase == EncryptionPhase::Off && !inputs.only_add {
+            outcome.writes += self.encryption.remove()?;
+        }
         result
     }
 }

@@ -83,6 +83,7 @@ fn needs_same_kernel_state(a: &Intent, b: &Intent) -> bool {
         && a.has_same_address_holders(b)
         && a.placements == b.placements
         && a.leaving == b.leaving
+        && a.fields == b.fields
         && a.settings.data_path_port == b.settings.data_path_port
 }
 
@@ -350,6 +351,7 @@ impl PassLoop {
             addresses: outcome.addresses.unwrap_or(before.addresses.clone()),
             floating: outcome.floating,
             locations: outcome.locations,
+            encryption: outcome.encryption,
         };
         self.status.send_replace(Arc::new(status));
         self.applied_intent = Some(intent);

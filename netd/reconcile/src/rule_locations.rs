@@ -6,7 +6,7 @@ use kernel::firewall::FirewallKind;
 use mesh::ebpf::Sizes;
 use mesh::ipvs::IpvsTable;
 use model::{Vni, api::DatapathLocation, spec::FlowTimeouts};
-use overlay::names;
+use overlay::{TunnelKind, names};
 
 /// Published ports of the IPVS data path.
 pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
@@ -18,7 +18,13 @@ pub(crate) fn ipvs_host(kind: FirewallKind) -> DatapathLocation {
 }
 
 /// A network's sandbox.
-pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: Option<&IpvsTable>) -> DatapathLocation {
+pub(crate) fn ipvs_network(
+    folder: &Path,
+    vni: Vni,
+    kind: FirewallKind,
+    table: Option<&IpvsTable>,
+    tunnel: TunnelKind,
+) -> DatapathLocation {
     let path = names::sandbox(folder, vni).display().to_string();
     let enter = format!("nsenter --net={path} ");
     let timeouts = |t: &IpvsTable| FlowTimeouts {
@@ -27,7 +33,7 @@ pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: O
         udp_s: t.timeouts.udp,
     };
     let devices = [
-        (names::tunnel(vni), "to the other nodes: VXLAN".to_owned()),
+        (tunnel.network_device(vni), "to the other nodes: VXLAN".to_owned()),
         (
             names::SANDBOX_END.to_owned(),
             format!("to the host: the other end is {} there", names::host_end(vni)),
@@ -47,18 +53,21 @@ pub(crate) fn ipvs_network(folder: &Path, vni: Vni, kind: FirewallKind, table: O
         look: [format!("{enter}ipvsadm -Ln")]
             .into_iter()
             .chain(inspect_commands(kind, &enter))
-            .chain([format!("{enter}tc -s filter show dev {} ingress", names::tunnel(vni))])
+            .chain([format!(
+                "{enter}tc -s filter show dev {} ingress",
+                tunnel.network_device(vni)
+            )])
             .collect(),
         namespace: Some(path),
     }
 }
 
 /// The eBPF data path has one device and one set of maps for all networks.
-pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes) -> DatapathLocation {
+pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes, tunnel: TunnelKind) -> DatapathLocation {
     let folder = bpffs.display();
     DatapathLocation {
         devices: [(
-            names::VXLAN.to_owned(),
+            tunnel.node_device().to_owned(),
             "to the other nodes: VXLAN of all networks".to_owned(),
         )]
         .into(),
@@ -68,7 +77,7 @@ pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes) -> DatapathLocation {
         ),
         look: vec![
             format!("bpftool map dump pinned {folder}/map_services"),
-            "ip -details link show nx0".to_owned(),
+            format!("ip -details link show {}", tunnel.node_device()),
         ],
         ..DatapathLocation::default()
     }
@@ -100,7 +109,13 @@ mod tests {
     fn a_location_names_the_namespace_devices_and_commands() {
         let vni = Vni::try_from(4097).unwrap();
         let table = IpvsTable::default();
-        let location = ipvs_network(Path::new("/run/netd/netns"), vni, FirewallKind::Iptables, Some(&table));
+        let location = ipvs_network(
+            Path::new("/run/netd/netns"),
+            vni,
+            FirewallKind::Iptables,
+            Some(&table),
+            TunnelKind::Plain,
+        );
         assert_eq!(location.namespace.as_deref(), Some("/run/netd/netns/net-4097"));
         assert_eq!(
             location.look,
@@ -129,7 +144,7 @@ mod tests {
             flows: 4096,
             ..Sizes::default()
         };
-        let maps = ebpf(Path::new("/sys/fs/bpf/netd"), sizes);
+        let maps = ebpf(Path::new("/sys/fs/bpf/netd"), sizes, TunnelKind::Plain);
         assert!(maps.look[0].ends_with(" /sys/fs/bpf/netd/map_services"));
         assert!(maps.rules.contains("room for 4096 flows"), "{}", maps.rules);
     }

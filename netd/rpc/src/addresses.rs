@@ -17,8 +17,17 @@ pub struct NodeAddresses {
     pub data_path: IpAddr,
     /// The local source address of VXLAN packets. Equals `data_path`, except behind NAT.
     pub source: IpAddr,
+    /// The device by whose name the user has chosen `data_path`.
+    pub named_device: Option<NamedDevice>,
     /// A configured address that the host has had and has lost, with what to do.
     pub problem: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NamedDevice {
+    DataPath(String),
+    /// The data-path address only follows the advertised one.
+    Advertised(String),
 }
 
 impl NodeAddresses {

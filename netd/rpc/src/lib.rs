@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use model::intent::Intent;
 
-pub use addresses::NodeAddresses;
+pub use addresses::{NamedDevice, NodeAddresses};
 pub use heartbeat::Heartbeat;
 pub use intent_watch::IntentWatch;
 pub use local_manager::{LocalDispatcher, LocalManager};

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::{addresses::AddressRequest, seal::GossipKey};
+use cluster::{addresses::AddressRequest, encryption::EncryptionReport, seal::GossipKey};
 use model::{
     api::{CheckAnswer, EngineDescription, TaskCheck, TaskStatus},
     error::ApiError,
@@ -106,6 +106,9 @@ pub struct NodeReport {
     /// Its Docker engine, once netd-run has described it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<EngineDescription>>,
+    /// Absent while encryption is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionReport>,
 }
 
 /// Node to manager.

@@ -181,6 +181,8 @@ pub(crate) struct Report {
     pub listeners: Vec<Listener>,
     /// Drop counters that grew during the trace, by any traffic.
     pub drops: BTreeMap<String, u64>,
+    /// Set if the node sends through WireGuard.
+    pub encryption: Option<model::api::EncryptionView>,
     pub problems: Vec<String>,
 }
 

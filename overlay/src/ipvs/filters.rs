@@ -24,6 +24,7 @@ use model::{Mac, Vni};
 use super::marks;
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
+    protection::TunnelKind,
     tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
 };
 
@@ -105,6 +106,7 @@ pub(super) fn of_endpoint(
     network: &OverlayNetwork,
     host: Mac,
     program: u32,
+    kind: TunnelKind,
 ) -> Vec<Classifier> {
     use FilterHook::{Egress, Ingress};
     let mut out = Vec::new();
@@ -160,19 +162,26 @@ pub(super) fn of_endpoint(
     let by_member = Match::Mark(marks::any(marks::LEAD_BACK));
     let back = FilterAction::Redirect {
         tunnel: ep.vni,
+        kind,
         source: node.mac,
     };
-    add(Ingress, 5, by_member, back);
+    // Each kind has its own priorities, so that a switch adds the new filters before it deletes the old ones.
+    let first = if kind == TunnelKind::Plain { 5 } else { 9 };
+    add(Ingress, first, by_member, back);
     // The sandbox marks packets to the node's published ports by their port, which only a first fragment has.
-    add(Ingress, 6, Match::Fragment, FilterAction::Reassemble);
+    add(Ingress, first + 1, Match::Fragment, FilterAction::Reassemble);
     // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only from its
     // client's next packet, and the task may send first.
     add(
         Ingress,
-        7,
+        first + 2,
         Match::Mark(marks::exactly(marks::OWN_SOURCE)),
         FilterAction::Recall,
     );
-    add(Ingress, 8, by_member, back);
+    add(Ingress, first + 3, by_member, back);
+    if kind == TunnelKind::Encrypted {
+        // A redirect needs its device. Without one the reply would leave by the host's routes, plain.
+        add(Ingress, first + 4, by_member, FilterAction::Drop);
+    }
     out
 }

@@ -32,6 +32,7 @@ use crate::{
     objects::{
         Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     },
+    protection::{TunnelKind, inner_address, inner_address_of},
 };
 
 /// `RT_TABLE_LOCAL`.
@@ -89,6 +90,10 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             space: space(desired, node, *vni, network, mtu, setting),
         };
         out.sandboxes.insert(path, sandbox);
+        if desired.protection.phase.receives_encrypted() {
+            out.socket_namespaces
+                .insert(names::encrypted_tunnel(*vni), desired.protection.namespace.clone());
+        }
     }
     ebpf::tasks(&mut out, desired, node, setting.abilities, |out, id, ep, mtu| {
         let path = names::sandbox(setting.folder, ep.vni);
@@ -97,7 +102,8 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             // Without tasks, only packets to VIPs are marked, and those are local addresses anyway.
             rules::marked(&mut sandbox.space, network);
             if let Some(program) = setting.program {
-                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program);
+                let kind = desired.protection.sending();
+                let filters = filters::of_endpoint(node, ep, network, end_macs(ep.vni).0, program, kind);
                 let at = filters.into_iter().map(|f| (names::veth(id), f));
                 sandbox.space.classifiers.extend(at);
             }
@@ -172,9 +178,9 @@ fn space(
     setting: &RoutedOptions<'_>,
 ) -> WantedNamespace {
     let mut out = WantedNamespace::default();
-    settings(&mut out, vni, setting);
     let (near, far) = end_macs(vni);
-    let (up, tunnel) = (names::SANDBOX_END.to_owned(), names::tunnel(vni));
+    let up = names::SANDBOX_END.to_owned();
+    let tunnel = desired.protection.sending().network_device(vni);
     let end = Link {
         kind: LinkKind::Peer {
             near: names::host_end(vni),
@@ -184,17 +190,6 @@ fn space(
         mtu,
     };
     out.links.insert(up.clone(), end);
-    let device = Link {
-        kind: LinkKind::Tunnel(Tunnel {
-            vni,
-            port: node.vxlan_port,
-            local: node.vtep,
-        }),
-        alias: names::tunnel_alias(vni),
-        mac: node.mac,
-        mtu,
-    };
-    out.links.insert(tunnel.clone(), device);
     // The gateway that tasks resolve by ARP, and the source of ICMP errors to them.
     let of_lo = [IpAddr::V4(names::GATEWAY4), IpAddr::V6(node.hairpin6)];
     let of_lo = of_lo.into_iter().filter(|a| a.is_ipv4() || network.subnet6.is_some());
@@ -225,20 +220,53 @@ fn space(
             route(MAIN, to, Route::unicast(&tunnel, Some(via), None));
         }
     }
-    for remote in desired.remotes.values() {
-        let at = (tunnel.clone(), IpAddr::V6(names::link_local(remote.mac)));
-        out.neighbours.insert(at, remote.mac);
-        out.fdb.insert((tunnel.clone(), remote.mac), remote.vtep);
-    }
-    if setting.classifiers {
-        let filters = filters::of_tunnel(desired, vni, network);
-        out.classifiers.extend(filters.into_iter().map(|f| (tunnel.clone(), f)));
+    for kind in desired.protection.receiving() {
+        let name = kind.network_device(vni);
+        settings(&mut out, &name, setting);
+        tunnel_device(&mut out, desired, node, vni, *kind, mtu);
+        if setting.classifiers {
+            let filters = filters::of_tunnel(desired, vni, network);
+            out.classifiers.extend(filters.into_iter().map(|f| (name.clone(), f)));
+        }
     }
     out
 }
 
+/// Adds a VXLAN device, with a neighbour and a forwarding entry for each member.
+fn tunnel_device(
+    out: &mut WantedNamespace,
+    desired: &DesiredOverlay,
+    node: &OverlayNode,
+    vni: Vni,
+    kind: TunnelKind,
+    mtu: u32,
+) {
+    let name = kind.network_device(vni);
+    let address = |plain, inner| match kind {
+        TunnelKind::Plain => plain,
+        TunnelKind::Encrypted => IpAddr::V4(inner),
+    };
+    let device = Link {
+        kind: LinkKind::Tunnel(Tunnel {
+            vni,
+            port: node.vxlan_port,
+            local: address(node.vtep, inner_address_of(node.mac)),
+        }),
+        alias: names::tunnel_alias(vni),
+        mac: node.mac,
+        mtu,
+    };
+    out.links.insert(name.clone(), device);
+    for (id, remote) in &desired.remotes {
+        let at = (name.clone(), IpAddr::V6(names::link_local(remote.mac)));
+        out.neighbours.insert(at, remote.mac);
+        out.fdb
+            .insert((name.clone(), remote.mac), address(remote.vtep, inner_address(*id)));
+    }
+}
+
 /// A new namespace begins with the host's values, so each is written.
-fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
+fn settings(out: &mut WantedNamespace, tunnel: &str, setting: &RoutedOptions<'_>) {
     let mut write = |key: &str, value| {
         out.sysctls.insert(format!("net/{key}"), Sysctl::is(value));
     };
@@ -246,16 +274,16 @@ fn settings(out: &mut WantedNamespace, vni: Vni, setting: &RoutedOptions<'_>) {
     write("ipv6/conf/all/disable_ipv6", "0");
     write("ipv6/conf/default/disable_ipv6", "0");
     write("ipv6/conf/all/forwarding", "1");
-    let (up, tunnel) = (names::SANDBOX_END.to_owned(), names::tunnel(vni));
+    let up = names::SANDBOX_END;
     // `default` affects only future devices, and these two may already exist.
-    for device in ["all", "default", up.as_str(), tunnel.as_str()] {
+    for device in ["all", "default", up, tunnel] {
         // Clients' packets enter through one device, and replies leave through the other.
         write(&format!("ipv4/conf/{device}/rp_filter"), "0");
         write(&format!("ipv4/conf/{device}/send_redirects"), "0");
     }
     // All sandboxes send ICMP errors from the same address, so remote errors seem to have a local source. Accepting
     // that also saves a source lookup per packet. The host drops forged sources of the network.
-    for device in [&up, &tunnel] {
+    for device in [up, tunnel] {
         write(&format!("ipv4/conf/{device}/accept_local"), "1");
     }
     // No local socket receives this traffic. The setting covers both families.

@@ -245,6 +245,7 @@ impl Planner<'_> {
         self.push(
             Stage::Host,
             OverlayStep::CreateVxlan {
+                socket_in: self.wanted.socket_namespaces.get(name).cloned(),
                 name: name.to_owned(),
                 port,
                 mac: link.mac,
@@ -275,6 +276,7 @@ impl Planner<'_> {
         self.push(
             Stage::Host,
             OverlayStep::CreateTunnel {
+                socket_in: self.wanted.socket_namespaces.get(name).cloned(),
                 sandbox: sandbox.clone(),
                 name: name.to_owned(),
                 tunnel,

@@ -147,12 +147,15 @@ impl Kernel {
         Ok(())
     }
 
-    fn tunnels(&self) -> impl Iterator<Item = Tunnel> {
+    fn tunnels(&self, encrypted: bool) -> impl Iterator<Item = Tunnel> {
         let sandboxes = self.seen.sandboxes.values().filter_map(|s| match s {
             ObservedSandbox::Ours(space) => Some(space),
             _ => None,
         });
-        sandboxes.flat_map(|s| s.links.values().filter_map(|l| l.tunnel))
+        let links = sandboxes.flat_map(|s| &s.links);
+        links
+            .filter(move |(name, _)| is_encrypted(name) == encrypted)
+            .filter_map(|(_, l)| l.tunnel)
     }
 
     fn on<'a>(&'a mut self, ns: &Ns, link: &str) -> Result<&'a mut ObservedNamespace, String> {
@@ -167,13 +170,14 @@ impl Kernel {
     pub(crate) fn apply(&mut self, step: &OverlayStep) -> Outcome {
         match step.clone() {
             OverlayStep::CreateVxlan {
+                socket_in,
                 name,
                 port,
                 mac,
                 mtu,
                 alias,
             } => {
-                if self.tunnels().any(|t| t.port == port) {
+                if self.tunnels(socket_in.is_some()).any(|t| t.port == port) {
                     return Err("a tunnel has the port".into());
                 }
                 let link = ObservedLink {
@@ -189,6 +193,7 @@ impl Kernel {
                 self.make(&Ns::Host, &name, link)
             }
             OverlayStep::CreateTunnel {
+                socket_in,
                 sandbox,
                 name,
                 tunnel,
@@ -196,14 +201,20 @@ impl Kernel {
                 mtu,
                 alias,
             } => {
-                if self.tunnels().any(|t| (t.vni, t.port) == (tunnel.vni, tunnel.port)) {
+                if self
+                    .tunnels(socket_in.is_some())
+                    .any(|t| (t.vni, t.port) == (tunnel.vni, tunnel.port))
+                {
                     return Err("exists".into());
                 }
                 if self.seen.strays.iter().any(|s| s.name == name) {
                     return Err("exists, somewhere".into());
                 }
                 let host = &self.seen.host.links;
-                if host.contains_key(&name) || host.values().any(|l| l.vxlan_port == Some(tunnel.port)) {
+                let mut rivals = host
+                    .iter()
+                    .filter(|(name, _)| is_encrypted(name) == socket_in.is_some());
+                if host.contains_key(&name) || rivals.any(|(_, l)| l.vxlan_port == Some(tunnel.port)) {
                     return Err("name or port is taken".into());
                 }
                 let ns = Ns::Sandbox(sandbox);
@@ -439,4 +450,9 @@ impl Kernel {
             .iter()
             .try_for_each(|s| self.apply(s).map_err(|e| format!("{s}: {e}")))
     }
+}
+
+/// Such devices have their sockets in another namespace, and so their own ports.
+fn is_encrypted(device: &str) -> bool {
+    crate::TunnelKind::of_device(device) == Some(crate::TunnelKind::Encrypted)
 }

@@ -52,6 +52,7 @@ pub(crate) fn cluster() -> DesiredOverlay {
         singles: [(vni(4096), ip("10.77.99.9"))].into(),
     };
     DesiredOverlay {
+        protection: Default::default(),
         node: Some(node),
         networks: [
             (vni(4096), network("10.77.0.0/16", Some("fd00:77::/64"), "10.77.0.1")),

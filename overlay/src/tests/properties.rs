@@ -53,8 +53,10 @@ fn view() -> impl Strategy<Value = DesiredOverlay> {
         1u8..6,
         prop::bool::ANY,
     );
-    (prop::collection::vec(one, 0..5), 0u8..10, prop::bool::ANY).prop_map(|(list, node, port)| {
+    let phase = prop::sample::select(model::encryption::EncryptionPhase::ALL.to_vec());
+    (prop::collection::vec(one, 0..5), 0u8..10, prop::bool::ANY, phase).prop_map(|(list, node, port, phase)| {
         let mut d = cluster();
+        d.protection.phase = phase;
         for (i, second, task, interface, n, extra) in list {
             let net = if second { 4097 } else { 4096 };
             let mut ep = endpoint(net, n, TASKS[task], ["eth0", "eth1", "eth10"][interface]);

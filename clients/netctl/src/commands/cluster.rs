@@ -43,6 +43,9 @@ pub(crate) enum Verb {
         /// Encrypt the managers' keys on disk. A restarted manager then needs the unlock key that this command prints.
         #[arg(long)]
         autolock: bool,
+        /// Encrypt the traffic between nodes with WireGuard; same as --set encryption=on.
+        #[arg(long, conflicts_with = "force_new")]
+        encrypt: bool,
         /// Initial cluster setting, as for netctl cluster update; may be repeated.
         #[arg(long, value_name = "KEY=VALUE", value_parser = settings::pair)]
         set: Vec<(String, String)>,
@@ -214,6 +217,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             default_addr_pool,
             default_addr_pool_mask_length,
             autolock,
+            encrypt,
             mut set,
             timeout,
         } => {
@@ -224,6 +228,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             set.extend(flag("default-addr-pool-mask-length", mask));
             set.extend(flag("data-path-port", data_path_port.map(|p| p.to_string())));
             set.extend(flag("autolock", autolock.then(|| "true".to_owned())));
+            set.extend(flag("encryption", encrypt.then(|| "on".to_owned())));
             let body = ClusterInit {
                 announce: addresses.announce,
                 advertise_addr: addresses.advertise_addr,

@@ -7,6 +7,7 @@ mod cluster;
 pub(crate) mod completion;
 mod dial_stdio;
 mod doctor;
+mod encryption;
 mod endpoint;
 mod events;
 mod exec;

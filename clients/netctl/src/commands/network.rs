@@ -79,6 +79,9 @@ pub(crate) struct Create {
     /// Isolate the network: tasks cannot reach the outside or resolve external names.
     #[arg(long)]
     internal: bool,
+    /// Require encryption between nodes; this turns it on for the whole cluster.
+    #[arg(long)]
+    encrypted: bool,
     /// MTU of the network in bytes; default: the underlay's MTU minus 50.
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
@@ -136,6 +139,9 @@ async fn create(cx: &Context, args: Create) -> Run {
     let spec = spec(&args)?;
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
     settle(cx, &args.wait, &changed).await?;
+    if args.encrypted && !args.wait.detach {
+        super::encryption::settle(cx, &args.wait, changed.revision).await?;
+    }
     cx.out.done(&changed.message, args.name.as_str(), &changed)
 }
 
@@ -163,6 +169,7 @@ fn spec(args: &Create) -> Result<NetworkSpec, ApiError> {
         ipv6: args.ipv6 || args.subnet6.is_some(),
         subnet6: args.subnet6,
         internal: args.internal,
+        encrypted: args.encrypted,
         mtu: args.mtu,
         vni: args.vni,
         labels: args

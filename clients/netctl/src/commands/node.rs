@@ -9,7 +9,7 @@ use model::{
 
 use crate::{
     Run,
-    commands::{availability, managers, service::tasks_table},
+    commands::{availability, encryption, managers, service::tasks_table},
     context::{Context, ListArgs},
     output::{Cell, Column, Table, Tone, cell, column, maybe, wide},
     words::{health_cell, role_word},
@@ -60,6 +60,9 @@ pub(crate) enum Verb {
     /// Demote managers to workers.
     #[command(after_help = "Example:\n  netctl node demote n3")]
     Demote(managers::Demote),
+    /// Replace the key with which a node encrypts its tunnels.
+    #[command(after_help = "Example:\n  netctl node rekey n2")]
+    Rekey(encryption::Rekey),
     /// Remove nodes that will not return from the cluster.
     #[command(
         after_help = "Example:\n  netctl node rm n3\n\nA manager is demoted first. A node that is alive leaves by itself: netctl cluster leave."
@@ -80,6 +83,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Activate(args) => availability::set(cx, args, Availability::Active).await,
         Verb::Promote(args) => managers::promote(cx, args).await,
         Verb::Demote(args) => managers::demote(cx, args).await,
+        Verb::Rekey(args) => encryption::rekey(cx, args).await,
         Verb::Rm(args) => managers::remove(cx, args).await,
         Verb::Ps { node, list } => {
             let path = format!("/v1/nodes/{}/tasks", managers::in_path(&node)?);
@@ -89,7 +93,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Inspect { node } => {
             let path = format!("/v1/nodes/{}", managers::in_path(&node)?);
             let view: NodeView = cx.client.get(&path).await?;
-            cx.out.one(&view.id.to_string(), &view)
+            cx.out
+                .one(&view.id.to_string(), &encryption::with_tunnels(cx, &view).await)
         }
     }
 }

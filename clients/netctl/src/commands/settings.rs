@@ -105,6 +105,9 @@ pub(crate) async fn update(cx: &Context, args: Update) -> Run {
     let keys: Vec<&str> = body.set.keys().map(String::as_str).collect();
     let changed: ChangeAnswer = cx.client.post("/v1/cluster/update", &body).await?;
     if !args.wait.detach {
+        if keys.iter().any(|key| key.starts_with("encryption")) {
+            super::encryption::settle(cx, &args.wait, changed.revision).await?;
+        }
         let mut progress = Progress::new(cx.out);
         wait::everywhere(cx, &args.wait, changed.revision, &mut progress).await?;
     }

@@ -120,6 +120,9 @@ fn screen(s: &Status, addresses: &[AddressView], out: Output) -> Result<String, 
     if let Some(line) = s.names.as_ref().and_then(names::summary) {
         text.push_str(&format!("names          {line}\n"));
     }
+    if let Some(encryption) = &s.encryption {
+        text.push_str(&format!("encryption     {}\n", encryption.summary()));
+    }
     let drops = counters(s, true);
     if !drops.is_empty() {
         text.push_str(&format!("drops          {drops}\n"));
@@ -213,7 +216,9 @@ fn problems(text: &mut String, s: &Status, out: Output) {
         text.push_str(&format!("  {}\n", paint(&p, Tone::Bad, out.color)));
     }
     for view in &s.networks {
-        if let Some(warning) = netd_swarm::network::unmet_protection(&view.name, &view.annotations) {
+        if let Some(warning) =
+            netd_swarm::network::unmet_protection(&view.name, &view.annotations, s.encryption.as_ref())
+        {
             text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
         }
     }

@@ -21,6 +21,8 @@ pub struct Node {
     pub version: Option<String>,
     /// Whether it has reported an older revision than the newest.
     pub behind: bool,
+    /// The encrypted tunnel to it from the node that serves the page.
+    pub encryption: Option<String>,
     pub problems: Vec<String>,
 }
 
@@ -38,7 +40,18 @@ impl Node {
             datapath: view.datapath,
             version: view.version.clone(),
             behind: view.applied.is_some_and(|applied| applied < status.revision),
+            encryption: encryption(view, status),
             problems: problems.clone(),
         }
     }
+}
+
+fn encryption(node: &NodeView, status: &Status) -> Option<String> {
+    let view = status.encryption.as_ref()?;
+    Some(match view.peer(node.id) {
+        _ if !view.phase.sends_encrypted() => format!("not encrypted (phase {})", view.phase),
+        Some(peer) if peer.reached => format!("encrypted, {}", peer.handshake()),
+        Some(peer) => format!("encrypted but silent, {}", peer.handshake()),
+        None => "encrypted".to_owned(),
+    })
 }

@@ -24,6 +24,7 @@ use crate::{
     maps::{BURSTS, MEMBERS},
     parse::{IPV4, IPV6, Packet, UDP},
     skb::{ETH, Skb},
+    tunnel_key,
 };
 
 /// Bytes between the outer and inner Ethernet headers: IPv4 20, UDP 8, VXLAN 8 (RFC 7348 5).
@@ -84,6 +85,9 @@ const _: () = assert!(
 #[inline(always)]
 pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
     if p.v6 || p.l4 != (ETH + 20) as u32 || p.flow.daddr.w[3] != cfg.vtep || !skb.is_for_host() {
+        return None;
+    }
+    if !tunnel_key::may_use(cfg, skb.ifindex()) {
         return None;
     }
     // SAFETY: a cell of an array map lives as long as the map; racing writers store the same time.
@@ -203,6 +207,9 @@ pub(crate) fn send(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -> i
         return UNSENT;
     }
     let ifindex = q.ifindex;
+    if !tunnel_key::may_use(cfg, ifindex) {
+        return UNSENT;
+    }
     // SAFETY: helper call.
     let id = unsafe { bpf_get_prandom_u32() } & 0xffff;
     room.outer = Outer {

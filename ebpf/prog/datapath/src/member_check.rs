@@ -4,7 +4,10 @@
 use aya_ebpf::{
     bindings::BPF_F_TUNINFO_IPV6, btf_maps::HashMap, helpers::generated::bpf_skb_get_tunnel_key, macros::btf_map,
 };
-use ebpf_abi::{Addr, D_NOT_MEMBER, D_TUNNEL, NodeCfg, size, underlay::CFG_IPV6_TUNNEL};
+use ebpf_abi::{
+    Addr, D_NOT_MEMBER, D_TUNNEL, NodeCfg, size,
+    underlay::{CFG_IPV6_TUNNEL, ENCRYPTED_IFINDEX, vtep_handle},
+};
 
 use crate::{
     direct_tunnel::From,
@@ -20,7 +23,8 @@ static VTEP_HANDLES: HashMap<Addr, u32, { size::MEMBERS as usize }, ON_DEMAND> =
 #[inline(always)]
 pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<From, u32> {
     let ipv6 = cfg.flags & CFG_IPV6_TUNNEL != 0;
-    let flags = if ipv6 { u64::from(BPF_F_TUNINFO_IPV6) } else { 0 };
+    let encrypted = skb.ifindex() == ENCRYPTED_IFINDEX;
+    let flags = u64::from(if ipv6 && !encrypted { BPF_F_TUNINFO_IPV6 } else { 0 });
     let mut key = ShortKey::default();
     // SAFETY: the key is writable for its size. The call fails for the other family, so no IPv4 source can pose as a
     // handle.
@@ -28,7 +32,11 @@ pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<From, u32> {
         return Err(D_TUNNEL);
     }
     let mut vtep = key.remote.w[0].to_be();
-    if ipv6 {
+    if ipv6 && encrypted {
+        // Both a handle and an inner address end with the node's id.
+        vtep = vtep_handle(key.remote.w[0]);
+    }
+    if ipv6 != encrypted {
         // SAFETY: an entry of a hash is freed after a grace period.
         vtep = unsafe { *VTEP_HANDLES.get_ptr(&key.remote).ok_or(D_NOT_MEMBER)? };
     } else if MEMBERS.get_ptr(vtep).is_none() {

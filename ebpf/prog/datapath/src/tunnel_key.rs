@@ -8,10 +8,13 @@ use aya_ebpf::{
 };
 use ebpf_abi::{
     Addr, NodeCfg, size,
-    underlay::{CFG_IPV6_TUNNEL, OWN_VTEP},
+    underlay::{CFG_IPV6_TUNNEL, CFG_ONE_DEVICE, ENCRYPTED_IFINDEX, OWN_VTEP, TUNNEL_DEVICE, inner_address},
 };
 
-use crate::{maps::ON_DEMAND, skb::Skb};
+use crate::{
+    maps::{MEMBERS, ON_DEMAND},
+    skb::Skb,
+};
 
 #[btf_map(name = "vtep_addrs")]
 static VTEP_ADDRS: HashMap<u32, Addr, { size::MEMBERS as usize }, ON_DEMAND> = HashMap::new();
@@ -26,9 +29,22 @@ pub(crate) struct ShortKey {
     unused: [u32; 2],
 }
 
-/// Addresses the packet to member `vtep`.
+/// Whether tunnel packets may bypass the VXLAN device on this device of the host.
+#[inline(always)]
+pub(crate) fn may_use(cfg: &NodeCfg, ifindex: u32) -> bool {
+    if cfg.flags & CFG_ONE_DEVICE == 0 {
+        return true;
+    }
+    let Some(device) = VTEP_ADDRS.get_ptr(TUNNEL_DEVICE) else {
+        return false;
+    };
+    // SAFETY: an entry of a hash is freed after a grace period.
+    unsafe { (*device).w[0] == ifindex }
+}
+
+/// Addresses the packet to member `vtep`, for the VXLAN device with the ifindex `device`.
 #[inline(never)]
-pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32) -> bool {
+pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, device: u32) -> bool {
     // SAFETY: all zeros is a valid key.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     key.tunnel_id = vni;
@@ -36,7 +52,14 @@ pub(crate) fn set(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32) -> bool {
     // The device derives the ECN bits by itself.
     key.tunnel_tos = skb.traffic_class() & !3;
     // The receiver knows members by the local address, whichever address the route would choose.
-    let flags = if cfg.flags & CFG_IPV6_TUNNEL == 0 {
+    let flags = if device == ENCRYPTED_IFINDEX {
+        let Some(member) = MEMBERS.get_ptr(vtep) else {
+            return false;
+        };
+        // SAFETY: an entry of a hash is freed after a grace period.
+        key.__bindgen_anon_1.remote_ipv4 = inner_address(unsafe { (*member).node });
+        u64::from(BPF_F_ZERO_CSUM_TX)
+    } else if cfg.flags & CFG_IPV6_TUNNEL == 0 {
         key.__bindgen_anon_1.remote_ipv4 = u32::from_be(vtep);
         key.__bindgen_anon_3.local_ipv4 = u32::from_be(cfg.vtep);
         u64::from(BPF_F_ZERO_CSUM_TX)

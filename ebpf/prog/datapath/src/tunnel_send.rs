@@ -20,10 +20,12 @@ pub(crate) fn to_node(skb: Skb, cfg: &NodeCfg, vtep: u32, vni: u32, dst: &Mac) -
             return verdict;
         }
     }
-    if !skb.set_macs(dst, &cfg.mac) || !tunnel_key::set(skb, cfg, vtep, vni) {
+    // SAFETY: a reference is readable. netd may change the word at any time, so it is read once.
+    let device = unsafe { core::ptr::read_volatile(&cfg.vxlan_ifindex) };
+    if !skb.set_macs(dst, &cfg.mac) || !tunnel_key::set(skb, cfg, vtep, vni, device) {
         return drop(D_TUNNEL);
     }
-    skb.redirect(cfg.vxlan_ifindex)
+    skb.redirect(device)
 }
 
 /// Like [`to_node`], but answers with ICMP if the packet is too big.

@@ -34,8 +34,8 @@ const FORWARD: u32 = 2;
 pub struct RequiredTraffic {
     /// Name prefix of the devices whose traffic must pass in both directions. `None` if there are no such devices.
     pub devices: Option<String>,
-    /// The tunnel's packets: their outer family and UDP port.
-    pub tunnel: Option<(Family, u16)>,
+    /// Outer family and UDP port of the plain tunnel, the encrypted one, or both.
+    pub tunnels: Vec<(Family, u16)>,
     /// The device of the tunnel's packets.
     pub uplink: String,
     /// Whether the host forwards connections to published ports, after it has translated their destination.
@@ -59,8 +59,8 @@ impl RequiredTraffic {
                 self.devices.iter().flat_map(both).collect()
             }
             INPUT => {
-                let here = self.tunnel.filter(|(f, _)| family.is_none_or(|of| of == *f));
-                here.map(|(_, port)| AllowedTraffic::Tunnel(port)).into_iter().collect()
+                let here = self.tunnels.iter().filter(|(f, _)| family.is_none_or(|of| of == *f));
+                here.map(|(_, port)| AllowedTraffic::Tunnel(*port)).collect()
             }
             _ => Vec::new(),
         }

@@ -87,7 +87,7 @@ fn keep(w: &World, ways: &RequiredTraffic) -> u64 {
 fn ways() -> RequiredTraffic {
     RequiredTraffic {
         devices: Some("nv".into()),
-        tunnel: Some((Family::V4, 4789)),
+        tunnels: vec![(Family::V4, 4789)],
         uplink: "up0".into(),
         forwards_ports: true,
     }

@@ -98,6 +98,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
     HostRules {
         addresses: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),
+        tunnel_device: None,
         members: [ip("198.18.0.10")].into(),
         prefix: "nvh".into(),
         networks: BTreeSet::from([HostNetwork {

@@ -189,7 +189,8 @@ pub(super) fn read(list: &[u8], device: &dyn Fn(u32) -> Option<String>) -> Optio
             match (first.mac(SKBMOD_SMAC), first.mac(SKBMOD_DMAC)) {
                 (Some(source), None) => {
                     let tunnel = names::network_of_tunnel(&by)?;
-                    Some(FilterAction::Redirect { tunnel, source })
+                    let kind = overlay::TunnelKind::of_device(&by)?;
+                    Some(FilterAction::Redirect { tunnel, kind, source })
                 }
                 (None, Some(mac)) => (by == names::SANDBOX_END).then_some(FilterAction::ToHost(mac)),
                 _ => None,

@@ -5,12 +5,14 @@ use std::os::fd::RawFd;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
 use super::{
-    CLSACT, EGRESS, ETH_P_IP, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError, TCA_KIND, TCA_OPTIONS,
-    TCMSG, header, info, word,
+    CLSACT, EGRESS, ETH_P_ALL, ETH_P_IP, INGRESS, RTM_GETQDISC, RTM_GETTFILTER, RTM_NEWTFILTER, Rtnl, RtnlError,
+    TCA_KIND, TCA_OPTIONS, TCMSG, header, info, word,
 };
 use crate::netlink::{Attrs, Request, Writer};
 
 const BPF_CLASSID: u16 = 3;
+const BPF_OPS_LEN: u16 = 4;
+const BPF_OPS: u16 = 5;
 const BPF_FD: u16 = 6;
 const BPF_NAME: u16 = 7;
 const BPF_FLAGS: u16 = 8;
@@ -50,7 +52,30 @@ pub(super) fn set(mut w: Writer, program: RawFd, name: &str, class: u32) -> Requ
     }
 }
 
+/// Creates or atomically replaces an ingress filter in classic BPF. `code` holds its `struct sock_filter`s.
+pub(crate) fn set_classic_program(index: u32, priority: u16, code: &[[u8; 8]]) -> Request {
+    let mut w = header(index, 1, INGRESS, info(priority, ETH_P_ALL));
+    w.string(TCA_KIND, "bpf").nest(TCA_OPTIONS, |o| {
+        o.bytes(BPF_OPS_LEN, &(code.len() as u16).to_ne_bytes())
+            .bytes(BPF_OPS, code.as_flattened())
+            .bytes(BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+    });
+    Request {
+        kind: RTM_NEWTFILTER,
+        flags: NLM_F_CREATE | NLM_F_REPLACE,
+        body: w.0,
+    }
+}
+
 impl Rtnl {
+    pub(crate) fn has_classic_program(&mut self, index: u32, code: &[[u8; 8]]) -> Result<bool, RtnlError> {
+        let filters = self.tc(RTM_GETTFILTER, index, INGRESS)?;
+        let mut options = filters
+            .iter()
+            .filter_map(|filter| Attrs(filter.body.get(TCMSG..)?).get(TCA_OPTIONS));
+        Ok(options.any(|options| Attrs(options).get(BPF_OPS) == Some(code.as_flattened())))
+    }
+
     /// The kind of a device's qdisc for filters: `clsact` or `ingress`.
     pub(crate) fn filter_qdisc(&mut self, index: u32) -> Result<Option<String>, RtnlError> {
         let qdiscs = self.tc(RTM_GETQDISC, index, 0)?;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use model::{ApiError, Code};
 use netd_config::{AddressName, Config};
-use netd_rpc::NodeAddresses;
+use netd_rpc::{NamedDevice, NodeAddresses};
 
 use super::NodeAddress;
 use crate::host::LocalAddress;
@@ -159,8 +159,17 @@ pub(super) fn choose(
         gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
         data_path,
         source,
+        named_device: named_device(config),
         problem: lost_address(addressing, local, advertise, data_path, source),
     })
+}
+
+pub(super) fn named_device(config: &Config) -> Option<NamedDevice> {
+    match (&config.datapath.address, &config.cluster.advertise) {
+        (Some(AddressName::Interface(name)), _) => Some(NamedDevice::DataPath(name.clone())),
+        (None, Some(AddressName::Interface(name))) => Some(NamedDevice::Advertised(name.clone())),
+        _ => None,
+    }
 }
 
 /// No tunnel leaves a node that advertises a loopback address. The source only selects the device whose MTU tasks get.

@@ -21,16 +21,16 @@ use netd_config::{AddressName, Config};
 use netd_rpc::NodeAddresses;
 use serde::{Deserialize, Serialize};
 
-use crate::host::{self, LocalAddress, PROBE_ADDRESS, PROBE_ADDRESS6};
+use crate::{
+    host::{self, LocalAddress, PROBE_ADDRESS, PROBE_ADDRESS6},
+    node_file,
+};
 
 pub(crate) use bind::wildcard;
 pub(crate) use port_conflicts::auto_ports_in_use;
 
 pub use bind::{bind_rpc, bind_rpc_ahead, rpc_listen};
 pub use port_conflicts::{RequiredPorts, check_ports_free, check_publishable, check_range};
-
-/// This node's address on disk, in the state directory.
-const FILE: &str = "node.json";
 
 /// An address or interface with an optional port: `198.51.100.1`, `198.51.100.1:2377`, `[2001:db8::1]:2377`,
 /// `eth0:2377`.
@@ -204,6 +204,7 @@ impl NodeAddress {
             gossip: SocketAddr::new(advertise, config.cluster.gossip_port),
             data_path,
             source: data_path,
+            named_device: choose::named_device(config),
             problem: None,
         })
     }
@@ -252,15 +253,11 @@ impl NodeAddress {
     }
 
     pub fn save(&self, config: &Config) -> Result<(), ApiError> {
-        let bytes = serde_json::to_vec(self).map_err(|e| ApiError::internal("this node's address", e))?;
-        netd_config::write_atomic(&config.node.state_dir.join(FILE), &bytes, 0o600)
-            .map_err(|e| ApiError::internal("this node's address", e))
+        node_file::save_address(&config.node.state_dir, self).map_err(|e| ApiError::internal("this node's address", e))
     }
 
     pub fn load(config: &Config) -> Result<NodeAddress, ApiError> {
-        let bytes = std::fs::read(config.node.state_dir.join(FILE))
-            .map_err(|e| ApiError::internal("this node's address", e))?;
-        serde_json::from_slice(&bytes).map_err(|e| ApiError::internal("this node's address", e))
+        node_file::address(&config.node.state_dir).map_err(|e| ApiError::internal("this node's address", e))
     }
 }
 

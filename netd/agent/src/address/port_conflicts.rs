@@ -96,7 +96,11 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
         .map_err(|e| failed(e.to_string()))?;
     let at = |l: &&Link| l.vxlan.is_some_and(|v| v.port == port);
     let mut tunnels = links.iter().filter(at);
-    if tunnels.clone().any(|l| l.name == names::VXLAN) || any_sandbox_tunnel(sandboxes, &at) {
+    if tunnels
+        .clone()
+        .any(|l| [names::VXLAN, names::ENCRYPTED_VXLAN].contains(&l.name.as_str()))
+        || any_sandbox_tunnel(sandboxes, &at)
+    {
         return Ok(None);
     }
     if let Some(l) = tunnels.next() {

@@ -46,6 +46,10 @@ impl Agent {
 
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
+        self.wait_for_encryption(&req.network).await?;
+        for network in &req.further {
+            self.wait_for_encryption(network).await?;
+        }
         let mut turn = self.endpoints.lock_attach().await;
         let wanted = request::validate(&self.intent(), self.me, &id, &req)?;
         let process = request::identify_process(&req)?;

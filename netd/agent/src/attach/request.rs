@@ -37,6 +37,11 @@ pub(super) fn validate(
             id.on(network).as_str().parse()?
         };
         let vni = check_membership(intent, me, network, req.service.as_ref(), req.slot)?;
+        // The network may have appeared since the caller's wait.
+        if intent.fields.awaits_encryption(network) {
+            let message = format!("network {network} waits for encryption between nodes");
+            return Err(ApiError::new(Code::Unavailable, message, "netctl status"));
+        }
         if parts.iter().any(|p| p.vni == vni) {
             return Err(ApiError::new(
                 Code::Invalid,

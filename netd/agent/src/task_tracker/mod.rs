@@ -44,6 +44,8 @@ pub struct TaskTracker {
     endpoints: Arc<LocalEndpoints>,
     statuses: watch::Sender<LocalTasks>,
     ended_jobs: EndedJobs,
+    /// The leader's reason why a switch of encryption waits.
+    pub(crate) encryption_wait: watch::Sender<Option<String>>,
 }
 
 impl TaskTracker {
@@ -60,6 +62,7 @@ impl TaskTracker {
             endpoints,
             statuses: watch::Sender::new(LocalTasks::restored(history)),
             ended_jobs,
+            encryption_wait: watch::Sender::new(None),
         }
     }
 

@@ -26,6 +26,8 @@ pub enum Withheld {
     LostAddress,
     /// It waits for this task to end.
     Behind(Predecessor),
+    /// One of its networks requires encryption, which is not on yet.
+    Unencrypted,
 }
 
 impl TaskTracker {
@@ -77,6 +79,10 @@ impl TaskTracker {
         if self.ended_jobs.is_doubted(id, service.template(slot).1) {
             return Some(Withheld::Doubted);
         }
+        let networks = &service.template(slot).0.networks;
+        if networks.iter().any(|network| intent.fields.awaits_encryption(network)) {
+            return Some(Withheld::Unencrypted);
+        }
         moves.predecessor(&name, me, slot).map(Withheld::Behind)
     }
 
@@ -89,6 +95,15 @@ impl TaskTracker {
         further
             .chain(table.get(id))
             .any(|e| e.has_lost_address(intent, self.view.me()))
+    }
+
+    pub(crate) fn encryption_message(&self) -> String {
+        let reason = self
+            .encryption_wait
+            .borrow()
+            .as_ref()
+            .map(|reason| format!(": {reason}"));
+        format!("waits for encryption between nodes{}", reason.unwrap_or_default())
     }
 
     /// Puts the reason into the status of a slot that no runner has got. Returns whether there is one.
@@ -117,6 +132,7 @@ impl TaskTracker {
                 TaskState::Shutdown,
                 "not started, since it may have ended here; try: netctl status".to_owned(),
             ),
+            Some(Withheld::Unencrypted) => (TaskState::Accepted, self.encryption_message()),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
                 let hostname = intent.nodes.get(&node).map_or("", |n| &n.hostname);
                 (

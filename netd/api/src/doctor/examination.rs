@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use cluster::view::node_row;
 use model::{
     ApiError, NodeId,
     api::{Done, Finding, NodeHealth},
@@ -18,7 +17,7 @@ use netd_doctor::{
     members::{Member, Members, contested_addresses},
 };
 
-use super::step::{Listening, PATH, Step};
+use super::step::{Listening, PATH, Step, probed_row};
 use crate::{ApiState, caller::Caller, node_call::NodeCall};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +70,7 @@ impl Examination {
                 name: node.hostname.clone(),
                 manager: node.role == Role::Manager,
                 health: facts.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
-                row: node_row(&facts, id).cloned(),
+                row: probed_row(&intent, &facts, id),
                 answer: answer.map(|(network, _)| network),
             };
             this.members.insert(id, member);

@@ -108,6 +108,10 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     let mut problems = [reconciled.problems.clone(), d.problems(), control_problems(c)].concat();
     let of_runners = c.tasks().runner_problems();
     problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
+    if let Some((status, view)) = reconciled.encryption.as_ref().zip(c.encryption()) {
+        problems.retain(|text| !status.problems.contains(text));
+        findings.extend(Check::ENCRYPTION.problems(&status.problems, Check::ENCRYPTION.ok(view.summary())));
+    }
     findings.extend(status(&problems));
     findings.extend(firewall::examine(&c.config, Some(&reconciled.obstacles)));
     if c.datapath().chosen().datapath == Datapath::Ebpf {

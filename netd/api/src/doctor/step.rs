@@ -12,11 +12,11 @@ use axum::{
     extract::State,
     response::{IntoResponse, Response},
 };
-use cluster::view::node_row;
+use cluster::{rows::Facts, view::node_row};
 use futures_util::{StreamExt, stream};
 use kernel::rtnl::Rtnl;
 use model::{
-    ApiError, Code, NodeId, NodeRow,
+    ApiError, Code, Intent, NodeId, NodeRow,
     api::Done,
     intent::{Node, Role},
 };
@@ -43,6 +43,8 @@ pub(crate) const PATH: &str = "/v1/doctor/step";
 /// Covers one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1800);
 const CONNECTS_AT_ONCE: usize = 256;
+/// In bytes: a further IPv4 and UDP header, and WireGuard's own.
+const WIREGUARD_OVERHEAD: u16 = 60;
 /// A thorough round sends each probe so often, so that chance loss is no fault.
 const REPEATS: usize = 3;
 /// The time for probes to arrive, after each repetition.
@@ -123,7 +125,10 @@ fn largest_packet(c: &ClusterMember) -> u16 {
         .values()
         .map(|network| network.mtu.unwrap_or(of_node))
         .max();
-    let overhead = if c.addresses().source.is_ipv4() { 50 } else { 70 };
+    let mut overhead = if c.addresses().source.is_ipv4() { 50 } else { 70 };
+    if intent.fields.cluster.encryption_phase.receives_encrypted() {
+        overhead += WIREGUARD_OVERHEAD;
+    }
     of_networks.unwrap_or(of_node).min(of_node).saturating_add(overhead)
 }
 
@@ -136,9 +141,9 @@ async fn send(
     let (intent, facts) = (c.intent(), c.facts());
     let (mut rows, mut ports) = (Vec::new(), Vec::new());
     for id in peers {
-        if let Some((node, row)) = intent.nodes.get(&id).zip(node_row(&facts, id)) {
-            ports.extend(tcp_ports(node, row).map(|at| (id, at)));
-            rows.push((id, row.clone()));
+        if let Some((node, row)) = intent.nodes.get(&id).zip(probed_row(&intent, &facts, id)) {
+            ports.extend(tcp_ports(node, &row).map(|at| (id, at)));
+            rows.push((id, row));
         }
     }
     let sender = Sender {
@@ -158,6 +163,15 @@ async fn send(
             .extend(error.map(|error| (port, error)));
     }
     Ok(sent.into_iter().collect())
+}
+
+/// A node's row, with the port that its tunnel has on the wire. WireGuard discards a probe as VXLAN does.
+pub(super) fn probed_row(intent: &Intent, facts: &Facts, node: NodeId) -> Option<NodeRow> {
+    let mut row = node_row(facts, node)?.clone();
+    if intent.fields.cluster.encryption_phase.receives_encrypted() {
+        row.datapath_port = intent.fields.encryption_port();
+    }
+    Some(row)
 }
 
 fn send_datagrams(sender: &Sender, rows: &[(NodeId, NodeRow)]) -> BTreeMap<NodeId, Sent> {

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::UNIX_EPOCH};
 use cluster::{floating, view};
 use model::{
     api::{BackendView, NodeHealth, ServiceView},
+    encryption::EncryptionPhase,
     row::{Datapath, EndpointState},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
@@ -32,6 +33,7 @@ pub(super) fn member(out: &mut Exposition, c: &ClusterMember) {
     backends(out, c);
     addresses(out, c);
     dns(out, c);
+    encryption(out, c);
 }
 
 fn node(out: &mut Exposition, c: &ClusterMember) {
@@ -132,6 +134,27 @@ fn addresses(out: &mut Exposition, c: &ClusterMember) {
     for (name, usage) in cluster::addresses::usage(&intent, &c.facts(), |name| !intent.fields.is_removed(name)) {
         for (state, count) in [("used", usage.used), ("free", usage.capacity - usage.used)] {
             out.sample(&[("network", name.as_str()), ("state", state)], count);
+        }
+    }
+}
+
+fn encryption(out: &mut Exposition, c: &ClusterMember) {
+    let view = c.encryption().unwrap_or_default();
+    out.gauge("netd_encryption_on", "Whether this node has only the encrypted tunnel.")
+        .flag(view.phase == EncryptionPhase::On);
+    // Host names may repeat.
+    let peers = Vec::from_iter(view.peers.iter().map(|peer| (peer.node.to_string(), peer)));
+    out.gauge("netd_encryption_peer_up", "Whether a node answers through WireGuard.");
+    for (id, peer) in &peers {
+        out.sample(&[("peer", &peer.hostname), ("peer_id", id)], u8::from(peer.reached));
+    }
+    out.gauge(
+        "netd_encryption_handshake_age_seconds",
+        "Time since the last handshake with a node.",
+    );
+    for (id, peer) in &peers {
+        if let Some(age) = peer.handshake_age_s {
+            out.sample(&[("peer", &peer.hostname), ("peer_id", id)], age);
         }
     }
 }

@@ -106,6 +106,7 @@ fn fulfils(network: &Network, spec: &NetworkSpec) -> bool {
         vni,
         docker_network: _,
         ipam: _,
+        encrypted: _,
         labels: _,
         annotations: _,
     } = *spec;

@@ -2,6 +2,7 @@
 
 mod balancing;
 mod changes;
+pub(crate) mod encryption;
 mod network;
 mod packet_rules;
 mod underlay;
@@ -40,6 +41,7 @@ pub struct HostFacts {
     pub reply_tables: BTreeMap<IpAddr, u32>,
     /// The eBPF programs may encapsulate and decapsulate directly, because the host has no IPsec policies.
     pub direct_tunnel: bool,
+    pub protection: overlay::Protection,
     /// All local addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// Addresses by device.

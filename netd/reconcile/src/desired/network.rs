@@ -106,13 +106,14 @@ pub fn desired_overlay(
         Some((id.clone(), wanted))
     });
     let overhead = tunnel_overhead(host.vtep);
+    // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
+    let plain_mtu = u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX);
     overlay::DesiredOverlay {
         node: Some(overlay::OverlayNode {
             vtep: host.vtep,
             own4: underlay::host_ipv4(host),
             vxlan_port: host.vxlan_port,
-            // Never go below 576 bytes, which every IPv4 host must accept (RFC 791).
-            mtu: u16::try_from(host.underlay_mtu.max(576 + overhead) - overhead).unwrap_or(u16::MAX),
+            mtu: host.protection.mtu.unwrap_or(plain_mtu),
             mac: node_mac(host.me),
             hairpin4: HAIRPIN4,
             hairpin6: HAIRPIN6,
@@ -124,5 +125,6 @@ pub fn desired_overlay(
         networks,
         endpoints: local.collect(),
         remotes: remotes.collect(),
+        protection: host.protection.clone(),
     }
 }

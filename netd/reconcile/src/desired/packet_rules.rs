@@ -30,6 +30,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     });
     rules::HostRules {
         tunnel: desired.node.as_ref().map(|n| (n.vtep, n.vxlan_port)),
+        tunnel_device: desired.protection.device.clone(),
         members: desired.remotes.values().map(|r| r.vtep).collect(),
         prefix: names::HOST_PREFIX.to_owned(),
         networks: networks.collect(),
@@ -75,7 +76,7 @@ pub(crate) fn sandbox_rules(
 ) -> BTreeMap<Vni, rules::SandboxRules> {
     let of = |vni: &Vni| {
         let sandbox = rules::SandboxRules {
-            tunnel: names::tunnel(*vni),
+            tunnel: desired.protection.sending().network_device(*vni),
             prefix: names::VETH_PREFIX.to_owned(),
             up: names::SANDBOX_END.to_owned(),
             marks: lowered.networks.get(vni).map(destination_marks).unwrap_or_default(),
@@ -128,6 +129,7 @@ mod tests {
             local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
+            protection: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), uplink)].into(),
             ifindex: BTreeMap::new(),

@@ -91,6 +91,7 @@ mod tests {
             local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
+            protection: Default::default(),
             addresses: Default::default(),
             devices: [("eth0".to_owned(), eth0.iter().map(|a| a.parse().unwrap()).collect())].into(),
             ifindex: BTreeMap::new(),

@@ -106,11 +106,11 @@ impl Ebpf {
             .collect())
     }
 
-    pub(crate) fn locations(&self, intent: &Intent) -> RuleLocations {
+    pub(crate) fn locations(&self, intent: &Intent, tunnel: overlay::TunnelKind) -> RuleLocations {
         let Some(dp) = &self.datapath else {
             return RuleLocations::default();
         };
-        let location = rule_locations::ebpf(&self.bpffs, dp.sizes());
+        let location = rule_locations::ebpf(&self.bpffs, dp.sizes(), tunnel);
         let of = |network| DatapathLocation {
             kept: Some(self.timeouts.for_network(network)),
             ..location.clone()

@@ -176,7 +176,9 @@ fn attach_programs(
 ) -> Result<u64, BpfError> {
     let mut writes = dp.sweep()?.len() as u64;
     let mut wanted: Vec<(Hook, u32)> = rows.ep_config.keys().map(|i| (Hook::Endpoint, *i)).collect();
-    wanted.extend(observed.host_index(overlay::names::VXLAN).map(|i| (Hook::Overlay, i)));
+    for device in [overlay::names::VXLAN, overlay::names::ENCRYPTED_VXLAN] {
+        wanted.extend(observed.host_index(device).map(|i| (Hook::Overlay, i)));
+    }
     wanted.extend(observed_host.netdevs.iter().map(|i| (Hook::Netdev, *i)));
     wanted.push((Hook::Host, LO));
     for (hook, index) in dp.attached() {

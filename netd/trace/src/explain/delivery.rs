@@ -168,6 +168,9 @@ impl<'a> Walk<'a> {
 
     fn lost_in_tunnel(&self, Crossing { from, to }: Crossing) -> Option<Hop> {
         let replies = &self.report(from)?.replies;
+        if replies.is_empty() && self.reply(to, super::tunnel::enters_wireguard).is_some() {
+            return Some(self.lost_in_wireguard("the answer", to, from));
+        }
         let Some(outer) = self
             .reply(to, |s| s.packet.outer.is_some())
             .and_then(|s| s.packet.outer)

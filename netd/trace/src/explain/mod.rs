@@ -17,7 +17,7 @@ use model::{
     NodeId,
     api::{Hop, HopKind, HopState},
 };
-use overlay::names;
+use overlay::TunnelKind;
 
 use crate::{
     hop::unknown,
@@ -166,5 +166,5 @@ fn seen_on(sighting: &Sighting, mut hop: Hop) -> Hop {
 }
 
 fn on_vxlan_device(sighting: &Sighting) -> bool {
-    sighting.device == names::VXLAN || names::network_of_tunnel(&sighting.device).is_some()
+    TunnelKind::of_device(&sighting.device).is_some()
 }

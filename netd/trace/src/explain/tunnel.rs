@@ -7,19 +7,27 @@ use model::{
         HopKind::{Node, Tunnel},
     },
 };
+use overlay::TunnelKind;
 
 use super::{Crossing, Next, Walk, on_vxlan_device, seen_on};
 use crate::{
     hop::{failed, passed},
     packet::Outer,
     plan::Candidate,
-    step::{Entry, Place, Way},
+    step::{Entry, Place, Sighting, Way},
 };
+
+pub(super) fn enters_wireguard(sighting: &Sighting) -> bool {
+    sighting.outgoing && TunnelKind::of_device(&sighting.device) == Some(TunnelKind::Encrypted)
+}
 
 impl<'a> Walk<'a> {
     pub(super) fn tunnel(&mut self, from: NodeId, backend: &Candidate) -> Next {
         let to = backend.node;
         self.crossing = Some(Crossing { from, to });
+        if let Some(sent) = self.request(from, enters_wireguard) {
+            return self.encrypted(from, to, sent);
+        }
         let on_wire = |node, outgoing| self.request(node, |s| s.outgoing == outgoing && s.packet.outer.is_some());
         let (sent, arrived) = (on_wire(from, true), on_wire(to, false));
         // With IPsec, the wire shows no VXLAN.
@@ -53,6 +61,36 @@ impl<'a> Walk<'a> {
             (None, Some(outer)) => self.lost(Tunnel, to, outer.to.ip(), &format!("VXLAN for {}/udp", outer.to)),
             (None, None) => self.gap(Node, to),
         }
+    }
+
+    /// The wire shows nothing of the probe, so the VXLAN devices at both ends tell.
+    fn encrypted(&mut self, from: NodeId, to: NodeId, sent: &Sighting) -> Next {
+        let detail = format!("VXLAN to {}, encrypted by {}", self.name(to), self.wireguard(from, to));
+        self.add(seen_on(sent, passed(Tunnel, self.name(from), detail)))?;
+        match self.request(to, |s| !s.outgoing && on_vxlan_device(s)) {
+            Some(s) => self.add(seen_on(
+                s,
+                passed(Node, self.name(to), format!("arrives on {}", s.device)),
+            )),
+            None if self.report(to).is_none() => self.gap(Node, to),
+            None => self.missing(to, self.lost_in_wireguard("the probe", from, to)),
+        }
+    }
+
+    pub(super) fn lost_in_wireguard(&self, what: &str, from: NodeId, to: NodeId) -> Hop {
+        let detail = format!(
+            "{what} enters {} on {} and never reaches {}",
+            self.wireguard(from, to),
+            self.name(from),
+            self.name(to)
+        );
+        failed(Tunnel, self.name(to), "lost", detail, "netctl doctor")
+    }
+
+    fn wireguard(&self, from: NodeId, to: NodeId) -> String {
+        let view = self.report(from).and_then(|report| report.encryption.as_ref());
+        let session = view.and_then(|view| Some(format!(" ({}/udp, {})", view.port, view.peer(to)?.handshake())));
+        format!("WireGuard{}", session.unwrap_or_default())
     }
 
     pub(super) fn way(&self, node: NodeId, backend: &Candidate) -> Option<&'a Entry<Way>> {

@@ -32,6 +32,7 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, balancer: bo
         flows: flows.into_iter().filter(|_| balancer).collect(),
         networks: &session.watch.networks,
     };
+    report.encryption = agent.encryption().filter(|view| view.phase.sends_encrypted());
     let forwarding = match agent.datapath().chosen().datapath {
         Datapath::Ebpf => tables.ebpf(report),
         Datapath::Ipvs => tables.ipvs(report),
@@ -170,7 +171,7 @@ fn routed(rtnl: &mut Rtnl, vni: Vni, to: IpAddr) -> Result<Option<Entry<Way>>, R
         Ok(_) | Err(RtnlError::NoRoute { .. }) => return Ok(None),
         Err(e) => return Err(e),
     };
-    if route.link.name != names::tunnel(vni) {
+    if names::network_of_tunnel(&route.link.name) != Some(vni) {
         return Ok(Some(entry(device(route.link), format!("route in net-{vni}"))));
     }
     let index = route.link.index;

@@ -200,6 +200,7 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         local_routes: Default::default(),
         direct_tunnel: true,
         floating: Default::default(),
+        protection: Default::default(),
         addresses: Default::default(),
         devices: Default::default(),
         ifindex: Default::default(),

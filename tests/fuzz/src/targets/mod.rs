@@ -3,6 +3,7 @@
 mod api;
 mod daemon;
 mod dns;
+mod encryption;
 mod exec;
 mod gossip;
 mod neighbours;
@@ -82,6 +83,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "neighbours",
             seeds: neighbours::seeds,
             open: neighbours::open,
+        },
+        FuzzTarget {
+            name: "encryption",
+            seeds: encryption::seeds,
+            open: encryption::open,
         },
         FuzzTarget {
             name: "api-json",

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use model::{
     Annotations, Name,
-    api::{DockerNetwork, NetworkInfo},
+    api::{DockerNetwork, EncryptionView, NetworkInfo},
+    encryption::EncryptionPhase,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -84,15 +85,19 @@ pub fn driver(info: &NetworkInfo) -> String {
         .to_owned()
 }
 
-/// The warning for a network that asks for encryption. Swarm ignores the option's value.
-pub fn unmet_protection(name: &Name, annotations: &Annotations) -> Option<String> {
-    NetworkAnnotation::read(annotations)?
-        .options
-        .contains_key("encrypted")
-        .then(|| {
-            format!(
-                "network {name} has the option encrypted, but netd does not encrypt; \
-             use IPsec between the hosts, and create the network without the option"
-            )
-        })
+/// Swarm ignores the option's value.
+pub fn has_encrypted_option(annotations: &Annotations) -> bool {
+    NetworkAnnotation::read(annotations)
+        .is_some_and(|annotation| annotation.local.is_none() && annotation.options.contains_key("encrypted"))
+}
+
+/// The warning for a network that netd 0.2 stored with that option. Its tasks run without encryption too.
+pub fn unmet_protection(name: &Name, annotations: &Annotations, encryption: Option<&EncryptionView>) -> Option<String> {
+    let is_met = encryption.is_some_and(|view| view.phase == EncryptionPhase::On || view.networks.contains(name));
+    (!is_met && has_encrypted_option(annotations)).then(|| {
+        format!(
+            "network {name} has the option encrypted, but the cluster does not encrypt; \
+             try: netctl cluster update encryption=on"
+        )
+    })
 }

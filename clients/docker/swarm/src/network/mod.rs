@@ -11,7 +11,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use annotation::{docker_network, driver, is_attachable, unmet_protection};
+pub use annotation::{docker_network, driver, has_encrypted_option, is_attachable, unmet_protection};
 pub use answer::{addresses, in_task, to_docker};
 pub use operations::{Created, create, list, remove};
 pub use request::{Creation, from_docker};

@@ -7,7 +7,7 @@ use model::{Name, NetworkSpec, Vni};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::annotation::{DEFAULT, MTU_OPTION, NetworkAnnotation, Pool, TYPED_NAME, VNI_OPTION, unmet_protection};
+use super::annotation::{DEFAULT, MTU_OPTION, NetworkAnnotation, Pool, TYPED_NAME, VNI_OPTION, has_encrypted_option};
 use crate::{Error, Result, json};
 
 #[derive(Debug, Clone)]
@@ -73,7 +73,14 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     if request.name != name.as_str() {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
-    let mut warnings = Vec::from_iter(unmet_protection(&name, &spec.annotations));
+    let mut warnings = Vec::new();
+    spec.encrypted = has_encrypted_option(&spec.annotations);
+    if spec.encrypted {
+        warnings.push(format!(
+            "network {name} makes the whole cluster encrypt, \
+             which needs WireGuard and its port (7947/udp by default) on every node"
+        ));
+    }
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;
     }

@@ -184,6 +184,7 @@ impl Cluster {
             (format!("{task}.{net}").parse().unwrap(), ep)
         });
         DesiredOverlay {
+            protection: Default::default(),
             node: Some(OverlayNode {
                 vtep: self.underlay.vtep(host),
                 own4: (self.underlay == Underlay::V4).then(|| [198, 18, 0, host].into()),

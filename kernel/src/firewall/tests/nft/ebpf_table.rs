@@ -35,6 +35,7 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
     Filter {
         pools: nets(pools),
         tunnel: Some(("198.18.0.1".parse().unwrap(), 4789)),
+        tunnel_device: None,
         outside: nets(outside),
     }
 }

@@ -20,6 +20,8 @@ pub struct HostRules {
     /// Data-path address and UDP port of this node's VXLAN. Its packets are not tracked: their source port differs for
     /// each inner flow, so each would be an entry.
     pub tunnel: Option<(IpAddr, u16)>,
+    /// The only device that carries packets for that port.
+    pub tunnel_device: Option<String>,
     /// The members' tunnel addresses. Tunnel packets from other sources are dropped, because a member's MAC can be
     /// guessed.
     pub members: BTreeSet<IpAddr>,
@@ -175,8 +177,22 @@ impl HostRules {
                     .collect(),
             };
             r.lists.insert(MEMBERS, members);
-            r.add(Raw, Prerouting, here.clone(), Action::AcceptBy(MEMBERS));
-            r.add(Raw, Prerouting, here, Action::Drop);
+            if let Some(device) = self.tunnel_device.as_deref().map(Device::named) {
+                // By the port alone, since the VXLAN socket listens on every address.
+                let tunnel = || Port(Transport::Udp, port);
+                r.add(
+                    Raw,
+                    Prerouting,
+                    [To(own), In(device.clone()), tunnel()],
+                    Action::AcceptBy(MEMBERS),
+                );
+                r.add(Raw, Prerouting, [tunnel()], Action::Drop);
+                r.add(Raw, Output, [Out(device), tunnel()], Action::Return);
+                r.add(Raw, Output, [tunnel()], Action::Drop);
+            } else {
+                r.add(Raw, Prerouting, here.clone(), Action::AcceptBy(MEMBERS));
+                r.add(Raw, Prerouting, here, Action::Drop);
+            }
         }
         r.add(
             Raw,

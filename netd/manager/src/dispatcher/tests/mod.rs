@@ -337,6 +337,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         ..TaskStatus::of(TaskState::Running)
     };
     let report = NodeReport {
+        encryption: None,
         applied: 9,
         problems: vec!["p".into()],
         tasks: BTreeMap::from([("web.1".parse().unwrap(), status)]),

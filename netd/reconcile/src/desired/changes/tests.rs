@@ -107,6 +107,7 @@ fn view() -> ViewInputs {
             local_routes: Default::default(),
             direct_tunnel: false,
             floating: Default::default(),
+            protection: Default::default(),
             addresses: BTreeSet::new(),
             devices: BTreeMap::new(),
             ifindex: BTreeMap::new(),

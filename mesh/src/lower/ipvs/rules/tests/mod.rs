@@ -40,6 +40,7 @@ fn host() -> HostRules {
     };
     HostRules {
         tunnel: Some((ip("198.18.0.1"), 4789)),
+        tunnel_device: None,
         members: [ip("198.18.0.2"), ip("198.18.0.3")].into(),
         prefix: "nvh".into(),
         networks: BTreeSet::from([

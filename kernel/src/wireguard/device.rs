@@ -1,0 +1,235 @@
+//! Creates, repairs and removes the namespace and its device.
+
+use std::{io, net::Ipv4Addr, os::fd::AsFd, path::Path};
+
+use ipnet::{IpNet, Ipv4Net};
+use nix::errno::Errno;
+use overlay::{
+    FIRST_PRIORITY,
+    names::{WIREGUARD, WIREGUARD_ALIAS},
+    wireguard::{ObservedWireguard, WantedWireguard, WireguardStep, plan},
+};
+
+use super::{echo::EchoSocket, error::WireguardError, genl::Genl, sender_filter, uapi};
+use crate::{
+    netlink::{NetlinkError, Request},
+    netns::{self, Netns, NetnsId},
+    rtnl::{
+        Address, Link, PROTOCOL, Route, RouteKind, Rtnl, RtnlError, TABLE_MAIN,
+        request::{self, LinkChange, LinkRef},
+        tc,
+    },
+};
+
+const DEVICE: LinkRef<'static> = LinkRef::Name(WIREGUARD);
+
+/// Fails if this host cannot encrypt. Loads the module if the host allows that.
+pub fn check_available() -> Result<(), WireguardError> {
+    if uapi::is_listening() {
+        return Ok(());
+    }
+    Genl::open().map(drop)
+}
+
+fn is_ours(link: &Link) -> bool {
+    link.alias.as_deref() == Some(WIREGUARD_ALIAS)
+}
+
+fn is_userspace(link: &Link) -> bool {
+    link.kind.as_deref() == Some("tun")
+}
+
+fn set_alias(alias: &str) -> Request {
+    request::change_link(
+        &DEVICE,
+        &LinkChange {
+            alias: Some(alias),
+            ..LinkChange::default()
+        },
+    )
+}
+
+fn explain(error: NetlinkError, port: u16) -> WireguardError {
+    if error.is(Errno::EADDRINUSE) {
+        WireguardError::PortHeld(port)
+    } else {
+        error.into()
+    }
+}
+
+pub struct TunnelNamespace {
+    netns: Netns,
+    rtnl: Rtnl,
+    /// Changes of the kernel since it was opened.
+    pub writes: u64,
+}
+
+impl TunnelNamespace {
+    /// Creates the namespace if it is missing.
+    pub fn open(path: &Path) -> Result<TunnelNamespace, WireguardError> {
+        let mut writes = 0;
+        let netns = match Netns::open(path) {
+            Err(e) if e.is_absent() => {
+                writes += 1;
+                netns::create_marked(path, WIREGUARD_ALIAS)?
+            }
+            other => other?,
+        };
+        let mut rtnl = netns.rtnl()?;
+        if !rtnl.link("lo")?.as_ref().is_some_and(is_ours) {
+            return Err(WireguardError::Foreign(format!("the namespace {}", path.display())));
+        }
+        Ok(TunnelNamespace { netns, rtnl, writes })
+    }
+
+    pub fn id(&self) -> NetnsId {
+        self.netns.id()
+    }
+
+    /// The socket keeps the namespace alive.
+    pub fn echo_socket(&self) -> Result<EchoSocket, WireguardError> {
+        netns::run_in(&self.netns, EchoSocket::open)?.map_err(WireguardError::Probe)
+    }
+
+    /// Creates the device if it is missing. Its UDP socket stays in the calling thread's namespace.
+    pub fn device(&mut self) -> Result<Link, WireguardError> {
+        if let Some(link) = self.rtnl.link(WIREGUARD)? {
+            return Ok(link);
+        }
+        let mut host = Rtnl::open()?;
+        let mut chain = match host.link(WIREGUARD)? {
+            None => vec![request::create_wireguard(WIREGUARD)],
+            Some(link) if is_ours(&link) || (is_userspace(&link) && uapi::is_listening()) => Vec::new(),
+            Some(_) => return Err(WireguardError::Foreign(format!("the device {WIREGUARD}"))),
+        };
+        chain.extend([
+            set_alias(WIREGUARD_ALIAS),
+            request::move_link(&DEVICE, self.netns.as_fd()),
+        ]);
+        match host.execute_all(&chain) {
+            Err(e) if e.is(Errno::EOPNOTSUPP) => return Err(WireguardError::Missing),
+            result => result?,
+        }
+        self.writes += 1;
+        Ok(self
+            .rtnl
+            .link(WIREGUARD)?
+            .ok_or_else(|| RtnlError::NoLink(WIREGUARD.to_owned()))?)
+    }
+
+    pub fn observe(&self, device: &Link) -> Result<ObservedWireguard, WireguardError> {
+        if is_userspace(device) {
+            return uapi::observe().map_err(WireguardError::Userspace);
+        }
+        Ok(netns::run_in(&self.netns, Genl::open)??.observe()?)
+    }
+
+    /// `port` is the wanted one, for the error's text.
+    pub fn apply(&mut self, device: &Link, steps: &[WireguardStep], port: u16) -> Result<(), WireguardError> {
+        if steps.is_empty() {
+            return Ok(());
+        }
+        if is_userspace(device) {
+            uapi::apply(steps).map_err(|e| match e.kind() {
+                io::ErrorKind::AddrInUse => WireguardError::PortHeld(port),
+                _ => WireguardError::Userspace(e),
+            })?;
+        } else {
+            netns::run_in(&self.netns, Genl::open)??
+                .apply(steps)
+                .map_err(|e| explain(e, port))?;
+        }
+        self.writes += steps.len() as u64;
+        Ok(())
+    }
+
+    /// Gives the device its filter, MTU, address and route. It stays down unless it has the filter.
+    pub fn bring_up(&mut self, device: &Link, address: Ipv4Addr, mtu: u32, port: u16) -> Result<(), WireguardError> {
+        let index = device.index;
+        let mut requests = Vec::new();
+        if !self.rtnl.has_clsact(index)? {
+            requests.push(tc::add_clsact(index));
+        }
+        if !self.rtnl.has_classic_program(index, sender_filter::CODE)? {
+            requests.push(tc::set_classic_program(index, FIRST_PRIORITY, sender_filter::CODE));
+        }
+        if !device.up || device.mtu != mtu {
+            let change = LinkChange {
+                up: Some(true),
+                mtu: Some(mtu),
+                ..LinkChange::default()
+            };
+            requests.push(request::change_link(&DEVICE, &change));
+        }
+        let own = Address {
+            index,
+            net: IpNet::V4(address.into()),
+            no_prefix_route: true,
+            tentative: false,
+        };
+        let mut addresses = self.rtnl.addresses()?;
+        addresses.retain(|a| a.index == index && a.net.addr().is_ipv4());
+        if !addresses.iter().any(|a| a.net == own.net) {
+            requests.push(request::add_address(&own));
+        }
+        // An earlier membership had another id.
+        requests.extend(
+            addresses
+                .iter()
+                .filter(|a| a.net != own.net)
+                .map(request::delete_address),
+        );
+        let route = default_route(index);
+        if !self.rtnl.routes()?.iter().any(|r| r.to == route.to && r.index == index) {
+            requests.push(request::replace_route(&route));
+        }
+        // One by one, since a chain would go on after a refusal.
+        for request in requests {
+            self.rtnl.execute_all(&[request]).map_err(|e| explain(e, port))?;
+            self.writes += 1;
+        }
+        Ok(())
+    }
+}
+
+fn default_route(index: u32) -> Route {
+    Route {
+        kind: RouteKind::Unicast,
+        table: TABLE_MAIN,
+        to: IpNet::V4(Ipv4Net::default()),
+        via: None,
+        index,
+        source: None,
+        onlink: false,
+        protocol: PROTOCOL,
+        metric: 0,
+        mtu: None,
+    }
+}
+
+/// Removes the namespace and its device, and returns the number of writes. The device of wireguard-go returns to the
+/// calling thread's namespace, without keys.
+pub fn remove(path: &Path) -> Result<u64, WireguardError> {
+    if !path.is_file() {
+        return Ok(0);
+    }
+    let mut namespace = match TunnelNamespace::open(path) {
+        Err(WireguardError::Foreign(_)) => return Ok(0),
+        other => other?,
+    };
+    match namespace.rtnl.link(WIREGUARD)? {
+        Some(device) if is_userspace(&device) => {
+            let steps = plan(&WantedWireguard::default(), &namespace.observe(&device)?);
+            namespace.apply(&device, &steps, 0)?;
+            let host = Netns::current()?;
+            namespace
+                .rtnl
+                .execute_all(&[set_alias(""), request::move_link(&DEVICE, host.as_fd())])?;
+        }
+        // The namespace ends only later, and would keep the port until then.
+        Some(_) => namespace.rtnl.execute_all(&[request::delete_link(&DEVICE)])?,
+        None => {}
+    }
+    netns::remove(path)?;
+    Ok(namespace.writes + 1)
+}

@@ -1,0 +1,82 @@
+//! The text protocol of WireGuard in user space: lines of `key=value`, and an empty line at the end.
+
+use std::{
+    io::{self, BufRead, BufReader, Read, Write},
+    os::unix::net::UnixStream,
+    time::Duration,
+};
+
+use overlay::{
+    names::WIREGUARD,
+    wireguard::{ObservedWireguard, WireguardStep},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer takes about 350 bytes.
+const MAX_ANSWER: u64 = 16 << 20;
+
+fn connect() -> io::Result<UnixStream> {
+    UnixStream::connect(format!("/run/wireguard/{WIREGUARD}.sock"))
+}
+
+pub(super) fn is_listening() -> bool {
+    connect().is_ok()
+}
+
+pub(super) fn observe() -> io::Result<ObservedWireguard> {
+    exchange("get=1\n\n")
+}
+
+pub(super) fn apply(steps: &[WireguardStep]) -> io::Result<()> {
+    steps
+        .iter()
+        .try_for_each(|step| exchange(&format!("set=1\n{}\n\n", lines(*step))).map(drop))
+}
+
+fn lines(step: WireguardStep) -> String {
+    match step {
+        WireguardStep::SetPrivateKey(key) => format!("private_key={}", String::from(key)),
+        WireguardStep::SetPort(port) => format!("listen_port={port}"),
+        WireguardStep::RemovePeer(key) => format!("public_key={}\nremove=true", String::from(key)),
+        WireguardStep::SetEndpoint(key, at) => format!("public_key={}\nendpoint={at}", String::from(key)),
+        WireguardStep::SetAddress(key, address) => {
+            format!(
+                "public_key={}\nreplace_allowed_ips=true\nallowed_ip={address}/32",
+                String::from(key)
+            )
+        }
+    }
+}
+
+fn exchange(request: &str) -> io::Result<ObservedWireguard> {
+    let mut stream = connect()?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.write_all(request.as_bytes())?;
+    read_answer(BufReader::new(stream.take(MAX_ANSWER)))
+}
+
+/// Reads up to the line `errno`. An error quotes nothing, since the answer holds the private key.
+pub fn read_answer(answer: impl BufRead) -> io::Result<ObservedWireguard> {
+    fn parse<T: std::str::FromStr>(value: &str) -> io::Result<T> {
+        value.parse().map_err(|_| io::ErrorKind::InvalidData.into())
+    }
+    let mut out = ObservedWireguard::default();
+    let mut current = None;
+    for line in answer.lines() {
+        let line = line?;
+        let (name, value) = line.split_once('=').ok_or(io::ErrorKind::InvalidData)?;
+        match (name, current.map(|key| out.peers.entry(key).or_default())) {
+            ("errno", _) if value == "0" => return Ok(out),
+            ("errno", _) => return Err(io::Error::from_raw_os_error(parse::<i32>(value)?.saturating_abs())),
+            ("private_key", _) => out.private_key = parse(value)?,
+            ("listen_port", _) => out.port = parse(value)?,
+            ("public_key", _) => current = Some(parse(value)?),
+            ("endpoint", Some(peer)) => peer.endpoint = value.parse().ok(),
+            ("allowed_ip", Some(peer)) => peer.allowed.push(parse(value)?),
+            ("last_handshake_time_sec", Some(peer)) => peer.last_handshake = parse(value)?,
+            _ => {}
+        }
+    }
+    Err(io::ErrorKind::UnexpectedEof.into())
+}

@@ -1,0 +1,135 @@
+//! The leader's decisions about encryption between nodes (docs/design/encryption.md).
+//!
+//! The phase moves one step when every node has reported the current one. So no two nodes are further than one apart.
+
+pub mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use model::{
+    Intent, NodeId,
+    api::{EncryptionProgress, EncryptionWait},
+    encryption::{EncryptionPhase, Registration},
+    fields::{ObjectPatch, Patch},
+};
+use serde::{Deserialize, Serialize};
+
+/// A node's part of its report.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EncryptionReport {
+    /// The phase and the port of its last pass.
+    pub phase: EncryptionPhase,
+    pub port: u16,
+    pub registration: Option<Registration>,
+    /// Why its WireGuard device does not work.
+    pub device_problem: Option<String>,
+    /// The first other failure of that pass.
+    pub pass_problem: Option<String>,
+    /// A peer that has not answered its probes.
+    pub unreached: Option<NodeId>,
+}
+
+/// The reports of the nodes that are connected to the leader.
+pub type Reports = BTreeMap<NodeId, EncryptionReport>;
+
+pub fn progress(intent: &Intent, reports: &Reports) -> EncryptionProgress {
+    let wanted = intent.fields.wants_encryption();
+    let waits = intent.nodes.keys().filter_map(|&node| {
+        let reason = obstacle(intent, wanted, node, reports.get(&node))?;
+        Some(EncryptionWait { node, reason })
+    });
+    let mut waits_for: Vec<EncryptionWait> = waits.collect();
+    // Causes come first: all others fail to reach a node that is away or has no device.
+    waits_for.sort_by_key(|wait| {
+        reports
+            .get(&wait.node)
+            .is_some_and(|report| report.device_problem.is_none())
+    });
+    EncryptionProgress {
+        revision: intent.revision,
+        wanted,
+        phase: intent.fields.cluster.encryption_phase,
+        waits_for,
+    }
+}
+
+fn obstacle(intent: &Intent, wanted: bool, id: NodeId, report: Option<&EncryptionReport>) -> Option<String> {
+    let phase = intent.fields.cluster.encryption_phase;
+    let port = intent.fields.encryption_port();
+    let node = intent.nodes.get(&id)?;
+    let name = &node.hostname;
+    // A dead node returns with more encryption than the others, which is safe. With less it would send plain packets.
+    if phase == EncryptionPhase::Off || (!wanted && node.down && report.is_none()) {
+        return None;
+    }
+    let Some(report) = report else {
+        return Some(format!(
+            "{name} does not report to the leader; hint: start it, or remove it: netctl node rm {name}"
+        ));
+    };
+    if report.phase != phase || report.port != port {
+        return Some(format!("{name} has not reached the phase {phase}"));
+    }
+    let failure = |problem: &String| format!("{name}: {problem:.600}");
+    if !wanted {
+        // The next phase sends through the plain devices. A node without WireGuard has nothing to lose by it.
+        let matters = phase == EncryptionPhase::Send && report.device_problem.is_none();
+        return report.pass_problem.as_ref().filter(|_| matters).map(failure);
+    }
+    if let Some(problem) = report.device_problem.as_ref().or(report.pass_problem.as_ref()) {
+        return Some(failure(problem));
+    }
+    let fields = intent.fields.node(id);
+    let Some(offered) = report.registration.filter(|r| r.generation >= fields.key_generation) else {
+        return Some(format!("{name} has not made its key yet"));
+    };
+    if fields.wireguard != Some(offered) {
+        return Some(if is_taken(intent, id, &offered) {
+            format!("{name} has the key of another node; try: netctl node rekey {name}")
+        } else {
+            format!("the key of {name} is not in the log yet")
+        });
+    }
+    let peer = intent.nodes.get(&report.unreached?)?;
+    Some(unreached(name, &peer.hostname, port))
+}
+
+/// The message for a pair whose probes are lost.
+pub fn unreached(from: &str, to: &str, port: u16) -> String {
+    format!("{from} gets no answer from {to} through WireGuard on {port}/udp; try: netctl doctor")
+}
+
+/// WireGuard knows peers by their keys, so a second holder would take over the first one's packets.
+fn is_taken(intent: &Intent, by: NodeId, offered: &Registration) -> bool {
+    let mut others = intent.fields.nodes.iter().filter(|(id, _)| **id != by);
+    others.any(|(_, fields)| fields.wireguard.is_some_and(|r| r.public_key == offered.public_key))
+}
+
+/// The patch that records a node's key and MTU, if one is due.
+pub fn register(intent: &Intent, node: NodeId, report: &EncryptionReport) -> Option<ObjectPatch> {
+    let before = intent.fields.node(node);
+    let offered = report.registration.filter(|r| r.generation >= before.key_generation)?;
+    if before.wireguard == Some(offered) || !intent.nodes.contains_key(&node) || is_taken(intent, node, &offered) {
+        return None;
+    }
+    let mut after = before.clone();
+    after.wireguard = Some(offered);
+    Some(ObjectPatch::Node(node, Patch::between(&before, &after)))
+}
+
+/// The patch that begins the next phase, if that is due.
+pub fn advance(intent: &Intent, reports: &Reports) -> Option<ObjectPatch> {
+    let next = intent.fields.next_encryption_phase()?;
+    if !progress(intent, reports).waits_for.is_empty() {
+        return None;
+    }
+    let before = &*intent.fields.cluster;
+    let mut after = before.clone();
+    after.encryption_phase = next;
+    // Once on, encryption outlasts the network that asked for it.
+    after.encryption |= next == EncryptionPhase::On;
+    Some(ObjectPatch::Cluster(Patch::between(before, &after)))
+}

@@ -1,0 +1,127 @@
+use model::encryption::{DEFAULT_PORT, EncryptionPhase::*, WireguardKey};
+
+use super::{settings::EncryptionChange, *};
+use crate::testing::members;
+
+const SECOND: NodeId = NodeId(2);
+
+/// Two nodes that have completed `phase`.
+fn cluster(phase: EncryptionPhase, wanted: bool) -> (Intent, Reports) {
+    let (mut intent, _) = members(&["198.18.0.1", "198.18.0.2"]);
+    intent.fields.cluster.encryption = wanted;
+    intent.fields.cluster.encryption_phase = phase;
+    let mut reports = Reports::new();
+    for n in [1, 2] {
+        let report = EncryptionReport {
+            phase,
+            port: DEFAULT_PORT,
+            registration: Some(Registration {
+                public_key: WireguardKey([n; 32]),
+                generation: 0,
+                underlay_mtu: 1500,
+            }),
+            ..EncryptionReport::default()
+        };
+        let patch = register(&intent, NodeId(n.into()), &report).unwrap();
+        intent.fields.apply(&patch);
+        reports.insert(NodeId(n.into()), report);
+    }
+    (intent, reports)
+}
+
+fn next(intent: &Intent, reports: &Reports) -> Option<EncryptionPhase> {
+    let mut fields = intent.fields.clone();
+    fields.apply(&advance(intent, reports)?);
+    Some(fields.cluster.encryption_phase)
+}
+
+#[test]
+fn a_node_s_report_decides_each_step() {
+    type Fault = fn(&mut EncryptionReport);
+    let sound: Fault = |_| {};
+    let late: Fault = |r| r.phase = Off;
+    let old_port: Fault = |r| r.port = 1;
+    let no_device: Fault = |r| r.device_problem = Some("no WireGuard".into());
+    let failed: Fault = |r| r.pass_problem = Some("no VXLAN".into());
+    let closed: Fault = |r| r.unreached = Some(NodeId(1));
+    for (phase, fault, forwards, backwards) in [
+        (Off, sound, Some(Prepare), None),
+        (Prepare, no_device, None, Some(Off)),
+        (Receive, sound, Some(Send), Some(Prepare)),
+        (Receive, closed, None, Some(Prepare)),
+        (Receive, old_port, None, None),
+        (Send, late, None, None),
+        (Send, failed, None, None),
+        (Send, no_device, None, Some(Receive)),
+        (On, sound, None, Some(Send)),
+    ] {
+        for (wanted, expected) in [(true, forwards), (false, backwards)] {
+            let (intent, mut reports) = cluster(phase, wanted);
+            fault(reports.get_mut(&SECOND).unwrap());
+            assert_eq!(next(&intent, &reports), expected, "{phase}, wanted: {wanted}");
+            assert!(
+                progress(&intent, &reports)
+                    .waits_for
+                    .iter()
+                    .all(|wait| wait.reason.starts_with("h2"))
+            );
+        }
+    }
+}
+
+#[test]
+fn a_dead_node_stops_only_the_way_to_on() {
+    for (wanted, expected) in [(true, None), (false, Some(Receive))] {
+        let (mut intent, mut reports) = cluster(Send, wanted);
+        reports.remove(&SECOND);
+        assert_eq!(next(&intent, &reports), None);
+        intent.nodes.get_mut(&SECOND).unwrap().down = true;
+        assert_eq!(next(&intent, &reports), expected);
+    }
+}
+
+#[test]
+fn no_node_registers_the_key_of_another() {
+    let (intent, mut reports) = cluster(Prepare, true);
+    reports.insert(SECOND, reports[&NodeId(1)].clone());
+    assert_eq!(register(&intent, SECOND, &reports[&SECOND]), None);
+    assert!(
+        progress(&intent, &reports).waits_for[0]
+            .reason
+            .contains("key of another node")
+    );
+}
+
+#[test]
+fn a_network_turns_encryption_on_for_good() {
+    let (mut intent, reports) = cluster(Send, false);
+    let name: model::Name = "secure".parse().unwrap();
+    intent.fields.networks.or_default(name.clone()).encrypted = true;
+    assert!(intent.fields.awaits_encryption(&name));
+    let patch = advance(&intent, &reports).unwrap();
+    intent.fields.apply(&patch);
+    assert!(intent.fields.cluster.encryption && !intent.fields.awaits_encryption(&name));
+    assert!(
+        EncryptionChange {
+            on: Some(false),
+            port: None
+        }
+        .check(&intent)
+        .is_err()
+    );
+}
+
+#[test]
+fn settings_are_read_as_people_type_them() {
+    for (key, value, shown) in [
+        ("encryption", " ON ", Some("encryption=on")),
+        ("encryption", "false", Some("encryption=off")),
+        ("encryption", "", None),
+        ("encryption-port", "51820", Some("encryption-port=51820")),
+        ("encryption-port", "80", None),
+        ("encryption-port", "70000", None),
+    ] {
+        let change = EncryptionChange::take(&mut [(key.to_owned(), value.to_owned())].into());
+        assert_eq!(change.ok().and_then(|change| change.show().next()).as_deref(), shown);
+    }
+}

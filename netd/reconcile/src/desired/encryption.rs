@@ -1,0 +1,89 @@
+//! Derives WireGuard's peers and the MTU of the encrypted tunnel from the view.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use cluster::{rows::Facts, view::node_row};
+use model::{Intent, NodeId, encryption::WireguardKey};
+
+/// In bytes, over either family: IPv6 40, UDP 8, header and tag 32.
+const WIREGUARD_OVERHEAD: u32 = 80;
+/// Inside WireGuard, VXLAN always runs over IPv4.
+const VXLAN_OVERHEAD: u32 = 50;
+const IPV4_MIN_MTU: u32 = 576;
+const IPV6_MIN_MTU: u32 = 1280;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Peer {
+    pub key: WireguardKey,
+    pub endpoint: Option<SocketAddr>,
+}
+
+/// The other members whose keys are in the log.
+pub(crate) fn peers(intent: &Intent, facts: &Facts, me: NodeId) -> BTreeMap<NodeId, Peer> {
+    let peer = |id: &NodeId| {
+        let key = intent.fields.nodes.get(id)?.wireguard?.public_key;
+        let endpoint =
+            node_row(facts, *id).map(|row| SocketAddr::new(row.datapath_addr, intent.fields.encryption_port()));
+        Some((*id, Peer { key, endpoint }))
+    };
+    intent.nodes.keys().filter(|id| **id != me).filter_map(peer).collect()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TunnelMtu {
+    pub of_tasks: u16,
+    /// Full packets exceed the smallest underlay.
+    pub fragmented: bool,
+}
+
+impl TunnelMtu {
+    pub(crate) fn new(intent: &Intent, own_underlay: u32) -> TunnelMtu {
+        let registered = intent.fields.nodes.values().filter_map(|fields| fields.wireguard);
+        let smallest = registered
+            .map(|r| r.underlay_mtu)
+            .fold(own_underlay, u32::min)
+            .min(u16::MAX.into());
+        let fits = smallest.saturating_sub(WIREGUARD_OVERHEAD + VXLAN_OVERHEAD);
+        // Below its minimum the kernel would take the tasks' IPv6 addresses away.
+        let has_ipv6 = intent.networks.values().any(|network| network.subnet6.is_some());
+        let least = if has_ipv6 { IPV6_MIN_MTU } else { IPV4_MIN_MTU };
+        TunnelMtu {
+            of_tasks: fits.max(least) as u16,
+            fragmented: fits < least,
+        }
+    }
+
+    pub(crate) fn of_device(self) -> u32 {
+        u32::from(self.of_tasks) + VXLAN_OVERHEAD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::encryption::Registration;
+
+    use super::*;
+
+    #[test]
+    fn tasks_fit_the_smallest_underlay_but_keep_ipv6() {
+        for (own, underlay_mtu, ipv6, of_tasks, fragmented) in [
+            (1500, 9000, true, 1370, false),
+            (9000, 1450, true, 1320, false),
+            (1500, 1400, true, 1280, true),
+            (1500, 1400, false, 1270, false),
+            (1500, 0, false, 576, true),
+            (65_536, u32::MAX, false, 65_405, false),
+        ] {
+            let mut intent = cluster::testing::example_intent();
+            if !ipv6 {
+                intent.networks.clear();
+            }
+            intent.fields.nodes.or_default(NodeId(2)).wireguard = Some(Registration {
+                public_key: WireguardKey::default(),
+                generation: 0,
+                underlay_mtu,
+            });
+            assert_eq!(TunnelMtu::new(&intent, own), TunnelMtu { of_tasks, fragmented });
+        }
+    }
+}

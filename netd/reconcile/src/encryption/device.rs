@@ -1,0 +1,164 @@
+//! Makes the WireGuard device match the view, and probes its peers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use kernel::{
+    netns::NetnsId,
+    wireguard::{EchoSocket, TunnelNamespace, WireguardError},
+};
+use model::{NodeId, encryption::Registration, error::chain, fields::NodeFields};
+use netd_identity::WireguardKeys;
+use overlay::{
+    inner_address,
+    wireguard::{WantedPeer, WantedWireguard, plan},
+};
+
+use super::probes::Probes;
+use crate::desired::encryption::Peer;
+
+/// Pause after a failure. A module that is loaded later raises no event.
+const RETRY: Duration = Duration::from_secs(2);
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct DesiredDevice {
+    pub namespace: PathBuf,
+    pub state_dir: PathBuf,
+    pub me: NodeId,
+    pub own: NodeFields,
+    pub port: u16,
+    pub mtu: u32,
+    pub underlay_mtu: u32,
+    pub peers: BTreeMap<NodeId, Peer>,
+    pub probe: bool,
+    /// The view may be older than the device, which then keeps its peers.
+    pub stale: bool,
+}
+
+impl DesiredDevice {
+    /// Whether a peer's answer under `before` still proves something.
+    fn has_same_path(&self, before: &DesiredDevice, peer: &NodeId) -> bool {
+        self.own.wireguard == before.own.wireguard
+            && self.mtu == before.mtu
+            && self.peers.get(peer) == before.peers.get(peer)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Device {
+    last: Option<DesiredDevice>,
+    /// When to compare the device even with an unchanged view.
+    due: Option<Instant>,
+    echo: Option<(NetnsId, EchoSocket)>,
+    pub probes: Probes,
+    pub registration: Option<Registration>,
+    pub handshakes: BTreeMap<NodeId, u64>,
+    pub problem: Option<String>,
+}
+
+impl Device {
+    pub(super) fn request_resync(&mut self) {
+        self.due = Some(Instant::now());
+    }
+
+    /// Reads replies and sends the probes that are due. Returns whether a pass is needed.
+    pub(super) fn poll(&mut self) -> bool {
+        if let Some(((_, echo), last)) = self.echo.as_ref().zip(self.last.as_ref()) {
+            let before = [self.probes.reached(), self.probes.silent()];
+            for to in self
+                .probes
+                .advance(&BTreeSet::from_iter(echo.replies()), Instant::now())
+            {
+                echo.send(to, last.mtu);
+            }
+            if before != [self.probes.reached(), self.probes.silent()] {
+                self.request_resync();
+            }
+        }
+        self.due.is_some_and(|due| due <= Instant::now())
+    }
+
+    /// Returns the number of writes.
+    pub(super) fn sync(&mut self, desired: DesiredDevice) -> u64 {
+        if !self.poll() && self.last.as_ref() == Some(&desired) {
+            return 0;
+        }
+        let mut writes = 0;
+        self.problem = self.try_sync(&desired, &mut writes).err();
+        self.due = self.problem.as_ref().map(|_| Instant::now() + RETRY);
+        let probe = desired.probe && self.problem.is_none();
+        let last = self.last.as_ref().filter(|_| probe);
+        self.probes
+            .retain(|id| last.is_some_and(|last| desired.has_same_path(last, id)));
+        for id in desired.peers.keys().filter(|_| probe) {
+            self.probes.add(desired.me, *id, Instant::now());
+        }
+        self.last = Some(desired);
+        self.poll();
+        writes
+    }
+
+    fn try_sync(&mut self, desired: &DesiredDevice, writes: &mut u64) -> Result<(), String> {
+        let mut namespace = TunnelNamespace::open(&desired.namespace).map_err(|e| chain(&e))?;
+        // The socket would keep an unmounted namespace alive, and so WireGuard's port.
+        self.echo.take_if(|(id, _)| *id != namespace.id());
+        let keys = WireguardKeys::follow(&desired.state_dir, &desired.own).map_err(|e| {
+            format!(
+                "cannot keep WireGuard's key in {}: {e}; try: df -h",
+                desired.state_dir.display()
+            )
+        })?;
+        self.registration = Some(keys.registration(desired.underlay_mtu));
+        let result = self.configure(&mut namespace, desired, &keys);
+        *writes = namespace.writes;
+        result.map_err(|e| chain(&e))
+    }
+
+    fn configure(
+        &mut self,
+        namespace: &mut TunnelNamespace,
+        desired: &DesiredDevice,
+        keys: &WireguardKeys,
+    ) -> Result<(), WireguardError> {
+        let device = namespace.device()?;
+        let observed = namespace.observe(&device)?;
+        if observed.peers.is_empty() {
+            // A new device has no sessions, so it greets every peer.
+            self.probes = Probes::default();
+        }
+        let handshakes = desired
+            .peers
+            .iter()
+            .filter_map(|(id, peer)| Some((*id, observed.peers.get(&peer.key)?.last_handshake)));
+        self.handshakes = handshakes.filter(|(_, at)| *at > 0).collect();
+        if !desired.stale || observed.peers.is_empty() {
+            namespace.apply(&device, &plan(&self.wanted(desired, keys), &observed), desired.port)?;
+        }
+        namespace.bring_up(&device, inner_address(desired.me), desired.mtu, desired.port)?;
+        if self.echo.is_none() {
+            self.echo = Some((namespace.id(), namespace.echo_socket()?));
+        }
+        Ok(())
+    }
+
+    fn wanted(&self, desired: &DesiredDevice, keys: &WireguardKeys) -> WantedWireguard {
+        let silent = self.probes.silent();
+        let peers = desired.peers.iter().map(|(id, peer)| {
+            let has_moved = self.last.as_ref().is_some_and(|last| last.peers.get(id) != Some(peer));
+            let wanted = WantedPeer {
+                address: inner_address(*id),
+                endpoint: peer.endpoint,
+                answers: !has_moved && !silent.contains(id),
+            };
+            (peer.key, wanted)
+        });
+        WantedWireguard {
+            private_key: keys.private_key(),
+            port: desired.port,
+            peers: peers.collect(),
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! This node's part in encryption between nodes (docs/design/encryption.md).
+//!
+//! The phase alone decides which tunnel the data path uses. A failure here loses packets, and never makes them plain.
+
+mod device;
+mod phase;
+mod probes;
+
+use std::path::PathBuf;
+
+use cluster::{
+    encryption::{EncryptionReport, unreached},
+    rows::Facts,
+    view,
+};
+use device::{DesiredDevice, Device};
+use kernel::wireguard::{self, WireguardError};
+use model::{Intent, NodeId, encryption::EncryptionPhase};
+use netd_agent::datapath::{DatapathInputs, EncryptionStatus};
+use netd_config::Config;
+use overlay::Protection;
+use phase::SavedPhase;
+
+use crate::{
+    desired::encryption::{TunnelMtu, peers},
+    outcome::PassOutcome,
+};
+
+/// Silent peers that the status names.
+const MAX_LISTED: usize = 3;
+
+pub(crate) struct Encryption {
+    namespace: PathBuf,
+    saved: SavedPhase,
+    /// `None` while encryption is off.
+    device: Option<Device>,
+}
+
+impl Encryption {
+    pub(crate) fn open(config: &Config) -> Encryption {
+        Encryption {
+            namespace: config.tunnel_namespace(),
+            saved: SavedPhase::open(&config.node.state_dir),
+            device: None,
+        }
+    }
+
+    pub(crate) fn request_resync(&mut self) {
+        if let Some(device) = &mut self.device {
+            device.request_resync();
+        }
+    }
+
+    pub(crate) fn needs_polling(&self) -> bool {
+        self.device.is_some()
+    }
+
+    /// Returns whether a pass is needed.
+    pub(crate) fn poll(&mut self) -> bool {
+        self.device.as_mut().is_some_and(Device::poll)
+    }
+
+    /// Call after the data path has deleted its encrypted devices. Returns the number of writes.
+    pub(crate) fn remove(&mut self) -> Result<u64, WireguardError> {
+        self.device = None;
+        wireguard::remove(&self.namespace)
+    }
+
+    /// Runs before the data path's pass, and returns what that must build.
+    pub(crate) fn pass(
+        &mut self,
+        inputs: &DatapathInputs,
+        intent: &Intent,
+        facts: &Facts,
+        underlay_mtu: u32,
+        outcome: &mut PassOutcome,
+    ) -> Protection {
+        outcome.problems.extend(self.saved.save(intent).err());
+        let newer = self.saved.newer_than(intent);
+        let phase = newer.unwrap_or(intent.fields.cluster.encryption_phase);
+        if phase == EncryptionPhase::Off {
+            return Protection::default();
+        }
+        let me = inputs.me;
+        let port = intent.fields.encryption_port();
+        let mtu = TunnelMtu::new(intent, underlay_mtu);
+        let probe = phase.receives_encrypted();
+        let device = self.device.get_or_insert_default();
+        outcome.writes += device.sync(DesiredDevice {
+            namespace: self.namespace.clone(),
+            state_dir: inputs.config.node.state_dir.clone(),
+            me,
+            own: intent.fields.node(me),
+            port,
+            mtu: mtu.of_device(),
+            underlay_mtu,
+            peers: peers(intent, facts, me),
+            probe,
+            stale: inputs.only_add || newer.is_some(),
+        });
+        let problems = problems(device, intent, facts, me);
+        // While tasks use the plain tunnel, a node without WireGuard still applies every other change.
+        if device.problem.is_some() && phase.sends_encrypted() {
+            outcome.problems.extend_from_slice(&problems);
+        } else {
+            outcome.warnings.extend_from_slice(&problems);
+        }
+        let reached = device.probes.reached();
+        let report = EncryptionReport {
+            phase,
+            port,
+            registration: device.registration,
+            device_problem: device.problem.clone(),
+            pass_problem: None,
+            unreached: intent
+                .nodes
+                .keys()
+                .copied()
+                .find(|id| probe && *id != me && !reached.contains(id)),
+        };
+        outcome.encryption = Some(EncryptionStatus {
+            report,
+            fragmented: probe && mtu.fragmented,
+            reached,
+            handshakes: device.handshakes.clone(),
+            problems,
+        });
+        Protection {
+            phase,
+            namespace: self.namespace.clone(),
+            mtu: probe.then_some(mtu.of_tasks),
+            device: None,
+        }
+    }
+}
+
+/// The device's failure, or the living peers that do not answer.
+fn problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
+    let name = |id: NodeId| intent.nodes.get(&id).map_or("this node", |node| node.hostname.as_str());
+    let silent = device
+        .probes
+        .silent()
+        .into_iter()
+        .filter(|id| view::forwards(facts, *id));
+    let silent = silent.map(|id| unreached(name(me), name(id), intent.fields.encryption_port()));
+    device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect()
+}

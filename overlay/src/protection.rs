@@ -1,0 +1,86 @@
+//! What protects the tunnel: netd's WireGuard, or a device of the user's (docs/design/encryption.md).
+
+use std::{net::Ipv4Addr, path::PathBuf};
+
+use model::{Mac, NodeId, Vni, encryption::EncryptionPhase};
+
+use crate::names;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Protection {
+    pub phase: EncryptionPhase,
+    /// The namespace whose only way out is WireGuard.
+    pub namespace: PathBuf,
+    /// Largest packet of a task in bytes, while the encrypted tunnel exists.
+    pub mtu: Option<u16>,
+    /// The only device of the host by which plain tunnel packets may leave and arrive.
+    pub device: Option<String>,
+}
+
+/// One of the two sets of VXLAN devices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TunnelKind {
+    /// Their sockets are the host's.
+    Plain,
+    /// Their sockets are in [`Protection::namespace`].
+    Encrypted,
+}
+
+impl Protection {
+    /// The kinds of devices that exist.
+    pub fn receiving(&self) -> &'static [TunnelKind] {
+        match self.phase {
+            EncryptionPhase::Off | EncryptionPhase::Prepare => &[TunnelKind::Plain],
+            EncryptionPhase::Receive | EncryptionPhase::Send => &[TunnelKind::Plain, TunnelKind::Encrypted],
+            EncryptionPhase::On => &[TunnelKind::Encrypted],
+        }
+    }
+
+    pub fn sending(&self) -> TunnelKind {
+        TunnelKind::sending_in(self.phase)
+    }
+}
+
+impl TunnelKind {
+    pub fn sending_in(phase: EncryptionPhase) -> TunnelKind {
+        if phase.sends_encrypted() {
+            TunnelKind::Encrypted
+        } else {
+            TunnelKind::Plain
+        }
+    }
+
+    /// The device of the eBPF data path.
+    pub fn node_device(self) -> &'static str {
+        match self {
+            TunnelKind::Plain => names::VXLAN,
+            TunnelKind::Encrypted => names::ENCRYPTED_VXLAN,
+        }
+    }
+
+    /// A network's device on the IPVS data path.
+    pub fn network_device(self, vni: Vni) -> String {
+        match self {
+            TunnelKind::Plain => names::tunnel(vni),
+            TunnelKind::Encrypted => names::encrypted_tunnel(vni),
+        }
+    }
+
+    /// The kind of a VXLAN device of either data path.
+    pub fn of_device(name: &str) -> Option<TunnelKind> {
+        let vni = names::network_of_tunnel(name);
+        let fits =
+            |kind: &TunnelKind| kind.node_device() == name || vni.is_some_and(|vni| kind.network_device(vni) == name);
+        [TunnelKind::Plain, TunnelKind::Encrypted].into_iter().find(fits)
+    }
+}
+
+/// A node's address inside WireGuard. No host sees it, so it collides with nothing.
+pub fn inner_address(node: NodeId) -> Ipv4Addr {
+    ebpf_abi::underlay::inner_address(node.0 as u32).into()
+}
+
+/// The same by a node's MAC, which ends with its id.
+pub(crate) fn inner_address_of(Mac([_, _, id @ ..]): Mac) -> Ipv4Addr {
+    inner_address(NodeId(u32::from_be_bytes(id).into()))
+}

@@ -1,0 +1,112 @@
+//! The configuration of the WireGuard device, and the steps that change it.
+//!
+//! A step touches one peer, so that the sessions with the others last.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+};
+
+use ipnet::IpNet;
+use model::encryption::WireguardKey;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct WantedWireguard {
+    /// All zeros: none.
+    pub private_key: WireguardKey,
+    pub port: u16,
+    pub peers: BTreeMap<WireguardKey, WantedPeer>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WantedPeer {
+    /// The only source that it may use.
+    pub address: Ipv4Addr,
+    /// `None`: WireGuard learns it from the peer's packets.
+    pub endpoint: Option<SocketAddr>,
+    /// The peer answers, so an endpoint that WireGuard has learned stays.
+    pub answers: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ObservedWireguard {
+    pub private_key: WireguardKey,
+    pub port: u16,
+    pub peers: BTreeMap<WireguardKey, ObservedPeer>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ObservedPeer {
+    pub allowed: Vec<IpNet>,
+    pub endpoint: Option<SocketAddr>,
+    /// In seconds since 1970; 0: never.
+    pub last_handshake: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WireguardStep {
+    RemovePeer(WireguardKey),
+    SetPrivateKey(WireguardKey),
+    SetPort(u16),
+    /// Creates the peer if needed, and makes this its only allowed address.
+    SetAddress(WireguardKey, Ipv4Addr),
+    SetEndpoint(WireguardKey, SocketAddr),
+}
+
+/// Revocations come first, so that no other failure delays them.
+pub fn plan(wanted: &WantedWireguard, observed: &ObservedWireguard) -> Vec<WireguardStep> {
+    let revoked = observed.peers.keys().filter(|key| !wanted.peers.contains_key(key));
+    let mut steps: Vec<_> = revoked.copied().map(WireguardStep::RemovePeer).collect();
+    if observed.private_key != wanted.private_key {
+        steps.push(WireguardStep::SetPrivateKey(wanted.private_key));
+    }
+    if observed.port != wanted.port {
+        steps.push(WireguardStep::SetPort(wanted.port));
+    }
+    for (key, peer) in &wanted.peers {
+        let seen = observed.peers.get(key);
+        if seen.is_none_or(|seen| seen.allowed != [IpNet::V4(peer.address.into())]) {
+            steps.push(WireguardStep::SetAddress(*key, peer.address));
+        }
+        let current = seen.and_then(|seen| seen.endpoint);
+        if current.is_none() || (current != peer.endpoint && !peer.answers) {
+            steps.extend(peer.endpoint.map(|endpoint| WireguardStep::SetEndpoint(*key, endpoint)));
+        }
+    }
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{WireguardStep::*, *};
+
+    #[test]
+    fn only_what_differs_is_written() {
+        let key = WireguardKey([1; 32]);
+        let address = Ipv4Addr::new(10, 0, 0, 2);
+        let endpoint = "198.18.0.2:7947".parse().unwrap();
+        for (allowed, current, answers, steps) in [
+            ("10.0.0.2/32", "198.18.0.2:7947", false, vec![]),
+            ("10.0.0.0/8", "198.18.0.2:7947", true, vec![SetAddress(key, address)]),
+            ("10.0.0.2/32", "198.18.0.9:1", true, vec![]),
+            ("10.0.0.2/32", "198.18.0.9:1", false, vec![SetEndpoint(key, endpoint)]),
+            ("10.0.0.2/32", "none", true, vec![SetEndpoint(key, endpoint)]),
+        ] {
+            let mut observed = ObservedWireguard::default();
+            let seen = observed.peers.entry(key).or_default();
+            seen.allowed.push(allowed.parse().unwrap());
+            seen.endpoint = current.parse().ok();
+            let mut wanted = WantedWireguard::default();
+            assert_eq!(plan(&wanted, &observed), [RemovePeer(key)]);
+            wanted.peers.insert(
+                key,
+                WantedPeer {
+                    address,
+                    endpoint: Some(endpoint),
+                    answers,
+                },
+            );
+            assert_eq!(plan(&wanted, &observed), steps, "{allowed} at {current}");
+        }
+    }
+}
