@@ -5,6 +5,7 @@
 pub mod containers;
 mod dns;
 pub mod docker_api;
+pub mod encryption;
 pub mod exec;
 mod flows;
 pub mod load;

@@ -21,9 +21,14 @@ fn containers_join_overlays_through_hidden_twins() {
         form_cluster(lab)?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         let id = say(n1, "network create -d overlay --attachable --ipv6 Front")?;
+        lab.nodes().iter().try_for_each(tests::encryption::provide_wireguard)?;
         say(n1, "network create -d overlay --opt encrypted closed")?;
-        ensure!(n1.netctl("status")?.stdout.contains("closed has the option encrypted"));
         let task = a_task(n1, &id).context("a task")?;
+        let status = n1.netctl("status")?.stdout;
+        ensure!(
+            status.contains("encryption     on") && !status.contains("does not encrypt"),
+            "{status}"
+        );
         a_plain_container(lab, n2, &id, &task).context("a container on a worker")?;
         connects_and_events(n2, &id).context("connect and disconnect")?;
         compose(lab, n1).context("compose")?;

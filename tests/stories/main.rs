@@ -37,6 +37,7 @@ mod docker_socket;
 mod docker_stacks;
 mod docker_tools;
 mod docker_under_load;
+mod encryption;
 mod exec;
 mod external_signer;
 mod global_services;

@@ -1,4 +1,4 @@
-//! The table of walks: every kind of client, family and protocol over both underlays.
+//! The table of walks: every kind of client, family and protocol over both underlays, plain and encrypted.
 
 use std::{
     io::Write as _,
@@ -9,8 +9,9 @@ use std::{
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
 use tests::{
-    address_kept, all_answered, by_ipvs, create_app_network, form_cluster_over, in_lab_with, list_nodes, vip_of,
-    without_addresses,
+    address_kept, all_answered, by_ipvs, create_app_network,
+    encryption::{MARKER, Wire, provide_wireguard, set_encryption},
+    form_cluster_over, in_lab_with, list_nodes, vip_of, without_addresses,
 };
 
 /// Each protocol with its flag of `lab-tool tally`.
@@ -51,11 +52,25 @@ fn table(lab: &Lab, ipv6: bool) -> anyhow::Result<()> {
     form_cluster_over(lab, ipv6)?;
     let sctp = has_sctp(lab.client()?)?;
     serve(lab, sctp)?;
+    let underlay = if ipv6 { "IPv6" } else { "IPv4" };
+    let wire = Wire::record(lab)?;
+    walk_all(lab, underlay, sctp)?;
+    let plain = wire.markers()?;
+    lab.nodes().iter().try_for_each(provide_wireguard)?;
+    set_encryption(lab.host("n1")?, "on")?;
+    let wire = Wire::record(lab)?;
+    walk_all(lab, &format!("WireGuard over {underlay}"), sctp)?;
+    let encrypted = wire.markers()?;
+    println!("markers on the wire: {plain} without encryption, {encrypted} with it");
+    ensure!(plain > 0 && encrypted == 0);
+    Ok(())
+}
+
+fn walk_all(lab: &Lab, underlay: &str, sctp: bool) -> anyhow::Result<()> {
     let nodes = list_nodes(lab.host("n1")?)?;
     let mut datapaths = Vec::from_iter(nodes.iter().filter_map(|node| Some(node.datapath?.title())));
     datapaths.dedup();
     let datapath = datapaths.join(" to ");
-    let underlay = if ipv6 { "IPv6" } else { "IPv4" };
     let mut table =
         "| data path | underlay | from | family | TCP | UDP | SCTP |\n|---|---|---|---|---|---|---|".to_owned();
     let mut failures = Vec::new();
@@ -98,7 +113,11 @@ fn serve(lab: &Lab, sctp: bool) -> anyhow::Result<()> {
     n1.attach("task-n1", "app", None)?;
     n2.attach("task-n2", "app", None)?;
     n2.attach("web", "app", Some("web"))?;
-    let argv = Vec::from_iter(["lab-tool", "serve"].into_iter().chain(sctp.then_some("--sctp")));
+    let argv = Vec::from_iter(
+        ["lab-tool", "serve", "--task", MARKER]
+            .into_iter()
+            .chain(sctp.then_some("--sctp")),
+    );
     n2.serve_in_netns("web", "serve", &argv)?;
     for (protocol, flag) in PROTOCOLS.into_iter().filter(|(name, _)| sctp || *name != "sctp") {
         eventually("the port to be published", limit, || {

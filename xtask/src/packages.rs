@@ -161,6 +161,12 @@ pub const MMDEBSTRAP: Package = Package {
     purpose: "roots of Debian for hosts and images",
 };
 
+const WIREGUARD_GO: Package = Package {
+    name: "wireguard-go",
+    program: "wireguard-go",
+    purpose: "encryption on kernels without WireGuard",
+};
+
 const TCPDUMP: Package = Package {
     name: "tcpdump",
     program: "tcpdump",
@@ -240,8 +246,23 @@ pub const DEMO: &[Package] = &[IPROUTE2, UTIL_LINUX, CURL, DIG, PING];
 pub const REGISTRIES: &[Package] = &[ETCD_SERVER, ETCD_CLIENT, ZOOKEEPER, JAVA];
 /// Packages for the tests.
 pub const STORIES: &[Package] = &[
-    IPROUTE2, UTIL_LINUX, CURL, DIG, PING, STRACE, NFTABLES, OPENSSL, PYTHON, JSONSCHEMA, JQ, ETHTOOL, TCPDUMP,
-    WIREGUARD, IPTABLES, BPFTOOL,
+    IPROUTE2,
+    UTIL_LINUX,
+    CURL,
+    DIG,
+    PING,
+    STRACE,
+    NFTABLES,
+    OPENSSL,
+    PYTHON,
+    JSONSCHEMA,
+    JQ,
+    ETHTOOL,
+    TCPDUMP,
+    WIREGUARD,
+    WIREGUARD_GO,
+    IPTABLES,
+    BPFTOOL,
 ];
 /// Extra packages for the stock kernel lanes.
 pub const KERNEL61: &[Package] = &[BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX];

@@ -159,7 +159,7 @@ def read_everything():
     for path in """status version convergence?revision=1 cluster cluster/members cluster/quorum cluster/custody
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
-            flows flows/local?service=web metrics
+            flows flows/local?service=web metrics encryption cluster/encryption
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():
         call(f"GET /v1/{path}")
@@ -173,6 +173,7 @@ def administer(token):
     call("DELETE /v1/addresses/198.18.0.80")
     call("GET /v1/doctor")
     call("POST /v1/doctor/fix")
+    call("POST /v1/nodes/n2/rekey")
     call("POST /v1/cluster/renew", token, SECOND)
     secret = base64.b64encode(b"a long enough passphrase").decode()
     backup = call("POST /v1/cluster/backup", {"secret": secret})

@@ -34,7 +34,14 @@ pub(super) const OPERATIONS: LongLane = LongLane {
 };
 
 pub(super) const PACKETS: LongLane = LongLane {
-    stories: &["cluster_address", "kernel_names", "map_sizes", "real_packets", "walks"],
+    stories: &[
+        "cluster_address",
+        "encryption",
+        "kernel_names",
+        "map_sizes",
+        "real_packets",
+        "walks",
+    ],
     with_release: &[],
     kernel_tests: Some("floods"),
     packages: &[],

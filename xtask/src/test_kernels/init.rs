@@ -30,6 +30,7 @@ const MODULES: &[&str] = &[
     "ipv6",
     "veth",
     "bridge",
+    "tun",
     "vxlan",
     "ip_vs",
     "ip_vs_rr",

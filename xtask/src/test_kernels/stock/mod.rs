@@ -53,13 +53,14 @@ pub(super) const KERNEL510: Stock = Stock {
     ],
 };
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
-const KERNEL: [(&str, &str, &str); 4] = [
+const KERNEL: [(&str, &str, &str); 5] = [
     ("bpf", "bpf::", ""),
     // Some are ignored by default, because most machines have no IPVS. They run serially, because changes in another
     // namespace disturb an IPVS dump.
     ("ipvs", "ipvs::", " --include-ignored --test-threads=1"),
     ("firewall", "firewall::", " --include-ignored"),
     ("overlay", "fabric::tests::routed::", " --include-ignored"),
+    ("wireguard", "wireguard::", " --include-ignored"),
 ];
 /// The default stories, run on each data path.
 const SMOKE: [&str; 3] = ["mesh", "dns", "walks"];

@@ -1,0 +1,8 @@
+//! Encryption between nodes. The story `walks` has every kind of traffic under it.
+
+mod faults;
+mod networks;
+mod own_tunnel;
+mod scene;
+mod senders;
+mod switch;

@@ -1,0 +1,102 @@
+//! Encryption goes on and off under load, while each phase loses its leader.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, Lab, eventually, until};
+use model::{api::EncryptionProgress, encryption::EncryptionPhase};
+use tests::{
+    all_answered, create_app_network,
+    encryption::{SWITCHED, provide_wireguard, set_encryption},
+    in_lab,
+    load::{Datagrams, Load},
+    managers::{all_reached, form, fresh, leader},
+};
+
+/// A phase may end before its leader is killed. Another round then catches it.
+const ROUNDS: usize = 5;
+
+#[test]
+#[ignore = "lane packets"]
+fn no_request_is_lost_when_each_phase_loses_its_leader() {
+    in_lab("switched", 3, |lab| {
+        form(lab, 3)?;
+        lab.nodes().iter().try_for_each(provide_wireguard)?;
+        let n1 = lab.host("n1")?;
+        let n2 = lab.host("n2")?;
+        let client = lab.client()?;
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app")?.ok()?;
+        n2.attach("web", "app", Some("web"))?;
+        n2.serve_in_netns("web", "serve", &["lab-tool", "serve"])?;
+        for (protocol, flag) in [("tcp", ""), ("udp", "--udp")] {
+            eventually("the port to answer", SWITCHED, || {
+                n1.netctl(&format!("service publish web 80/{protocol}"))?;
+                all_answered(client, None, &format!("--to {} -n 1 {flag}", n1.at(80))).map(|_| true)
+            })?;
+        }
+        let datagrams = Datagrams::start(client, "datagrams", &n1.at(80), 200, 60)?;
+        let connections = Load::start_long(client, "connections", &n1.at(80), 60)?;
+        let steps = |on| {
+            EncryptionPhase::ALL
+                .into_iter()
+                .filter_map(move |phase| Some((on, phase.step(on)?)))
+        };
+        let mut left: BTreeSet<_> = steps(true).chain(steps(false)).collect();
+        for _ in 0..ROUNDS {
+            if !left.is_empty() {
+                switch(lab, true, &mut left)?;
+                switch(lab, false, &mut left)?;
+            }
+        }
+        datagrams.unharmed("the switches")?;
+        connections.unharmed("the switches")?;
+        ensure!(left.is_empty(), "no leader died in {left:?}");
+        Ok(())
+    });
+}
+
+fn phase(host: &Host) -> Result<EncryptionPhase> {
+    Ok(serde_json::from_str::<EncryptionProgress>(&fresh(host, "/v1/cluster/encryption")?)?.phase)
+}
+
+/// Kills the leader in the phases of `left`, and removes them there.
+fn switch(lab: &Lab, on: bool, left: &mut BTreeSet<(bool, EncryptionPhase)>) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let value = if on { "on" } else { "off" };
+    let mut leads = leader(lab, n1)?;
+    leads
+        .netctl(&format!("cluster update encryption={value} --detach"))?
+        .ok()?;
+    let mut since = Instant::now();
+    loop {
+        match phase(leads) {
+            Ok(seen) if left.contains(&(on, seen)) => {}
+            Ok(seen) if seen.step(on).is_none() => break,
+            other => {
+                ensure!(since.elapsed() < SWITCHED, "the switch stays at {other:?}");
+                std::thread::sleep(Duration::from_millis(5));
+                continue;
+            }
+        }
+        let dead = leads;
+        dead.kill_netd()?;
+        let other = lab
+            .nodes()
+            .iter()
+            .find(|node| node.name() != dead.name())
+            .context("one node")?;
+        // The switch waits for the dead node, so this is the phase in which it died.
+        let (died_in, _) = until("a new leader", SWITCHED, || phase(other).map(Some))?;
+        println!("switching {value}: {} died in the phase {died_in}", dead.name());
+        left.remove(&(on, died_in));
+        leads = leader(lab, other)?;
+        dead.begin_netd()?;
+        since = Instant::now();
+    }
+    all_reached(n1, 3)?;
+    set_encryption(n1, value)
+}
