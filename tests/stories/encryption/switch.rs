@@ -13,11 +13,11 @@ use tests::{
     encryption::{SWITCHED, provide_wireguard, set_encryption},
     in_lab,
     load::{Datagrams, Load},
-    managers::{all_reached, form, fresh, leader},
+    managers::{all_reached, form, fresh, http_within, leader},
 };
 
 /// A phase may end before its leader is killed. Another round then catches it.
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 8;
 
 #[test]
 #[ignore = "lane packets"]
@@ -68,9 +68,11 @@ fn switch(lab: &Lab, on: bool, left: &mut BTreeSet<(bool, EncryptionPhase)>) -> 
     let n1 = lab.host("n1")?;
     let value = if on { "on" } else { "off" };
     let mut leads = leader(lab, n1)?;
-    leads
-        .netctl(&format!("cluster update encryption={value} --detach"))?
-        .ok()?;
+    // A phase may last some milliseconds: less than netctl takes to end, or the lab to find a process.
+    let mut pid = leads.netd_pid()?;
+    let update = serde_json::json!({"set": {"encryption": value}}).to_string();
+    let answer = http_within(SWITCHED, &leads.socket(), "POST", "/v1/cluster/update", None, &update)?;
+    ensure!(answer.0 == 200, "{answer:?}");
     let mut since = Instant::now();
     loop {
         match phase(leads) {
@@ -83,6 +85,7 @@ fn switch(lab: &Lab, on: bool, left: &mut BTreeSet<(bool, EncryptionPhase)>) -> 
             }
         }
         let dead = leads;
+        dead.kill_process(pid)?;
         dead.kill_netd()?;
         let other = lab
             .nodes()
@@ -94,6 +97,7 @@ fn switch(lab: &Lab, on: bool, left: &mut BTreeSet<(bool, EncryptionPhase)>) -> 
         println!("switching {value}: {} died in the phase {died_in}", dead.name());
         left.remove(&(on, died_in));
         leads = leader(lab, other)?;
+        pid = leads.netd_pid()?;
         dead.begin_netd()?;
         since = Instant::now();
     }
