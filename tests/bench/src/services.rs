@@ -91,7 +91,7 @@ fn round(lab: &Lab) -> anyhow::Result<Round> {
     eventually("the first answer", LIMIT, || Ok(tally(client, None, &one)?.ok() == 1))?;
     took("create_first_s", start);
     running(n1, 3)?;
-    let publishing = (publish(n1, "10000-29999/udp")?, publish(n1, "10000/udp")?);
+    let publishing = (publish(n1, "10000-29999/udp")?, publish(n1, "10000:80/udp")?);
 
     let start = Instant::now();
     n1.netctl("service scale web=33 --detach")?.ok()?;
