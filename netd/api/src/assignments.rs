@@ -134,7 +134,7 @@ impl RunnerWatch {
             if awaits_upgrade || matches!(withheld, Some(Withheld::Behind(_))) {
                 self.facts = Some(facts.clone());
             }
-            self.awaits_detach |= withheld == Some(Withheld::LostAddress);
+            self.awaits_detach |= withheld == Some(Withheld::WrongAddress);
             match withheld {
                 None => {}
                 Some(Withheld::Ended) if spec.job.is_none() => {

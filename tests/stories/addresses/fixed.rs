@@ -20,7 +20,10 @@ fn an_address_follows_its_slot_and_has_one_holder() {
         let near = n3.attach("near", "app", None)?.netns;
         let client = n1.attach("client", "app", None)?.netns;
         set_availability(n1, &["pause", "active", "pause"])?;
-        serve(n1, "db", "--vip 10.77.0.53 --ip 10.77.0.20")?;
+        serve(n1, "db", "--vip 10.77.0.53 --ip 10.77.0.21")?;
+        answers(n1, &client, &["10.77.0.21"], "n2/db.1")?;
+        n1.netctl("service update db --ip 10.77.0.20 --update-monitor 1s")?
+            .ok()?;
         serve(n1, "cache", "--ip keep")?;
         let kept = addressed(n1, "cache", 1)?.remove(0);
         let both_on = |node: &str| {

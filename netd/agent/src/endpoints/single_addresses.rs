@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::addresses::{self, AddressRequest, AddressSpace, InUse, SlotRule, Want};
-use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK};
+use model::{ApiError, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner};
 
 use super::{Endpoint, Endpoints, LocalEndpoints, now_s};
 use crate::{dispatcher_client::DispatcherClient, local_view::LocalView};
@@ -55,6 +55,26 @@ impl Endpoint {
     /// Whether the log took its address away while this node counted as dead.
     pub fn has_lost_address(&self, intent: &Intent, me: NodeId) -> bool {
         addresses::is_lost(intent, me, self.vni, self.offset, self.chosen_at)
+    }
+
+    /// Whether its slot must have another address by now. A runner cannot see that in its assignment.
+    pub(crate) fn lacks_fixed_address(&self, intent: &Intent, me: NodeId) -> bool {
+        let rule = || {
+            SlotRule::on(
+                intent,
+                &AddressSpace::of(intent, self.vni)?,
+                me,
+                self.service.as_ref()?,
+                self.slot?,
+            )
+        };
+        match rule().filter(|_| intent.revision >= self.chosen_at) {
+            None | Some(SlotRule::Dynamic) => false,
+            Some(SlotRule::Keep) => !intent
+                .grant(self.vni, self.offset)
+                .is_some_and(|grant| matches!(grant.owner, Owner::Fixed(..))),
+            Some(SlotRule::Listed(listed)) => !listed.contains(&self.offset),
+        }
     }
 
     pub(crate) fn address_problem(&self, intent: &Intent, me: NodeId) -> Option<String> {

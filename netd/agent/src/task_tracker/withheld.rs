@@ -22,8 +22,8 @@ pub enum Withheld {
     Leaving,
     /// The record of its end may be lost.
     Doubted,
-    /// Its task has lost an address, and must end before the next one gets another.
-    LostAddress,
+    /// Its task has lost an address, or its slot has another fixed one. It must end before the next task gets that.
+    WrongAddress,
     /// It waits for this task to end.
     Behind(Predecessor),
     /// One of its networks requires encryption, which is not on yet.
@@ -59,8 +59,8 @@ impl TaskTracker {
         if moves.must_stop(&name, me, slot) {
             return Some(Withheld::Leaving);
         }
-        if self.has_lost_address(intent, id, service) {
-            return Some(Withheld::LostAddress);
+        if self.has_wrong_address(intent, id, service) {
+            return Some(Withheld::WrongAddress);
         }
         let leaving = moves.is_leaving(&name, me, slot);
         // The endpoint of a task that is still stopping, or that a reboot has ended, does not count.
@@ -86,15 +86,17 @@ impl TaskTracker {
         moves.predecessor(&name, me, slot).map(Withheld::Behind)
     }
 
-    fn has_lost_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
+    fn has_wrong_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
         if intent.fields.ledgers.is_empty() {
             return false;
         }
+        let me = self.view.me();
+        let is_fixed = service.spec.fields.has_fixed_ips();
         let table = self.endpoints.table();
         let further = service.networks().filter_map(|network| table.get(&id.on(network)));
         further
             .chain(table.get(id))
-            .any(|e| e.has_lost_address(intent, self.view.me()))
+            .any(|e| e.has_lost_address(intent, me) || (is_fixed && e.lacks_fixed_address(intent, me)))
     }
 
     pub(crate) fn encryption_message(&self) -> String {
@@ -119,7 +121,7 @@ impl TaskTracker {
             return false;
         }
         let (state, message) = match self.withheld(intent, moves, id, false) {
-            None | Some(Withheld::Ended | Withheld::LostAddress) => return false,
+            None | Some(Withheld::Ended | Withheld::WrongAddress) => return false,
             Some(Withheld::Leaving) => {
                 if status.state == TaskState::Accepted {
                     let last = self.statuses.borrow().last_end(id).cloned();
