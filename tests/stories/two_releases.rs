@@ -239,6 +239,39 @@ fn old_programs_meet_a_new_cluster() {
     });
 }
 
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
+    const NEWER: [&str; 9] = [
+        "network create small --subnet 10.81.0.0/29",
+        "network create ranged --subnet 10.82.0.0/24 --ip-range 10.82.0.128/25",
+        "network update wide --subnet-add 10.83.0.0/24",
+        "service create vip --network wide --vip 10.80.0.53",
+        "service create kept --network wide --ip keep --detach -- sleep 600",
+        "service create near --network wide --prefer node",
+        "service create rtp --network wide --publish 10000-30000/udp",
+        "address add 198.18.0.80",
+        "cluster update encryption=on --detach",
+    ];
+    in_lab("old-gate", 3, |lab| {
+        form(lab, &["n3"], 2)?;
+        let n1 = lab.host("n1")?;
+        let n3 = lab.host("n3")?;
+        n1.netctl("network create wide --subnet 10.80.0.0/24")?.ok()?;
+        for line in NEWER {
+            let refused = n1.netctl(line)?;
+            ensure!(refused.stderr.contains("upgrade netd on n3"), "{refused:?}");
+        }
+        n3.stop_netd()?;
+        n3.use_programs(None)?;
+        start_netd(n3, false)?;
+        for line in NEWER {
+            eventually(line, SETTLED, || Ok(n1.netctl(line)?.ok()?.success()))?;
+        }
+        Ok(())
+    });
+}
+
 fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
     manager
         .netctl("service create old --network app --constraint node.hostname==n3 -- sleep 999")?
