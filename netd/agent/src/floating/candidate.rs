@@ -33,6 +33,8 @@ pub(super) struct Round<'a> {
 pub(super) struct Candidate {
     address: IpAddr,
     pub(super) device: u32,
+    /// The last tick has added the address.
+    pub(super) has_taken: bool,
     socket: NeighbourSocket,
     election: Election,
     /// The neighbour that was heard last.
@@ -48,6 +50,7 @@ impl Candidate {
             device,
             socket: NeighbourSocket::open(device, address)?,
             election: Election::default(),
+            has_taken: false,
             witness: None,
             refusal: None,
         })
@@ -69,7 +72,9 @@ impl Candidate {
             fault: self.fault(round),
         };
         let heard = self.receive(round.host);
-        for action in self.election.tick(round.now, &local, &round.peers, &heard) {
+        let actions = self.election.tick(round.now, &local, &round.peers, &heard);
+        self.has_taken = actions.contains(&ElectionAction::Take);
+        for action in actions {
             self.perform(rtnl, round, action)?;
         }
         Ok(self.election.row(&local))

@@ -17,6 +17,9 @@ use super::{
 };
 use crate::{gossip::Gossip, local_view::LocalView};
 
+/// An address that is tentative for so many ticks will stay so.
+const MAX_TENTATIVE_TICKS: u32 = 50;
+
 pub(super) struct Keeper {
     rtnl: Rtnl,
     events: Events,
@@ -28,6 +31,7 @@ pub(super) struct Keeper {
     /// The addresses that have a row, also from before a restart.
     published: BTreeSet<IpAddr>,
     started: Instant,
+    tentative_ticks: u32,
 }
 
 impl Keeper {
@@ -47,6 +51,7 @@ impl Keeper {
             revision: 0,
             published: published.collect(),
             started: Instant::now(),
+            tentative_ticks: 0,
         })
     }
 
@@ -92,7 +97,8 @@ impl Keeper {
     }
 
     fn observe(&mut self, intent: &Intent) -> Result<(), RtnlError> {
-        if self.events.discard_queued()? {
+        // The kernel reports a new IPv6 address only once it is no longer tentative, which takes seconds on a busy host.
+        if self.events.discard_queued()? || self.candidates.values().any(|candidate| candidate.has_taken) {
             self.host = HostLinks::read(&mut self.rtnl)?;
         }
         if self.revision != intent.revision {
@@ -117,9 +123,13 @@ impl Keeper {
         self.candidates
             .retain(|address, candidate| belongs(*address, candidate.device));
         // Another machine's probe at the very moment of the takeover leaves an IPv6 address tentative for good.
-        let unwanted = |a: &Address| a.tentative || !belongs(a.net.addr(), a.index);
+        let any_tentative = self.host.floating.iter().any(|a| a.tentative);
+        self.tentative_ticks = if any_tentative { self.tentative_ticks + 1 } else { 0 };
+        let is_stuck = self.tentative_ticks > MAX_TENTATIVE_TICKS;
+        let unwanted = |a: &Address| (a.tentative && is_stuck) || !belongs(a.net.addr(), a.index);
         if self.host.floating.iter().any(unwanted) {
             self.rtnl.remove_floating_addresses(unwanted)?;
+            self.host.floating = self.rtnl.floating_addresses()?;
         }
         Ok(())
     }

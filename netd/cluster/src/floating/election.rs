@@ -231,6 +231,8 @@ impl Election {
         for packet in heard {
             match *packet {
                 Heard::Holder(_) if tenure.leaving_since.is_some() => return Err("a successor has it".to_owned()),
+                // The predecessor serves until this node's data path is ready.
+                Heard::Holder(mac) if peers.leaving.contains(&mac) => {}
                 Heard::Holder(mac) => {
                     let first = tenure.rival.map_or(now, |(first, _)| first);
                     tenure.rival = Some((first, now));

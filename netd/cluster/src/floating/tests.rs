@@ -16,6 +16,8 @@ struct Host {
     election: Election,
     inbox: Vec<Heard>,
     holds: bool,
+    /// When its data path is ready.
+    serves_from: Duration,
     no_daemon: bool,
     no_gossip: bool,
     no_link: bool,
@@ -85,7 +87,7 @@ impl Link {
             mac: mac(me),
             own: ADDRESS,
             holds,
-            serves: holds,
+            serves: holds && self.now >= self.hosts[me].serves_from,
             hands_over: false,
             fault: None,
         };
@@ -160,6 +162,7 @@ fn each_event_leads_to_these_holders() {
         ("without its netd", |l| { l.hosts[2].holds = true; l.hosts[2].no_daemon = true }, "02 2"),
         ("a drain", |l| l.set(&[0], Availability::Drain), "0 01 1"),
         ("of all nodes", |l| l.set(&[0, 1, 2], Availability::Drain), "0"),
+        ("to a slow node", |l| { l.set(&[0], Availability::Drain); l.hosts[1].serves_from = l.now + 45 * TICK }, "0 01 1"),
         ("a pause", |l| l.set(&[0], Availability::Pause), "0"),
         ("a paused standby", |l| { l.set(&[1], Availability::Pause); l.kill(&[0]) }, "- 2"),
         ("a new constraint", |l| l.spec.constraints.push("node.hostname==h3".into()), "0 02 2"),
