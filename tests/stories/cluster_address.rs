@@ -226,7 +226,8 @@ fn a_node_that_is_cut_off_lets_go_and_a_survivor_does_not() {
         n1.heal()?;
         healed(n2)?;
 
-        // The carrier stays.
+        // The carrier stays. The switch is the router too, and must not answer on a port outside its bridge.
+        lab.switch().sh("sysctl net.ipv4.conf.n2.arp_ignore=1")?.ok()?;
         fails_over(lab, "switch", || {
             lab.switch().sh("ip link set n2 nomaster")?.ok()?;
             lets_go(n2)?;
