@@ -210,6 +210,14 @@ fn host_side(
         set(space, "ipv6", &name, "accept_ra", Sysctl::is("0"));
     }
     lead_to(space, node, id, ep, mtu);
+    // A UDP server of the host answers from this route's source, which must be the gateway that the task has asked.
+    let to_task = ep.v4.filter(|_| ep.via_host).map(|a| RouteKey {
+        table: MAIN,
+        to: IpAddr::V4(a).into(),
+    });
+    if let Some(route) = to_task.and_then(|key| space.routes.get_mut(&key)) {
+        route.source = node.own4.map(IpAddr::V4);
+    }
 }
 
 /// Adds an endpoint's near veth, and the routes and neighbours that lead to it.

@@ -86,7 +86,7 @@ fn a_new_listener_is_reached_at_once(lab: &lab::Lab) -> anyhow::Result<()> {
     let n2 = lab.host("n2")?;
     let client = lab.client()?;
     let ftp = r#"{"networks":["app"],"ports_optional":true,"attachable":true,"replicas":0,
-        "publish":[{"published":21,"target":80},{"published":21100,"target":21100}]}"#;
+        "publish":[{"published":21,"target":80,"proto":"tcp"},{"published":21100,"target":21100,"proto":"tcp"}]}"#;
     let (status, answer) = http(&n1.socket(), "PUT", "/v1/services/ftp", None, ftp)?;
     ensure!(status == 200, "{answer}");
     n1.attach("caller", "app", None)?;

@@ -62,17 +62,46 @@ fn tasks_reach_no_link_local_address() {
         let n1 = lab.host("n1")?;
         create_app_network(n1)?;
         n1.attach("task", "app", None)?;
+        start_task_as_for_docker(n1)?;
         for (holder, address) in [lab.switch(), n1].into_iter().zip(LINK_LOCAL) {
             holder.sh(&format!("ip addr add {address}/32 dev lo"))?.ok()?;
             holder.serve("serve", &["lab-tool", "serve", "--port", "8000"])?;
             all_answered(n1, None, &format!("--to {address}:8000 -n 3"))?;
             for flag in ["", "--udp"] {
                 is_closed(n1, Some("task"), &format!("{address}:8000 {flag}"))?;
+                is_closed(n1, Some("dockers"), &format!("{address}:8000 {flag}"))?;
             }
         }
         all_answered(n1, Some("task"), &format!("--to {OUTSIDE_V4}:8000 -n 3"))?;
+        let route = n1.sh_in(Some("dockers"), "ip -4 route show default")?.ok()?.stdout;
+        let switch = lab.switch().at(8000);
+        let gateway = route.split(' ').nth(2).unwrap_or_default();
+        for flag in ["", "--udp"] {
+            all_answered(n1, Some("dockers"), &format!("--to {gateway}:8000 -n 3 {flag}"))?;
+            all_answered(n1, Some("dockers"), &format!("--to {switch} -n 3 {flag}"))?;
+        }
+        // The kernel of the lane ipvs lacks the rules that free this port.
+        let holds_port = n1.sh_in(Some("task"), "cat /proc/net/udp")?.stdout.contains(":0035 ");
+        let status = n1.netctl("status")?.all();
+        ensure!(status.contains("cannot bind 0.0.0.0:53") == holds_port, "{status}");
+        ensure!(!status.contains("verifier"), "{status}");
         Ok(())
     });
+}
+
+/// Such a task has its host as its gateway. Its namespace gets the name `dockers`.
+fn start_task_as_for_docker(host: &Host) -> anyhow::Result<()> {
+    let spec =
+        r#"{"networks":["app"],"replicas":1,"command":["sleep","999"],"ports_optional":true,"monitor_overlaps":true}"#;
+    let (status, answer) = tests::managers::http(&host.socket(), "PUT", "/v1/services/dockers", None, spec)?;
+    ensure!(status == 200, "{answer}");
+    eventually("the task to run", Duration::from_secs(60), || {
+        Ok(host.netctl("exec dockers.1 -- true")?.success())
+    })?;
+    let (_, answer) = tests::managers::http(&host.socket(), "GET", "/v1/endpoints/dockers.1", None, "")?;
+    let endpoint: model::api::EndpointView = serde_json::from_str(&answer)?;
+    let named = host.make_netns("dockers")?;
+    host.run(&["mount", "--bind", &endpoint.netns, &named])?.ok().map(drop)
 }
 
 fn attach_backend(lab: &Lab) -> anyhow::Result<Attached> {

@@ -101,7 +101,7 @@ pub fn desired_overlay(
             extra: BTreeSet::new(),
             backend: e.service.is_some(),
             shared: e.docker,
-            via_host: e.follows_swarm && !e.docker,
+            via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
         };
         Some((id.clone(), wanted))
     });

@@ -68,6 +68,11 @@ pub(super) fn host_ipv6(host: &HostFacts) -> Option<Ipv6Addr> {
     })
 }
 
+/// False while the host has lost the address that [`host_ipv4`] names.
+pub(super) fn holds_ipv4(host: &HostFacts) -> bool {
+    host_ipv4(host).is_some_and(|own| host.addresses.contains(&IpAddr::V4(own)))
+}
+
 #[cfg(test)]
 mod tests {
     use cluster::testing::members;
