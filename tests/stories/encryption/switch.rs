@@ -6,14 +6,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab, eventually, until};
+use lab::{Host, Lab, eventually, traffic::Tally, until};
 use model::{api::EncryptionProgress, encryption::EncryptionPhase};
 use tests::{
     all_answered, create_app_network,
     encryption::{SWITCHED, provide_wireguard, set_encryption},
-    in_lab,
+    in_cluster, in_lab,
     load::{Datagrams, Load},
     managers::{all_reached, form, fresh, http_within, leader},
+    start_tally,
 };
 
 /// A phase may end before its leader is killed. Another round then catches it.
@@ -24,22 +25,10 @@ const ROUNDS: usize = 8;
 fn no_request_is_lost_when_each_phase_loses_its_leader() {
     in_lab("switched", 3, |lab| {
         form(lab, 3)?;
-        lab.nodes().iter().try_for_each(provide_wireguard)?;
-        let n1 = lab.host("n1")?;
-        let n2 = lab.host("n2")?;
+        let to = serve(lab)?;
         let client = lab.client()?;
-        create_app_network(n1)?;
-        n1.netctl("service create web --network app")?.ok()?;
-        n2.attach("web", "app", Some("web"))?;
-        n2.serve_in_netns("web", "serve", &["lab-tool", "serve"])?;
-        for (protocol, flag) in [("tcp", ""), ("udp", "--udp")] {
-            eventually("the port to answer", SWITCHED, || {
-                n1.netctl(&format!("service publish web 80/{protocol}"))?;
-                all_answered(client, None, &format!("--to {} -n 1 {flag}", n1.at(80))).map(|_| true)
-            })?;
-        }
-        let datagrams = Datagrams::start(client, "datagrams", &n1.at(80), 200, 60)?;
-        let connections = Load::start_long(client, "connections", &n1.at(80), 60)?;
+        let datagrams = Datagrams::start(client, "datagrams", &to, 200, 60)?;
+        let connections = Load::start_long(client, "connections", &to, 60)?;
         let steps = |on| {
             EncryptionPhase::ALL
                 .into_iter()
@@ -57,6 +46,49 @@ fn no_request_is_lost_when_each_phase_loses_its_leader() {
         ensure!(left.is_empty(), "no leader died in {left:?}");
         Ok(())
     });
+}
+
+/// Light enough for a slow guest. Its patient client tells a lost datagram from a late one.
+#[test]
+#[ignore = "lane packets"]
+fn no_datagram_is_lost_between_two_nodes() {
+    in_cluster("switched-pair", 2, |lab| {
+        let to = serve(lab)?;
+        let over = lab.folder().join("over");
+        let words = format!(
+            "--to {to} --udp --rate 20 --duration 30 --until {} --timeout-ms 20000",
+            over.display()
+        );
+        let mut load = start_tally(lab.client()?, "datagrams", &words)?;
+        for value in ["on", "off"] {
+            set_encryption(lab.host("n1")?, value)?;
+        }
+        ensure!(load.ended().is_none(), "the datagrams ended early");
+        std::fs::write(over, "")?;
+        let seen: Tally = load.report(SWITCHED)?;
+        println!("on and off: {seen}");
+        ensure!(seen.errors() == 0 && seen.tried > 0, "{seen}");
+        Ok(())
+    });
+}
+
+/// Starts a backend on n2, and returns its published port on n1.
+fn serve(lab: &Lab) -> Result<String> {
+    lab.nodes().iter().try_for_each(provide_wireguard)?;
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    let client = lab.client()?;
+    create_app_network(n1)?;
+    n1.netctl("service create web --network app")?.ok()?;
+    n2.attach("web", "app", Some("web"))?;
+    n2.serve_in_netns("web", "serve", &["lab-tool", "serve"])?;
+    for (protocol, flag) in [("tcp", ""), ("udp", "--udp")] {
+        eventually("the port to answer", SWITCHED, || {
+            n1.netctl(&format!("service publish web 80/{protocol}"))?;
+            all_answered(client, None, &format!("--to {} -n 1 {flag}", n1.at(80))).map(|_| true)
+        })?;
+    }
+    Ok(n1.at(80))
 }
 
 fn phase(host: &Host) -> Result<EncryptionPhase> {
