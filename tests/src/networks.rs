@@ -3,16 +3,14 @@
 use anyhow::ensure;
 use lab::Host;
 
-/// Reserves addresses of a small network on `host` until netd refuses one. They stay reserved for two minutes.
+/// Gives the free addresses of a small network to services without tasks. Unlike reservations, these never expire.
 pub fn exhaust_network(host: &Host, network: &str) -> anyhow::Result<()> {
-    let url = format!("http://netd/v1/networks/{network}/reservations");
-    let curl = "curl -s --fail-with-body --fail-early -X POST --unix-socket /run/netd/netd.sock";
-    let argv: Vec<&str> = curl.split(' ').chain([url.as_str(); 64]).collect();
-    // In batches, since a command has a time limit.
-    for _ in 0..5 {
-        let answers = host.run(&argv)?;
-        if !answers.success() {
-            ensure!(answers.stdout.contains("--subnet-add"), "{answers:?}");
+    for n in 0..16 {
+        let said = host.netctl(&format!(
+            "service create {network}-filler{n} --network {network} --detach"
+        ))?;
+        if !said.success() {
+            ensure!(said.stderr.contains("--subnet-add"), "{said:?}");
             return Ok(());
         }
     }

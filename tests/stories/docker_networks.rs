@@ -135,11 +135,11 @@ fn containers_survive_the_death_of_each_daemon() {
 fn containers_use_a_subnet_that_is_newer_than_dockers_network() {
     in_cluster("docker-subnets", 1, |lab| {
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/24 --ipv6")?.ok()?;
+        n1.netctl("network create app --subnet 10.77.0.0/29 --ipv6")?.ok()?;
         n1.start_docker()?;
         let _driver = start_driver(n1)?;
         n1.docker(&format!("{CREATE} network=app --ipv6 app"))?.ok()?;
-        n1.docker(&format!("{CREATE} network=app --subnet 10.77.0.0/24 first"))?
+        n1.docker(&format!("{CREATE} network=app --subnet 10.77.0.0/29 first"))?
             .ok()?;
         // The bridge has its default route.
         n1.docker(&format!("run -d --name old {SERVER}"))?.ok()?;

@@ -37,6 +37,53 @@ fn containers_join_overlays_through_hidden_twins() {
     });
 }
 
+#[test]
+#[ignore = "lane docker"]
+fn a_stack_has_several_subnets_and_a_preference() {
+    in_lab("docker-stack-subnets", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let deploy = json!({"replicas": 0, "labels": ["netd.prefer=node"]});
+        let stack = json!({
+            "version": "3.8",
+            "services": {"web": {"image": "lab:1", "deploy": deploy}},
+            "networks": {"default": {"ipam": {"config": [{"subnet": "10.77.0.0/24"}, {"subnet": "10.78.0.0/28"}]}}},
+        });
+        let file = n1.folder().join("shop.yml");
+        std::fs::write(&file, stack.to_string())?;
+        say(
+            n1,
+            &format!("stack deploy --resolve-image never -c {} shop", file.display()),
+        )?;
+        let prefer = || tests::inspect_service(n1, "shop_web").map(|view| json!(view.service.spec.fields.prefer));
+        ensure!(prefer()? == json!(["node"]));
+        refused(
+            n1,
+            "service update -d --label-add netd.prefer=zone shop_web",
+            "label:NAME",
+        )?;
+        say(n1, "service update -d --label-rm netd.prefer shop_web")?;
+        ensure!(prefer()? == json!([]));
+
+        n1.netctl("network update shop_default --subnet-add 10.79.0.0/24")?
+            .ok()?;
+        eventually("Docker's API to list three subnets", LIMIT, || {
+            let pools = &get(n1, "/networks/shop_default")?["IPAM"]["Config"];
+            Ok(pools[1]["Subnet"] == "10.78.0.0/28" && pools[2]["Subnet"] == "10.79.0.0/24")
+        })?;
+        refused(
+            n1,
+            "network create -d overlay --subnet 10.76.0.0/24 --subnet 10.79.0.0/25 other",
+            "shop_default",
+        )?;
+        say(
+            n1,
+            "network create -d overlay --subnet 10.75.0.0/24 --subnet 10.76.0.0/24 other",
+        )
+        .map(drop)
+    });
+}
+
 fn say(host: &Host, line: &str) -> Result<String> {
     Ok(docker(host, line)?.ok()?.stdout.trim().to_owned())
 }

@@ -15,8 +15,8 @@ const LIMIT: Duration = Duration::from_secs(40);
 fn a_full_network_grows_under_its_tasks() {
     in_cluster("subnets", 2, |lab| {
         let n1 = lab.host("n1")?;
-        n1.netctl("network create app --subnet 10.77.0.0/24 --ipv6")?.ok()?;
-        n1.netctl("network create back --internal --subnet 10.78.0.0/24 --subnet 10.78.1.0/28")?
+        n1.netctl("network create app --subnet 10.77.0.0/29 --ipv6")?.ok()?;
+        n1.netctl("network create back --internal --subnet 10.78.0.0/29 --subnet 10.78.1.0/29")?
             .ok()?;
         n1.netctl("node update n2 --availability pause")?.ok()?;
         create_web(lab, "app", 1)?;
@@ -32,6 +32,7 @@ fn a_full_network_grows_under_its_tasks() {
         let process = n1.processes("lab-tool serve --port 80")?;
 
         waiting_task_starts(lab).context("a network with services")?;
+        new_vip(lab).context("a VIP in the new subnet")?;
         internal_network(lab).context("an internal network")?;
         refusals(lab)?;
         ensure!(
@@ -85,13 +86,31 @@ fn waiting_task_starts(lab: &Lab) -> Result<()> {
         let names = resolve(host, netns, &format!("-x {added}"))?;
         ensure!(names.iter().any(|name| name.contains("web")), "{names:?}");
         for address in &addresses {
-            address_kept(host, Some(netns), &format!("--to {address}:80 -n 2"))?;
+            address_kept(host, Some(netns), &format!("--to {address}:80 -n 2 --timeout-ms 5000"))?;
         }
     }
     tests::answers_ping(n2, "new", &lab.client()?.v4().to_string()).context("the way out")?;
     let hops = tests::hops_text(&trace_passes(n2, "new web:80")?);
     ensure!(hops.contains("of 2 in use"), "{hops}");
     Ok(())
+}
+
+fn new_vip(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    n1.netctl(&format!(
+        "service create late --network app -p 81 -- {} serve --port 81",
+        n1.tool()
+    ))?
+    .ok()?;
+    known(lab, "late", 1)?;
+    let vip = vip_of(n1, "late")?.v4.to_string();
+    ensure!(vip.starts_with("10.55.0."), "{vip}");
+    ensure!(resolve(n1, "old", "late A")?.contains(&vip));
+    eventually("its VIP and its port to answer", LIMIT, || {
+        address_kept(n1, Some("old"), &format!("--to {vip}:81 -n 2"))?;
+        address_kept(lab.client()?, None, &format!("--to {} -n 2", n1.at(81))).map(|_| true)
+    })
+    .map(drop)
 }
 
 fn internal_network(lab: &Lab) -> Result<()> {
@@ -119,7 +138,7 @@ fn refusals(lab: &Lab) -> Result<()> {
         ("create other --subnet 10.58.0.0/24,10.57.1.0/24", "10.57.0.0/16"),
         (
             "update app --subnet-add 10.58.0.0/24,10.78.1.0/24",
-            "back (10.78.1.0/28)",
+            "back (10.78.1.0/29)",
         ),
         ("update app --subnet-add 10.57.1.0/24", "10.57.0.0/16"),
         ("update app --subnet-add 198.18.0.0/24", "of node n1"),
@@ -132,6 +151,6 @@ fn refusals(lab: &Lab) -> Result<()> {
     let again = n1.netctl("network update app --subnet-add 10.55.0.32/27")?.ok()?;
     ensure!(again.all().contains("already"), "{again:?}");
     let listed = n1.netctl("network ls")?.ok()?.stdout;
-    ensure!(listed.contains("10.77.0.0/24,10.55.0.32/27 "), "{listed}");
+    ensure!(listed.contains("10.77.0.0/29,10.55.0.32/27 "), "{listed}");
     Ok(())
 }
