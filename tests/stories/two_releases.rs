@@ -272,6 +272,41 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
     });
 }
 
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn netctl_0_2_lists_and_updates_a_service_with_newer_fields() {
+    tests::in_cluster("old-netctl", 2, |lab| {
+        let worker = lab.host("n2")?;
+        worker.netctl("network create app --subnet 10.80.0.0/24")?.ok()?;
+        // The alias makes netctl 0.2 replace the whole specification.
+        worker
+            .netctl("service create db --network app --alias sql --vip 10.80.0.53 --prefer node")?
+            .ok()?;
+        worker.use_programs(Some(&old_programs()?))?;
+        if worker.netctl("--version")?.stdout.contains(" 0.1.") {
+            println!("NOT RUN: these are the programs of 0.1");
+            return Ok(());
+        }
+        for line in [
+            "service ls",
+            "service update db --label-add a=b",
+            "service inspect db",
+            "network ls",
+            "status -o json",
+        ] {
+            worker.netctl(line)?.ok()?;
+        }
+        worker.use_programs(None)?;
+        let listed: Vec<ServiceView> = worker.netctl("service ls -o json")?.json()?;
+        let spec = &listed[0].service.spec;
+        ensure!(
+            spec.labels.contains_key("a") && spec.fields.fixed_vips.len() == 1,
+            "{spec:?}"
+        );
+        Ok(())
+    });
+}
+
 fn exec_names_the_old_node(manager: &Host) -> anyhow::Result<()> {
     manager
         .netctl("service create old --network app --constraint node.hostname==n3 -- sleep 999")?

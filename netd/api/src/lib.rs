@@ -33,6 +33,7 @@ mod node_ref;
 mod node_stream;
 mod nodes;
 mod not_leader;
+mod older_client;
 mod openapi;
 mod page;
 mod parameters;

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use axum::extract::{Path, State};
+use axum::{
+    extract::{Path, State},
+    http::HeaderMap,
+};
 use cluster::state::Command;
 use model::{
     ApiError, Code, Name, ServiceSpec,
@@ -25,6 +28,7 @@ use crate::{
     body::{Body, BodyWithJson, decode},
     change::commit,
     condition::IfMatch,
+    older_client,
     parameters::Query,
     services::{can_serve, unknown},
     task_check::{self, CheckQuery},
@@ -80,6 +84,7 @@ pub(crate) async fn replace(
     path: Path<String>,
     IfMatch(condition): IfMatch,
     Query(query): Query<CheckQuery>,
+    headers: HeaderMap,
     BodyWithJson(req, json): BodyWithJson<Replace>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
@@ -91,11 +96,14 @@ pub(crate) async fn replace(
                 cluster::state::changed_meanwhile(&name, had.changed, req.seen).into(),
             ));
         }
-        let spec = if req.whole {
+        let mut spec = if req.whole {
             req.spec
         } else {
             complete(&name, &had.spec, json["spec"].clone())?
         };
+        if older_client::is_marked(&headers) {
+            spec.fields.clone_from(&had.spec.fields);
+        }
         command(&c, &name, &had, spec, query).await
     };
     Ok(answer(&name, &commit(&c, &condition, prepare).await?))

@@ -18,7 +18,7 @@ use crate::{
     leader_route::{self, Access, AnsweredBy},
     node_call::{self, NODE_HEADER},
     node_stream::api_call::CalledByNode,
-    parameters,
+    older_client, parameters,
     signature::Signature,
     version,
 };
@@ -33,7 +33,11 @@ pub(crate) struct Steps {
 pub(crate) async fn run(State(steps): State<Arc<Steps>>, mut req: Request, next: Next) -> Response {
     DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
     let permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
-    let answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
+    let is_older_client = older_client::mark(&mut req);
+    let mut answer = guard::guard(&steps.daemon, steps.access, req, permitted).await;
+    if is_older_client {
+        answer = older_client::hide_newer_fields(answer);
+    }
     version::add_headers(answer::text_to_json(answer).await)
 }
 
