@@ -10,7 +10,8 @@
 //!     ip daddr VTEP udp dport PORT notrack accept
 //!     iifname "lo" accept; iifname "nv*" accept; ip saddr @pools4 drop; ip6 saddr @pools6 drop }
 //!   chain guard   { type filter hook forward     priority filter; # tasks are reached through the overlay alone
-//!     oifname "nv*" ct state & (established | related) == 0 drop }
+//!     oifname "nv*" ct state & (established | related) == 0 drop
+//!     oifname "nv*" accept; iifname "nv*" ip daddr @pools4 drop; iifname "nv*" ip6 daddr @pools6 drop }
 //!   chain outside { type nat    hook postrouting priority srcnat; # tasks reach the outside by their node's address
 //!     oifname "nv*" accept; ip saddr @outside4 masquerade; ip6 saddr @outside6 masquerade }
 //! }
@@ -94,10 +95,17 @@ fn table(filter: &Filter) -> NftTable {
         rule("ip saddr @pools4 drop", &[&source_in(Field::V4, "pools4"), &[DROP]]),
         rule("ip6 saddr @pools6 drop", &[&source_in(Field::V6, "pools6"), &[DROP]]),
     ]);
-    let guard = vec![rule(
-        "oifname nv* ct state ! established,related drop",
-        &[&to_task, &no_reply, &[DROP]],
-    )];
+    // Without the programs, the host would route packets between tasks to its gateway, past any encryption.
+    let stray = |text, key, set| rule(text, &[&from_task, &destination_in(key, set), &[DROP]]);
+    let guard = vec![
+        rule(
+            "oifname nv* ct state ! established,related drop",
+            &[&to_task, &no_reply, &[DROP]],
+        ),
+        rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
+        stray("iifname nv* ip daddr @pools4 drop", Field::V4, "pools4"),
+        stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
+    ];
     let masquerade = |text, key, set| rule(text, &[&source_in(key, set), &[Expression::Masquerade]]);
     let outside = vec![
         rule("oifname nv* accept", &[&to_task, &[ACCEPT]]),
@@ -184,9 +192,18 @@ fn confined(port: u16, side: &str, key: MetaKey, device: &str) -> NftRule {
 }
 
 fn source_in(key: Field, set: &str) -> [Expression; 4] {
+    address_in(key, (SOURCE_V4, SOURCE_V6), set)
+}
+
+fn destination_in(key: Field, set: &str) -> [Expression; 4] {
+    address_in(key, (DESTINATION_V4, DESTINATION_V6), set)
+}
+
+/// `offsets` locate the address in an IPv4 and an IPv6 header.
+fn address_in(key: Field, offsets: (u32, u32), set: &str) -> [Expression; 4] {
     let (family, offset) = match key {
-        Field::V6 => (libc::AF_INET6, SOURCE_V6),
-        _ => (libc::AF_INET, SOURCE_V4),
+        Field::V6 => (libc::AF_INET6, offsets.1),
+        _ => (libc::AF_INET, offsets.0),
     };
     [
         Expression::Meta(MetaKey::Family, 0),

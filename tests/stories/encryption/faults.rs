@@ -41,6 +41,8 @@ fn deleted_objects_fail_closed_and_come_back() {
             ("nsenter --net=$1 ip route del default", false),
             (vxlan.as_str(), false),
             (flush_firewall(), false),
+            // The kernel detaches unpinned programs a moment later.
+            ("rm -rf /sys/fs/bpf/netd*; sleep 1", false),
             ("nsenter --net=$1 ip link del nw0", true),
             (unmount, true),
         ] {
