@@ -90,13 +90,21 @@ fn listing() -> Vec<String> {
 }
 
 #[test]
-fn one_transaction_replaces_the_table_of_an_older_release_with_the_same_rules() {
+fn one_transaction_replaces_the_table_of_an_older_release_and_keeps_its_rules() {
     netns::run_in_new(|| {
         let wanted = old_table();
         let (before, at) = (listing(), generation());
         assert_eq!(before.len(), 8, "four sets and four chains: {before:?}");
         assert!(set(&wanted).unwrap());
-        assert_eq!(listing(), before);
+        let added = concat!(
+            "\t\toifname \"nv*\" accept",
+            "\t\tiifname \"nv*\" ip daddr @pools4 drop",
+            "\t\tiifname \"nv*\" ip6 daddr @pools6 drop"
+        );
+        let mut expected = before;
+        let guard = expected.iter_mut().find(|block| block.contains("chain guard"));
+        guard.unwrap().push_str(added);
+        assert_eq!(listing(), expected);
         assert!(holds(&wanted) && !set(&wanted).unwrap());
         assert_eq!(generation(), at + 1);
     })
