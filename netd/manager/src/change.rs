@@ -80,7 +80,7 @@ impl Manager {
             name_known_to_all(&self.node.intent(), &self.node.facts(), name)?;
         }
         let in_log = self.store.with(State::fields_release);
-        fields_known_to_all(&self.node.intent(), &self.node.facts(), command, in_log)?;
+        fields_known_to_all(&self.node.intent(), &self.node.facts(), command.requirement(), in_log)?;
         match command {
             Command::Annotated { .. } => self.all_upgraded("an annotation or a network's label"),
             _ => Ok(()),

@@ -48,7 +48,14 @@ impl Ends {
                 },
             };
             // Until all nodes are upgraded, only the task's own node remembers the end.
-            if fields_known_to_all(intent, &m.node.facts(), &command, m.store.with(State::fields_release)).is_ok() {
+            if fields_known_to_all(
+                intent,
+                &m.node.facts(),
+                command.requirement(),
+                m.store.with(State::fields_release),
+            )
+            .is_ok()
+            {
                 m.propose(command).await?;
             }
         }

@@ -215,6 +215,6 @@ fn bad_addresses_are_refused() {
 fn an_older_node_is_named() {
     let (intent, facts) = members(&["198.18.0.1"]);
     let command = add_command(&intent, ADDRESS, &AddressSpec::default()).unwrap();
-    let refusal = crate::view::fields_known_to_all(&intent, &facts, &command, None).unwrap_err();
+    let refusal = crate::view::fields_known_to_all(&intent, &facts, command.requirement(), None).unwrap_err();
     assert!(refusal.message.contains("h1"), "{refusal:?}");
 }

@@ -383,7 +383,7 @@ impl Command {
     }
 
     /// The newest named field in it. A manager of an older release stops at this command.
-    pub(crate) fn requirement(&self) -> Option<Requirement> {
+    pub fn requirement(&self) -> Option<Requirement> {
         match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.requirement(),
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.fields.requirement(),

@@ -4,10 +4,10 @@
 //! managers support it.
 
 pub use model::Release;
-use model::{ApiError, Code, Intent, Name, intent::Role};
+use model::{ApiError, Code, Intent, Name, fields::Requirement, intent::Role};
 
 use super::node_row;
-use crate::{rows::Facts, state::Command};
+use crate::rows::Facts;
 
 /// Refuses `what`, introduced in `since`, while any manager runs an older or unknown release.
 pub fn known_to_managers(intent: &Intent, facts: &Facts, since: Release, what: &str) -> Result<(), ApiError> {
@@ -27,14 +27,14 @@ pub fn name_known_to_all(intent: &Intent, facts: &Facts, name: &Name) -> Result<
     known_to_all(intent, facts, Release(0, 2), &format!("the underscore in {name}"))
 }
 
-/// Refuses a command with a named field that some node does not know. `in_log` is `State::fields_release`.
+/// Refuses a command's `needed` field if some node does not know it. `in_log` is `State::fields_release`.
 pub fn fields_known_to_all(
     intent: &Intent,
     facts: &Facts,
-    command: &Command,
+    needed: Option<Requirement>,
     in_log: Option<Release>,
 ) -> Result<(), ApiError> {
-    let Some(needed) = command.requirement() else {
+    let Some(needed) = needed else {
         return Ok(());
     };
     // A node without a row has passed this check earlier, or the check of newcomers.

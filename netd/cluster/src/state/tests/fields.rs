@@ -260,7 +260,7 @@ fn a_field_waits_for_all_nodes_and_then_keeps_older_ones_out() {
                 _ => rows.clear(),
             }
         }
-        view::fields_known_to_all(&intent, &facts, command, in_log).map_err(|e| e.message)
+        view::fields_known_to_all(&intent, &facts, command.requirement(), in_log).map_err(|e| e.message)
     };
     let in_use = Some(Release(99, 0));
     let annotated = create_app("a").annotated([("a".into(), None)].into());
