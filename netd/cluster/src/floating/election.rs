@@ -101,6 +101,7 @@ struct Tenure {
     next_query: Duration,
     next_announcement: Duration,
     announcements: u32,
+    has_served: bool,
     /// When a second holder was heard first and last.
     rival: Option<(Duration, Duration)>,
     leaving_since: Option<Duration>,
@@ -149,7 +150,7 @@ impl Election {
         let fault = self.fault(local);
         let state = match &self.tenure {
             Some(tenure) if tenure.leaving_since.is_some() => AddressState::Leaving,
-            Some(tenure) if tenure.announcements > 0 || local.serves => AddressState::Holding,
+            Some(tenure) if tenure.has_served => AddressState::Holding,
             None if fault.is_some() => AddressState::Unable,
             _ => AddressState::Standby,
         };
@@ -266,7 +267,9 @@ impl Election {
             tenure.next_query = now + RIVAL_CHECK;
             self.actions.push(ElectionAction::Query);
         }
-        if local.serves && now >= tenure.next_announcement {
+        tenure.has_served |= local.serves;
+        // Only a predecessor that still serves is a reason to wait for the reconciler, whose pass may take seconds.
+        if (tenure.has_served || peers.leaving.is_empty()) && now >= tenure.next_announcement {
             tenure.announcements = tenure.announcements.saturating_add(1);
             let is_new = tenure.announcements < FIRST_ANNOUNCEMENTS;
             tenure.next_announcement = now + if is_new { RECHECK } else { REANNOUNCE };

@@ -189,6 +189,27 @@ fn the_successor_counts_before_the_death_is_confirmed() {
 }
 
 #[test]
+fn only_a_handover_delays_the_announcement_until_the_ports_are_served() {
+    let local = LocalLink {
+        mac: mac(1),
+        own: ADDRESS,
+        holds: true,
+        serves: false,
+        hands_over: false,
+        fault: None,
+    };
+    for (leaving, announces) in [(BTreeSet::new(), true), ([mac(0)].into(), false)] {
+        let peers = Peers {
+            availability: Some(Availability::Active),
+            leaving,
+            ..Peers::default()
+        };
+        let actions = Election::default().tick(TICK, &local, &peers, &[]);
+        assert_eq!(actions.contains(&ElectionAction::Announce(mac(1))), announces);
+    }
+}
+
+#[test]
 fn bad_addresses_are_refused() {
     let mut intent = example_intent();
     let spec = AddressSpec::default();
