@@ -41,7 +41,7 @@ macro_rules! packed {
                     s.ports_optional.then_some(Further::PortsOptional),
                     s.monitor_overlaps.then_some(Further::MonitorOverlaps),
                     s.traffic.sticky.map(Further::Sticky),
-                    (!is_default(&s.fields)).then_some(Further::Fields(s.fields)),
+                    (!is_default(&s.fields)).then(|| Further::Fields(Box::new(s.fields))),
                 ];
                 Packed {
                     last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
@@ -76,7 +76,7 @@ macro_rules! packed {
                         Further::PortsOptional => ports_optional = true,
                         Further::MonitorOverlaps => monitor_overlaps = true,
                         Further::Sticky(set) => sticky = Some(set),
-                        Further::Fields(set) => fields = set,
+                        Further::Fields(set) => fields = *set,
                     }
                 }
                 ServiceSpec {
@@ -149,7 +149,7 @@ enum Further {
     PortsOptional,
     MonitorOverlaps,
     Sticky(Sticky),
-    Fields(#[serde(with = "crate::json_text")] ServiceFields),
+    Fields(#[serde(with = "crate::json_text")] Box<ServiceFields>),
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
