@@ -251,6 +251,7 @@ mod tests {
                 "/v1/convergence",
                 "/v1/cluster/members",
                 "/v1/cluster/quorum",
+                "/v1/cluster/encryption",
                 "/v1/nodes/{id}/tasks",
                 "/v1/services/{name}/tasks",
                 "/v1/services/{name}/logs",
