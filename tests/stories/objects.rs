@@ -37,7 +37,10 @@ fn two_stacks_come_and_go() {
         watches(n1, n3).context("watches")?;
         large_templates(n1).context("large templates")?;
         taking_ports(n1, n3).context("taking ports")?;
-        redeploy(n1).context("the second deployment")?;
+        // The leader waits for the slow tasks, and a node that passes the request on must wait as long.
+        for host in [lab.host("n2")?, n3] {
+            redeploy(host).with_context(|| format!("another deployment through {}", host.name()))?;
+        }
         new_leader_and_restart(lab).context("a new leader")
     });
 }
@@ -269,12 +272,14 @@ fn redeploy(host: &Host) -> anyhow::Result<()> {
         "networks": ["shop_net"], "mode": "global", "stop_grace_ms": 600_000, "run": {"secrets": [{"source": "key"}]},
         "command": ["sh", "-c", "trap '' TERM; exec sleep 7654"],
     });
-    call(host, "PUT", "services/shop_slow", &slow)?;
+    let name = format!("shop_slow_{}", host.name());
+    let slow_path = format!("services/{name}");
+    call(host, "PUT", &slow_path, &slow)?;
     eventually("tasks that ignore SIGTERM", SETTLED, || {
-        Ok(inspect_service(host, "shop_slow")?.ready == 3)
+        Ok(inspect_service(host, &name)?.ready == 3)
     })?;
     for path in [
-        "services/shop_slow",
+        slow_path.as_str(),
         "services/shop_web",
         "secrets/key",
         "configs/page",
@@ -289,6 +294,7 @@ fn redeploy(host: &Host) -> anyhow::Result<()> {
     for address in backends.iter().filter_map(|backend| backend.v4) {
         tests::answers_ping(host, "again", &address.to_string())?;
     }
+    host.netctl("endpoint rm again")?.ok()?;
     for (old, new) in before.iter().zip(metas(host)?).skip(2) {
         ensure!(
             old["id"] != new["id"] && old["created_ms"].as_u64() < new["created_ms"].as_u64(),

@@ -74,7 +74,11 @@ async fn attempt(
             "the leader has not answered this worker's earlier requests",
         ));
     };
-    Ok(c.to_manager.query(encode_request(req)).await)
+    if req.method.is_safe() {
+        Ok(c.to_manager.query(encode_request(req)).await)
+    } else {
+        Ok(c.to_manager.relay_change(encode_request(req)).await)
+    }
 }
 
 fn unavailable(message: &str) -> ApiError {

@@ -22,7 +22,7 @@ use hyper_util::{
 };
 use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
-use netd_rpc::{HANDSHAKE, MAX_DOWN, frame, message::ToManager};
+use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE, MAX_DOWN, frame, message::ToManager};
 use tokio::{net::TcpStream, sync::watch, time::timeout};
 use tower::ServiceExt;
 
@@ -33,7 +33,7 @@ pub const NOT_LEADER: HeaderName = HeaderName::from_static("netd-not-leader");
 
 /// Connections kept open to one manager between requests.
 const MAX_IDLE: usize = 64;
-/// Response timeout; a little longer than a write may take.
+/// Response timeout, except for a client's change; a little longer than a write may take.
 const ANSWER: Duration = Duration::from_secs(15);
 /// Longest time for a request's head to arrive; an idle connection ends after it.
 const HEAD: Duration = Duration::from_secs(60);
@@ -89,6 +89,8 @@ impl LeaderClient {
 
     /// Sends a request and reads the whole response. After an error, the request may or may not have been executed.
     pub async fn send(&self, node: NodeId, addr: SocketAddr, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+        let is_change = !request.method().is_safe() && request.uri().path().starts_with("/v1/");
+        let limit = if is_change { CHANGE_TIMEOUT } else { ANSWER };
         let exchange = async {
             let mut sender = match self.take(addr) {
                 Some(s) => s,
@@ -109,7 +111,7 @@ impl LeaderClient {
             at.is_some_and(|at| at != addr)
         };
         tokio::select! {
-            answer = timeout(ANSWER, exchange) => {
+            answer = timeout(limit, exchange) => {
                 answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "no answer")))
             }
             // No response will come from the old address.

@@ -28,6 +28,8 @@ pub use local_manager::{LocalDispatcher, LocalManager};
 
 /// TCP connect, TLS handshake and first message together may take this long.
 pub const HANDSHAKE: Duration = Duration::from_secs(5);
+/// Longest wait for the leader's answer to a change. That may wait 25 s for stopping tasks; clients give up after 30 s.
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(28);
 /// A stream on which nothing came for so many heartbeats is closed.
 pub const MISSED: u32 = 4;
 /// Longest time that writing one message may take.

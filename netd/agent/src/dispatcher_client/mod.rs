@@ -21,7 +21,7 @@ use model::{
 };
 use netd_identity::{Issued, Tls};
 use netd_rpc::{
-    IntentWatch, LocalManager, MAX_REQUESTS,
+    CHANGE_TIMEOUT, IntentWatch, LocalManager, MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport, QueryText},
 };
 use pending::PendingRequest;
@@ -147,12 +147,17 @@ impl DispatcherClient {
 
     /// Reads a path of a manager's API: HTTP status and JSON.
     pub async fn query(&self, path: impl Into<String>) -> Result<(u16, String), ApiError> {
-        match self
-            .request(ManagerRequest::Query {
-                path: QueryText(path.into()),
-            })
-            .await?
-        {
+        self.query_within(REQUEST_TIMEOUT, path.into()).await
+    }
+
+    /// Like [`Self::query`], for a relayed change.
+    pub async fn relay_change(&self, encoded: String) -> Result<(u16, String), ApiError> {
+        self.query_within(CHANGE_TIMEOUT, encoded).await
+    }
+
+    async fn query_within(&self, limit: Duration, path: String) -> Result<(u16, String), ApiError> {
+        let query = ManagerRequest::Query { path: QueryText(path) };
+        match self.request_within(limit, query).await? {
             ManagerReply::Query { status, body } => Ok((status, body.0)),
             _ => Err(wrong_reply()),
         }
@@ -240,6 +245,10 @@ impl DispatcherClient {
     }
 
     async fn request(&self, request: ManagerRequest) -> Result<ManagerReply, ApiError> {
+        self.request_within(REQUEST_TIMEOUT, request).await
+    }
+
+    async fn request_within(&self, limit: Duration, request: ManagerRequest) -> Result<ManagerReply, ApiError> {
         let unavailable = |what: &str| {
             ApiError::new(
                 Code::Unavailable,
@@ -253,9 +262,9 @@ impl DispatcherClient {
             sent.map_err(|_| unavailable("the stream has ended"))?;
             rx.await.map_err(|_| unavailable("the connection broke"))?
         };
-        timeout(REQUEST_TIMEOUT, exchange)
+        timeout(limit, exchange)
             .await
-            .unwrap_or_else(|_| Err(unavailable("none within 10 s")))
+            .unwrap_or_else(|_| Err(unavailable(&format!("none within {} s", limit.as_secs()))))
     }
 }
 
