@@ -1,7 +1,7 @@
 //! Checks that the cluster has converged after the last fault.
 
 use cluster::rows::grant;
-use model::api::NodeHealth;
+use model::{api::NodeHealth, ledger::Owner};
 
 use super::*;
 
@@ -45,7 +45,11 @@ impl World {
                 .table()
                 .rows_of(me)
                 .filter(|r| matches!(r.row().body, RowBody::Endpoint(_)));
-            let (rows, slots) = (rows.count(), intent.tasks_on(me).count());
+            let rows = rows.count();
+            let tasks = intent.tasks_on(me);
+            let slots = tasks
+                .filter(|(name, _, slot)| !runs_elsewhere(&intent, name, me, *slot))
+                .count();
             if rows != slots && !self.blocks_are_short(&intent) {
                 return Err(format!("host {i} has {rows} endpoints, {slots} tasks are placed there"));
             }
@@ -85,4 +89,15 @@ impl World {
             given + resting >= n.block_numbers().len()
         })
     }
+}
+
+/// A slot that no node can take may be leaving two nodes. Its fixed address allows a task on only one of them.
+fn runs_elsewhere(intent: &Intent, service: &Name, me: NodeId, slot: u32) -> bool {
+    let is_placed_here = intent.slots(service, me).is_some_and(|slots| slots.contains(slot));
+    let owner = Owner::Fixed(service.clone(), Some(slot));
+    let grants = intent.fields.ledgers.values().flat_map(|ledger| ledger.grants.values());
+    let mut holders = grants
+        .filter(|grant| grant.owner == owner)
+        .filter_map(|grant| grant.node);
+    !is_placed_here && holders.any(|node| node != me && intent.holds(service, node, slot))
 }
