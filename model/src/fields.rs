@@ -16,6 +16,7 @@ pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
 pub use crate::spec::ServiceFields;
 use crate::{
     Map, Name, NodeId, Shared, Vni,
+    caller_role::CallerRole,
     defaults::is_default,
     encryption::{DEFAULT_PORT, EncryptionPhase, Registration},
     field_set::field_set,
@@ -51,6 +52,9 @@ field_set! {
         /// The leader moves it one step at a time.
         #[since(0, 3)]
         pub encryption_phase: EncryptionPhase,
+        /// Release 0.3 or later has set `worker-access=read`. See [`crate::Intent::is_confined`].
+        #[since(0, 3)]
+        pub confines_workers: bool,
     }
 }
 
@@ -96,6 +100,9 @@ field_set! {
         /// Each change makes the node replace its WireGuard key.
         #[since(0, 3)]
         pub key_generation: u64,
+        /// Replaces `worker-access` for this node.
+        #[since(0, 3)]
+        pub access: Option<CallerRole>,
     }
 }
 

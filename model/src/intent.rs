@@ -28,6 +28,7 @@ pub use self::{
 };
 pub use crate::spec::PortKey;
 use crate::{
+    caller_role::CallerRole,
     copy_on_write::Shared,
     fields::Fields,
     ids::{Name, NodeId, Vni},
@@ -196,6 +197,14 @@ impl Intent {
         let all = self.services.iter();
         all.flat_map(|(name, s)| s.ports.values().map(move |p| (name, p)))
             .filter(move |(_, p)| p.spec.meets(&port))
+    }
+
+    /// Whether a node is a worker with the access `read`. Other nodes then believe it only about its own tasks.
+    pub fn is_confined(&self, node: NodeId) -> bool {
+        let own = self.fields.nodes.get(&node).and_then(|fields| fields.access);
+        own.map_or(self.fields.cluster.confines_workers, |access| {
+            access == CallerRole::Read
+        }) && self.nodes.get(&node).is_some_and(|node| node.role == Role::Worker)
     }
 
     pub fn slots(&self, service: &Name, node: NodeId) -> Option<&SlotSet> {

@@ -5,6 +5,7 @@
 
 mod aliases;
 pub mod api;
+mod caller_role;
 mod copy_on_write;
 pub mod datapath_features;
 mod defaults;

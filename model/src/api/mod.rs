@@ -1,6 +1,5 @@
 //! Requests and answers on `/run/netd/netd.sock`: HTTP/1.1 with JSON below `/v1`. Each type names its path.
 
-mod access;
 mod addresses;
 mod cluster;
 mod datapath;
@@ -27,7 +26,7 @@ mod version;
 mod watch;
 pub mod worker_access;
 
-pub use access::*;
+pub use crate::caller_role::CallerRole;
 pub use addresses::*;
 pub use cluster::*;
 pub use datapath::*;

@@ -3,8 +3,13 @@
 //! It is no field of `ClusterSettings`, whose form in the log release 0.1 fixes. The managers store it among their
 //! secrets, a map in which every release keeps unknown names.
 
+use serde::{Deserialize, Serialize};
+
 use super::{CallerRole, SettingView};
-use crate::settings::{SettingError, WORKER_ACCESS};
+use crate::{
+    ApiError, Code,
+    settings::{SettingError, WORKER_ACCESS},
+};
 
 /// The key, and the name among the secrets.
 pub const KEY: &str = WORKER_ACCESS;
@@ -12,6 +17,37 @@ pub const KEY: &str = WORKER_ACCESS;
 pub const DEFAULT: CallerRole = CallerRole::Operate;
 
 const RANGE: &str = "read, operate or administer";
+
+/// `GET /v1/nodes/NODE/access`: what root on a node may do in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NodeAccess {
+    /// Highest role of a request through the node; null: unknown, because no manager could be reached.
+    pub role: Option<CallerRole>,
+    /// The node's own value, which counts while it is a worker; null: it follows `worker-access`.
+    pub own: Option<CallerRole>,
+    /// Whether other nodes believe it only about its own tasks.
+    pub confined: bool,
+}
+
+/// `PUT /v1/nodes/NODE/access`: gives a worker another access than `worker-access`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AccessChange {
+    /// The node's own value; null: it follows `worker-access`.
+    pub own: Option<CallerRole>,
+}
+
+/// The refusal of something that a confined worker cannot do.
+pub fn confined(hostname: &str, action: &str) -> ApiError {
+    ApiError::new(
+        Code::Forbidden,
+        format!("the worker {hostname} has the access read, so it cannot {action}"),
+        format!("on a manager, if you trust this worker: netctl node update {hostname} --access operate"),
+    )
+    .because("confined")
+}
 
 /// Parses a value as a user types it.
 pub fn parse(value: &str) -> Result<CallerRole, SettingError> {

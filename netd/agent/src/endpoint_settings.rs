@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use cluster::view::{Release, known_to_all};
+use cluster::{
+    rows::names::NameCheck,
+    view::{Release, known_to_all},
+};
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,
@@ -10,7 +13,7 @@ use model::{
 };
 
 use crate::{
-    Agent,
+    Agent, confinement,
     endpoints::{Endpoint, endpoint_mac, not_found},
 };
 
@@ -69,6 +72,12 @@ impl Agent {
     pub fn set_aliases(&self, id: &EndpointId, aliases: &Aliases) -> Result<EndpointView, ApiError> {
         if self.endpoints.require_primary(id)?.extras.aliases != *aliases && !aliases.names().is_empty() {
             known_to_all(&self.intent(), &self.facts(), Release(0, 2), "an endpoint's alias")?;
+        }
+        let group = self.endpoints().group(id);
+        let names = NameCheck::default();
+        // Docker's container runs already, and keeps its other names. `status` shows the refused ones.
+        for e in group.values().filter(|e| !e.docker && e.extras.aliases != *aliases) {
+            confinement::check_aliases(&self.intent(), &names, self.me, e, aliases)?;
         }
         self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())
     }

@@ -8,6 +8,7 @@ mod attach;
 mod background_tasks;
 mod catch_up;
 pub mod cert_renewal;
+mod confinement;
 pub mod datapath;
 pub mod datapath_choice;
 pub mod datapath_handle;

@@ -34,6 +34,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         problems.extend(agent.tasks.disk_problem());
         problems.extend(pass.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}")));
         problems.extend(agent.endpoints().address_problems(&placed, agent.me));
+        problems.extend(agent.confinement_problems());
         dns_problems.mark_unchanged();
         problems.extend(agent.names.problems());
         agent.to_manager.report(NodeReport {

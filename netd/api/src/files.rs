@@ -5,7 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use axum::extract::{Path, State};
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use cluster::{
     files::{Files, StoredFile, users},
     state::{Applied, Command, check_file, etag},
@@ -22,6 +25,7 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    caller::Caller,
     change::commit,
     condition::{IfMatch, IfNoneMatch, Tagged},
     page::{FROM_SNAPSHOT, ListQuery, Page},
@@ -96,11 +100,17 @@ pub(crate) async fn list<R: FileResource>(
 
 pub(crate) async fn one<R: FileResource>(
     State(d): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     path: Path<String>,
 ) -> Result<Tagged<FileView>, Fail> {
     let name = segment::<FileName>(path)?.to_string();
     let (files, intent) = read(&d).await?;
     let file = files.get(R::KIND, &name)?;
+    if let (FileKind::Config, Some(reader)) = (R::KIND, caller.node) {
+        d.cluster()?
+            .manager()?
+            .refuse_confined(reader, "read the content of a config")?;
+    }
     let mut view = view(&intent, R::KIND, &name, file, &users(&intent, R::KIND));
     view.data = (R::KIND == FileKind::Config).then(|| file.spec.data.clone());
     Ok(Tagged(etag::of_file(file), view))

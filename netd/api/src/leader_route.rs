@@ -223,7 +223,7 @@ async fn for_worker(c: &ClusterMember, m: &Manager, access: Access, req: Request
     if !m.leads() || (access.role == CallerRole::Administer && m.settle().await.is_err()) {
         return not_leader();
     }
-    if let Err(e) = worker_access::check(&c.intent(), access.role, m.worker_access()) {
+    if let Err(e) = worker_access::check(c, worker_access::sender(&req), access.role) {
         return Fail(e).into_response();
     }
     let mut answer = match Repeatable::read(req).await {

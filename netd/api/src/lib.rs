@@ -28,6 +28,7 @@ mod leader_route;
 mod limits;
 mod metrics;
 mod networks;
+mod node_access;
 mod node_call;
 mod node_ref;
 mod node_stream;

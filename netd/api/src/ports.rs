@@ -103,13 +103,13 @@ pub(crate) struct PublishQuery {
 }
 
 /// A taken port may be that of sshd or netd, on a node where `operate` can start no task.
-fn may_take_ports(intent: &Intent, caller: &Caller, cap: CallerRole) -> Result<(), ApiError> {
+fn may_take_ports(c: &netd_lifecycle::ClusterMember, caller: &Caller) -> Result<(), ApiError> {
     let needs = CallerRole::Administer;
     if !caller.may(needs) {
         let message = "take_from needs the role administer";
         return Err(ApiError::new(Code::Forbidden, message, "the same as root on a manager").because("role"));
     }
-    worker_access::check_caller(intent, caller, needs, cap)
+    worker_access::check_caller(c, caller, needs)
 }
 
 pub(crate) async fn publish(
@@ -122,7 +122,7 @@ pub(crate) async fn publish(
     let c = d.cluster()?;
     let m = c.manager()?;
     if query.take_from.is_some() {
-        may_take_ports(&c.intent(), &caller, m.worker_access())?;
+        may_take_ports(&c, &caller)?;
     }
     let programs: Vec<&str> = query.take_from.iter().flat_map(|names| names.split(',')).collect();
     if let Some(last) = query.last {

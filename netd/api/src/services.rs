@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::extract::{Path, State};
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use cluster::{
     placement::slots,
     rollout::Rollouts,
@@ -24,6 +27,7 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    caller::Caller,
     change::commit,
     condition::{IfMatch, IfNoneMatch, Tagged},
     feed::{self, Resource, Sources},
@@ -369,6 +373,7 @@ pub(crate) async fn ending(
 /// Returns the next chunk of a service's logs.
 pub(crate) async fn logs(
     State(d): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     path: Path<String>,
     Body(ask): Body<LogsRequest>,
 ) -> Result<Answer<Logs>, Fail> {
@@ -377,7 +382,9 @@ pub(crate) async fn logs(
     if !c.intent().services.contains_key(&name) {
         return Err(unknown(&c, &name));
     }
-    Ok(Answer(c.manager()?.logs(&name, None, &ask, &c.facts()).await?))
+    Ok(Answer(
+        c.manager()?.logs(&name, None, &ask, &c.facts(), caller.node).await?,
+    ))
 }
 
 pub(crate) async fn tasks(State(d): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {

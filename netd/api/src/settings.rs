@@ -7,8 +7,8 @@ use cluster::{
 };
 use ipnet::Ipv4Net;
 use model::{
-    Code,
-    api::{ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
+    Code, Release,
+    api::{CallerRole, ChangeAnswer, ClusterUpdate, ClusterView, SettingView, worker_access as cap_setting},
     fields::{ObjectPatch, Patch},
     intent::{ObjectKey, Role},
     settings::{Change, Key, take_further_pools},
@@ -83,6 +83,17 @@ pub(crate) async fn update(
     if let Some(pools) = further_pools {
         fields.further_addr_pools = pools;
     }
+    // Release 0.2 has the value too, so an older node is no reason to refuse it.
+    let mut unconfined = None;
+    if let Some(role) = access {
+        if role == CallerRole::Read && !before.confines_workers {
+            unconfined = c
+                .manager()?
+                .require_fields(Release(0, 3), "checking the names and reports of workers")
+                .err();
+        }
+        fields.confines_workers = role == CallerRole::Read && unconfined.is_none();
+    }
     let encryption = EncryptionChange::take(&mut req.set)?;
     encryption.apply(&mut fields);
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
@@ -108,6 +119,9 @@ pub(crate) async fn update(
         set.push(format!("{}={}", cap_setting::KEY, role.name()));
     }
     let mut message = if changed { set.join(" ") } else { "unchanged".to_owned() };
+    if let Some(older) = unconfined {
+        message.push_str(&format!("\n{}; repeat this command after its upgrade", older.message));
+    }
     let intent = c.intent();
     if req.set.contains_key("autolock") && applied != Applied::Unchanged {
         let m = c.manager()?;

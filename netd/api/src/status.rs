@@ -106,6 +106,7 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());
+    problems.extend(c.confinement_problems());
     problems.extend(c.endpoints().address_problems(&c.intent(), c.me));
     problems.extend(
         c.role_problem()

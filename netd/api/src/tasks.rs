@@ -1,6 +1,9 @@
 //! `/v1/tasks` and the tasks of a node.
 
-use axum::extract::{Path, State};
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use model::{
     Code, EndpointId,
     api::{Logs, LogsRequest, TaskView},
@@ -10,6 +13,7 @@ use crate::{
     ApiState,
     answer::{Answer, Fail, segment},
     body::Body,
+    caller::Caller,
     labels,
     node_ref::find,
     page::{FROM_SNAPSHOT, ListQuery, Page},
@@ -19,6 +23,7 @@ use crate::{
 /// Returns the next chunk of a slot's logs.
 pub(crate) async fn logs(
     State(d): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     path: Path<String>,
     Body(ask): Body<LogsRequest>,
 ) -> Result<Answer<Logs>, Fail> {
@@ -26,7 +31,11 @@ pub(crate) async fn logs(
     let c = d.cluster()?;
     let known = id.slot().filter(|(name, _)| c.intent().services.contains_key(name));
     let (service, slot) = known.ok_or_else(|| unknown(&id))?;
-    Ok(Answer(c.manager()?.logs(&service, Some(slot), &ask, &c.facts()).await?))
+    Ok(Answer(
+        c.manager()?
+            .logs(&service, Some(slot), &ask, &c.facts(), caller.node)
+            .await?,
+    ))
 }
 
 pub(crate) async fn list(State(d): State<ApiState>, Query(q): Query<ListQuery>) -> Result<Page<TaskView>, Fail> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use model::{
-    ApiError, Code, Intent,
+    ApiError, Code, Intent, NodeId,
     api::{
         CallerRole, ClusterUpdate,
         worker_access::{KEY, parse},
@@ -35,37 +35,42 @@ const READ_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Longest wait until this manager's value is known to be current.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Refuses a role above the cap.
-pub(crate) fn check(intent: &Intent, needs: CallerRole, cap: CallerRole) -> Result<(), ApiError> {
+/// Refuses a role above the cap of `node`. Only a manager can answer.
+pub(crate) fn check(c: &ClusterMember, node: Option<NodeId>, needs: CallerRole) -> Result<(), ApiError> {
+    let manager = c.manager()?;
+    let cap = node.map_or(CallerRole::Read, |node| manager.access_of(node));
     if needs > cap {
-        return Err(refusal(intent, needs, cap));
+        return Err(refusal(&c.intent(), node, needs, cap));
     }
     Ok(())
 }
 
 /// Like [`check`], but the cap does not apply to a caller on a manager's socket.
-pub(crate) fn check_caller(
-    intent: &Intent,
-    caller: &Caller,
-    needs: CallerRole,
-    cap: CallerRole,
-) -> Result<(), ApiError> {
-    let node = caller.node.and_then(|id| intent.nodes.get(&id));
-    if node.is_some_and(|node| node.role == Role::Manager) {
+pub(crate) fn check_caller(c: &ClusterMember, caller: &Caller, needs: CallerRole) -> Result<(), ApiError> {
+    if caller.node.is_some_and(|node| is_manager(&c.intent(), node)) {
         return Ok(());
     }
-    check(intent, needs, cap)
+    check(c, caller.node, needs)
+}
+
+pub(crate) fn is_manager(intent: &Intent, node: NodeId) -> bool {
+    intent.nodes.get(&node).is_some_and(|node| node.role == Role::Manager)
+}
+
+/// The node that has relayed a request, by the certificate of its stream.
+pub(crate) fn sender(req: &Request) -> Option<NodeId> {
+    req.extensions().get::<Caller>()?.node
 }
 
 /// Whether a worker relayed this request, and this node cannot grant it the role `needs`.
 pub(crate) fn is_relayed_above_cap(d: &ApiState, needs: CallerRole, req: &Request) -> bool {
-    let cap = || local_cap(&*d.cluster_now()?);
+    let cap = || local_cap(&*d.cluster_now()?, sender(req)?);
     req.extensions().get::<Relayed>().is_some() && cap().is_none_or(|cap| needs > cap)
 }
 
-/// The value in this node's log; `None` on a worker.
-pub(crate) fn local_cap(c: &ClusterMember) -> Option<CallerRole> {
-    c.manager_now().map(|manager| manager.worker_access())
+/// The cap of `node` in this node's log; `None` on a worker.
+pub(crate) fn local_cap(c: &ClusterMember, node: NodeId) -> Option<CallerRole> {
+    c.manager_now().map(|manager| manager.access_of(node))
 }
 
 /// Waits until this manager's value is current.
@@ -78,8 +83,9 @@ pub(crate) async fn confirm(c: &ClusterMember) -> Result<(), ApiError> {
 
 /// The cap, on any node. Returns `None` on a worker that gets no answer.
 pub(crate) async fn read(c: &ClusterMember) -> Option<CallerRole> {
-    match local_cap(c) {
-        Some(cap) => Some(cap),
+    match c.manager_now() {
+        Some(manager) => Some(manager.worker_access()),
+        None if c.intent().fields.cluster.confines_workers => Some(CallerRole::Read),
         None => timeout(READ_TIMEOUT, from_manager(c, PATH)).await.ok()?.ok(),
     }
 }
@@ -104,18 +110,28 @@ pub(crate) fn take_update(update: &mut ClusterUpdate, condition: &Condition) -> 
 }
 
 /// The leader's refusal of a request that needs more than `worker-access` allows.
-fn refusal(intent: &Intent, needs: CallerRole, cap: CallerRole) -> ApiError {
+fn refusal(intent: &Intent, node: Option<NodeId>, needs: CallerRole, cap: CallerRole) -> ApiError {
     let managers = intent.nodes.values().filter(|node| node.role == Role::Manager);
     let managers: Vec<&str> = managers.map(|node| node.hostname.as_str()).collect();
     let needs = needs.name();
     let cap = cap.name();
+    let name = node
+        .and_then(|id| intent.nodes.get(&id))
+        .map_or("NODE", |node| &node.hostname);
+    let mut hint = format!(
+        "the same command on {}\non a manager: netctl node update {name} --access {needs}",
+        managers.join(" or ")
+    );
+    let setting = if node.is_some_and(|id| intent.fields.node(id).access.is_some()) {
+        "its access"
+    } else {
+        hint.push_str(&format!("\non a manager: netctl cluster update worker-access={needs}"));
+        KEY
+    };
     ApiError::new(
         Code::NotManager,
-        format!("this node is a worker: the request needs the role {needs}, and worker-access is {cap}"),
-        format!(
-            "the same command on {}\non a manager: netctl cluster update worker-access={needs}",
-            managers.join(" or ")
-        ),
+        format!("this node is a worker: the request needs the role {needs}, and {setting} is {cap}"),
+        hint,
     )
     .because("worker_access")
 }

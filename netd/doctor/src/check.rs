@@ -26,10 +26,11 @@ impl Check {
     pub const NAMES: Check = Check("names");
     pub const PREFER: Check = Check("prefer");
     pub const RUNNER: Check = Check("runner");
+    pub const WORKERS: Check = Check("workers");
     pub const STATUS: Check = Check("status");
 
     /// Causes come before their usual effects.
-    const ORDER: [Check; 17] = [
+    const ORDER: [Check; 18] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -46,6 +47,7 @@ impl Check {
         Check::NAMES,
         Check::PREFER,
         Check::RUNNER,
+        Check::WORKERS,
         Check::STATUS,
     ];
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use cluster::{encryption::settings::EncryptionChange, state::Command};
 use model::{
     ApiError, ClusterSettings,
-    api::{ClusterInit, ClusterInitAnswer, worker_access},
+    api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
     encryption::EncryptionPhase,
     fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
@@ -52,6 +52,7 @@ impl Daemon {
         cluster::state::check_pools(&further_pools)?;
         let mut fields = ClusterFields::default();
         fields.further_addr_pools = further_pools;
+        fields.confines_workers = access == CallerRole::Read;
         EncryptionChange::take(&mut req.settings)?.apply(&mut fields);
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;

@@ -127,6 +127,7 @@ impl ClusterMember {
             facts: agent.facts_changes(),
             addresses: agent.address_changes(),
             vault,
+            state_dir: agent.config.node.state_dir.clone(),
             router: inputs.router,
             query: inputs.query,
         });

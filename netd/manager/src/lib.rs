@@ -13,6 +13,7 @@ mod dispatcher;
 mod dispatcher_backend;
 mod encryption;
 mod engines;
+pub mod held_slots_file;
 mod intent_notices;
 mod jobs;
 mod key_rotation;
@@ -178,7 +179,13 @@ impl Manager {
         m.update_leader(&reach.borrow().clone());
         let weak = Arc::downgrade(&m);
         let dispatcher = m.dispatcher.clone();
+        dispatcher.restore_held_slots(held_slots_file::load(&node.state_dir));
         let mut running = m.running();
+        running.spawn(held_slots_file::keep(
+            node.state_dir.clone(),
+            dispatcher.clone(),
+            known.watch(),
+        ));
         running.spawn(async move { dispatcher.serve(listener, tls).await });
         running.spawn(leadership::follow(weak.clone(), reach));
         running.spawn(node_monitor::run(weak.clone()));

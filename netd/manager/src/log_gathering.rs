@@ -27,13 +27,14 @@ const MAX_TASKS: usize = 10_000;
 const PATIENCE: Duration = Duration::from_secs(3);
 
 impl Manager {
-    /// Returns the next chunk of the logs of a service, or of one slot.
+    /// Returns the next chunk of the logs of a service, or of one slot. A confined `reader` gets only its own.
     pub async fn logs(
         &self,
         service: &Name,
         slot: Option<u32>,
         ask: &LogsRequest,
         facts: &Facts,
+        reader: Option<NodeId>,
     ) -> Result<Logs, ApiError> {
         let mut wanted: BTreeMap<NodeId, (String, BTreeSet<EndpointId>)> = BTreeMap::new();
         let mut count = 0;
@@ -42,6 +43,17 @@ impl Manager {
                 let of_node = wanted.entry(t.node).or_insert_with(|| (t.hostname, BTreeSet::new()));
                 count += usize::from(of_node.1.insert(t.id));
             }
+        }
+        let mut withheld = Vec::new();
+        if let Some(reader) = reader
+            && wanted.keys().any(|node| *node != reader)
+            && let Err(refusal) = self.refuse_confined(reader, "read the output of tasks on other nodes")
+        {
+            wanted.retain(|node, _| *node == reader);
+            if wanted.is_empty() {
+                return Err(refusal);
+            }
+            withheld.push(refusal.message);
         }
         if count > MAX_TASKS {
             return Err(ApiError::new(
@@ -73,13 +85,14 @@ impl Manager {
                     .map_err(|e| e.to_string()),
                 false => Err("it is not connected".to_owned()),
             };
-            (node, hostname, answer)
+            (node, hostname, ids, answer)
         });
         let mut out = Logs {
             after: ask.after.clone(),
+            problems: withheld,
             ..Logs::default()
         };
-        for (node, hostname, answer) in join_all(asked).await {
+        for (node, hostname, ids, answer) in join_all(asked).await {
             let (parts, problems) = match answer {
                 Ok(NodeAnswer::Logs { parts, problems }) => (parts, problems),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {
@@ -96,7 +109,8 @@ impl Manager {
                 .into_iter()
                 .map(|(id, why)| format!("{id} on {node} ({hostname}): {why}"));
             out.problems.extend(why);
-            for (task, part) in parts {
+            // A node has no word on other nodes' tasks.
+            for (task, part) in parts.into_iter().filter(|(task, _)| ids.contains(task)) {
                 out.more |= part.more;
                 out.after.entry(node).or_default().insert(task.clone(), part.position);
                 out.lines.extend(part.lines.into_iter().map(|mut line| LogLine {

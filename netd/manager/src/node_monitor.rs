@@ -145,9 +145,9 @@ async fn machines(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Writes changed host names to the log.
+/// Writes changed host names to the log. A confined worker keeps its name, or it could attract tasks with their secrets.
 async fn names(m: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
-    for (id, node) in intent.nodes.iter() {
+    for (id, node) in intent.nodes.iter().filter(|(id, _)| !intent.is_confined(**id)) {
         let Some(row) = view::node_row(facts, *id).filter(|row| row.hostname != node.hostname) else {
             continue;
         };

@@ -1,6 +1,6 @@
 //! The manager's interface to the node that it runs on.
 
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use cluster::{rows::Facts, view};
 use futures_util::future::BoxFuture;
@@ -19,6 +19,7 @@ pub struct OwnNode {
     pub facts: watch::Receiver<Arc<Facts>>,
     pub addresses: watch::Receiver<NodeAddresses>,
     pub vault: Arc<Vault>,
+    pub state_dir: PathBuf,
     /// The socket's API, which answers other nodes too.
     pub router: axum::Router,
     pub query: QueryHandler,

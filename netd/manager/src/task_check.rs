@@ -62,10 +62,9 @@ impl Manager {
         if task.registry_auth.is_some() {
             nodes.sort_by_key(|(_, node)| node.role == Role::Manager);
         }
-        let access = self.worker_access();
-        let (trusted, others) = nodes
-            .into_iter()
-            .partition(|(id, node)| is_trusted(&task, node.role, access, intent.slots(name, *id).is_some()));
+        let (trusted, others) = nodes.into_iter().partition(|(id, node)| {
+            is_trusted(&task, node.role, self.access_of(*id), intent.slots(name, *id).is_some())
+        });
         let all = intent.nodes.iter().map(|(id, node)| (*id, node));
         let managers = all
             .filter(|(id, node)| node.role == Role::Manager && living.contains(id))

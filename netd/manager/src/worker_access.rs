@@ -2,9 +2,9 @@
 
 use cluster::state::{Command, Secret};
 use model::{
-    ApiError,
+    ApiError, NodeId,
     api::CallerRole,
-    api::worker_access::{KEY, from_stored},
+    api::worker_access::{KEY, confined, from_stored},
 };
 
 use crate::Manager;
@@ -17,7 +17,28 @@ pub(crate) fn stored(role: CallerRole) -> (String, Secret) {
 impl Manager {
     /// The highest role of a request that comes through a worker.
     pub fn worker_access(&self) -> CallerRole {
-        self.store.with(|state| from_stored(state.secret(KEY)))
+        self.store
+            .with(|state| match state.intent().fields.cluster.confines_workers {
+                true => CallerRole::Read,
+                false => from_stored(state.secret(KEY)),
+            })
+    }
+
+    /// The same for one worker, which may have a value of its own.
+    pub fn access_of(&self, worker: NodeId) -> CallerRole {
+        let own = self.store.with(|state| state.intent().fields.node(worker).access);
+        own.unwrap_or_else(|| self.worker_access())
+    }
+
+    /// Refuses a read that may show another node's secrets.
+    pub fn refuse_confined(&self, reader: NodeId, action: &str) -> Result<(), ApiError> {
+        let intent = self.store.with(|state| state.intent());
+        let Some(node) = intent.nodes.get(&reader).filter(|_| intent.is_confined(reader)) else {
+            return Ok(());
+        };
+        let mut refusal = confined(&node.hostname, action);
+        refusal.hint.insert_str(0, "the same command on a manager\n");
+        Err(refusal)
     }
 
     /// Returns whether the value differs from the previous one.

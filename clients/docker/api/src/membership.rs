@@ -115,11 +115,14 @@ async fn recover(api: &Api, entry: &Entry) -> Result<()> {
 
 async fn create(api: &Api, entry: &Entry) -> Result<()> {
     let availability = entry.availability()?;
+    let mut settings = entry.settings()?;
+    // Swarm's workers have no say in the cluster.
+    settings.insert(model::api::worker_access::KEY.to_owned(), "read".to_owned());
     let init = ClusterInit {
         advertise_addr: given(&entry.advertise_addr),
         listen_addr: entry.listen_addr(),
         data_path_addr: given(&entry.data_path_addr),
-        settings: entry.settings()?,
+        settings,
         ..ClusterInit::default()
     };
     let made: ClusterInitAnswer = patient(api).post("/v1/cluster/init", &init).await.map_err(refusal)?;

@@ -3,7 +3,14 @@
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use model::{ApiError, Name, api::ServiceView, row::Aliases};
+use model::{
+    ApiError, Name,
+    api::{
+        NodeView, ServiceView,
+        worker_access::{NodeAccess, confined},
+    },
+    row::Aliases,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -158,12 +165,31 @@ async fn check_service(driver: &Driver, name: &Name, network: &Name) -> Result<(
     let path = format!("/v1/services/{name}");
     let view: ServiceView = patiently(|| driver.netd.get(&path)).await?;
     if view.service.spec.attachable && view.service.networks().any(|n| n == network) {
-        return Ok(());
+        return check_access(driver, name).await;
     }
     Err(invalid(
         format!("service {name} accepts no containers on network {network}"),
         format!("netctl service inspect {name}"),
     ))
+}
+
+async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
+    let nodes: Vec<NodeView> = patiently(|| driver.netd.get("/v1/nodes")).await?;
+    let Some(me) = nodes.iter().find(|node| node.me) else {
+        return Ok(());
+    };
+    // netd 0.2 lacks the route, and confines no worker.
+    match driver
+        .netd
+        .get::<NodeAccess>(&format!("/v1/nodes/@{}/access", me.id.0))
+        .await
+    {
+        Ok(access) if access.confined => Err(confined(
+            &me.hostname,
+            &format!("add a backend to the service {service}"),
+        )),
+        _ => Ok(()),
+    }
 }
 
 pub(crate) async fn join(driver: &Arc<Driver>, request: Join) -> Result<Value, ApiError> {

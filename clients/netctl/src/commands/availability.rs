@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use clap::Args;
 use model::{
     ApiError, Code,
-    api::{ChangeAnswer, NodeChange, NodeView, ServiceView},
+    api::{
+        ChangeAnswer, NodeChange, NodeView, ServiceView,
+        worker_access::{self, AccessChange},
+    },
     intent::Availability,
 };
 
@@ -30,6 +33,16 @@ pub(crate) fn word(text: &str) -> Result<Availability, String> {
     }
 }
 
+fn access(text: &str) -> Result<AccessChange, String> {
+    let own = match text.trim().to_ascii_lowercase().as_str() {
+        "default" => None,
+        role => Some(
+            worker_access::parse(role).map_err(|_| format!("{text:?} is not read, operate, administer or default"))?,
+        ),
+    };
+    Ok(AccessChange { own })
+}
+
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Update {
     /// Node ids (@2) or host names.
@@ -41,6 +54,9 @@ pub(crate) struct Update {
     /// Maximum number of tasks on each node; 0: no limit.
     #[arg(long, value_name = "N")]
     max_tasks: Option<u32>,
+    /// What root on these workers may do: read, operate (run tasks on all nodes), administer, or default (worker-access).
+    #[arg(long, value_name = "ROLE", value_parser = access)]
+    access: Option<AccessChange>,
     /// Label to set; may be repeated.
     #[arg(long, value_name = "NAME=VALUE")]
     label_add: Vec<String>,
@@ -117,14 +133,14 @@ pub(crate) async fn update(cx: &Context, args: Update) -> Run {
         labels: labels(&words)?,
         max_tasks: args.max_tasks,
     };
-    if change == NodeChange::default() {
+    if change == NodeChange::default() && args.access.is_none() {
         return Err(ApiError::new(
             Code::Invalid,
             "no change was given",
-            "--availability, --max-tasks, --label-add or --label-rm",
+            "--availability, --access, --max-tasks, --label-add or --label-rm",
         ));
     }
-    make(cx, &args.nodes, &change, &args.wait).await
+    make(cx, &args.nodes, &change, args.access.as_ref(), &args.wait).await
 }
 
 pub(crate) async fn label(cx: &Context, args: Labels) -> Run {
@@ -132,7 +148,7 @@ pub(crate) async fn label(cx: &Context, args: Labels) -> Run {
         labels: labels(&args.labels)?,
         ..NodeChange::default()
     };
-    make(cx, &[args.node], &change, &args.wait).await
+    make(cx, &[args.node], &change, None, &args.wait).await
 }
 
 pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -> Run {
@@ -140,15 +156,28 @@ pub(crate) async fn set(cx: &Context, args: Nodes, availability: Availability) -
         availability: Some(availability),
         ..NodeChange::default()
     };
-    make(cx, &args.nodes, &change, &args.wait).await
+    make(cx, &args.nodes, &change, None, &args.wait).await
 }
 
 /// Sends all changes before waiting, so that tasks do not settle on a node that is drained next.
-async fn make(cx: &Context, nodes: &[String], change: &NodeChange, args: &WaitArgs) -> Run {
+async fn make(
+    cx: &Context,
+    nodes: &[String],
+    change: &NodeChange,
+    access: Option<&AccessChange>,
+    args: &WaitArgs,
+) -> Run {
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in nodes {
         let path = format!("/v1/nodes/{}", in_path(node)?);
-        answers.push(cx.client.post(&path, change).await?);
+        let mut answer = None;
+        if *change != NodeChange::default() {
+            answer = Some(cx.client.post::<ChangeAnswer>(&path, change).await?);
+        }
+        if let Some(access) = access {
+            answer = Some(cx.client.put(&format!("{path}/access"), access).await?);
+        }
+        answers.extend(answer);
     }
     let drains = change.availability == Some(Availability::Drain) && !args.detach;
     if !args.detach {

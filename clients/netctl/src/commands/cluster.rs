@@ -248,6 +248,11 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                     answer.cluster, answer.node
                 );
             }
+            if !body.settings.contains_key(model::api::worker_access::KEY) {
+                sentence.push_str(
+                    "\nroot on any worker can run commands on all nodes; to prevent that: netctl cluster update worker-access=read",
+                );
+            }
             if let Some(key) = &answer.unlock_key {
                 sentence.push_str(&format!(
                     "\nafter a restart, unlock this manager with: netctl cluster unlock\nstore this key away from the managers' disks:\n  {key}"

@@ -40,7 +40,7 @@ use crate::context::{Common, Context};
 
 const EXAMPLES: &str = "\
 Examples:
-  netctl cluster init                                  on the first node
+  netctl cluster init --set worker-access=read         on the first node
   netctl cluster join TOKEN 198.51.100.1:2377          on the others
   netctl network create app
   netctl service create web --network app --replicas 2 -- nginx -g 'daemon off;'

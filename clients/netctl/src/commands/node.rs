@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use model::{
-    api::{NodeView, TaskView},
+    api::{NodeView, TaskView, worker_access::NodeAccess},
     intent::Availability,
     row::Datapath,
 };
@@ -29,9 +29,9 @@ pub(crate) enum Verb {
         /// Node id (@2) or host name.
         node: String,
     },
-    /// Change the availability, task limit or labels of nodes.
+    /// Change the availability, task limit, labels or access of nodes.
     #[command(
-        after_help = "Examples:\n  netctl node update n2 --availability drain\n  netctl node update n2 n3 --max-tasks 50 --label-add zone=a"
+        after_help = "Examples:\n  netctl node update n2 --availability drain\n  netctl node update n2 n3 --max-tasks 50 --label-add zone=a\n  netctl node update n2 --access operate"
     )]
     Update(availability::Update),
     /// Set or remove labels of a node; tasks whose constraints no longer match move away.
@@ -70,6 +70,15 @@ pub(crate) enum Verb {
     Rm(managers::Remove),
 }
 
+#[derive(serde::Serialize)]
+struct NodeDetails<'a> {
+    #[serde(flatten)]
+    node: encryption::InspectedNode<'a>,
+    /// netd 0.2 does not tell it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    access: Option<NodeAccess>,
+}
+
 pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
     match verb {
         Verb::Ls(list) => {
@@ -93,8 +102,11 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
         Verb::Inspect { node } => {
             let path = format!("/v1/nodes/{}", managers::in_path(&node)?);
             let view: NodeView = cx.client.get(&path).await?;
-            cx.out
-                .one(&view.id.to_string(), &encryption::with_tunnels(cx, &view).await)
+            let details = NodeDetails {
+                node: encryption::with_tunnels(cx, &view).await,
+                access: cx.client.get(&format!("{path}/access")).await.ok(),
+            };
+            cx.out.one(&view.id.to_string(), &details)
         }
     }
 }

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, api::EndpointCreate, intent::Network};
 
-use crate::endpoints::{Endpoint, EndpointProcess};
+use crate::{
+    confinement,
+    endpoints::{Endpoint, EndpointProcess},
+};
 
 fn not_found(what: &str, have: Vec<String>, list: &str) -> ApiError {
     let have = if have.is_empty() {
@@ -87,6 +90,7 @@ pub(crate) fn check_membership(
                     "--service of another, or none",
                 ));
             }
+            None if intent.is_confined(me) => return Err(confinement::backend_refusal(intent, me, name)),
             Some(slot) if !intent.holds(name, me, slot) => {
                 return Err(ApiError::new(
                     Code::Conflict,

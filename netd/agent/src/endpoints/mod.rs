@@ -20,11 +20,12 @@ use std::{
 };
 
 use cluster::addresses::{AddressSpace, Returned};
+pub use cluster::rows::{endpoint_mac, node_mac};
 use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
-    EndpointId, EndpointState, Intent, Mac, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
+    EndpointId, EndpointState, Intent, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
-    intent::{Network, PublishedPort, Service},
+    intent::{PublishedPort, Service},
     row::{Aliases, EndpointExtras},
 };
 use serde::{Deserialize, Serialize};
@@ -135,18 +136,6 @@ impl TaskOrigin {
             has_health_check: spec.health.is_some(),
         })
     }
-}
-
-/// A locally administered MAC that embeds the IPv4 address, and so is unique within the network.
-pub fn endpoint_mac(network: &Network, offset: u32) -> Mac {
-    let [a, b, c, d] = network.v4(offset).octets();
-    Mac([0x02, 0x6e, a, b, c, d])
-}
-
-/// MAC of a node on every network.
-pub fn node_mac(id: NodeId) -> Mac {
-    let [a, b, c, d] = (id.0 as u32).to_be_bytes();
-    Mac([0x06, 0x6e, a, b, c, d])
 }
 
 #[derive(Debug, PartialEq, Eq)]

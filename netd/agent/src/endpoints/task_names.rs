@@ -1,17 +1,16 @@
 //! Derives the DNS names of a single task, which its endpoints announce as aliases.
 
-use cluster::files::TaskContext;
+use cluster::{
+    files::TaskContext,
+    rows::names::{SHORT_ID, container_name, host_name},
+};
 use model::{
     EndpointRow, Intent, NodeId,
     api::{TaskState, TaskStatus},
     row::Aliases,
-    spec::template::MAX_HOSTNAME,
 };
 
 use super::Endpoint;
-
-/// Characters of a container's id that Docker shows and resolves.
-const SHORT_ID: usize = 12;
 
 /// The names of the task behind `e`. The container's name comes first, because reverse queries get the first.
 pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &TaskStatus) -> Aliases {
@@ -36,18 +35,9 @@ pub(super) fn of_report(intent: &Intent, me: NodeId, e: &Endpoint, status: &Task
         node: me,
         run: status.run.as_ref().map(|run| run.id.as_str()),
     };
-    let wanted = match (task.ids(), &status.run) {
-        (Some(ids), Some(run)) => {
-            let default = || (!spec.follows_swarm()).then(|| format!("{:.52}-{slot}", name.as_str()));
-            let hostname = task.hostname().or_else(default);
-            vec![
-                Some(format!("{name}.{}.{}", ids.slot, run.id)),
-                run.container_id.get(..SHORT_ID).map(str::to_owned),
-                hostname.map(|text| as_in_container(&text)),
-            ]
-        }
-        _ => vec![task.hostname()],
-    };
+    let container = status.run.as_ref().filter(|_| spec.run().image.is_some());
+    let short_id = container.and_then(|run| run.container_id.get(..SHORT_ID));
+    let wanted = [container_name(&task), short_id.map(str::to_owned), host_name(&task)];
     for name in wanted.into_iter().flatten() {
         // A host name need not be a DNS name. Nobody can ask for such a one.
         let _ = names.add(&name);
@@ -62,18 +52,6 @@ pub(super) fn of_row(row: &EndpointRow, set: &Aliases) -> Aliases {
         names.remove(name);
     }
     names
-}
-
-/// netd-run changes a container's host name in the same way.
-fn as_in_container(hostname: &str) -> String {
-    let fit = |c: char| {
-        if c.is_ascii_alphanumeric() || "._".contains(c) {
-            c
-        } else {
-            '-'
-        }
-    };
-    hostname.chars().map(fit).take(MAX_HOSTNAME).collect()
 }
 
 #[cfg(test)]

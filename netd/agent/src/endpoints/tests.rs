@@ -2,7 +2,7 @@ use super::*;
 
 pub(super) fn intent() -> (Intent, Vni) {
     let vni = Vni::try_from(4096).unwrap();
-    let net = Network {
+    let net = model::intent::Network {
         vni,
         subnet: "10.77.0.0/24".parse().unwrap(),
         subnet6: None,
@@ -227,7 +227,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             vni,
             v4: None,
             v6: None,
-            mac: Mac([0; 6]),
+            mac: model::Mac([0; 6]),
             service: Some(shop.clone()),
             slot: Some(1),
             state,

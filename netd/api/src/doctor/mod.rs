@@ -5,6 +5,7 @@ mod floating;
 mod networks;
 mod own_host;
 pub(crate) mod step;
+mod workers;
 
 use axum::{Extension, extract::State};
 use model::{ApiError, Code, NodeId, api::DoctorReport};
@@ -53,9 +54,17 @@ pub(crate) async fn examine(
     };
     let labels = netd_doctor::prefer::judge(&c.intent(), &nodes);
     let examination = Examination::begin(&d, &caller, &nodes).await?;
-    let (links, hosts) = tokio::join!(examination.links(), examination.hosts());
+    let (links, hosts, workers) = tokio::join!(examination.links(), examination.hosts(), workers::examine(&c));
     Ok(Answer(netd_doctor::report(
-        [examination.members(), links, hosts, labels, networks::examine(&c)].concat(),
+        [
+            examination.members(),
+            links,
+            hosts,
+            labels,
+            workers,
+            networks::examine(&c),
+        ]
+        .concat(),
     )))
 }
 

@@ -86,7 +86,7 @@ async fn open_audited(
     };
     let to_program = matches!(request.socket, LocalSocket::Program(_));
     if to_program && (from_worker || request.to != c.me) {
-        request.caller.role = request.caller.role.min(worker_access::local_cap(c));
+        request.caller.role = request.caller.role.min(worker_access::local_cap(c, peer.node));
     }
     let (file, opened) = match settled.and_then(|()| authorise(c, peer, &request)) {
         // The route's guard audits a call on its last node.
@@ -115,7 +115,7 @@ fn authorise(c: &ClusterMember, peer: &PeerId, request: &StreamRequest) -> Resul
             // The last node may have relied on this role.
             needs = needs.max(granted);
         }
-        worker_access::check(&intent, needs, c.manager()?.worker_access())?;
+        worker_access::check(c, Some(peer.node), needs)?;
     }
     check_role(&intent, request)
 }

@@ -35,6 +35,10 @@ const RIVAL_CHECK: Duration = Duration::from_secs(1);
 const YIELD_FIRST: Duration = Duration::from_secs(1);
 /// The same for the other one, whose rival may have no netd to yield.
 const YIELD_LAST: Duration = Duration::from_secs(3);
+/// Interval of a standby's queries while only a confined worker says that it holds the address.
+const AUDIT: Duration = Duration::from_secs(1);
+/// After so many of them without an answer, the standby disregards that row.
+const AUDITS: u32 = 3;
 /// Longest wait for a successor.
 const HANDOVER: Duration = Duration::from_secs(5);
 const FIRST_ANNOUNCEMENTS: u32 = 3;
@@ -95,6 +99,13 @@ struct Search {
     stranger: Option<Mac>,
 }
 
+/// A standby's test of a confined worker's row.
+#[derive(Debug, Default)]
+struct Audit {
+    next_query: Duration,
+    unanswered: u32,
+}
+
 /// The holder's timers.
 #[derive(Debug, Default)]
 struct Tenure {
@@ -112,6 +123,7 @@ struct Tenure {
 pub struct Election {
     search: Option<Search>,
     tenure: Option<Tenure>,
+    audit: Audit,
     link: LinkWatch,
     term: u64,
     last_tick: Duration,
@@ -169,9 +181,26 @@ impl Election {
         local.fault.clone().or_else(|| self.link.is_silent().then(silent))
     }
 
+    /// Whether another node has the address, by its row and, for a confined worker, by its answers.
+    fn believes_holder(&mut self, now: Duration, peers: &Peers, heard: &[Heard]) -> bool {
+        if peers.trusts_holder || heard.iter().any(|packet| matches!(packet, Heard::Holder(_))) {
+            self.audit.unanswered = 0;
+        }
+        // The count outlasts the row, or a row that comes and goes would end each search.
+        if !peers.is_held || self.audit.unanswered > AUDITS {
+            return false;
+        }
+        if !peers.trusts_holder && now >= self.audit.next_query {
+            self.audit.next_query = now + AUDIT;
+            self.audit.unanswered += 1;
+            self.actions.push(ElectionAction::Query);
+        }
+        true
+    }
+
     fn stand_by(&mut self, now: Duration, local: &LocalLink, peers: &Peers, heard: &[Heard]) {
         let may_take = peers.availability == Some(Availability::Active) && self.fault(local).is_none();
-        if !may_take || peers.is_held || peers.rank >= SEEKERS {
+        if !may_take || peers.rank >= SEEKERS || self.believes_holder(now, peers, heard) {
             self.search = None;
             return;
         }

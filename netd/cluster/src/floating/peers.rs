@@ -41,6 +41,8 @@ pub struct Peers {
     pub(super) has_company: bool,
     /// A node that answers holds the address, and keeps it.
     pub(super) is_held: bool,
+    /// One of these holders is no confined worker, so its word needs no proof on the link.
+    pub(super) trusts_holder: bool,
     /// A node that answers could take it.
     pub(super) has_standby: bool,
     /// The number of such nodes before this one.
@@ -86,7 +88,10 @@ impl Peers {
             }
             match row.state {
                 _ if !answering.contains(&id) => _ = peers.unheard.insert(row.mac),
-                AddressState::Holding => peers.is_held |= is_allowed,
+                AddressState::Holding => {
+                    peers.is_held |= is_allowed;
+                    peers.trusts_holder |= is_allowed && !intent.is_confined(id);
+                }
                 AddressState::Leaving => _ = peers.leaving.insert(row.mac),
                 AddressState::Standby if eligibility.may_take(id) => {
                     peers.has_standby = true;

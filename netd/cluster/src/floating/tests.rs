@@ -21,6 +21,8 @@ struct Host {
     no_daemon: bool,
     no_gossip: bool,
     no_link: bool,
+    /// Its row stays as it is, while it answers in gossip.
+    lies: bool,
 }
 
 /// Three nodes and a router. Gossip and packets take one tick.
@@ -61,7 +63,7 @@ impl Link {
             self.now += TICK;
             let inboxes = self.hosts.each_mut().map(|h| std::mem::take(&mut h.inbox));
             for (host, heard) in inboxes.iter().enumerate() {
-                if !self.hosts[host].no_daemon {
+                if !self.hosts[host].no_daemon && !self.hosts[host].lies {
                     self.tick(host, heard);
                 }
             }
@@ -238,4 +240,16 @@ fn an_older_node_is_named() {
     let command = add_command(&intent, ADDRESS, &AddressSpec::default()).unwrap();
     let refusal = crate::view::fields_known_to_all(&intent, &facts, command.requirement(), None).unwrap_err();
     assert!(refusal.message.contains("h1"), "{refusal:?}");
+}
+
+#[test]
+fn a_confined_workers_row_needs_answers_on_the_link() {
+    for (is_confined, holders) in [(false, "-"), (true, "- 1")] {
+        let mut link = Link::new();
+        link.intent.fields.cluster.confines_workers = is_confined;
+        assert_eq!(link.run(), "- 0");
+        link.hosts[0].holds = false;
+        link.hosts[0].lies = true;
+        assert_eq!(link.run(), holders);
+    }
 }

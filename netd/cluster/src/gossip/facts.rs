@@ -21,7 +21,7 @@ impl GossipNode {
         for owner in std::mem::take(&mut self.dirty) {
             let all = self.table.rows_of(owner).map(SignedRow::row);
             let new: BTreeMap<RowKey, Row> = all
-                .filter_map(|r| grant::effective(&self.intent, r))
+                .filter_map(|r| grant::with_allowed_names(&self.intent, &self.names, r))
                 .map(|r| (r.key.clone(), r))
                 .collect();
             let old = self.facts.rows.get(&owner);

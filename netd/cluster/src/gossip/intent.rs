@@ -9,7 +9,10 @@ use model::{
 };
 
 use super::GossipNode;
-use crate::rows::SignedRow;
+use crate::rows::{
+    SignedRow,
+    names::{NameCheck, depends_on_all_services},
+};
 
 impl GossipNode {
     pub(super) fn on_intent(&mut self, now: Duration, intent: Arc<Intent>) {
@@ -21,6 +24,7 @@ impl GossipNode {
         self.highest = self.highest.max(ids.last().copied().unwrap_or(NodeId(0)));
         let owners_to_recheck = self.owners_to_recheck(&intent);
         self.intent = intent;
+        self.names = NameCheck::default();
         if self.intent.revision > 0 && changed {
             for gone in self.table.retain(&self.intent) {
                 self.dirty.insert(gone);
@@ -50,7 +54,17 @@ impl GossipNode {
     /// The owners whose rows the new intent may accept or reject differently ([`grant`]).
     fn owners_to_recheck(&self, now: &Intent) -> Vec<NodeId> {
         let before = &self.intent;
-        if before.nodes != now.nodes || before.networks != now.networks || !before.has_same_address_holders(now) {
+        let same_access = before.fields.cluster.confines_workers == now.fields.cluster.confines_workers
+            && before
+                .fields
+                .nodes
+                .diff(&now.fields.nodes)
+                .all(|(id, _, _)| before.is_confined(*id) == now.is_confined(*id));
+        if !same_access
+            || before.nodes != now.nodes
+            || before.networks != now.networks
+            || !before.has_same_address_holders(now)
+        {
             return self.table.owners().collect();
         }
         let services = before.services.diff(&now.services).map(|(name, _, _)| name);
@@ -58,6 +72,9 @@ impl GossipNode {
         let left = before.leaving.diff(&now.leaving).map(|(name, _, _)| name);
         let changed: BTreeSet<&Name> = services.chain(placed).chain(left).collect();
         let concerned = |row: &SignedRow| match &row.row().body {
+            RowBody::Endpoint(e) if depends_on_all_services(e) && now.is_confined(row.row().owner) => {
+                !changed.is_empty()
+            }
             RowBody::Endpoint(e) => e.service.as_ref().is_some_and(|name| changed.contains(name)),
             RowBody::Node(_) | RowBody::Address(_) | RowBody::Tombstone => false,
         };

@@ -38,7 +38,7 @@ pub use saved_view::SavedView;
 use self::schedule::Schedule;
 use crate::{
     membership::{HealthTracker, Member, MemberState, Membership},
-    rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all},
+    rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, names::NameCheck},
 };
 
 /// No node counts as missing this soon after startup.
@@ -92,6 +92,7 @@ pub struct GossipNode {
     health: HealthTracker,
     deltas: Deltas,
     intent: Arc<Intent>,
+    names: NameCheck,
     /// The highest node id seen in any intent. A lower unknown id belongs to a removed node.
     highest: NodeId,
     /// Last known gossip addresses.
@@ -146,6 +147,7 @@ impl GossipNode {
             health: HealthTracker::new(me.node, &last.health),
             deltas: Deltas::new(limits.queue),
             intent: Arc::default(),
+            names: NameCheck::default(),
             highest: NodeId(0),
             addrs: last.members.iter().map(|m| (m.member.node, m.member.addr)).collect(),
             seeds: BTreeMap::new(),
@@ -252,7 +254,7 @@ impl GossipNode {
             self.actions.push(GossipAction::Left);
         }
         for node in self.health.due(now) {
-            match self.addr(node) {
+            match self.signed_addr(node).or_else(|| self.addr(node)) {
                 Some(addr) => self.actions.push(GossipAction::Ping { node, addr }),
                 None => self.health.skipped(now, node),
             }
@@ -285,6 +287,14 @@ impl GossipNode {
 
     fn log(&mut self, entry: GossipLog) {
         self.actions.push(GossipAction::Log(entry));
+    }
+
+    /// Any member can give SWIM a false address for another. A ping there would confirm a false death.
+    fn signed_addr(&self, node: NodeId) -> Option<SocketAddr> {
+        match &self.table.get(node, &RowKey::Node)?.row().body {
+            RowBody::Node(row) => Some(row.gossip),
+            _ => None,
+        }
     }
 
     fn addr(&self, node: NodeId) -> Option<SocketAddr> {

@@ -8,6 +8,11 @@ use model::{
     row::{EndpointRow, EndpointState, NodeRow, Row, RowBody},
 };
 
+use super::{
+    macs::{endpoint_mac, node_mac},
+    names::NameCheck,
+};
+
 /// Why a row is ignored for now. It is kept, because the intent that grants it may still arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Masked {
@@ -32,12 +37,15 @@ pub enum Masked {
     /// The slot is not placed on its owner.
     #[error("its slot is not placed on its owner")]
     NotPlaced,
-    /// The service takes no endpoints attached by hand.
+    /// The service takes no endpoints attached by hand, or their owner is a confined worker.
     #[error("its service takes no endpoints attached by hand")]
     NotAttachable,
     /// A node claims a data-path address that cannot be one.
     #[error("its data-path address is not a valid node address")]
     BadNodeAddress,
+    /// A confined worker names another MAC than the one that follows from its id or address.
+    #[error("its MAC is not its own")]
+    ForeignMac,
 }
 
 /// Whether the intent grants the row to its owner. Tombstones always count.
@@ -48,6 +56,7 @@ pub fn check(intent: &Intent, row: &Row) -> Result<(), Masked> {
     match &row.body {
         // The election applies the constraints of a floating address.
         RowBody::Tombstone | RowBody::Address(_) => Ok(()),
+        RowBody::Node(n) if n.mac != node_mac(row.owner) && intent.is_confined(row.owner) => Err(Masked::ForeignMac),
         RowBody::Node(n) => node(intent, n),
         RowBody::Endpoint(e) => endpoint(intent, row.owner, e),
     }
@@ -70,6 +79,17 @@ pub fn effective(intent: &Intent, row: &Row) -> Option<Row> {
     }
 }
 
+/// Like [`effective`], and without the names that its owner may not announce.
+pub fn with_allowed_names(intent: &Intent, names: &NameCheck, row: &Row) -> Option<Row> {
+    let mut row = effective(intent, row)?;
+    if let RowBody::Endpoint(endpoint) = &mut row.body {
+        for (name, _) in names.refused(intent, row.owner, endpoint) {
+            endpoint.extras.aliases.remove(&name);
+        }
+    }
+    Some(row)
+}
+
 impl Masked {
     /// Whether the endpoint has a valid address and has only lost its place in a service.
     fn leaves(self) -> bool {
@@ -79,6 +99,7 @@ impl Masked {
             | Masked::NoNetwork
             | Masked::NoAddress
             | Masked::ForeignAddress
+            | Masked::ForeignMac
             | Masked::BadNodeAddress => false,
         }
     }
@@ -122,6 +143,10 @@ fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Maske
     if !v4_ok || !v6_ok {
         return Err(Masked::ForeignAddress);
     }
+    let is_confined = intent.is_confined(owner);
+    if is_confined && e.v4.and_then(|a| net.offset(a)).map(|offset| endpoint_mac(net, offset)) != Some(e.mac) {
+        return Err(Masked::ForeignMac);
+    }
     let Some(service) = &e.service else {
         return match e.slot {
             None => Ok(()),
@@ -136,7 +161,7 @@ fn endpoint(intent: &Intent, owner: NodeId, e: &EndpointRow) -> Result<(), Maske
     match e.slot {
         Some(slot) if intent.holds(service, owner, slot) => Ok(()),
         Some(_) => Err(Masked::NotPlaced),
-        None if known.spec.attachable => Ok(()),
+        None if known.spec.attachable && !is_confined => Ok(()),
         None => Err(Masked::NotAttachable),
     }
 }

@@ -8,6 +8,8 @@ mod deltas;
 mod digest;
 mod facts;
 pub mod grant;
+mod macs;
+pub mod names;
 mod signed;
 mod table;
 #[cfg(test)]
@@ -16,5 +18,6 @@ pub(crate) mod tests;
 pub use deltas::Deltas;
 pub use digest::{Diff, Page, PageRow, Summary};
 pub use facts::Facts;
+pub use macs::{endpoint_mac, node_mac};
 pub use signed::{MAX_ROW, RowError, RowSigner, SIGNATURE, SignedRow, decode_all};
 pub use table::{MAX_ROWS_PER_OWNER, RowRejected, RowTable, TOMBSTONE_KEEP};

@@ -5,6 +5,7 @@ mod backend;
 mod broadcast;
 mod cert_recovery;
 mod delta_history;
+mod report_filter;
 mod server;
 mod session;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use netd_rpc::{
     message::{NodeAnswer, NodeQuery, NodeReport, ToNode},
     task_reports::follows,
 };
+use report_filter::ReportFilter;
 use tokio::{
     io::DuplexStream,
     sync::{Notify, mpsc, oneshot, watch},
@@ -41,6 +43,7 @@ use tokio::{
 use crate::cluster_tasks::ReportedTasks;
 
 pub(crate) use backend::{DispatcherBackend, Newcomer, PeerStream};
+pub(crate) use report_filter::HeldSlots;
 
 pub use backend::Leader;
 
@@ -89,6 +92,7 @@ struct DispatcherState {
     held: AckTracker,
     /// Increments for nodes that reconnect.
     recent: DeltaHistory,
+    filter: ReportFilter,
 }
 
 /// A handle shared by all streams.
@@ -124,6 +128,16 @@ impl Dispatcher {
             changed,
             rounds: Arc::new(rounds),
         }
+    }
+
+    /// Call it before the first stream opens.
+    pub(crate) fn restore_held_slots(&self, slots: HeldSlots) {
+        let mut state = self.lock();
+        state.filter = ReportFilter::new(slots, &self.port.intent().borrow());
+    }
+
+    pub(crate) fn held_slots(&self) -> HeldSlots {
+        self.lock().filter.slots.clone()
     }
 
     /// Subscribes to intent broadcasts.
@@ -266,7 +280,11 @@ impl Dispatcher {
         let now = Instant::now();
         let mut s = self.lock();
         let DispatcherState {
-            nodes, held, sessions, ..
+            nodes,
+            held,
+            sessions,
+            filter,
+            ..
         } = &mut *s;
         let Some(entry) = nodes.get_mut(&node).map(Arc::make_mut) else {
             return;
@@ -284,7 +302,7 @@ impl Dispatcher {
                 next.clone_from(before);
             }
         }
-        entry.report = report;
+        entry.report = filter.admit(node, report);
         entry.at = now;
         drop(s);
         self.bump();
@@ -362,8 +380,15 @@ fn retain(state: &Mutex<DispatcherState>, changed: &watch::Sender<u64>, intent: 
     let before = s.nodes.len();
     s.nodes.retain(|id, _| intent.nodes.contains_key(id));
     let fewer = s.nodes.len() < before;
+    let admitted = s.filter.follow(intent);
+    let differs = fewer || !admitted.is_empty();
+    for (node, report) in admitted {
+        if let Some(entry) = s.nodes.get_mut(&node) {
+            Arc::make_mut(entry).report = report;
+        }
+    }
     drop(s);
-    if fewer {
+    if differs {
         bump(changed);
     }
 }

@@ -138,7 +138,8 @@ fn start(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> {
 
 async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Run {
     let first = await_status(&lab.host(1), |_| true).await?;
-    let cluster: Value = first.post("/v1/cluster/init", &json!({})).await?;
+    let init = json!({ "settings": { "worker-access": "read" } });
+    let cluster: Value = first.post("/v1/cluster/init", &init).await?;
     for number in 2..=args.nodes {
         progress.say(&format!("joining node {number} of {}", args.nodes));
         let role = if number <= args.managers { "manager" } else { "worker" };
