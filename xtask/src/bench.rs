@@ -40,6 +40,33 @@ pub enum Name {
     Swarm,
 }
 
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Lane {
+    /// Debian's stock Linux 6.1, emulated. It has IPVS and WireGuard, and compiles BPF.
+    Kernel61,
+}
+
+/// A path to a backend on another node.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Contender {
+    /// netd on IPVS.
+    Ipvs,
+    /// netd on eBPF.
+    Ebpf,
+    /// Docker Swarm's rules.
+    Swarm,
+    /// A VXLAN made by hand, without a balancer.
+    Direct,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Tunnel {
+    /// VXLAN.
+    Plain,
+    /// VXLAN inside the kernel's WireGuard.
+    Encrypted,
+}
+
 #[derive(clap::Args)]
 pub struct Args {
     /// What to measure.
@@ -78,16 +105,30 @@ pub struct Extra {
     /// ipvs: measure only new connections, requests and bulk.
     #[arg(long, conflicts_with_all = ["baseline", "programming", "restart"])]
     pub loads: bool,
-    /// ipvs: use Debian's stock kernel under emulation, which compiles BPF. User-Mode Linux interprets it.
-    #[arg(long)]
-    pub kernel61: bool,
+    /// mesh: count the instructions of the published port on another kernel, with both data paths and with encryption.
+    #[arg(long, conflicts_with = "baseline")]
+    pub lane: Option<Lane>,
+    /// mesh --lane: the paths to measure.
+    #[arg(
+        long,
+        requires = "lane",
+        value_delimiter = ',',
+        default_value = "ipvs,ebpf,swarm,direct"
+    )]
+    pub contenders: Vec<Contender>,
+    /// mesh --lane: the tunnels to measure them in.
+    #[arg(long, requires = "lane", value_delimiter = ',', default_value = "plain,encrypted")]
+    pub tunnels: Vec<Tunnel>,
+    /// mesh --lane: also print the instructions of each kernel function under these loads.
+    #[arg(long, requires = "lane", value_delimiter = ',', value_parser = ["short", "requests", "bulk"])]
+    pub profile: Vec<String>,
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     pub create: bool,
     /// raft, joins: build this git revision, and measure it in turns with today's programs.
     #[arg(long, value_name = "REV")]
     pub old_release: Option<String>,
-    /// ipvs: this is the guest.
+    /// ipvs, mesh --lane: this is the guest.
     #[arg(long, hide = true)]
     pub inside: bool,
 }
@@ -103,6 +144,10 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     ensure!(
         args.extra.old_release.is_none() || matches!(args.name, Name::Raft | Name::Joins),
         "only the benches raft and joins take --old-release"
+    );
+    ensure!(
+        args.extra.lane.is_none() || args.name == Name::Mesh,
+        "only the bench mesh takes --lane"
     );
     packages::ensure(packages::LAB)?;
     if args.name == Name::Ipvs {

@@ -266,6 +266,14 @@ pub const STORIES: &[Package] = &[
 ];
 /// Extra packages for the stock kernel lanes.
 pub const KERNEL61: &[Package] = &[BUSYBOX, KMOD, IPTABLES, IPVSADM, NFTABLES, IPROUTE2, PING, UTIL_LINUX];
+/// Extra packages for `bench mesh --lane kernel61`.
+pub const INSTRUCTIONS: &[Package] = &[WIREGUARD];
+/// Extra packages for its flag `--profile`.
+pub const PROFILE: &[Package] = &[Package {
+    name: "linux-perf",
+    program: "perf",
+    purpose: "profiles of the kernel",
+}];
 /// Extra packages for the IPVS lane.
 pub const IPVS: &[Package] = &[USER_MODE_LINUX, KMOD, IPTABLES, IPVSADM, IPROUTE2, UTIL_LINUX, TCPDUMP];
 

@@ -10,6 +10,8 @@ mod figure;
 mod flows;
 mod gossip;
 mod growth;
+mod guest;
+mod instructions;
 mod ipvs;
 mod joins;
 mod maps;
@@ -20,6 +22,7 @@ mod raft;
 mod services;
 mod socket;
 mod swarm;
+mod underlay;
 mod unpack;
 mod watches;
 
@@ -32,7 +35,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use xtask::bench::{Args, Extra, Name};
 use xtask::build::{self, Profile};
-use xtask::{old_release, ui};
+use xtask::{old_release, test_kernels, ui};
 
 #[derive(Parser)]
 struct Cli {
@@ -109,6 +112,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
     };
     let figures = match args.name {
+        Name::Mesh if args.extra.inside => instructions::inside(&programs, effort, &args.extra)?,
+        Name::Mesh if args.extra.lane.is_some() => instructions::run(&this, &args.extra)?,
         Name::Mesh => {
             let cpu = pin()?;
             eprintln!(
@@ -118,7 +123,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
             mesh::run(&programs, effort, args.baseline)?
         }
         Name::Ipvs if args.extra.inside => pin().and_then(|_| ipvs::inside(&programs, effort, part))?,
-        Name::Ipvs => ipvs::run(&this, args.quick, part, args.extra.kernel61)?,
+        Name::Ipvs => guest::rerun(&this, test_kernels::ipvs::run_program)?,
         Name::Flows => {
             pin()?;
             flows::run(&programs, effort)?

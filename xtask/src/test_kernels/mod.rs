@@ -9,7 +9,7 @@ mod stock;
 mod test_output;
 
 pub(crate) use stock::load_programs;
-pub use stock::run_program_on_kernel61;
+pub use stock::run_counting_instructions;
 
 use crate::suite::Suite;
 

@@ -7,13 +7,14 @@
 use std::path::Path;
 
 use anyhow::Context;
+use xtask::bench::Tunnel;
 
 use super::{Side, answers, direct, lines};
 
 const PORT: u16 = 80;
 
 pub(super) fn side(programs: &Path) -> anyhow::Result<Side> {
-    let (lab, backend) = direct::lab("bench-ipvs", programs)?;
+    let (lab, backend) = direct::lab("bench-ipvs", programs, Tunnel::Plain)?;
     let n1 = lab.host("n1")?;
     let target = n1.at(PORT);
     lines(

@@ -7,7 +7,7 @@ mod bare;
 mod passes;
 mod program;
 mod restart;
-mod swarm;
+pub(super) mod swarm;
 mod traced;
 
 use std::path::Path;
@@ -20,14 +20,11 @@ use lab::{Host, Lab, eventually};
 use super::figure::Figure;
 use super::mesh::{METRICS, Side, in_turns};
 use super::{Effort, direct, mesh};
-use xtask::test_kernels::{ipvs, run_program_on_kernel61};
+use xtask::bench::Tunnel;
 use xtask::ui;
 
 /// Turns of each way in a round. Fewer than in `mesh`, because a guest takes long to start a program.
 const TURNS: u8 = 4;
-
-/// How long a guest may take for the whole bench.
-const LIMIT: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
@@ -40,41 +37,6 @@ pub(super) enum Part {
     Programming,
     /// Kernel writes after a restart of netd.
     Restart,
-}
-
-/// Runs the program `bench` in a guest and reads its figures.
-pub(super) fn run(bench: &Path, quick: bool, part: Part, kernel61: bool) -> anyhow::Result<Vec<Figure>> {
-    let mut words = vec!["ipvs", "--json", "--inside"];
-    words.extend(quick.then_some("--quick"));
-    words.extend(match part {
-        Part::All => None,
-        Part::Loads => Some("--loads"),
-        Part::Others => Some("--baseline"),
-        Part::Programming => Some("--programming"),
-        Part::Restart => Some("--restart"),
-    });
-    let (mut figures, mut unread) = (Vec::new(), None);
-    let in_guest = if kernel61 {
-        run_program_on_kernel61
-    } else {
-        ipvs::run_program
-    };
-    let status = in_guest(bench, &words, LIMIT, &mut |line| {
-        // JSON objects are figures; other lines are for the user.
-        if !line.starts_with('{') {
-            eprintln!("{line}");
-            return;
-        }
-        match serde_json::from_str::<Figure>(line) {
-            Ok(figure) => figures.push(figure),
-            Err(e) => unread = Some(format!("{line}: {e}")),
-        }
-    })?;
-    ensure!(status == 0, "the bench ended with {status}; see the output above");
-    if let Some(unread) = unread {
-        anyhow::bail!("the guest reported a figure that cannot be read: {unread}");
-    }
-    Ok(figures)
 }
 
 /// Runs the benchmark on a kernel with IPVS. The baseline compares the contenders with the path without a balancer.
@@ -94,10 +56,10 @@ pub(super) fn inside(programs: &Path, effort: Effort, part: Part) -> anyhow::Res
         if !baseline {
             sides.push(("netd", netd(programs)?));
         }
-        let (lab, target) = direct::lab("bench-direct", programs)?;
+        let (lab, target) = direct::lab("bench-direct", programs, Tunnel::Plain)?;
         sides.push(("direct", Side { lab, target }));
         sides.push(("ipvs", bare::side(programs)?));
-        sides.push(("swarm", swarm::side(programs)?));
+        sides.push(("swarm", swarm::side(programs, Tunnel::Plain)?));
         Ok(sides)
     })?;
     let ways: Vec<_> = sides
@@ -141,7 +103,7 @@ fn netd(programs: &Path) -> anyhow::Result<Side> {
 
 /// Verifies that traffic went through IPVS. Checks connections, which linger after their end, because the kernel's
 /// counters lag by seconds.
-fn balanced(host: &Host) -> anyhow::Result<()> {
+pub(super) fn balanced(host: &Host) -> anyhow::Result<()> {
     let script = "cat /proc/net/ip_vs_conn; for n in /run/netns/* /run/netd/netns/*; do \
                   [ ! -e $n ] || nsenter --net=$n cat /proc/net/ip_vs_conn; done";
     let said = host.run(&["sh", "-c", script])?.ok()?.stdout;

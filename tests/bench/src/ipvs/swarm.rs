@@ -11,19 +11,22 @@ use std::path::Path;
 
 use anyhow::Context;
 use lab::{Host, Lab, Options};
+use xtask::bench::Tunnel;
 
 use super::{Side, answers, lines};
+use crate::underlay::{self, Underlay};
 
 /// The ingress namespace and the task on the network; MACs are made from addresses, as theirs are.
 const SBOX: (&str, &str) = ("10.0.0.2", "02:42:0a:00:00:02");
 const TASK: (&str, &str) = ("10.0.0.4", "02:42:0a:00:00:04");
 const PORT: u16 = 80;
 
-pub(super) fn side(programs: &Path) -> anyhow::Result<Side> {
+pub(crate) fn side(programs: &Path, tunnel: Tunnel) -> anyhow::Result<Side> {
     let lab = Lab::new("bench-swarm", Options::new(2, 1, programs))?;
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-    network(n1, "sbox", SBOX, 2, (n2, TASK))?;
-    network(n2, "task", TASK, 3, (n1, SBOX))?;
+    let [from_n1, from_n2] = underlay::between(n1, n2, tunnel)?;
+    network(n1, "sbox", SBOX, 2, from_n1, TASK)?;
+    network(n2, "task", TASK, 3, from_n2, SBOX)?;
     lines(n1, &ingress())?;
     n2.serve_in_netns("task", "server", &["lab-tool", "serve", "--port", &PORT.to_string()])?;
     let target = n1.at(PORT);
@@ -37,11 +40,17 @@ fn network(
     netns: &str,
     (address, mac): (&str, &str),
     outside: u8,
-    (peer, (peer_address, peer_mac)): (&Host, (&str, &str)),
+    underlay: Underlay,
+    (peer_address, peer_mac): (&str, &str),
 ) -> anyhow::Result<()> {
     node.make_netns(netns)?;
     node.make_netns("net")?;
-    let (local, remote) = (node.v4(), peer.v4());
+    let Underlay {
+        local,
+        remote,
+        task_mtu,
+        ..
+    } = underlay;
     lines(
         node,
         &format!(
@@ -62,7 +71,7 @@ ip -n net link add br0 type bridge stp_state 0 forward_delay 0
 ip -n net addr add 10.0.0.1/24 dev br0
 ip -n net link set br0 up
 ip -n net link set vx0 master br0 up
-ip -n net link add veth0 mtu 1450 type veth peer name eth0 netns {netns} address {mac} mtu 1450
+ip -n net link add veth0 mtu {task_mtu} type veth peer name eth0 netns {netns} address {mac} mtu {task_mtu}
 ip -n net link set veth0 master br0 up
 ip -n {netns} addr add {address}/24 dev eth0
 ip -n {netns} link set eth0 up

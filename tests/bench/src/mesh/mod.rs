@@ -14,6 +14,7 @@ use tests::{all_answered, vip_of};
 
 use super::figure::Figure;
 use super::{Effort, direct};
+use xtask::bench::Tunnel;
 use xtask::{packages, ui};
 
 /// Metric, `lab-tool load`'s word for it, unit.
@@ -65,7 +66,7 @@ impl Side {
 }
 
 pub(super) fn run(programs: &Path, effort: Effort, baseline: bool) -> anyhow::Result<Vec<Figure>> {
-    let by_hand = |name| direct::lab(name, programs).map(|(lab, target)| Side { lab, target });
+    let by_hand = |name| direct::lab(name, programs, Tunnel::Plain).map(|(lab, target)| Side { lab, target });
     let direct = by_hand("bench-direct")?;
     if baseline {
         let second = by_hand("bench-second")?;
@@ -185,21 +186,32 @@ impl Way<'_> {
 pub(super) fn netd(name: &str, programs: &Path) -> anyhow::Result<Side> {
     let lab = Lab::new(name, Options::new(2, 1, programs))?;
     lab.form_cluster()?;
+    let side = publish(lab)?;
+    if !tests::by_ipvs() {
+        side.way("netd")?.measure("short", 1.0)?;
+        wait_for_grown_maps(&side.lab)?;
+    }
+    Ok(side)
+}
+
+/// Gives a cluster a backend on n2, and waits until it answers through n1.
+pub(super) fn publish(lab: Lab) -> anyhow::Result<Side> {
     let n1 = lab.host("n1")?;
     n1.netctl("network create bench --subnet 10.88.0.0/16")?.ok()?;
     serve(n1, lab.host("n2")?, "web")?;
     n1.netctl("service publish web 80")?.ok()?;
     let side = Side { target: n1.at(80), lab };
-    let way = side.way("netd")?;
-    way.answers()?;
-    if !tests::by_ipvs() {
-        way.measure("short", 1.0)?;
-        for node in side.lab.nodes() {
-            let has_grown = || Ok(node.netd_log()?.contains("the eBPF maps have grown"));
-            eventually("the maps of a node with traffic", Duration::from_secs(30), has_grown)?;
-        }
-    }
+    side.way("netd")?.answers()?;
     Ok(side)
+}
+
+/// The eBPF maps grow once, after 2,048 flows. That must not fall into a measurement.
+pub(super) fn wait_for_grown_maps(lab: &Lab) -> anyhow::Result<()> {
+    for node in lab.nodes() {
+        let has_grown = || Ok(node.netd_log()?.contains("the eBPF maps have grown"));
+        eventually("the maps of a node with traffic", Duration::from_secs(30), has_grown)?;
+    }
+    Ok(())
 }
 
 /// Creates a service with one backend on `node`.

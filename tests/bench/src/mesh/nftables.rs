@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use lab::Lab;
+use xtask::bench::Tunnel;
 
 use super::{Side, TASK};
 use crate::direct;
@@ -14,7 +15,7 @@ pub(super) const LOCAL_VIP: &str = "10.96.0.2:80";
 
 /// The side of the published port. The namespace [`TASK`] of n1 reaches both VIPs.
 pub(super) fn side(programs: &Path) -> anyhow::Result<Side> {
-    let (lab, server) = direct::lab("bench-nftables", programs)?;
+    let (lab, server) = direct::lab("bench-nftables", programs, Tunnel::Plain)?;
     routed(&lab, TASK, "10.98.1")?;
     routed(&lab, "local", "10.98.2")?;
     let n1 = lab.host("n1")?;

@@ -24,11 +24,18 @@ const MEMORY: u32 = 3072;
 /// Exports this machine's root read-only, which the guest cannot override.
 const FILES: &str = "local,id=files,path=/,security_model=none,readonly=on,multidevs=remap";
 
+/// Two CPUs, and this machine's time.
+pub(super) const FAST: &[&str] = &["-cpu", "max", "-smp", "2"];
+/// One CPU, whose clock advances a nanosecond with each instruction. Idle time passes as on this machine: with
+/// `sleep=off`, timeouts would expire while the guest waits for a file.
+pub(super) const COUNTING: &[&str] = &["-cpu", "max,la57=off", "-smp", "1", "-icount", "shift=0"];
+
 /// Boots a guest that runs `script` with the `visible` host directories. Calls `each` with every output line and
 /// returns the script's status. On a boot failure, panic or timeout, the error has the console's tail.
 pub(super) fn run(
     lane: &str,
     linux: &Linux,
+    cpus: &[&str],
     script: &str,
     visible: &[&Path],
     limit: Duration,
@@ -42,17 +49,17 @@ pub(super) fn run(
     };
     let initramfs = initramfs::pack(&linux.modules, &init::text(script, &guest)?)?;
     let qemu = Qemu::get()?;
-    let machine =
-        Machine::start(&mut command(&qemu, linux, initramfs)).context("running setpriv and qemu-system-x86_64")?;
+    let machine = Machine::start(&mut command(&qemu, linux, cpus, initramfs))
+        .context("running setpriv and qemu-system-x86_64")?;
     init::follow(machine, limit, each)
 }
 
-fn command(qemu: &Qemu, linux: &Linux, initramfs: File) -> Command {
+fn command(qemu: &Qemu, linux: &Linux, cpus: &[&str], initramfs: File) -> Command {
     let mut command = Command::new("setpriv");
     // The emulator ends with us even when we are killed.
     command.args(["--pdeathsig", "KILL"]);
     qemu.append_to(&mut command);
-    command.args(["-accel", "tcg", "-cpu", "max", "-smp", "2"]);
+    command.args(["-accel", "tcg"]).args(cpus);
     command.arg("-m").arg(MEMORY.to_string());
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
     for (port, path) in [("console", "/dev/stderr"), ("script", "/dev/stdout")] {

@@ -102,8 +102,8 @@ pub(crate) fn load_programs(built: &[Suite]) -> anyhow::Result<()> {
     run_in_guests(&KERNEL61, vec![work])
 }
 
-/// Like [`ipvs::run_program`], on Linux 6.1 with a JIT for BPF.
-pub fn run_program_on_kernel61(
+/// Like [`ipvs::run_program`], on Linux 6.1 with a JIT for BPF. Each instruction takes a nanosecond of its clock.
+pub fn run_counting_instructions(
     program: &Path,
     words: &[&str],
     limit: Duration,
@@ -114,7 +114,7 @@ pub fn run_program_on_kernel61(
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     let script = ipvs::script(program, words)?;
-    guest::run(KERNEL61.lane, &linux, &script, &visible, limit, each)
+    guest::run(KERNEL61.lane, &linux, guest::COUNTING, &script, &visible, limit, each)
 }
 
 fn unpacked(stock: &Stock) -> anyhow::Result<linux::Linux> {
@@ -128,7 +128,7 @@ fn run_in_guests(stock: &Stock, work: Vec<Work>) -> anyhow::Result<()> {
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
     // A guest has all of this machine's CPUs that it can use.
     parallel_guests::run(work, 1, &|script, each| {
-        guest::run(stock.lane, &linux, script, &visible, LIMIT, each)
+        guest::run(stock.lane, &linux, guest::FAST, script, &visible, LIMIT, each)
     })
 }
 

@@ -1,0 +1,202 @@
+//! `cargo xtask bench mesh --lane kernel61`: the instructions that a published port of another node costs.
+//!
+//! The count covers the whole guest: client, switch, both nodes with their daemons, and server. It does not drift, so
+//! the contenders take no turns. Each has the guest to itself, and pays for nobody else's daemons or hooks.
+
+mod clock;
+mod profile;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use lab::{Lab, Options};
+use xtask::bench::{Contender, Extra, Tunnel};
+use xtask::{packages, test_kernels, ui};
+
+use super::figure::{Figure, median};
+use super::mesh::{self, Side, Way};
+use super::{Effort, direct, guest, ipvs};
+
+/// A load of `lab-tool`, its unit here, and the operations in one unit of the tool's rate.
+const LOADS: [(&str, &str, f64); 3] = [
+    ("short", "instructions/connection", 1.0),
+    ("requests", "instructions/request", 1.0),
+    ("bulk", "instructions/KiB", 1e9 / 8.0 / 1024.0),
+];
+
+/// Seconds of a round: 50 million instructions.
+const ROUND: f64 = 0.05;
+/// Connections before the first round: enough to make the eBPF maps grow.
+const WARM_UP: f64 = 2200.0;
+/// Includes one of netd's comparisons of all kernel objects.
+const REST: Duration = Duration::from_secs(10);
+
+/// One contender's instructions.
+struct Counts {
+    contender: Contender,
+    /// For each of [`LOADS`], the cost of an operation in each round.
+    loads: Vec<Vec<f64>>,
+    /// A second without traffic, if it has daemons.
+    at_rest: Option<f64>,
+}
+
+pub(super) fn run(bench: &Path, extra: &Extra) -> anyhow::Result<Vec<Figure>> {
+    packages::ensure(packages::INSTRUCTIONS)?;
+    if !extra.profile.is_empty() {
+        packages::ensure(packages::PROFILE)?;
+    }
+    guest::rerun(bench, test_kernels::run_counting_instructions)
+}
+
+/// The guest's part.
+pub(super) fn inside(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    for &tunnel in &extra.tunnels {
+        let mut all = Vec::new();
+        for &contender in &extra.contenders {
+            all.push(ui::during(&format!("{}{}", prefix(tunnel), name(contender)), || {
+                let side = set_up(programs, contender, tunnel)?;
+                count(&side, contender, effort, &extra.profile).inspect_err(|_| eprintln!("{}", side.lab.tail(20)))
+            })?);
+        }
+        figures.extend(all.iter().flat_map(|own| compare(own, &all, tunnel)));
+    }
+    Ok(figures)
+}
+
+fn name(contender: Contender) -> &'static str {
+    match contender {
+        Contender::Ipvs => "ipvs",
+        Contender::Ebpf => "ebpf",
+        Contender::Swarm => "swarm",
+        Contender::Direct => "direct",
+    }
+}
+
+fn is_netd(contender: Contender) -> bool {
+    matches!(contender, Contender::Ipvs | Contender::Ebpf)
+}
+
+fn prefix(tunnel: Tunnel) -> &'static str {
+    match tunnel {
+        Tunnel::Plain => "",
+        Tunnel::Encrypted => "encrypted_",
+    }
+}
+
+fn set_up(programs: &Path, contender: Contender, tunnel: Tunnel) -> anyhow::Result<Side> {
+    match contender {
+        Contender::Ipvs | Contender::Ebpf => netd(programs, contender, tunnel),
+        Contender::Swarm => ipvs::swarm::side(programs, tunnel),
+        Contender::Direct => direct::lab("bench-direct", programs, tunnel).map(|(lab, target)| Side { lab, target }),
+    }
+}
+
+fn netd(programs: &Path, data_path: Contender, tunnel: Tunnel) -> anyhow::Result<Side> {
+    let lab = Lab::new("bench-netd", Options::new(2, 1, programs))?;
+    for node in lab.nodes() {
+        node.use_data_path(name(data_path))?;
+    }
+    lab.form_cluster()?;
+    if tunnel == Tunnel::Encrypted {
+        tests::encryption::set_encryption(lab.host("n1")?, "on").inspect_err(|_| eprintln!("{}", lab.tail(20)))?;
+    }
+    let side = mesh::publish(lab)?;
+    if data_path == Contender::Ipvs {
+        ipvs::balanced(side.lab.host("n1")?)?;
+    }
+    if tunnel == Tunnel::Encrypted {
+        ensure_encrypted(&side)?;
+    }
+    Ok(side)
+}
+
+/// Fails unless a download reaches n1 through netd's WireGuard.
+fn ensure_encrypted(side: &Side) -> anyhow::Result<()> {
+    const BYTES: u64 = 1_000_000;
+    side.lab
+        .client()?
+        .sh(&format!("lab-tool fetch --to {} --octets {BYTES}", side.target))?
+        .ok()?;
+    let peer = side
+        .lab
+        .host("n1")?
+        .sh_in(Some("/run/netd/tunnel"), "wg show nw0 transfer")?
+        .ok()?
+        .stdout;
+    let received: u64 = peer.split_whitespace().nth(1).context("nw0 has no peer")?.parse()?;
+    ensure!(received > BYTES, "WireGuard carried only {received} of {BYTES} bytes");
+    Ok(())
+}
+
+fn count(side: &Side, contender: Contender, effort: Effort, profiled: &[String]) -> anyhow::Result<Counts> {
+    let way = side.way(name(contender))?;
+    warm_up(side, &way)?;
+    if contender == Contender::Ebpf {
+        mesh::wait_for_grown_maps(&side.lab)?;
+    }
+    let at_rest = is_netd(contender).then(|| clock::at_rest(REST)).transpose()?;
+    let mut loads = Vec::new();
+    for (load, unit, operations) in LOADS {
+        clock::ensure_busy(2.0 * ROUND, || way.measure(load, 2.0 * ROUND).map(drop)).context(load)?;
+        let round = |_| Ok(clock::PER_SECOND / (way.measure(load, ROUND)? * operations));
+        let rounds: Vec<f64> = (0..effort.rounds).map(round).collect::<anyhow::Result<_>>()?;
+        eprintln!("    {rounds:.0?} {unit}");
+        if profiled.iter().any(|wanted| wanted == load) {
+            profile::print(side, load, median(&rounds).unwrap_or_default())?;
+        }
+        loads.push(rounds);
+    }
+    Ok(Counts {
+        contender,
+        loads,
+        at_rest,
+    })
+}
+
+fn warm_up(side: &Side, way: &Way<'_>) -> anyhow::Result<()> {
+    // With the usual range, later rounds would meet the closed connections of earlier ones.
+    side.lab
+        .client()?
+        .script("echo 1024 65535 >/proc/sys/net/ipv4/ip_local_port_range", &[])?;
+    let mut connections = 0.0;
+    while connections < WARM_UP {
+        connections += way.measure("short", ROUND)? * ROUND;
+    }
+    Ok(())
+}
+
+/// The figures of `own`: for netd against each path made by hand, otherwise alone.
+fn compare(own: &Counts, all: &[Counts], tunnel: Tunnel) -> Vec<Figure> {
+    let metric = |load: &str| match own.contender {
+        // The default data path.
+        Contender::Ipvs => format!("{}{load}", prefix(tunnel)),
+        other => format!("{}_{}{load}", name(other), prefix(tunnel)),
+    };
+    let others = Vec::from_iter(
+        all.iter()
+            .filter(|other| is_netd(own.contender) && !is_netd(other.contender)),
+    );
+    let mut figures = Vec::new();
+    for (at, (load, unit, _)) in LOADS.into_iter().enumerate() {
+        if others.is_empty() {
+            figures.push(Figure::own("mesh", metric(load), unit, &own.loads[at]));
+        }
+        for other in &others {
+            let rounds = Vec::from_iter(own.loads[at].iter().copied().zip(other.loads[at].iter().copied()));
+            figures.extend(Figure::of_costs(
+                "mesh",
+                metric(load),
+                name(other.contender),
+                unit,
+                &rounds,
+            ));
+        }
+    }
+    figures.extend(
+        own.at_rest
+            .map(|rate| Figure::own("mesh", metric("at_rest"), "instructions/s", &[rate])),
+    );
+    figures
+}
