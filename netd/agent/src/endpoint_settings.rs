@@ -75,8 +75,19 @@ impl Agent {
         }
         let group = self.endpoints().group(id);
         let names = NameCheck::default();
+        let has_joined_task = |e: &Endpoint| {
+            e.slot.is_none()
+                && self
+                    .endpoints()
+                    .all()
+                    .values()
+                    .any(|task| task.slot.is_some() && task.netns == e.netns)
+        };
         // Docker's container runs already, and keeps its other names. `status` shows the refused ones.
-        for e in group.values().filter(|e| !e.docker && e.extras.aliases != *aliases) {
+        for e in group
+            .values()
+            .filter(|e| !e.docker && e.extras.aliases != *aliases && !has_joined_task(e))
+        {
             confinement::check_aliases(&self.intent(), &names, self.me, e, aliases)?;
         }
         self.change_endpoint(id, |e| e.extras.aliases = aliases.clone())

@@ -183,3 +183,21 @@ fn an_unexpected_message_ends_a_comparison() {
     let error = a.compare(T0, &mut state, b.me, TcpMessage::Done).unwrap_err();
     assert_eq!(error, ComparisonError::Unexpected(Comparison::AwaitAnswer));
 }
+
+#[test]
+fn a_death_is_confirmed_at_the_address_that_the_node_has_signed() {
+    let [mut a, mut b] = pair();
+    let (_, facts) = crate::testing::members(&["198.18.0.2"]);
+    let mut row = crate::view::node_row(&facts, NodeId(1)).unwrap().clone();
+    row.gossip = addr(2);
+    b.put(T0, RowKey::Node, RowBody::Node(row)).unwrap();
+    compare(&mut a, &mut b);
+    let mut forged = b.members()[0];
+    forged.member.addr = addr(9);
+    for liveness in [Liveness::Down, Liveness::Alive, Liveness::Down] {
+        forged.member.generation += 1;
+        a.membership.apply(T0, &[MemberState { liveness, ..forged }]);
+    }
+    let is_ping = |action: &Action| matches!(action, Action::Ping { addr: to, .. } if *to == addr(2));
+    assert!(!times(&mut a, T0, ms(5000), is_ping).is_empty());
+}

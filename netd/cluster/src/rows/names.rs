@@ -66,15 +66,23 @@ impl NameCheck {
         if names.is_empty() || !intent.is_confined(owner) {
             return Vec::new();
         }
-        let own = names_of_task(intent, owner, row).unwrap_or_default();
+        let task = task_of(intent, owner, row);
+        let container = task.as_ref().and_then(container_name);
+        let hosts = task.map(host_names).unwrap_or_default();
         let judge = |name: &String| match row.slot {
-            _ if own.contains(name) || is_short_id(name) => None,
-            Some(_) => Some(NameRefusal::NotOfTask),
+            _ if container.as_ref() == Some(name) || is_short_id(name) => None,
+            Some(_) => (!hosts.contains(name)).then_some(NameRefusal::NotOfTask),
             None if name.contains('.') => Some(NameRefusal::Dotted),
             None => {
                 let (network, _) = intent.network_by_vni(row.vni)?;
                 let reserved = self.reserved.get_or_init(|| ReservedNames::new(intent));
-                reserved.owner(intent, network, name).map(NameRefusal::Reserved)
+                // The worker has chosen this network, where its task's host name may also be another service's.
+                let own = task.filter(|_| hosts.contains(name)).map(|task| task.service);
+                let mut owners = reserved.owners(intent, network, name).into_iter();
+                owners
+                    .find(|service| Some(*service) != own)
+                    .cloned()
+                    .map(NameRefusal::Reserved)
             }
         };
         names
@@ -101,12 +109,13 @@ fn parse_container_name(name: &str) -> Option<(Name, &str)> {
     service.parse().ok().zip(is_run.then_some(run))
 }
 
-/// The names that the log gives the row's task, if the owner runs it.
-fn names_of_task(intent: &Intent, node: NodeId, row: &EndpointRow) -> Option<Vec<String>> {
+/// The task behind a row, if the log places it on the row's owner.
+fn task_of<'a>(intent: &'a Intent, node: NodeId, row: &'a EndpointRow) -> Option<TaskContext<'a>> {
     let claimed = row.extras.aliases.names();
     let (named, run) = claimed.iter().find_map(|name| parse_container_name(name)).unzip();
-    let name = row.service.as_ref().or(named.as_ref())?;
-    let service = intent.services.get(name)?;
+    let (name, service) = intent
+        .services
+        .get_key_value(row.service.as_ref().or(named.as_ref())?)?;
     let task = |slot| TaskContext {
         intent,
         service: name,
@@ -115,38 +124,35 @@ fn names_of_task(intent: &Intent, node: NodeId, row: &EndpointRow) -> Option<Vec
         node,
         run,
     };
-    let task = match row.slot {
-        Some(slot) => intent.holds(name, node, slot).then(|| task(slot))?,
+    match row.slot {
+        Some(slot) => intent.holds(name, node, slot).then(|| task(slot)),
         // `docker network connect` gives a task's container an endpoint without a slot.
         None => intent
             .slots(name, node)?
             .iter()
             .map(task)
-            .find(|task| container_name(task).is_some_and(|name| claimed.contains(&name)))?,
-    };
-    // A task keeps its names until an update has replaced it.
+            .find(|task| container_name(task).is_some_and(|name| claimed.contains(&name))),
+    }
+}
+
+/// Includes those of earlier specifications: a task keeps its name until an update has replaced it.
+fn host_names(task: TaskContext<'_>) -> Vec<String> {
+    let service = &task.intent.services[task.service];
     let pending = service
         .rollout
         .iter()
         .flat_map(|rollout| &rollout.pending)
         .map(|group| &*group.spec);
     let specs = pending.chain(service.previous.as_deref()).chain([&service.spec]);
-    let hosts = specs.filter_map(|spec| host_name(&TaskContext { spec, ..task }));
-    // The owner chooses the network of a further endpoint, where its host name may be another service's.
-    let hosts = hosts.filter(|_| row.slot.is_some());
-    Some(
-        hosts
-            .chain(container_name(&task))
-            .map(|name| name.to_ascii_lowercase())
-            .collect(),
-    )
+    let names = specs.filter_map(|spec| host_name(&TaskContext { spec, ..task }));
+    names.map(|name| name.to_ascii_lowercase()).collect()
 }
 
 /// Aliases of services and host names of their tasks. A service's own name needs no entry: it wins in every lookup.
 #[derive(Debug, Default)]
 struct ReservedNames {
     /// For each name, the networks that have it, each with a service.
-    names: BTreeMap<String, BTreeMap<Name, Name>>,
+    names: BTreeMap<String, BTreeSet<(Name, Name)>>,
     /// For each network, the networks that tasks on it may also see.
     seen_from: BTreeMap<Name, BTreeSet<Name>>,
 }
@@ -171,27 +177,31 @@ impl ReservedNames {
                 let literal = service.spec.fields.literal_aliases.get(network).into_iter().flatten();
                 for alias in plain.chain(literal).chain(&hosts) {
                     let networks = reserved.names.entry(alias.to_ascii_lowercase()).or_default();
-                    networks.insert(network.clone(), name.clone());
+                    networks.insert((network.clone(), name.clone()));
                 }
             }
         }
         reserved
     }
 
-    /// The service that a task on `network` may mean by `name`.
-    fn owner(&self, intent: &Intent, network: &Name, name: &str) -> Option<Name> {
-        let seen = self.seen_from.get(network)?;
-        let mut listed = self.names.get(name).into_iter().flatten();
-        if let Some((_, service)) = listed.find(|(network, _)| seen.contains(*network)) {
-            return Some(service.clone());
-        }
-        // A container's default host name, `SERVICE-SLOT`.
-        let (prefix, _) = name.rsplit_once('-').filter(|(_, slot)| slot.parse::<u32>().is_ok())?;
-        let prefix: Name = prefix.parse().ok()?;
-        let spec = &intent.services.get(&prefix)?.spec;
-        let has_default = spec.run().image.is_some() && spec.hostname.is_none() && !spec.follows_swarm();
-        (has_default && spec.networks.iter().any(|network| seen.contains(network))).then_some(prefix)
+    /// The services that a task on `network` may mean by `name`.
+    fn owners<'a>(&'a self, intent: &'a Intent, network: &Name, name: &str) -> Vec<&'a Name> {
+        let is_seen = |other: &Name| self.seen_from.get(network).is_some_and(|seen| seen.contains(other));
+        let listed = self.names.get(name).into_iter().flatten().filter(|(on, _)| is_seen(on));
+        let default = with_default_host_name(intent, name).filter(|(_, service)| service.networks().any(is_seen));
+        listed
+            .map(|(_, service)| service)
+            .chain(default.map(|(service, _)| service))
+            .collect()
     }
+}
+
+/// The service whose containers have host names like this one, `SERVICE-SLOT`.
+fn with_default_host_name<'a>(intent: &'a Intent, name: &str) -> Option<(&'a Name, &'a Service)> {
+    let (prefix, _) = name.rsplit_once('-').filter(|(_, slot)| slot.parse::<u32>().is_ok())?;
+    let (name, service) = intent.services.get_key_value(&prefix.parse::<Name>().ok()?)?;
+    let spec = &service.spec;
+    (spec.run().image.is_some() && spec.hostname.is_none() && !spec.follows_swarm()).then_some((name, service))
 }
 
 fn chosen_host_names(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<String> {

@@ -41,7 +41,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             "db web-1 0123456789ab",
             "shop mq1 proxy-2 tasks.shop api.example.com web.1.RUN",
         ),
-        ("front", None, "db", "shop mq1"),
+        ("front", None, "db web.3.RUN mq3", "shop mq1"),
         ("apart", None, "shop mq1 proxy-2 web.3.RUN", "shop.app"),
     ] {
         let names = |text: &str| {
