@@ -104,7 +104,7 @@ fn story(lab: &Lab) -> Result<()> {
             })?;
         } else {
             let printed = session.run(host, example.command)?;
-            if example.command.ends_with("cluster init") {
+            if example.command.contains("cluster init") {
                 let id = printed.split(' ').nth(1).context("cluster init printed no id")?;
                 session.replacements.push((CLUSTER_ID, id.to_owned()));
                 session.replacements.push((TOKEN, host.join_token()?));
