@@ -3,7 +3,7 @@ for_both install_netd
 both 'netd-run setup-docker --live-restore; systemctl enable --quiet --now netd-docker-driver netd-docker-api'
 say installed
 
-join=$(n1 'netctl cluster init' | grep 'netctl cluster join')
+join=$(n1 'netctl cluster init --set worker-access=read' | grep 'netctl cluster join')
 n2 "$join"
 # An emulated host needs minutes to boot.
 n1 'netctl cluster update node-grace=10m'

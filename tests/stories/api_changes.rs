@@ -14,6 +14,7 @@ use tests::managers::{SETTLED, form, leader};
 fn changes_take_effect_once_and_only_as_asked() {
     in_lab("api-changes", 3, |lab| {
         form(lab, 2)?;
+        lab.trust_workers()?;
         let follower = lab.host("n2")?;
         let api = Api(follower.socket());
         put_and_delete_repeat(&api, follower).context("PUT and DELETE twice")?;

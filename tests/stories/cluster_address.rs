@@ -124,6 +124,7 @@ fn an_address_outlives_its_netd_and_its_node() {
             metrics.contains(&format!("netd_address_held{{address=\"{V4}\"}} 1")),
             "{metrics}"
         );
+        n2.ask_for_operate()?;
         let trace = trace_passes(n2, &format!("outside {V4}:80"))?;
         ensure!(trace.hops[0].detail.contains("held by n1"), "{trace:?}");
         shows(n1, "ip route get fd18::7", &format!("src {} ", n1.v6()))?;

@@ -109,6 +109,7 @@ fn daemons_come_and_go_and_tasks_stay() {
 #[test]
 fn a_new_name_is_shown_after_the_restart() {
     in_cluster("renamed", 2, |lab: &Lab| {
+        lab.trust_workers()?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         ensure!(n2.stop_netd()? == 0, "SIGTERM is a good end");
         let config = n2.folder().join("netd.toml").display().to_string();

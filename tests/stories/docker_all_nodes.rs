@@ -51,6 +51,7 @@ fn fails(host: &Host, script: &str, why: &str) -> Result<()> {
 fn with_containers(name: &str, story: impl FnOnce([&Host; 3]) -> Result<()>) {
     tests::in_lab(name, 3, |lab: &Lab| {
         docker_api::form_cluster(lab)?;
+        lab.trust_workers()?;
         for node in lab.nodes() {
             let name = node.name();
             let run =

@@ -87,6 +87,7 @@ fn each_field_is_seen_from_inside() {
         every_field_has_a_row(n1)?;
         create_plain(lab)?;
         create_with_all_fields(lab)?;
+        n3.ask_for_operate()?;
 
         let mut wrong = Vec::new();
         let (set, unset) = (read_fields(n3, "all.1")?, read_fields(n3, "plain.1")?);

@@ -38,6 +38,7 @@ fn containers_join_networks_and_share_names() {
 #[ignore = "lane docker"]
 fn compose_starts_containers_at_once_on_several_networks() {
     in_cluster("docker-compose", 2, |lab| {
+        lab.trust_workers()?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         let _driver = prepare(lab)?;
         n1.netctl("network create back --internal --subnet 10.78.0.0/16")?

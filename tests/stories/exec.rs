@@ -15,6 +15,7 @@ use tests::{in_cluster, managers::SETTLED};
 #[test]
 fn a_command_runs_in_a_task_of_any_node() {
     in_cluster("exec", 3, |lab| {
+        lab.trust_workers()?;
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         create_web(n1, n3, "")?;
         check_all(n2, n3)?;

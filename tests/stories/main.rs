@@ -74,6 +74,7 @@ mod several_networks;
 mod several_subnets;
 mod socket_access;
 mod stock_host;
+mod stolen_worker;
 mod stored_formats;
 mod taken_ports;
 mod task_lifecycle;

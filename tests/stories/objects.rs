@@ -29,6 +29,7 @@ const OBJECTS: [&str; 6] = [
 fn two_stacks_come_and_go() {
     in_lab("objects", 3, |lab| {
         form(lab, 2)?;
+        lab.trust_workers()?;
         let (n1, n3) = (lab.host("n1")?, lab.host("n3")?);
         deploy(n1)?;
         aliases(n1).context("aliases")?;

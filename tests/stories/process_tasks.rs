@@ -90,6 +90,7 @@ fn processes_run_as_specified() {
         n1.mount_cgroups()?;
         n1.script(PREPARE, &[])?;
         lab.form_cluster()?;
+        lab.trust_workers()?;
         for node in [n1, n2] {
             sees(node, "ls /run/netd/runners", "netd-run.sock")?;
         }

@@ -34,6 +34,7 @@ fn orchestrators_run_tasks_and_steer_endpoints() {
         n2.join(n1, &n1.join_token()?)?.ok()?;
         let vm = watch(n2, "vm", "assignments&runner=vm")?;
         n1.sees_ready(2, LIMIT)?;
+        n2.ask_for_operate()?;
         n1.netctl("service create db --network app --publish 80 --publish 80/udp --detach")?
             .ok()?;
         known(lab, "db", 0)?;

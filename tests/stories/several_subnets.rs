@@ -14,6 +14,7 @@ const LIMIT: Duration = Duration::from_secs(40);
 #[test]
 fn a_full_network_grows_under_its_tasks() {
     in_cluster("subnets", 2, |lab| {
+        lab.trust_workers()?;
         let n1 = lab.host("n1")?;
         n1.netctl("network create app --subnet 10.77.0.0/29 --ipv6")?.ok()?;
         n1.netctl("network create back --internal --subnet 10.78.0.0/29 --subnet 10.78.1.0/29")?

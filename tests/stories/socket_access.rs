@@ -223,6 +223,7 @@ fn a_worker_passes_requests_on() {
             node.configure(CONFIG)?;
         }
         form(lab, 3)?;
+        lab.trust_workers()?;
         let worker = lab.host("n4")?;
         the_leader_knows_the_caller(lab, worker).context("callers")?;
         clients_read_their_writes(worker).context("reading one's writes")?;

@@ -67,6 +67,7 @@ fn create(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
 #[test]
 fn health_restarts_logs_and_long_connections() {
     in_cluster("life", 2, |lab| {
+        lab.trust_workers()?;
         let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
         n1.netctl("network create app --subnet 10.77.0.0/16")?.ok()?;
         let fit = |slot: u32| lab.folder().join(format!("fit-{slot}"));

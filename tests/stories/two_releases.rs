@@ -18,7 +18,7 @@ use tests::{
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
 fn after_a_downgrade_the_kernel_gives_no_stale_name() {
     in_lab("old-names", 2, |lab| {
-        lab.form_cluster()?;
+        lab.form_cluster_with("")?;
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         create_app_network(n1)?;
         n1.netctl("service create web --network app")?.ok()?;
@@ -143,7 +143,7 @@ time.sleep(60)";
         for node in lab.nodes() {
             node.use_programs(Some(&old_programs()?))?;
         }
-        lab.form_cluster()?;
+        lab.form_cluster_with("")?;
         create_app_network(n1)?;
         n1.netctl("service create web --network app")?.ok()?;
         n2.attach("web", "app", Some("web"))?;
@@ -174,7 +174,7 @@ fn old_programs_meet_a_new_cluster() {
     in_lab("old-meets-new", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n1.start_netd()?;
-        n1.init_cluster()?;
+        n1.init_cluster_with("")?;
         n1.netctl("service create vm --runner mine --replicas 0")?.ok()?;
         old_runner_gets_plain_tasks_only(n1)?;
         n2.use_programs(Some(&old_programs()?))?;
@@ -362,7 +362,7 @@ fn form(lab: &Lab, old: &[&str], managers: usize) -> anyhow::Result<()> {
         node.start_runner()?;
     }
     let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-    n1.init_cluster()?;
+    n1.init_cluster_with("")?;
     let token = n1.netctl("cluster token manager -q")?.ok()?.stdout;
     for manager in &lab.nodes()[1..managers] {
         manager.join(n1, token.trim())?.ok()?;

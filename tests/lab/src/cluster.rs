@@ -1,5 +1,6 @@
 //! A cluster in a lab, in the fewest steps: for tests and benchmarks that begin where one exists.
 
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -10,15 +11,30 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::wait::eventually;
 
+const CONFINED: &str = "--set worker-access=read";
+
 impl Lab {
     /// Starts netd and netd-run on every node, initialises the cluster on the first, and joins the others. Fails unless
-    /// all see each other ready within 40 s.
+    /// all see each other ready within 40 s. Workers have the access `read`.
     pub fn form_cluster(&self) -> anyhow::Result<()> {
+        self.form_cluster_with(CONFINED)
+    }
+
+    /// Lets all workers change services, run commands in other nodes' tasks, and announce any name.
+    pub fn trust_workers(&self) -> anyhow::Result<()> {
+        self.host("n1")?
+            .netctl("cluster update worker-access=operate")?
+            .ok()
+            .map(drop)
+    }
+
+    /// Like [`Lab::form_cluster`], with only these flags of `cluster init`. Without any, older releases can join.
+    pub fn form_cluster_with(&self, flags: &str) -> anyhow::Result<()> {
         let (first, others) = self.nodes().split_first().context("a cluster needs a node")?;
         for node in self.nodes() {
             node.start_netd()?;
         }
-        first.init_cluster()?;
+        first.init_cluster_with(flags)?;
         let token = first.join_token()?;
         for node in others {
             node.join(first, &token)?.ok()?;
@@ -36,12 +52,17 @@ impl Lab {
 impl Host {
     /// Makes a cluster of this node, at its address on the underlay.
     pub fn init_cluster(&self) -> anyhow::Result<Output> {
-        self.netctl(&format!("cluster init --advertise-addr {}", self.address()))?
+        self.init_cluster_with(CONFINED)
+    }
+
+    pub fn init_cluster_with(&self, flags: &str) -> anyhow::Result<Output> {
+        self.netctl(format!("cluster init --advertise-addr {} {flags}", self.address()).trim())?
             .ok()
     }
 
     /// Asks to join the cluster of `manager`. A refusal is in the output, not an error.
     pub fn join(&self, manager: &Host, token: &str) -> anyhow::Result<Output> {
+        *self.manager.lock().unwrap_or_else(PoisonError::into_inner) = Some(manager.entry.clone());
         let (to, own) = (manager.at(2377), self.address());
         self.netctl(&format!("cluster join {token} {to} --advertise-addr {own}"))
     }
@@ -63,15 +84,28 @@ impl Host {
         })
     }
 
-    /// Creates a namespace on this host and attaches it to a network.
+    /// Asks the manager that this node has joined for the access `operate`.
+    pub fn ask_for_operate(&self) -> anyhow::Result<()> {
+        let manager = self.manager.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let argv = ["netctl", "node", "update", self.name(), "--access", "operate"];
+        manager
+            .context("this node has joined no manager")?
+            .run(&argv, None)?
+            .ok()
+            .map(drop)
+    }
+
+    /// Creates a namespace on this host and attaches it to a network. A worker gets the access that a backend needs.
     pub fn attach(&self, name: &str, network: &str, service: Option<&str>) -> anyhow::Result<Attached> {
         let netns = self.make_netns(name)?;
         let service = service.map(|s| format!(" --service {s}")).unwrap_or_default();
-        let seen: Value = self
-            .netctl(&format!(
-                "endpoint add {name} --netns {netns} --network {network}{service} -o json"
-            ))?
-            .json()?;
+        let line = format!("endpoint add {name} --netns {netns} --network {network}{service} -o json");
+        let mut added = self.netctl(&line)?;
+        if added.all().contains("--access operate") {
+            self.ask_for_operate()?;
+            added = self.netctl(&line)?;
+        }
+        let seen: Value = added.json()?;
         let text = |key: &str| seen[key].as_str().map(str::to_owned);
         Ok(Attached {
             v4: text("v4").context("the endpoint has no IPv4 address")?,

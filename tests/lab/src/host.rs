@@ -29,6 +29,8 @@ pub struct Host {
     pub(crate) docker: Mutex<Docker>,
     pub(crate) daemon_options: DaemonOptions,
     pub(crate) more_config: Mutex<String>,
+    /// The manager that this node has joined.
+    pub(crate) manager: Mutex<Option<HostEntry>>,
     pub(crate) data_path: Mutex<Option<String>>,
     pub(crate) v4: Ipv4Addr,
     pub(crate) v6: Ipv6Addr,

@@ -245,6 +245,7 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
             docker: Mutex::default(),
             daemon_options: options.daemon.clone(),
             more_config: Mutex::default(),
+            manager: Mutex::default(),
             data_path: Mutex::default(),
             v4,
             v6,

@@ -174,6 +174,8 @@ def administer(token):
     call("GET /v1/doctor")
     call("POST /v1/doctor/fix")
     call("POST /v1/nodes/n2/rekey")
+    call("PUT /v1/nodes/n2/access", {"own": "operate"})
+    call("GET /v1/nodes/n2/access")
     call("POST /v1/cluster/renew", token, SECOND)
     secret = base64.b64encode(b"a long enough passphrase").decode()
     backup = call("POST /v1/cluster/backup", {"secret": secret})

@@ -56,6 +56,7 @@ fn the_manual_s_examples_print_what_it_shows() {
         let (commands, shown): (Vec<&str>, Vec<&str>) = blocks.flat_map(str::lines).partition(|l| l.starts_with("$ "));
         let script: Vec<&str> = commands.iter().filter_map(|line| line.strip_prefix("$ ")).collect();
         let worker = lab.host("n2")?;
+        worker.ask_for_operate()?;
         let temporary = format!("TMPDIR={}", worker.folder().display());
         let mut shell = worker.spawn("manual", &["env", &temporary, "sh", "-ec", &script.join("\n")])?;
         let printed = shell.wait(4 * SOON)?.ok()?.stdout;
@@ -67,6 +68,7 @@ fn the_manual_s_examples_print_what_it_shows() {
 #[test]
 fn the_example_programs_lose_no_request() {
     in_cluster("examples", 2, |lab| {
+        lab.trust_workers()?;
         python_runner(lab).context("orchestrator.py")?;
         shell_backend(lab).context("backend.sh")?;
         let client = Client::new(lab.host("n1")?.socket());

@@ -166,12 +166,7 @@ fn fix(lab: &Lab) -> Result<()> {
     faults::open_state_folder(n2)?;
     let closed = faults::drop_rule(n2, "INPUT -p udp --dport 4789")?;
     let (_, through_worker) = doctor::run(n3, "--fix")?;
-    doctor::has(
-        &through_worker,
-        "n2",
-        DoctorVerdict::Skipped,
-        "worker-access is operate",
-    )?;
+    doctor::has(&through_worker, "n2", DoctorVerdict::Skipped, "worker-access is read")?;
     doctor::has(&through_worker, "n2", DoctorVerdict::Failed, "every user can replace")?;
     let (code, findings) = doctor::run(n1, "--fix")?;
     doctor::has(&findings, "n2", DoctorVerdict::Fixed, "every user can replace")?;

@@ -48,6 +48,7 @@ fn form(n1: &Host, n2: &Host, n3: &Host) -> Result<()> {
         "invalid join token",
     )?;
     says(n2, &worker, "This node joined a swarm as a worker.")?;
+    anyhow::ensure!(n1.netctl("node inspect n2")?.json::<serde_json::Value>()?["access"]["confined"] == true);
     refuses(n2, "node ls", "Worker nodes can't")?;
     says(n2, STATE, "active,false")?;
     said(n1, "swarm join-token --rotate worker")?;

@@ -35,6 +35,7 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
         image: cluster::form(lab)?,
         file: lab.folder().join("shop.yml").display().to_string(),
     };
+    shop.worker.ask_for_operate()?;
     fs::write(&shop.file, FILE.replace("IMAGE", &shop.image))?;
     fs::write(lab.folder().join("key.txt"), "first")?;
     shop.faulty_files_leave_nothing().context("faulty files")?;

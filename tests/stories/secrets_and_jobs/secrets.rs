@@ -33,6 +33,7 @@ fn secrets_reach_their_tasks_and_nothing_else() {
         },
         |lab| {
             lab.form_cluster()?;
+            lab.trust_workers()?;
             let (manager, home, other) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
             manager.netctl("cluster update snapshot-interval=10")?.ok()?;
             store(other).context("storing")?;

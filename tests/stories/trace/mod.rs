@@ -63,6 +63,7 @@ fn six_captured_traces(lab: &Lab) -> anyhow::Result<()> {
 #[test]
 fn traces_name_the_way_that_tcpdump_sees() {
     in_cluster("trace", 3, |lab| {
+        lab.trust_workers()?;
         six_captured_traces(lab)?;
         failures::refusals(lab)
     });
@@ -72,6 +73,7 @@ fn traces_name_the_way_that_tcpdump_sees() {
 #[ignore = "lane operations"]
 fn traces_follow_every_way() {
     in_cluster("trace-ways", 3, |lab| {
+        lab.trust_workers()?;
         deploy(lab)?;
         other_ways(lab)?;
         without_a_daemon(lab)
@@ -82,6 +84,7 @@ fn traces_follow_every_way() {
 #[ignore = "lane operations"]
 fn traces_follow_every_balancing_option() {
     in_cluster("trace-options", 3, |lab| {
+        lab.trust_workers()?;
         deploy(lab)?;
         every_scheduler(lab)?;
         masqueraded(lab)
@@ -92,6 +95,7 @@ fn traces_follow_every_balancing_option() {
 #[ignore = "lane operations"]
 fn traces_name_the_hop_that_drops() {
     in_cluster("trace-drops", 3, |lab| {
+        lab.trust_workers()?;
         deploy(lab)?;
         failures::drops(lab)
     });
@@ -106,6 +110,7 @@ fn traces_follow_a_tunnel_over_ipv6() {
     };
     tests::in_lab_with("trace-six", options, |lab| {
         lab.form_cluster()?;
+        lab.trust_workers()?;
         six_captured_traces(lab)
     });
 }

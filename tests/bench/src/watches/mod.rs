@@ -52,6 +52,7 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     let size = if effort.quick { QUICK } else { FULL };
     let lab = Lab::new("bench-socket", Options::new(2, 1, programs))?;
     ui::during("a manager and a worker", || lab.form_cluster())?;
+    lab.trust_workers()?;
     let manager = lab.host("n1")?;
     manager.netctl("network create wide --subnet 10.192.0.0/14")?.ok()?;
     // Steps of the lab block this thread, while the load runs on the runtime's own.
