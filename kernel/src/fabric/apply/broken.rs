@@ -1,0 +1,66 @@
+//! Remembers failed steps, so that those which depend on them are skipped.
+
+use std::collections::BTreeSet;
+
+use overlay::{Ns, OverlayStep};
+
+pub(super) fn is_removal(step: &OverlayStep) -> bool {
+    matches!(step, OverlayStep::DeleteLink { .. })
+}
+
+/// Namespaces and devices that could not be created or brought up. Dependent steps are skipped.
+#[derive(Default)]
+pub(super) struct Broken {
+    devices: BTreeSet<(Ns, String)>,
+    sandboxes: BTreeSet<Ns>,
+}
+
+impl Broken {
+    pub(super) fn note(&mut self, step: &OverlayStep) {
+        match step {
+            OverlayStep::CreateSandbox { path, .. } => {
+                self.sandboxes.insert(Ns::Sandbox(path.clone()));
+            }
+            OverlayStep::CreateVxlan { name, .. } => {
+                self.devices.insert((Ns::Host, name.clone()));
+            }
+            OverlayStep::CreateTunnel { sandbox, name, .. } => {
+                self.devices.insert((Ns::Sandbox(sandbox.clone()), name.clone()));
+            }
+            OverlayStep::CreateVeth {
+                ns, name, far, peer, ..
+            } => {
+                self.devices.insert((ns.clone(), name.clone()));
+                self.devices.insert((far.clone(), peer.clone()));
+            }
+            OverlayStep::ChangeLink { ns, name, .. } => {
+                self.devices.insert((ns.clone(), name.clone()));
+            }
+            // Without its filters a device would let in everybody.
+            OverlayStep::AddClsact { ns, link } | OverlayStep::AddClassifier { ns, link, .. } => {
+                self.devices.insert((ns.clone(), link.clone()));
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn blocks(&self, step: &OverlayStep) -> Option<String> {
+        if is_removal(step) {
+            return None;
+        }
+        let target = match step {
+            OverlayStep::CreateTunnel { sandbox, .. } => Some(Ns::Sandbox(sandbox.clone())),
+            OverlayStep::CreateVeth { far, .. } => Some(far.clone()),
+            _ => None,
+        };
+        let sandbox = [target.as_ref(), Some(step.ns())]
+            .into_iter()
+            .flatten()
+            .find(|ns| self.sandboxes.contains(*ns));
+        if let Some(ns) = sandbox {
+            return Some(ns.to_string());
+        }
+        let key = (step.ns().clone(), step.link()?.to_owned());
+        self.devices.contains(&key).then_some(key.1)
+    }
+}

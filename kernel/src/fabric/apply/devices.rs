@@ -1,0 +1,128 @@
+//! The chains of requests that create and change devices.
+
+use std::os::fd::AsFd;
+
+use ebpf_abi::underlay::ENCRYPTED_IFINDEX;
+use overlay::{LinkUpdate, OverlayStep};
+
+use crate::{
+    netlink::Request,
+    netns::Netns,
+    rtnl::request::{self, LinkChange, LinkRef, VethEnd},
+};
+
+/// The kernel ignores an alias when it creates a device. This request follows in the same system call, so a kill cannot
+/// leave the device unmarked.
+pub(super) fn mark(name: &str, alias: &str) -> Request {
+    request::change_link(
+        &LinkRef::Name(name),
+        &LinkChange {
+            alias: Some(alias),
+            ..LinkChange::default()
+        },
+    )
+}
+
+pub(super) fn create_veth(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
+    let OverlayStep::CreateVeth {
+        name,
+        mac,
+        mtu,
+        alias,
+        peer,
+        peer_mac,
+        ..
+    } = step
+    else {
+        return Vec::new();
+    };
+    let near = VethEnd {
+        name,
+        mac: Some(*mac),
+        mtu: Some(*mtu),
+        netns: None,
+    };
+    let far = VethEnd {
+        name: peer,
+        mac: Some(*peer_mac),
+        mtu: Some(*mtu),
+        netns: Some(netns.as_fd()),
+    };
+    vec![request::create_veth(&near, &far), mark(name, alias)]
+}
+
+/// Creates the device in the underlay's namespace and moves it, in one chain that a kill cannot split. A reserved
+/// ifindex keeps the later requests from hitting a foreign device if creation fails.
+pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
+    /// Base ifindex, far above those that the kernel assigns: ASCII "N", with the VNI in the low bits.
+    const INDEX: u32 = 0x4e00_0000;
+    let OverlayStep::CreateTunnel {
+        socket_in,
+        name,
+        tunnel,
+        mac,
+        mtu,
+        alias,
+        ..
+    } = step
+    else {
+        return Vec::new();
+    };
+    let base = if socket_in.is_some() { ENCRYPTED_IFINDEX } else { INDEX };
+    let index = base | tunnel.vni.get();
+    let change = LinkChange {
+        mtu: Some(*mtu),
+        alias: Some(alias),
+        ..LinkChange::default()
+    };
+    vec![
+        request::create_vxlan_at(index, name, tunnel.vni.get(), tunnel.port, tunnel.local, *mac),
+        request::change_link(&LinkRef::Index(index), &change),
+        request::move_link(&LinkRef::Index(index), netns.as_fd()),
+    ]
+}
+
+/// A device keeps its ifindex when it moves, and the programs know this one by it.
+pub(super) fn create_encrypted_vxlan(step: &OverlayStep, host: &Netns) -> Vec<Request> {
+    let OverlayStep::CreateVxlan {
+        name,
+        port,
+        mac,
+        mtu,
+        alias,
+        ..
+    } = step
+    else {
+        return Vec::new();
+    };
+    vec![
+        request::at_index(
+            ENCRYPTED_IFINDEX,
+            request::create_external_vxlan(name, *port, *mac, *mtu),
+        ),
+        mark(name, alias),
+        request::move_link(&LinkRef::Index(ENCRYPTED_IFINDEX), host.as_fd()),
+    ]
+}
+
+/// Bringing the device up is a separate request, because the rest must be right first. The kernel applies attributes in
+/// its own order and stops at the first error.
+pub(super) fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
+    let which = LinkRef::Name(name);
+    let rest = LinkChange {
+        mtu: change.mtu,
+        mac: change.mac,
+        alias: change.alias.as_deref(),
+        generates_addresses: change.no_generated_addresses.then_some(false),
+        ..LinkChange::default()
+    };
+    let up = LinkChange {
+        up: Some(true),
+        ..LinkChange::default()
+    };
+    let all = [(rest != LinkChange::default(), rest), (change.up, up)];
+    all.iter()
+        .filter(|(due, _)| *due)
+        .map(|(_, c)| request::change_link(&which, c))
+        .collect()
+}
