@@ -267,8 +267,10 @@ pub struct ObservedLink {
     pub kind: Option<String>,
     /// UDP port, of a VXLAN device in external mode that does not learn.
     pub vxlan_port: Option<u16>,
-    /// Set for a network's VXLAN device that does not learn and has its socket in another namespace.
+    /// Set for a network's VXLAN device that has its socket in another namespace.
     pub tunnel: Option<Tunnel>,
+    /// Such a device accepts a member's MAC from any address, as before release 0.3.
+    pub trusts_senders: bool,
     /// Index of a veth's peer in the peer's namespace.
     pub peer: Option<u32>,
     /// That namespace.

@@ -19,6 +19,8 @@ pub struct LinkUpdate {
     pub alias: Option<String>,
     /// Keeps the kernel from making IPv6 addresses.
     pub no_generated_addresses: bool,
+    /// Makes a network's VXLAN device accept each member's MAC from that member's address alone.
+    pub check_senders: bool,
     pub up: bool,
 }
 
@@ -253,6 +255,9 @@ impl fmt::Display for LinkUpdate {
         }
         if self.no_generated_addresses {
             f.write_str(" addrgenmode none")?;
+        }
+        if self.check_senders {
+            f.write_str(" learning")?;
         }
         if self.up { f.write_str(" up") } else { Ok(()) }
     }

@@ -32,7 +32,8 @@ pub(super) fn sysctls(
 
 fn seen_link(l: &Link) -> ObservedLink {
     let vxlan = l.vxlan.filter(|v| v.external && !v.learning);
-    let tunnel = l.vxlan.filter(|v| !v.external && !v.learning && l.lower_elsewhere);
+    let tunnel = l.vxlan.filter(|v| !v.external && l.lower_elsewhere);
+    let trusts_senders = tunnel.is_some_and(|v| !v.learning);
     let tunnel = tunnel.and_then(|v| {
         Some(Tunnel {
             vni: v.vni.try_into().ok()?,
@@ -46,6 +47,7 @@ fn seen_link(l: &Link) -> ObservedLink {
         kind: l.kind.clone(),
         vxlan_port: vxlan.map(|v| v.port),
         tunnel,
+        trusts_senders,
         peer_in: Default::default(),
         peer: l.lower.filter(|_| l.kind.as_deref() == Some("veth")),
         mac: l.mac,

@@ -224,6 +224,10 @@ pub(super) fn neighbour(m: NeighbourMessage) -> Option<Neighbour> {
 
 /// Decodes a permanent VXLAN FDB entry that points at another host.
 pub(super) fn fdb(m: NeighbourMessage) -> Option<Fdb> {
+    // A learned entry expires by itself.
+    if matches!(m.header.state, NeighbourState::Reachable | NeighbourState::Stale) {
+        return None;
+    }
     let (mut to, mut hw) = (None, None);
     for a in m.attributes {
         match a {

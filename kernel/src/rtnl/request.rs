@@ -27,6 +27,8 @@ use crate::netlink::Request;
 
 /// `NDA_PROTOCOL` of linux/neighbour.h.
 const NDA_PROTOCOL: u16 = 12;
+/// Bounds the memory that a flood of unknown MACs takes in a VXLAN device. Each member needs one entry.
+const MAX_FDB_ENTRIES: u32 = 65_536;
 
 pub(super) fn request(message: Message, flags: u16) -> Request {
     let mut body = vec![0; Emitable::buffer_len(&message)];
@@ -115,6 +117,20 @@ pub fn create_external_vxlan(name: &str, port: u16, mac: Mac, mtu: u32) -> Reque
     )
 }
 
+/// Makes a network's VXLAN device compare each packet's outer source with the entry of its inner source MAC.
+///
+/// Only a learning device does: it drops a packet that would move a permanent entry (`vxlan_snoop()` in
+/// drivers/net/vxlan). netd sends nothing to the MACs that it learns, so they may expire at once.
+pub fn check_vxlan_senders(which: &LinkRef<'_>) -> Request {
+    let data = vec![InfoVxlan::Learning(true), InfoVxlan::Ageing(1)];
+    let mut m = which.message();
+    m.attributes.push(LinkAttribute::LinkInfo(vec![
+        LinkInfo::Kind(InfoKind::Vxlan),
+        LinkInfo::Data(InfoData::Vxlan(data)),
+    ]));
+    request(Message::NewLink(m), 0)
+}
+
 /// Makes a VXLAN device of one network, as any kernel tool would (point to point, or with entries added later).
 pub fn create_vxlan(
     name: &str,
@@ -127,6 +143,7 @@ pub fn create_vxlan(
     let mut data = vec![InfoVxlan::Id(vni), InfoVxlan::Port(port), InfoVxlan::Learning(false)];
     // 1 means that the outer header inherits the DSCP.
     data.push(InfoVxlan::Tos(1));
+    data.push(InfoVxlan::Limit(MAX_FDB_ENTRIES));
     data.push(match local {
         IpAddr::V4(a) => InfoVxlan::Local(a),
         IpAddr::V6(a) => InfoVxlan::Local6(a),

@@ -389,6 +389,7 @@ impl Planner<'_> {
             mtu: (seen.mtu != link.mtu).then_some(link.mtu),
             alias: (seen.alias.as_ref() != Some(&link.alias)).then(|| link.alias.clone()),
             no_generated_addresses: seen.generates_addresses,
+            check_senders: seen.trusts_senders,
             up: !seen.up,
         };
         if change.mac.is_some() {

@@ -78,6 +78,7 @@ pub(super) fn create_tunnel(step: &OverlayStep, netns: &Netns) -> Vec<Request> {
     vec![
         request::create_vxlan_at(index, name, tunnel.vni.get(), tunnel.port, tunnel.local, *mac),
         request::change_link(&LinkRef::Index(index), &change),
+        request::check_vxlan_senders(&LinkRef::Index(index)),
         request::move_link(&LinkRef::Index(index), netns.as_fd()),
     ]
 }
@@ -120,9 +121,10 @@ pub(super) fn changes(name: &str, change: &LinkUpdate) -> Vec<Request> {
         up: Some(true),
         ..LinkChange::default()
     };
-    let all = [(rest != LinkChange::default(), rest), (change.up, up)];
-    all.iter()
-        .filter(|(due, _)| *due)
-        .map(|(_, c)| request::change_link(&which, c))
-        .collect()
+    let all = [
+        (rest != LinkChange::default()).then(|| request::change_link(&which, &rest)),
+        change.check_senders.then(|| request::check_vxlan_senders(&which)),
+        change.up.then(|| request::change_link(&which, &up)),
+    ];
+    all.into_iter().flatten().collect()
 }

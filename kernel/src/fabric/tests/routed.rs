@@ -106,7 +106,7 @@ fn talk(c: &Cluster) -> (Netns, Netns) {
             assert_eq!(sandbox.link(name).unwrap().unwrap().mtu, mtu, "{name}");
         }
         let vxlan = sandbox.link("nx4096").unwrap().unwrap();
-        assert!(!vxlan.vxlan.unwrap().learning && vxlan.lower_elsewhere);
+        assert!(vxlan.vxlan.unwrap().learning && vxlan.lower_elsewhere);
         assert_eq!(sandbox.fdb().unwrap().len(), 1, "one entry a node");
     }
     (a, b)

@@ -18,18 +18,23 @@ fn members_alone_may_send() {
     }
     let c = Cluster::new("routed-members");
     let a = c.task("a");
-    // Host 3 only sends frames that the test crafts.
+    // Hosts 2 and 3 only send frames that the test crafts.
     let mut d = c.desired(1, &[("a", 4096, 5)]);
     c.settle(1, &d);
-    let evil = socket(&c.hosts[&3], "198.18.0.3:4789");
+    let senders = [Member::new(&c, 2), Member::new(&c, 3)];
     let server = socket(&a, "10.77.16.5:700");
     let (me, task) = (MACS[1], [10, 77, 16, 5]);
     let send = |mac, source, text| {
-        evil.send_to(&frame(mac, me, source, task, text), "198.18.0.1:4789")
+        let sender = senders.iter().find(|sender| sender.mac == mac).unwrap();
+        sender
+            .at
+            .send_to(&frame(mac, me, source, task, text), "198.18.0.1:4789")
             .unwrap()
     };
     let theirs = [10, 77, 16, 21];
-    // Senders: a non-member, then a member using another member's address, its network's, and its own.
+    let borrowed = frame(MACS[2], me, theirs, task, 0);
+    senders[1].at.send_to(&borrowed, "198.18.0.1:4789").unwrap();
+    // Further senders: a non-member, then a member using another member's address, its network's, and its own.
     send(MACS[3], theirs, 1);
     send(MACS[2], [10, 77, 16, 6], 2);
     send(MACS[2], [10, 77, 0, 1], 3);

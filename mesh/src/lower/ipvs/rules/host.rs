@@ -22,8 +22,7 @@ pub struct HostRules {
     pub tunnel: Option<(IpAddr, u16)>,
     /// The only device that carries packets for that port.
     pub tunnel_device: Option<String>,
-    /// The members' tunnel addresses. Tunnel packets from other sources are dropped, because a member's MAC can be
-    /// guessed.
+    /// The members' tunnel addresses. Tunnel packets from other sources are dropped.
     pub members: BTreeSet<IpAddr>,
     /// Name prefix (`nvh`) of the devices in `networks`. No other device may have it.
     pub prefix: String,
@@ -167,7 +166,6 @@ impl HostRules {
             let own = IpNet::from(address);
             r.add(Raw, Prerouting, [To(own), Port(Transport::Udp, port)], Action::NoTrack);
             r.add(Raw, Output, [From(own), Port(Transport::Udp, port)], Action::NoTrack);
-            let here = [To(own), Port(Transport::Udp, port)];
             let members = self.members.iter().filter(|m| m.is_ipv4() == address.is_ipv4());
             let members = List {
                 key: SOURCE,
@@ -177,9 +175,9 @@ impl HostRules {
                     .collect(),
             };
             r.lists.insert(MEMBERS, members);
+            // By the port alone, since the VXLAN socket listens on every address.
+            let tunnel = || Port(Transport::Udp, port);
             if let Some(device) = self.tunnel_device.as_deref().map(Device::named) {
-                // By the port alone, since the VXLAN socket listens on every address.
-                let tunnel = || Port(Transport::Udp, port);
                 r.add(
                     Raw,
                     Prerouting,
@@ -190,8 +188,9 @@ impl HostRules {
                 r.add(Raw, Output, [Out(device), tunnel()], Action::Return);
                 r.add(Raw, Output, [tunnel()], Action::Drop);
             } else {
-                r.add(Raw, Prerouting, here.clone(), Action::AcceptBy(MEMBERS));
-                r.add(Raw, Prerouting, here, Action::Drop);
+                let family = || Of(Family::of(address));
+                r.add(Raw, Prerouting, [family(), tunnel()], Action::AcceptBy(MEMBERS));
+                r.add(Raw, Prerouting, [family(), tunnel(), Local], Action::Drop);
             }
         }
         r.add(
