@@ -176,7 +176,7 @@ fn attach_error(what: &'static str, hook: Hook, ifindex: u32, source: io::Error)
     }
 }
 
-/// Attaches the program to a device that has none of netd's.
+/// Attaches the program to a device that has no pin.
 pub(super) fn create(
     dir: &Path,
     hook: Hook,
@@ -212,6 +212,11 @@ pub(super) fn create(
         }
     }
     let order = tc_filter::order(ifindex).map_err(|e| attach_error("look for", hook, ifindex, e))?;
+    if !order.ours.is_empty() {
+        // Unlike a link, a filter outlives its pin.
+        replace(dir, hook, ifindex, AttachKind::Filter, program)?;
+        return Ok(AttachKind::Filter);
+    }
     let first = add_filter(hook, ifindex, &device, program, order.first());
     if order.ahead.is_some() && first.is_err() {
         // A foreign filter of another kind holds the first priority.

@@ -313,6 +313,20 @@ fn a_filter_that_was_taken_away_comes_back() {
 }
 
 #[test]
+fn a_filter_whose_pin_was_deleted_is_replaced() {
+    isolated(|w| {
+        ip("link add v0 type veth peer name v1");
+        let index = ifindex("v0");
+        for _ in 0..2 {
+            let mut path = open(w);
+            path.clsact = true;
+            assert_eq!(path.attach(Hook::Netdev, index).unwrap(), Attached::New);
+            fs::remove_dir_all(&path.dir).unwrap();
+        }
+    });
+}
+
+#[test]
 fn our_filter_is_asked_before_those_of_others() {
     isolated(|w| {
         ip("link add v0 type veth peer name v1");
