@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
 use model::api::{ServiceView, TaskState, TaskView};
+use tests::encryption::{encryption_of, provide_wireguard};
 use tests::load::{Datagrams, Load, command, releases};
 use tests::managers::{SETTLED, all_reached, leader, voters};
 use tests::{
@@ -268,6 +269,44 @@ fn addresses_ports_and_encryption_wait_for_the_last_old_node() {
         for line in NEWER {
             eventually(line, SETTLED, || Ok(n1.netctl(line)?.ok()?.success()))?;
         }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn an_encrypted_network_waits_for_a_worker_of_0_2() {
+    in_lab("old-encrypted", 2, |lab| {
+        form(lab, &["n2"], 2)?;
+        lab.nodes().iter().try_for_each(provide_wireguard)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let create = "network create secure --encrypted --detach";
+        let refused = n1.netctl(create)?;
+        ensure!(refused.stderr.contains("on every manager; n2 runs 0.2"), "{refused:?}");
+        n1.netctl("node demote n2")?.ok()?;
+        n1.netctl(create)?.ok()?;
+        ensure!(n1.netctl("node promote n2")?.stderr.contains("cannot be a manager"));
+        n1.netctl("service create web --network secure --replicas 2 --restart-condition none --detach -- sleep 600")?
+            .ok()?;
+        eventually("the tasks of both nodes to name n2", SETTLED, || {
+            let tasks = desired_tasks(n1)?;
+            let waiting = tasks.iter().filter(|task| task.message.contains("n2 runs netd 0.2"));
+            ensure!(
+                BTreeSet::from_iter(waiting.map(|task| task.node)).len() == 2,
+                "{tasks:?}"
+            );
+            Ok(true)
+        })?;
+        ensure!(n2.attach("early", "secure", None).is_err());
+        create_app_network(n1)?;
+        n2.attach("unaffected", "app", None)?;
+
+        n2.stop_netd()?;
+        n2.use_programs(None)?;
+        start_netd(n2, false)?;
+        running(n1, 2)?;
+        let seen = encryption_of(n2)?;
+        ensure!(seen.phase.sends_encrypted() && seen.networks.len() == 1, "{seen:?}");
         Ok(())
     });
 }

@@ -76,9 +76,17 @@ impl LedgerDelta {
 
 impl FieldsDelta {
     fn between(old: &Fields, new: &Fields) -> FieldsDelta {
+        let mut networks = changes(&old.networks, &new.networks);
+        if old.cluster.encryption_phase != new.cluster.encryption_phase {
+            // A worker that ran release 0.2 when these networks were created has ignored their fields.
+            networks.extend(
+                new.encrypted_networks()
+                    .map(|name| (name.clone(), Some(new.network(name)))),
+            );
+        }
         FieldsDelta {
             cluster: (old.cluster != new.cluster).then(|| new.cluster.clone()),
-            networks: changes(&old.networks, &new.networks),
+            networks,
             nodes: changes(&old.nodes, &new.nodes),
             ledgers: old
                 .ledgers

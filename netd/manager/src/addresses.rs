@@ -81,6 +81,9 @@ impl Manager {
         request: AddressRequest,
     ) -> Result<u64, ApiError> {
         self.require_fields(Release(0, 3), "a borrowed or fixed address")?;
+        if matches!(request, AddressRequest::Take(_)) {
+            self.check_encrypted(vni)?;
+        }
         let change = AddressChange::Request(node, request);
         let command = Command::Addresses { vni, change };
         let _room = self.make_room(&command, NODE_PATIENCE).await?;

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use cluster::{
+    encryption::older_nodes::only_requires_encryption,
     state::{Applied, Command, Note, State, extended_syntax},
     view::{Release, fields_known_to_all, known_to_all, known_to_managers, name_known_to_all, some_run_older},
 };
@@ -79,8 +80,14 @@ impl Manager {
         for name in command.names().filter(|name| name.is_newer()) {
             name_known_to_all(&self.node.intent(), &self.node.facts(), name)?;
         }
+        let (intent, facts) = (self.node.intent(), self.node.facts());
+        if only_requires_encryption(command) && some_run_older(&intent, &facts, Release(0, 3)) {
+            // An older manager would stop at the command. Older workers wait for addresses.
+            known_to_managers(&intent, &facts, Release(0, 3), "an encrypted network")?;
+            return known_to_all(&intent, &facts, Release(0, 2), "an encrypted network");
+        }
         let in_log = self.store.with(State::fields_release);
-        fields_known_to_all(&self.node.intent(), &self.node.facts(), command.requirement(), in_log)?;
+        fields_known_to_all(&intent, &facts, command.requirement(), in_log)?;
         match command {
             Command::Annotated { .. } => self.all_upgraded("an annotation or a network's label"),
             _ => Ok(()),

@@ -124,6 +124,7 @@ impl DispatcherBackend for ManagerBackend {
 
     fn need_block(&self, node: NodeId, vni: Vni) -> BoxFuture<'_, Result<u32, ApiError>> {
         Box::pin(async move {
+            self.manager()?.check_encrypted(vni)?;
             match self.propose(Command::AssignBlock { node, vni }).await? {
                 Applied::Block(k) => Ok(k),
                 other => Err(ApiError::internal("a block", format!("the log answered {other:?}"))),

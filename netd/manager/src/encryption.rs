@@ -1,16 +1,18 @@
 //! The leader records the nodes' WireGuard keys, and moves the phase of encryption.
 
 use cluster::{
-    encryption::{self, Reports},
+    encryption::{self, Reports, older_nodes},
     state::{Command, State},
 };
-use model::{ApiError, Intent, api::EncryptionProgress, encryption::EncryptionPhase, intent::ObjectKey};
+use model::{ApiError, Code, Intent, Vni, api::EncryptionProgress, encryption::EncryptionPhase, intent::ObjectKey};
 
 use crate::Manager;
 
-/// The field that asks for encryption has passed the gate of releases, so these commands need none.
 pub(crate) async fn advance(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     if intent.fields.cluster.encryption_phase == EncryptionPhase::Off && !intent.fields.wants_encryption() {
+        return Ok(());
+    }
+    if !older_nodes::waits_for(intent, &m.node.facts()).is_empty() {
         return Ok(());
     }
     let reports = m.encryption_reports();
@@ -37,7 +39,32 @@ pub(crate) async fn advance(m: &Manager, intent: &Intent) -> Result<(), ApiError
 
 impl Manager {
     pub fn encryption_progress(&self) -> EncryptionProgress {
-        encryption::progress(&self.store.with(State::intent), &self.encryption_reports())
+        let intent = self.store.with(State::intent);
+        let mut progress = encryption::progress(&intent, &self.encryption_reports());
+        progress
+            .waits_for
+            .extend(older_nodes::waits_for(&intent, &self.node.facts()));
+        progress
+    }
+
+    /// Refuses addresses of a network that waits for encryption. Nothing else stops a node of release 0.2.
+    pub(crate) fn check_encrypted(&self, vni: Vni) -> Result<(), ApiError> {
+        let intent = self.store.with(State::intent);
+        // The asking node may have a newer view than a manager that has just been elected.
+        let Some((name, _)) = intent.network_by_vni(vni) else {
+            let message = format!("there is no network with VNI {vni}");
+            return Err(ApiError::new(Code::NotFound, message, "netctl network ls"));
+        };
+        if !intent.fields.awaits_encryption(name) {
+            return Ok(());
+        }
+        let mut message = format!("network {name} waits for encryption between nodes");
+        if let Some(wait) = self.encryption_progress().waits_for.first() {
+            message += &format!(": {}", model::hint::split(&wait.reason).0);
+        }
+        Err(ApiError::new(Code::Conflict, message, "netctl status")
+            .because("wrong_state")
+            .about("network", name))
     }
 
     fn encryption_reports(&self) -> Reports {
