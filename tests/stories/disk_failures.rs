@@ -5,8 +5,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{DaemonOptions, Options, eventually, until};
+use lab::{DaemonOptions, Host, Options, eventually, until};
 use model::intent::RolloutState;
+use tests::encryption::{kernel_has_wireguard, provide_wireguard};
 use tests::managers::{SETTLED, http, http_within};
 use tests::{in_lab, in_lab_with, inspect_service, status};
 
@@ -22,6 +23,10 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         n1.init_cluster()?;
         n1.netctl("network create kept")?.ok()?;
         n1.start_runner()?;
+        n1.netctl("network create small --subnet 10.81.0.0/29")?.ok()?;
+        n1.attach("single", "small", None)?;
+        // The switch waits for wireguard-go, unless the kernel has WireGuard.
+        n1.netctl("cluster update encryption=on --detach")?.ok()?;
         // The delay is longer than the disk takes to fill.
         n1.netctl("service create web --replicas 2 --update-delay 10s -- sleep 1000")?
             .ok()?;
@@ -53,6 +58,7 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         })?;
         let listed = n1.netctl("service ls")?.ok()?.stdout;
         ensure!(listed.contains("the update is held up"), "{listed}");
+        background_steps_fail_visibly(n1)?;
         // Writes resume once there is room, without a restart.
         n1.sh(&format!("mount -o remount,size=200m {raft}"))?.ok()?;
         eventually("changes to be taken again", SETTLED, || {
@@ -182,4 +188,23 @@ fn holds_log(dir: &Path) -> bool {
     files
         .into_iter()
         .any(|f| f.file_name().to_string_lossy().starts_with("log-"))
+}
+
+fn background_steps_fail_visibly(n1: &Host) -> anyhow::Result<()> {
+    let shows = |text: &str| {
+        eventually(text, SETTLED * 2, || {
+            let problems = status(n1)?.problems;
+            ensure!(
+                problems.iter().any(|p| p.contains(text) && p.contains("full")),
+                "{problems:?}"
+            );
+            Ok(true)
+        })
+    };
+    n1.netctl("endpoint rm single")?.ok()?;
+    if !kernel_has_wireguard(n1)? {
+        provide_wireguard(n1)?;
+        shows("the switch of encryption waits: the leader cannot advance encryption")?;
+    }
+    shows("cannot return unused addresses").map(drop)
 }

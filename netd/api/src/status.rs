@@ -75,6 +75,7 @@ pub(crate) async fn status(State(d): State<ApiState>) -> Result<Answer<Status>, 
     }
     if let Some(m) = c.manager_now() {
         problems.extend(crate::cluster::quorum_of(&c, &m).problem);
+        problems.extend(m.problems());
     } else if converged.is_none() {
         problems.push("no manager is reached: the status shown is this node's last view".to_owned());
     }

@@ -4,9 +4,17 @@ use cluster::{
     encryption::{self, Reports, older_nodes},
     state::{Command, State},
 };
-use model::{ApiError, Code, Intent, Vni, api::EncryptionProgress, encryption::EncryptionPhase, intent::ObjectKey};
+use model::{
+    ApiError, Code, Intent, Vni,
+    api::{EncryptionProgress, EncryptionWait},
+    encryption::EncryptionPhase,
+    intent::ObjectKey,
+};
 
 use crate::Manager;
+
+/// The name of [`advance`] among the failed steps.
+pub(crate) const STEP: &str = "advance encryption";
 
 pub(crate) async fn advance(m: &Manager, intent: &Intent) -> Result<(), ApiError> {
     if intent.fields.cluster.encryption_phase == EncryptionPhase::Off && !intent.fields.wants_encryption() {
@@ -44,6 +52,10 @@ impl Manager {
         progress
             .waits_for
             .extend(older_nodes::waits_for(&intent, &self.node.facts()));
+        if let Some(reason) = self.failed_steps.problems().get(STEP).cloned() {
+            let node = self.node.me;
+            progress.waits_for.insert(0, EncryptionWait { node, reason });
+        }
         progress
     }
 

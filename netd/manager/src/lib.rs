@@ -13,6 +13,7 @@ mod dispatcher;
 mod dispatcher_backend;
 mod encryption;
 mod engines;
+mod failed_steps;
 pub mod held_slots_file;
 mod intent_notices;
 mod jobs;
@@ -100,6 +101,7 @@ pub struct Manager {
     tls: Arc<Tls>,
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
+    failed_steps: failed_steps::FailedSteps,
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
     secrets: LastRead,
@@ -166,6 +168,7 @@ impl Manager {
             board: Mutex::default(),
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
+            failed_steps: failed_steps::FailedSteps::default(),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
             secrets: LastRead::default(),

@@ -45,6 +45,7 @@ pub(crate) async fn run(m: Weak<Manager>) {
         if *leader.borrow_and_update() != Leader::Me {
             // The next leader starts afresh from the nodes' reports.
             monitor = NodeMonitor::default();
+            m.failed_steps.problems().clear();
             m.with_board(|b| *b = ClusterTasks::default());
             continue;
         }
@@ -73,28 +74,24 @@ pub(crate) async fn run(m: Weak<Manager>) {
             idle: &idle,
         };
         let now = now - started;
+        let failed = &m.failed_steps;
         // This comes first, or the completed slots of a dead node would be placed again.
-        if let Err(e) = jobs::record_ends(&m, &intent).await {
-            tracing::warn!("cannot record the end of tasks: {}", e.message);
-        }
-        if let Err(e) = mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await {
-            tracing::warn!("cannot mark a node as up or down: {}", e.message);
-        }
-        if let Err(e) = machines(&m, &intent).await {
-            tracing::warn!("cannot record a node's machine details: {}", e.message);
-        }
-        if let Err(e) = crate::engines::record(&m, &intent).await {
-            tracing::warn!("cannot record a node's Docker engine: {}", e.message);
-        }
-        if let Err(e) = names(&m, &intent, &facts).await {
-            tracing::warn!("cannot record a node's new hostname: {}", e.message);
-        }
-        if let Err(e) = removed_networks::delete_unused(&m, &intent, &facts).await {
-            tracing::warn!("cannot delete a removed network: {}", e.message);
-        }
-        if let Err(e) = crate::encryption::advance(&m, &intent).await {
-            tracing::warn!("cannot advance encryption: {}", e.message);
-        }
+        failed.note("record the end of tasks", jobs::record_ends(&m, &intent).await);
+        failed.note(
+            "mark a node as up or down",
+            mark_nodes(&m, &intent, monitor.handle_health(now, &intent, view)).await,
+        );
+        failed.note("record a node's machine details", machines(&m, &intent).await);
+        failed.note(
+            "record a node's Docker engine",
+            crate::engines::record(&m, &intent).await,
+        );
+        failed.note("record a node's new hostname", names(&m, &intent, &facts).await);
+        failed.note(
+            "delete a removed network",
+            removed_networks::delete_unused(&m, &intent, &facts).await,
+        );
+        failed.note(crate::encryption::STEP, crate::encryption::advance(&m, &intent).await);
         move_exhausted(&m, &intent, &mut monitor, now).await;
         drop(m);
         tokio::time::sleep(ROUNDS_APART).await;
@@ -124,6 +121,11 @@ async fn move_exhausted(m: &Manager, intent: &Intent, monitor: &mut NodeMonitor,
 }
 
 impl Manager {
+    /// The failures of the monitor's last round.
+    pub fn problems(&self) -> Vec<String> {
+        self.failed_steps.problems().values().cloned().collect()
+    }
+
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {
         // A panic under the lock would leave the board consistent.
         f(&mut self.board.lock().unwrap_or_else(|e| e.into_inner()))

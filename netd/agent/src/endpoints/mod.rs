@@ -171,6 +171,8 @@ pub struct Endpoints {
     file: PathBuf,
     stored: EndpointsFile,
     extras_log: ExtrasLog,
+    /// Why the last return of single addresses has failed.
+    return_failure: Option<String>,
 }
 
 fn now_s() -> u64 {
@@ -205,6 +207,7 @@ impl Endpoints {
             file,
             stored,
             extras_log,
+            return_failure: None,
         })
     }
 

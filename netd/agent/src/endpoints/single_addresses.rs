@@ -24,8 +24,9 @@ pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalVie
     {
         // Without a manager to take it, an address stays usable here.
         let connected = *to_manager.connected().borrow();
-        if connected && let Err(e) = round(endpoints, view, to_manager).await {
-            tracing::warn!("cannot return addresses, retrying: {}", e.message);
+        if connected {
+            let result = round(endpoints, view, to_manager).await;
+            endpoints.table().note_return(result);
         }
         tokio::time::sleep(ROUNDS_APART).await;
         tokio::select! {
@@ -125,10 +126,25 @@ impl Endpoints {
         }
     }
 
-    /// A problem for each endpoint that has lost its address.
+    fn note_return(&mut self, result: Result<(), ApiError>) {
+        let describe =
+            |e: ApiError| model::hint::inline(&format!("cannot return unused addresses: {}", e.message), &e.hint);
+        let failure = result.err().map(describe);
+        if let Some(new) = failure.as_ref().filter(|_| failure != self.return_failure) {
+            tracing::warn!("{new}");
+        }
+        self.return_failure = failure;
+    }
+
+    /// A problem for each endpoint that has lost its address, and one for a failed return.
     pub fn address_problems(&self, intent: &Intent, me: NodeId) -> Vec<String> {
         let all = self.all().iter();
         all.filter_map(|(id, e)| Some(format!("endpoint {id}: {}", e.address_problem(intent, me)?)))
+            .chain(
+                self.return_failure
+                    .clone()
+                    .filter(|_| !intent.fields.ledgers.is_empty()),
+            )
             .collect()
     }
 
