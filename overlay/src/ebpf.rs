@@ -14,6 +14,7 @@ use crate::{
     names,
     objects::{Filter, Link, LinkKind, Ns, Route, RouteKey, Rule, Sysctl, WantedNamespace, WantedObjects, ranges},
     protection::TunnelKind,
+    vpn_routes,
 };
 
 /// `RT_TABLE_MAIN`.
@@ -46,6 +47,7 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
     };
     let Some(node) = &desired.node else { return out };
     host(&mut out.host, node, abilities);
+    vpn_routes::add(&mut out.host, node, &desired.protection, default_of(node.vtep));
     for kind in desired.protection.receiving() {
         let name = kind.node_device();
         vxlan(&mut out.host, name, node, abilities);
@@ -331,6 +333,7 @@ fn task_side(
                 from: IpNet::from(address),
                 mark: None,
                 own: false,
+                udp_port: None,
                 table,
                 priority: names::RULE_PRIORITY,
             });

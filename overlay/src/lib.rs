@@ -20,6 +20,7 @@ mod plan;
 mod protection;
 mod step;
 mod tc_filter;
+mod vpn_routes;
 pub mod wireguard;
 
 pub use desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
@@ -31,7 +32,7 @@ pub use objects::{
     ranges,
 };
 pub use plan::{Conflict, OverlayPlan, plan};
-pub use protection::{Protection, TunnelKind, inner_address};
+pub use protection::{Protection, TunnelKind, VpnState, inner_address};
 pub use step::{LinkUpdate, OverlayStep, device_of};
 pub use tc_filter::{
     Classifier, FIRST_PRIORITY, FilterAction, FilterHook, LAST_PRIORITY, MaskedMark, Match, PROGRAM_HANDLE,

@@ -143,6 +143,8 @@ pub struct Rule {
     pub mark: Option<MaskedMark>,
     /// Only packets of the namespace itself (`iif lo`).
     pub own: bool,
+    /// Only UDP to this port.
+    pub udp_port: Option<u16>,
     pub table: u32,
 }
 

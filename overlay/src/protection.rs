@@ -15,6 +15,15 @@ pub struct Protection {
     pub mtu: Option<u16>,
     /// The only device of the host by which plain tunnel packets may leave and arrive.
     pub device: Option<String>,
+    /// Set unless that device is a card or the like, whose routes may need gateways.
+    pub vpn: Option<VpnState>,
+}
+
+/// The state of a VPN's device. A missing device counts as one that is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VpnState {
+    Up,
+    Down,
 }
 
 /// One of the two sets of VXLAN devices.

@@ -296,6 +296,9 @@ impl fmt::Display for RuleText<'_> {
         if rule.own {
             f.write_str(" iif lo")?;
         }
+        if let Some(port) = rule.udp_port {
+            write!(f, " ipproto udp dport {port}")?;
+        }
         if let Some(mark) = rule.mark {
             write!(f, " fwmark {:#x}/{:#x}", mark.value, mark.mask)?;
         }

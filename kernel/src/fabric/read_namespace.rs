@@ -151,6 +151,7 @@ pub(super) fn space(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
                 mask: r.mark.1,
             }),
             own: r.own,
+            udp_port: r.udp_port,
             table: r.table,
             priority: r.priority,
         })

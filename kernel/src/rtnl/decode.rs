@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use model::Mac;
 use netlink_packet_core::ParseableParametrized;
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage as Message,
+    AddressFamily, IpProtocol, RouteNetlinkMessage as Message,
     address::{AddressAttribute, AddressFlags, AddressMessage},
     link::{
         AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
@@ -260,11 +260,14 @@ pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
     };
     let (mut table, mut priority, mut protocol) = (u32::from(m.header.table), 0, 0);
     let (mut mark, mut own) = ((0, 0), false);
+    let (mut is_udp, mut port) = (false, None);
     for a in m.attributes {
         match a {
             RuleAttribute::FwMark(m) => mark.0 = m,
             RuleAttribute::FwMask(m) => mark.1 = m,
             RuleAttribute::Iifname(name) => own = name == "lo",
+            RuleAttribute::IpProtocol(p) => is_udp = p == IpProtocol::Udp,
+            RuleAttribute::DestinationPortRange(range) => port = Some(range.start),
             RuleAttribute::Source(ip) => from = ip,
             RuleAttribute::Table(t) => table = t,
             RuleAttribute::Priority(p) => priority = p,
@@ -276,6 +279,7 @@ pub(super) fn rule(m: RuleMessage) -> Option<PolicyRule> {
         from: IpNet::new(from, m.header.src_len).ok()?,
         mark,
         own,
+        udp_port: port.filter(|_| is_udp),
         table,
         priority,
         protocol,

@@ -8,7 +8,7 @@ use std::{
 use model::Mac;
 use netlink_packet_core::{DefaultNla, Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage as Message,
+    AddressFamily, IpProtocol, RouteNetlinkMessage as Message,
     address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope},
     link::{
         AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags,
@@ -19,7 +19,7 @@ use netlink_packet_route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
         RouteVia,
     },
-    rule::{RuleAction, RuleAttribute, RuleMessage},
+    rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
 };
 
 use super::types::{Address, Fdb, Neighbour, PolicyRule, Route, RouteKind};
@@ -441,6 +441,12 @@ fn rule(r: &PolicyRule) -> RuleMessage {
     if r.mark.1 > 0 {
         m.attributes
             .extend([RuleAttribute::FwMark(r.mark.0), RuleAttribute::FwMask(r.mark.1)]);
+    }
+    if let Some(port) = r.udp_port {
+        m.attributes.extend([
+            RuleAttribute::IpProtocol(IpProtocol::Udp),
+            RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+        ]);
     }
     if r.own {
         m.attributes.push(RuleAttribute::Iifname("lo".to_owned()));

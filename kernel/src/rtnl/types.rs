@@ -145,6 +145,8 @@ pub struct PolicyRule {
     pub mark: (u32, u32),
     /// Only packets of the namespace itself (`iif lo`).
     pub own: bool,
+    /// Only UDP to this port.
+    pub udp_port: Option<u16>,
     pub table: u32,
     /// Place among the rules; lower comes first.
     pub priority: u32,

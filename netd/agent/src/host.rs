@@ -192,9 +192,22 @@ pub fn tunnel_device(rtnl: &mut Rtnl, named: &NamedDevice) -> Result<Option<Stri
         // These hold an address for routed fabrics, and carry no packet.
         NamedDevice::DataPath(_) => !link.loopback && link.kind.as_deref() != Some("dummy"),
         // The name of a card only selects an address, and some peers may lie behind another card.
-        NamedDevice::Advertised(_) => matches!(link.kind.as_deref(), Some("wireguard" | "tun" | "xfrm")),
+        NamedDevice::Advertised(_) => is_vpn(&link),
     });
     Ok(confines.then(|| name.clone()))
+}
+
+fn is_vpn(link: &Link) -> bool {
+    matches!(link.kind.as_deref(), Some("wireguard" | "tun" | "xfrm"))
+}
+
+/// `None` for a device whose peers may lie behind a gateway, such as a card or a tap.
+pub fn vpn_state(rtnl: &mut Rtnl, device: &str) -> Result<Option<overlay::VpnState>, RtnlError> {
+    Ok(match rtnl.link(device)? {
+        Some(link) if !is_vpn(&link) || link.mac.is_some() => None,
+        Some(link) if link.up => Some(overlay::VpnState::Up),
+        _ => Some(overlay::VpnState::Down),
+    })
 }
 
 /// Local addresses that policy rules route through a table other than `main`, with that table. Found by a route lookup

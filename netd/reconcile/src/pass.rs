@@ -294,6 +294,9 @@ impl KernelHandles {
         if let Some(named) = &named_device {
             protection.device = host::tunnel_device(&mut self.rtnl, named)?;
         }
+        if let Some(device) = &protection.device {
+            protection.vpn = host::vpn_state(&mut self.rtnl, device)?;
+        }
         let phase = protection.phase;
 
         let mut addresses = observed_host.addresses.clone();

@@ -33,6 +33,7 @@ use crate::{
         Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
     },
     protection::{TunnelKind, inner_address, inner_address_of},
+    vpn_routes,
 };
 
 /// `RT_TABLE_LOCAL`.
@@ -67,6 +68,7 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
     };
     let Some(node) = &desired.node else { return out };
     ebpf::forward(&mut out.host, node, setting.abilities);
+    vpn_routes::add(&mut out.host, node, &desired.protection, ebpf::default_of(node.vtep));
     if !desired.networks.is_empty() {
         // A hairpin leaves through its input device. The kernel sends redirects if either `all` or the device enables
         // them.
@@ -78,6 +80,7 @@ pub fn want(desired: &DesiredOverlay, setting: &RoutedOptions<'_>) -> WantedObje
             from: ebpf::default_of(*address),
             mark: Some(marks::exactly(marks::answer(*table))),
             own: false,
+            udp_port: None,
             table: *table,
         });
     }

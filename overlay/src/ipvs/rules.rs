@@ -23,6 +23,7 @@ pub(super) fn marked(out: &mut WantedNamespace, network: &OverlayNetwork) {
                 from: all,
                 mark: Some(mark),
                 own,
+                udp_port: None,
                 table,
                 priority,
             });

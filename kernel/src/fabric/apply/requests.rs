@@ -181,6 +181,7 @@ fn to_rule(rule: &Rule) -> rtnl::PolicyRule {
         from: rule.from,
         mark: rule.mark.map_or((0, 0), |m| (m.value, m.mask)),
         own: rule.own,
+        udp_port: rule.udp_port,
         table: rule.table,
         priority: rule.priority,
         protocol: PROTOCOL,

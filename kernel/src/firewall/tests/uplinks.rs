@@ -43,6 +43,7 @@ fn a_reply_leaves_by_the_uplink_that_was_asked() {
                 from: all.parse().unwrap(),
                 mark: (MARK, u32::MAX),
                 own: false,
+                udp_port: None,
                 table: TABLE,
                 priority: 1100,
                 protocol: 4,

@@ -129,7 +129,7 @@ impl Encryption {
             phase,
             namespace: self.namespace.clone(),
             mtu: probe.then_some(mtu.of_tasks),
-            device: None,
+            ..Protection::default()
         }
     }
 }
