@@ -1,4 +1,4 @@
-# A node reboots without a drain. No request fails, its tasks stop as they ask, and finished work is not repeated.
+# An encrypted node reboots without a drain. No request fails, its tasks stop as they ask, and finished work is not repeated.
 n2 'mkdir /data'
 on_n2='--detach --quiet --no-resolve-image --constraint node.hostname==n2 --mount type=bind,source=/data,target=/data'
 n1 "docker service create --name seed $on_n2 --restart-condition none web:1 sh -c 'echo ran >>/data/seed'
@@ -21,3 +21,4 @@ is ran n2 'cat /data/seed'
 is '' n2 'journalctl -b -q -u netd -u netd-run -p warning -g "endpoint rm"'
 n1 'docker service rm seed polite'
 n2 'docker start guest'
+still_encrypted

@@ -1,4 +1,4 @@
-# The same cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
+# The same encrypted cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
 both "sed -i 's/^\\[datapath\\]\$/&\\nmode = \"ebpf\"/' /etc/netd/config.toml; systemctl restart netd"
 wait_for is 2 nodes_on ebpf
 for node in $N1 $N2; do
@@ -6,6 +6,7 @@ for node in $N1 $N2; do
     page $node:8080 | grep "^client .*$CLIENT"
 done
 wait_for n2 'docker exec guest wget -qO- -T 20 http://inner/cgi-bin/who'
+still_encrypted
 
 n1 "ufw route deny from $CLIENT"
 n1 '{ netctl doctor || true; } | grep -e --allow-from'

@@ -69,6 +69,19 @@ no_request_failed() {
     ! grep -B1 FAILED requests && grep -q '^client' requests
 }
 
+# Counts the requests that have crossed the wire between the guests in the clear.
+markers() { { grep -aoF /cgi-bin/who wire.pcap || true; } | wc -l; }
+
+# Both nodes encrypt, and no request has shown on the wire since the switch.
+still_encrypted() {
+    local node
+    for node in n1 n2; do
+        wait_for $node "{ netctl status || true; } | grep 'on, 7947/udp, MTU 1370; 1 of 1 peer'"
+    done
+    say "markers on the wire: $(<plain-markers) without encryption, $(($(markers) - $(<plain-markers))) with it"
+    is "$(<plain-markers)" markers
+}
+
 replicas() { n1 "docker service ls -f name=$1 --format '{{.Replicas}}'"; }
 
 nodes_on() { n1 "netctl node ls -o wide | grep -cw $1"; }

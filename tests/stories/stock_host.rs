@@ -32,6 +32,7 @@ exec "$1/qemu" -accel tcg,tb-size=1024 -cpu max,la57=off -smp 1 -m 2048 -nodefau
 fn netd_serves_on_debian_from_install_to_purge() {
     in_lab("host", 0, |lab| {
         boot_guests(lab)?;
+        record_wire(lab)?;
         steps()?.iter().try_for_each(|step| run(lab.client()?, step))
     });
 }
@@ -45,6 +46,17 @@ fn boot_guests(lab: &Lab) -> Result<()> {
         let boot = ["sh", "-ec", BOOT, "sh", INPUTS, number];
         lab.switch().keep(lab.switch().spawn(&format!("n{number}"), &boot)?)?;
     }
+    Ok(())
+}
+
+/// Records the packets between the guests in the steps' folder.
+fn record_wire(lab: &Lab) -> Result<()> {
+    let file = lab.client()?.folder().join("wire.pcap").display().to_string();
+    let script =
+        r#"exec tcpdump -i br0 -Z root --immediate-mode -s 2000 -U -w "$1" host 198.18.0.11 and host 198.18.0.12"#;
+    let mut tcpdump = lab.switch().spawn("wire", &["sh", "-c", script, "sh", &file])?;
+    tcpdump.line("listening on", Duration::from_secs(60))?;
+    lab.switch().keep(tcpdump)?;
     Ok(())
 }
 

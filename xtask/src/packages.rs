@@ -224,6 +224,7 @@ pub const HOST: &[Package] = &[
     UTIL_LINUX,
     CURL,
     MMDEBSTRAP,
+    TCPDUMP,
     Package {
         name: "e2fsprogs",
         program: "mke2fs",
