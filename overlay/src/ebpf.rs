@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::EndpointId;
+use model::{EndpointId, Mac};
 
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
@@ -22,6 +22,9 @@ pub(crate) const MAIN: u32 = 254;
 /// MTU of the VXLAN device in bytes, near its maximum of 65,535 less headers. The device must never drop a packet; the
 /// programs answer oversized ones.
 const VXLAN_MTU: u32 = 65_000;
+/// The host's MAC on tasks' veths while the tunnel is protected. Tasks send to the node's MAC, so the host drops each
+/// frame that the program has not accepted. Otherwise it would route them to its gateway when the program is missing.
+const CLOSED_VETH_MAC: Mac = Mac([0x0e, 0x6e, 2, 0, 0, 0]);
 /// Below this a device has no IPv6 (RFC 8200 5).
 pub(crate) const IPV6_MIN_MTU: u32 = 1280;
 
@@ -69,7 +72,12 @@ pub fn want(desired: &DesiredOverlay, abilities: Abilities) -> WantedObjects {
         });
     }
     tasks(&mut out, desired, node, abilities, |out, id, ep, mtu| {
-        host_side(&mut out.host, node, id, ep, mtu, abilities)
+        host_side(&mut out.host, node, id, ep, mtu, abilities);
+        if desired.protection.is_wanted()
+            && let Some(veth) = out.host.links.get_mut(&names::veth(id))
+        {
+            veth.mac = CLOSED_VETH_MAC;
+        }
     });
     out
 }

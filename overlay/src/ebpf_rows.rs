@@ -9,7 +9,8 @@ use ebpf_abi as abi;
 use ebpf_abi::{
     Addr, EpAddrKey, EpAddrVal, EpCfg, EpExtraKey, EpMacKey, EpMacVal, MemberVal, NodeCfg, PoolKey, RouteKey, RouteVal,
     underlay::{
-        CFG_IPV6_TUNNEL, CFG_ONE_DEVICE, ENCRYPTED_IFINDEX, OWN_VTEP, TUNNEL_DEVICE, inner_address, vtep_handle,
+        CFG_IPV6_TUNNEL, CFG_ONE_DEVICE, CFG_VPN_ONLY, ENCRYPTED_IFINDEX, MEMBER_SHARED, OWN_VTEP, TUNNEL_DEVICE,
+        inner_address, vtep_handle,
     },
 };
 use ipnet::IpNet;
@@ -116,6 +117,9 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
     }
     if let Some(name) = &desired.protection.device {
         flags |= CFG_ONE_DEVICE;
+        if desired.protection.vpn.is_some() {
+            flags |= CFG_VPN_ONLY;
+        }
         out.vtep_addrs.extend(
             observed
                 .host_index(name)
@@ -179,12 +183,13 @@ pub fn rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> OverlayRows
             out.vtep_handles
                 .insert(first_word(inner_address(id.0 as u32)), word(vtep));
         }
+        let is_shared = out.members.contains_key(&word(vtep));
         // The low half of the id is what the programs report; ids are given out from 1 on.
         out.members.insert(
             word(vtep),
             MemberVal {
                 node: id.0 as u32,
-                flags: 0,
+                flags: if is_shared { MEMBER_SHARED } else { 0 },
             },
         );
         let there = RouteVal {

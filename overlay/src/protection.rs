@@ -36,6 +36,11 @@ pub enum TunnelKind {
 }
 
 impl Protection {
+    /// Whether packets between tasks must stay off the host's other routes.
+    pub(crate) fn is_wanted(&self) -> bool {
+        self.phase.receives_encrypted() || self.device.is_some()
+    }
+
     /// The kinds of devices that exist.
     pub fn receiving(&self) -> &'static [TunnelKind] {
         match self.phase {

@@ -307,7 +307,7 @@ pub const ROUTE_VIP: u32 = 3;
 pub struct MemberVal {
     /// Node id, low 32 bits.
     pub node: u32,
-    /// Zero.
+    /// [`underlay::MEMBER_SHARED`], or zero.
     pub flags: u32,
 }
 

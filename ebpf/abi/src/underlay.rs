@@ -23,6 +23,22 @@ pub const fn vtep_handle(node: u32) -> u32 {
 /// Flag of the node: `CFG_DIRECT` applies to one device. Its ifindex is the first word at [`TUNNEL_DEVICE`].
 pub const CFG_ONE_DEVICE: u32 = 0x4000;
 
+/// Flag of the node, beside [`CFG_ONE_DEVICE`]: all other devices drop tunnel packets. It suits only a VPN's device,
+/// whose packets pass no lower device in the clear.
+pub const CFG_VPN_ONLY: u32 = 0x2000;
+
+/// Flag of a member: another one has the same address, such as a dead node whose lease has ended.
+pub const MEMBER_SHARED: u32 = 1;
+
+impl crate::MemberVal {
+    /// Whether this source MAC may come from the member's address. A node's MAC ends with its id.
+    #[inline(always)]
+    pub const fn may_send_as(self, mac: &crate::Mac) -> bool {
+        let id = (u16::from_be(mac[1]) as u32) << 16 | u16::from_be(mac[2]) as u32;
+        id == self.node || self.flags & MEMBER_SHARED != 0
+    }
+}
+
 /// A key of `vtep_addrs` that names no node.
 pub const TUNNEL_DEVICE: u32 = u32::MAX;
 

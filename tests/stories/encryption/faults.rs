@@ -5,20 +5,17 @@ use std::fs;
 use anyhow::{Result, ensure};
 use lab::{Host, eventually};
 use tests::{
-    by_ipvs,
+    answers_ping, by_ipvs,
     encryption::{SWITCHED, Wire, provide_wireguard, set_encryption},
     in_cluster,
 };
 
-use super::scene::{Scene, TUNNEL, listens_for_plain_vxlan};
+use super::scene::{Scene, TUNNEL, flush_firewall, listens_for_plain_vxlan};
 
-fn flush_firewall() -> &'static str {
-    if by_ipvs() {
-        "nft flush ruleset || true; for table in raw mangle nat filter; do iptables-legacy -t $table -F; done"
-    } else {
-        "nft flush ruleset"
-    }
-}
+/// The kernel would detach the unpinned links by itself, but later. Before Linux 6.6, filters hold the programs.
+const UNLOAD: &str = "for link in $(find /sys/fs/bpf -name 'link_*'); do bpftool link detach pinned $link; done
+    for veth in $(ip -o link | grep -oE ' nv[0-9a-f]{10}'); do tc qdisc del dev $veth clsact || true; done
+    rm -rf /sys/fs/bpf/netd*";
 
 #[test]
 #[ignore = "lane packets"]
@@ -26,7 +23,15 @@ fn deleted_objects_fail_closed_and_come_back() {
     in_cluster("deleted", 2, |lab| {
         let scene = Scene::new(lab)?;
         let Scene { n1, vni, .. } = scene;
+        let unload_and_flush = format!("{UNLOAD}; {}", flush_firewall());
+        n1.kill_netd()?;
+        n1.script(&unload_and_flush, &[])?;
+        let plain = scene.markers_during(|| scene.send(n1, "t1").map(drop))?;
+        ensure!(plain > 0, "no marker shows without encryption");
+        n1.start_netd()?;
         set_encryption(n1, "on")?;
+        // Packets for the host's own stack still pass.
+        answers_ping(n1, "t1", &lab.client()?.v4().to_string())?;
         let vxlan = if by_ipvs() {
             format!("nsenter --net=/run/netd/netns/net-{vni} ip link del nxe{vni}")
         } else {
@@ -41,8 +46,7 @@ fn deleted_objects_fail_closed_and_come_back() {
             ("nsenter --net=$1 ip route del default", false),
             (vxlan.as_str(), false),
             (flush_firewall(), false),
-            // The kernel detaches unpinned programs a moment later.
-            ("rm -rf /sys/fs/bpf/netd*; sleep 1", false),
+            (unload_and_flush.as_str(), false),
             ("nsenter --net=$1 ip link del nw0", true),
             (unmount, true),
         ] {

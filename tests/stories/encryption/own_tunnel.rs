@@ -3,11 +3,12 @@
 use anyhow::{Result, ensure};
 use lab::eventually;
 use tests::{
+    by_ipvs,
     encryption::{SWITCHED, start_wireguard_go},
     in_lab,
 };
 
-use super::scene::Scene;
+use super::scene::{Scene, flush_firewall};
 
 /// Arguments: this node's number, the other's, and the other's address.
 const WG0: &str = "key() { printf %016d%016d $1 0 | base64; }
@@ -62,6 +63,21 @@ fn a_named_device_carries_the_tunnel_alone() {
         for to in ["198.19.9.2", &n2.v4().to_string()] {
             ensure!(scene.hand_made(client, None, to)? == 0);
         }
+        for node in [n1, n2] {
+            node.kill_netd()?;
+            node.script(flush_firewall(), &[])?;
+        }
+        scene.stays_secret("without that route, netd and the firewall", without_route)?;
+        // With IPVS, only a rule knows the device on which a packet has arrived.
+        ensure!(by_ipvs() || scene.hand_made(client, None, "198.19.9.2")? == 0);
+        scene.stays_secret("with wg0 down", || {
+            n1.sh("ip link set wg0 down")?.ok()?;
+            scene.send(n1, "t1")?;
+            n1.start_netd()?;
+            n1.script("ip link set wg0 up; ip route add 198.19.9.2 dev wg0", &[])
+                .map(drop)
+        })?;
+        n2.start_netd()?;
         let markers = scene.markers_during(|| {
             n1.sh("ip link del wg0")?.ok()?;
             scene.send(n1, "t1")?;
@@ -70,6 +86,8 @@ fn a_named_device_carries_the_tunnel_alone() {
             scene.send(n1, "t1").map(drop)
         })?;
         ensure!(markers == 0, "{markers} markers on the wire without wg0");
+        n2.netctl("cluster leave --force")?.ok()?;
+        n2.script("! { ip rule; ip route show table all; } | grep 'proto 110'", &[])?;
         Ok(())
     });
 }

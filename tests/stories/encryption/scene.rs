@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lab::{Host, Lab, Process, eventually};
 use model::api::NetworkView;
 use tests::{
-    create_app_network,
+    by_ipvs, create_app_network,
     encryption::{MARKER, SWITCHED, Wire, provide_wireguard, send_bytes},
 };
 
@@ -129,22 +129,36 @@ impl<'a> Scene<'a> {
 
     /// Sends the VXLAN packets that n1 would make of t1's datagrams, and counts those that t2 gets.
     pub(super) fn hand_made(&self, from: &Host, netns: Option<&str>, to: &str) -> Result<usize> {
+        self.hand_made_as((1, self.t1), from, netns, to)
+    }
+
+    /// The same with the MAC of the node with this id, and this source address.
+    pub(super) fn hand_made_as(
+        &self,
+        (node, source): (u8, Ipv4Addr),
+        from: &Host,
+        netns: Option<&str>,
+        to: &str,
+    ) -> Result<usize> {
         let payload = self.payload();
         let length = u16::try_from(8 + payload.len())?;
         let mut ip = [0x4500, 20 + length, 0, 0, 0x4011, 0].map(u16::to_be_bytes).concat();
-        ip.extend([self.t1.octets(), self.t2.octets()].concat());
+        ip.extend([source.octets(), self.t2.octets()].concat());
         let sum: u32 = ip
             .chunks(2)
             .map(|word| u32::from(word[0]) * 256 + u32::from(word[1]))
             .sum();
         ip[10..12].copy_from_slice(&(!u16::try_from(sum % 0xffff)?).to_be_bytes());
         let vxlan = [0x0800_0000, self.vni << 8].map(u32::to_be_bytes).concat();
-        let ethernet = vec![6, 0x6e, 0, 0, 0, 2, 6, 0x6e, 0, 0, 0, 1, 8, 0];
+        let ethernet = vec![6, 0x6e, 0, 0, 0, 2, 6, 0x6e, 0, 0, 0, node, 8, 0];
         let udp = [PORT, PORT, length, 0].map(u16::to_be_bytes).concat();
         let packet = [vxlan, ethernet, ip, udp, payload.clone().into_bytes()].concat();
         send_bytes(from, netns, &format!("{to}:4789"), &packet, COUNT)?;
         let delivered = self.delivered(&payload)?;
-        println!("VXLAN from {} to {to}: {delivered} of {COUNT} delivered", from.name());
+        println!(
+            "VXLAN from {} as @{node} {source} to {to}: {delivered} of {COUNT} delivered",
+            from.name()
+        );
         Ok(delivered)
     }
 
@@ -159,4 +173,12 @@ impl<'a> Scene<'a> {
 
 pub(super) fn listens_for_plain_vxlan(host: &Host) -> Result<bool> {
     Ok(host.sh("ss -Hlun")?.ok()?.stdout.contains(":4789"))
+}
+
+pub(super) fn flush_firewall() -> &'static str {
+    if by_ipvs() {
+        "nft flush ruleset || true; for table in raw mangle nat filter; do iptables-legacy -t $table -F; done"
+    } else {
+        "nft flush ruleset"
+    }
 }

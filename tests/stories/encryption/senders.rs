@@ -1,5 +1,7 @@
 //! Who may send through the tunnel, what the wire shows, and what the operator sees.
 
+use std::net::Ipv4Addr;
+
 use anyhow::{Context, Result, ensure};
 use lab::{Host, eventually};
 use serde_json::Value;
@@ -12,6 +14,9 @@ use tests::{
 
 use super::scene::{COUNT, Scene, TUNNEL, listens_for_plain_vxlan};
 
+/// The VXLAN socket of n2 listens there too.
+const SECOND_ADDRESS: &str = "198.18.0.222";
+
 #[test]
 fn only_members_send_and_each_as_itself() {
     in_cluster("encrypted", 3, |lab| {
@@ -21,6 +26,15 @@ fn only_members_send_and_each_as_itself() {
         let outer = n2.v4().to_string();
         ensure!(scene.markers_during(|| scene.connected())? > 0);
         ensure!(scene.hand_made(n1, None, &outer)? == COUNT);
+        let t3 = n3.attach("t3", "app", None)?.v4.parse()?;
+        sends_only_as_itself(&scene, t3, None, &outer)?;
+        n2.sh(&format!("ip address add {SECOND_ADDRESS}/24 dev eth0"))?.ok()?;
+        ensure!(scene.hand_made(n1, None, SECOND_ADDRESS)? == COUNT);
+        ensure!(
+            scene.hand_made(lab.client()?, None, SECOND_ADDRESS)? == 0,
+            "a stranger sent as n1"
+        );
+        n3.netctl("endpoint rm t3")?.ok()?;
 
         set_encryption(n1, "on")?;
         n2.serve_in_netns("t2", "serve", &["lab-tool", "serve"])?;
@@ -33,7 +47,8 @@ fn only_members_send_and_each_as_itself() {
         }
         ensure!(!listens_for_plain_vxlan(n3)?, "a node without tasks");
         ensure!(scene.hand_made(n1, Some(TUNNEL), "10.0.0.2")? == COUNT);
-        ensure!(scene.hand_made(n3, Some(TUNNEL), "10.0.0.2")? == 0, "n3 sent as n1");
+        let late = n3.attach("late", "app", None)?.v4.parse()?;
+        sends_only_as_itself(&scene, late, Some(TUNNEL), "10.0.0.2")?;
 
         let old = keys(n2)?;
         scene.stays_secret("a new key", || n1.netctl("node rekey n2")?.ok().map(drop))?;
@@ -48,6 +63,18 @@ fn only_members_send_and_each_as_itself() {
         n2.sh(&format!("test ! -e {TUNNEL}"))?.ok()?;
         Ok(())
     });
+}
+
+/// `own` is the address of a task on n3.
+fn sends_only_as_itself(scene: &Scene<'_>, own: Ipv4Addr, netns: Option<&str>, to: &str) -> Result<()> {
+    let n3 = scene.lab.host("n3")?;
+    eventually("n3 to send as itself", SWITCHED, || {
+        Ok(scene.hand_made_as((3, own), n3, netns, to)? == COUNT)
+    })?;
+    for sender in [(1, scene.t1), (3, scene.t1), (1, own)] {
+        ensure!(scene.hand_made_as(sender, n3, netns, to)? == 0, "n3 sent as {sender:?}");
+    }
+    Ok(())
 }
 
 /// The private and the public key, in hexadecimal.
@@ -102,17 +129,16 @@ fn outlives_netd(scene: &Scene<'_>) -> Result<()> {
 
 fn a_removed_node_reaches_nothing(scene: &Scene<'_>, n3: &Host) -> Result<()> {
     let ping = || Ok::<_, anyhow::Error>(n3.sh_in(Some(TUNNEL), "ping -c 1 -W 1 10.0.0.2")?.success());
-    n3.attach("t3", "app", None)?;
     // Without netd it keeps its key and its sessions.
     n3.kill_netd()?;
-    eventually("t3 to reach t2", SWITCHED, || {
-        Ok(ping()? && scene.delivered(&scene.send(n3, "t3")?)? > 0)
+    eventually("n3 to reach t2", SWITCHED, || {
+        Ok(ping()? && scene.delivered(&scene.send(n3, "late")?)? > 0)
     })?;
     scene.n1.netctl("node rm --force n3")?.ok()?;
     let revision = status(scene.n1)?.revision;
     eventually("n2 to apply the removal", SWITCHED, || {
         Ok(status(scene.n2)?.applied >= revision)
     })?;
-    ensure!(!ping()? && scene.delivered(&scene.send(n3, "t3")?)? == 0);
+    ensure!(!ping()? && scene.delivered(&scene.send(n3, "late")?)? == 0);
     Ok(())
 }

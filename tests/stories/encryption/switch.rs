@@ -9,13 +9,15 @@ use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, eventually, traffic::Tally, until};
 use model::{api::EncryptionProgress, encryption::EncryptionPhase};
 use tests::{
-    all_answered, create_app_network,
+    all_answered, by_ipvs, create_app_network,
     encryption::{SWITCHED, provide_wireguard, set_encryption},
     in_cluster, in_lab,
     load::{Datagrams, Load},
     managers::{all_reached, form, fresh, http_within, leader},
     start_tally,
 };
+
+use super::scene::Scene;
 
 /// A phase may end before its leader is killed. Another round then catches it.
 const ROUNDS: usize = 8;
@@ -68,6 +70,25 @@ fn no_datagram_is_lost_between_two_nodes() {
         let seen: Tally = load.report(SWITCHED)?;
         println!("on and off: {seen}");
         ensure!(seen.errors() == 0 && seen.tried > 0, "{seen}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane kernel61"]
+fn an_encrypted_node_changes_between_both_data_paths() {
+    in_cluster("changed-path", 2, |lab| {
+        let scene = Scene::new(lab)?;
+        set_encryption(scene.n1, "on")?;
+        for node in lab.nodes() {
+            scene.stays_secret(node.name(), || {
+                node.stop_netd()?;
+                node.use_data_path(if by_ipvs() { "ebpf" } else { "ipvs" })?;
+                node.start_netd().map(drop)
+            })?;
+            ensure!(node.sh("ip link show nxe0")?.success() == by_ipvs());
+            ensure!(scene.hand_made(scene.n1, None, &scene.n2.v4().to_string())? == 0);
+        }
         Ok(())
     });
 }

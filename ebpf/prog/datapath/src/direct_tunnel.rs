@@ -106,13 +106,17 @@ pub(crate) fn take(skb: Skb, cfg: &NodeCfg, p: &Packet) -> Option<From> {
 /// Removes the outer headers of a plain packet from a member.
 #[inline(always)]
 fn strip(skb: Skb, p: &Packet) -> Option<From> {
-    MEMBERS.get_ptr(p.flow.saddr.w[3])?;
+    // SAFETY: an entry of a hash is freed after a grace period.
+    let member = unsafe { *MEMBERS.get_ptr(p.flow.saddr.w[3])? };
     // The inner IP header must be at hand too.
     if skb.linear() < ETH + OVERHEAD && !skb.pull((ETH + OVERHEAD) as u32) {
         return None;
     }
     // SAFETY: within the packet, by `at`.
     let outer = unsafe { &*skb.at::<Outer>(ETH)? };
+    if !member.may_send_as(&outer.src) {
+        return None;
+    }
     let total = u32::from_be(outer.ip[0]) & 0xffff;
     let plain = total as usize + ETH == skb.len() as usize
         && u32::from_be(outer.ip[0]) >> 16 & ECN != CE

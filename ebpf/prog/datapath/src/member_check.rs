@@ -5,7 +5,7 @@ use aya_ebpf::{
     bindings::BPF_F_TUNINFO_IPV6, btf_maps::HashMap, helpers::generated::bpf_skb_get_tunnel_key, macros::btf_map,
 };
 use ebpf_abi::{
-    Addr, D_NOT_MEMBER, D_TUNNEL, NodeCfg, size,
+    Addr, D_NOT_MEMBER, D_SPOOF_MEMBER, D_TUNNEL, NodeCfg, size,
     underlay::{CFG_IPV6_TUNNEL, ENCRYPTED_IFINDEX, vtep_handle},
 };
 
@@ -39,8 +39,15 @@ pub(crate) fn sender(skb: Skb, cfg: &NodeCfg) -> Result<From, u32> {
     if ipv6 != encrypted {
         // SAFETY: an entry of a hash is freed after a grace period.
         vtep = unsafe { *VTEP_HANDLES.get_ptr(&key.remote).ok_or(D_NOT_MEMBER)? };
-    } else if MEMBERS.get_ptr(vtep).is_none() {
-        return Err(D_NOT_MEMBER);
+        if encrypted {
+            // The filter behind WireGuard has checked the MAC.
+            return Ok(From { vni: key.vni, vtep });
+        }
+    }
+    // SAFETY: as above.
+    let member = unsafe { *MEMBERS.get_ptr(vtep).ok_or(D_NOT_MEMBER)? };
+    if !skb.src_mac().is_some_and(|mac| member.may_send_as(&mac)) {
+        return Err(D_SPOOF_MEMBER);
     }
     Ok(From { vni: key.vni, vtep })
 }

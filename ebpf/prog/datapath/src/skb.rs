@@ -216,13 +216,17 @@ impl Skb {
     /// Delivers into the namespace at the other end of an endpoint's veth.
     #[inline(always)]
     pub(crate) fn to_peer(self, ifindex: u32) -> i32 {
-        // SAFETY: plain helper calls. The packet type must be reset, because the endpoint's stack silently drops
-        // PACKET_OTHERHOST.
-        unsafe {
-            if (*self.raw).pkt_type != PACKET_HOST {
-                bpf_skb_change_type(self.raw, PACKET_HOST);
-            }
-            bpf_redirect_peer(ifindex, 0) as i32
+        self.accept();
+        // SAFETY: plain helper call.
+        unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
+    }
+
+    /// Makes a stack take the packet whatever its destination MAC. It silently drops `PACKET_OTHERHOST`.
+    #[inline(always)]
+    pub(crate) fn accept(self) {
+        if !self.is_for_host() {
+            // SAFETY: plain helper call.
+            unsafe { bpf_skb_change_type(self.raw, PACKET_HOST) };
         }
     }
 }

@@ -276,7 +276,13 @@ impl<'w> Lab<'w> {
         path.ep_config.sync(&config).unwrap();
         path.targets.sync(&targets).unwrap();
         path.members
-            .sync(&peers.iter().map(|(a, _)| (word(*a), MemberVal::default())).collect())
+            .sync(
+                &peers
+                    .iter()
+                    .zip(1..)
+                    .map(|((a, _), node)| (word(*a), MemberVal { node, flags: 0 }))
+                    .collect(),
+            )
             .unwrap();
 
         let (mut routes, mut pools) = (BTreeMap::new(), BTreeMap::new());

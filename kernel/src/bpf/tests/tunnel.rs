@@ -47,7 +47,10 @@ fn wired(w: &World) -> Bench {
 }
 
 fn member(b: &mut Bench, vtep: [u8; 4]) {
-    let value = MemberVal { node: 2, flags: 0 };
+    let value = MemberVal {
+        node: vtep[3].into(),
+        flags: 0,
+    };
     b.path
         .members
         .sync(&BTreeMap::from([(u32::from_ne_bytes(vtep), value)]))
@@ -99,7 +102,7 @@ fn plain(payload: usize, v6: bool) -> Vec<u8> {
     };
     Spec {
         dst_mac: NODE_MAC,
-        src_mac: REMOTE_MAC,
+        src_mac: [2, 0xee, 0, 0, 0, 2],
         flags: ACK,
         payload,
         ..Spec::new(TCP, from, to)

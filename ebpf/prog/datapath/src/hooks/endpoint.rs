@@ -36,6 +36,8 @@ pub(crate) fn run(skb: Skb) -> i32 {
     };
     // SAFETY: an entry of a hash is freed after a grace period.
     let ep = unsafe { &*ep };
+    // The veth may have another MAC than the task's gateway, so that the host routes nothing without this program.
+    skb.accept();
     let mut p = Packet::default();
     let seen = parse(skb, ep.vni, &mut p);
     let Some(src) = skb.src_mac() else {

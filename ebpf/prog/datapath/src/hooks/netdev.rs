@@ -1,9 +1,10 @@
 //! Handles external clients and other nodes' VXLAN, at the ingress of a host device.
 
-use ebpf_abi::{CFG_DIRECT, NodeCfg, REV_OUTSIDE};
+use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, NodeCfg, REV_OUTSIDE, underlay::CFG_VPN_ONLY};
 
 use crate::{
     balance::{Origin, Picked, pick, service},
+    counters::drop,
     direct_tunnel,
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
@@ -11,11 +12,15 @@ use crate::{
     parse::{Packet, Parsed, UDP, parse},
     reverse_nat::Client,
     skb::{NEXT, Skb},
+    tunnel_key,
 };
 
 /// Decapsulates simple VXLAN packets if `CFG_DIRECT` allows it. The VXLAN device handles the rest.
 #[inline(always)]
 fn tunnelled(skb: Skb, cfg: &NodeCfg, p: &mut Packet) -> i32 {
+    if cfg.flags & CFG_VPN_ONLY != 0 && !tunnel_key::may_use(cfg, skb.ifindex()) {
+        return drop(D_NOT_MEMBER);
+    }
     if cfg.flags & CFG_DIRECT == 0 {
         return NEXT;
     }
