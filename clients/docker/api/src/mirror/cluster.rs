@@ -45,6 +45,8 @@ pub(crate) struct Cluster {
     pub(crate) jobs: Map<String, JobInfo>,
     pub(crate) secrets: Map<String, FileInfo>,
     pub(crate) configs: Map<String, FileInfo>,
+    /// Keys of `services` by id.
+    pub(super) service_names: Map<String, String>,
     pub(super) me: Option<NodeId>,
     pub(super) loaded: BTreeSet<Kind>,
     /// The watches that are down. Their maps keep the last objects.
@@ -55,10 +57,22 @@ impl Cluster {
     pub(crate) fn docker_tasks(&self) -> netd_swarm::task::Tasks<'_> {
         netd_swarm::task::Tasks {
             services: &self.services,
+            service_names: &self.service_names,
             nodes: &self.nodes,
             networks: &self.networks,
             histories: &self.tasks,
             jobs: &self.jobs,
+        }
+    }
+
+    pub(super) fn index_services(&mut self, before: &Cluster) {
+        for (name, was, is) in before.services.diff(&self.services) {
+            if let Some(was) = was {
+                self.service_names.remove(&was.meta.id);
+            }
+            if let Some(is) = is {
+                self.service_names.insert(is.meta.id.clone(), name.clone());
+            }
         }
     }
 

@@ -35,7 +35,9 @@ impl Shared {
     fn change(&self, edit: impl FnOnce(&mut Cluster)) {
         self.cluster.send_modify(|cluster| {
             let before = cluster.clone();
-            edit(Arc::make_mut(cluster));
+            let now = Arc::make_mut(cluster);
+            edit(now);
+            now.index_services(&before);
             (self.observer)(&before, cluster);
         });
     }

@@ -33,6 +33,8 @@ const MAX_ENDED: usize = 100_000;
 #[derive(Debug, Clone, Copy)]
 pub struct Tasks<'a> {
     pub services: &'a Map<String, ServiceInfo>,
+    /// Keys of `services` by id. It may lack some, which are then searched for.
+    pub service_names: &'a Map<String, String>,
     pub nodes: &'a Map<String, NodeInfo>,
     pub networks: &'a Map<String, NetworkInfo>,
     pub histories: &'a Map<String, TaskHistory>,

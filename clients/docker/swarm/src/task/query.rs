@@ -80,6 +80,11 @@ impl<'a> Tasks<'a> {
     }
 
     pub fn service(self, term: &str) -> Result<&'a ServiceInfo> {
+        // Traefik asks for the tasks of every service by its id, at each poll.
+        let by_id = self.service_names.get(term).and_then(|name| self.services.get(name));
+        if let Some(info) = by_id.filter(|info| info.meta.id == term && service::is_visible(&info.service.spec)) {
+            return Ok(info);
+        }
         lookup(
             "service",
             term,

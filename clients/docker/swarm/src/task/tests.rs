@@ -34,6 +34,7 @@ fn a_job_lists_the_ends_that_no_node_reports_and_its_waiting_slots() {
     let states = |info: &ServiceInfo| -> Vec<_> {
         let tasks = Tasks {
             services: &Map::new(),
+            service_names: &Map::new(),
             nodes: &Map::new(),
             networks: &Map::new(),
             histories: &Map::new(),
