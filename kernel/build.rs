@@ -4,7 +4,7 @@
 use std::{fmt::Write as _, fs, path::Path, process::exit};
 
 const LOCK: &str = "ebpf/objects.lock";
-const PROGRAMS: [&str; 3] = ["datapath", "ipvs", "names"];
+const PROGRAMS: [&str; 4] = ["datapath", "ipvs", "names", "sockets"];
 
 fn main() {
     let here = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");

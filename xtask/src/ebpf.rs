@@ -25,7 +25,7 @@ struct Program {
     has_global_functions: bool,
 }
 
-const PROGRAMS: [Program; 3] = [
+const PROGRAMS: [Program; 4] = [
     Program {
         folder: "datapath",
         package: "netd-bpf",
@@ -39,6 +39,11 @@ const PROGRAMS: [Program; 3] = [
     Program {
         folder: "names",
         package: "netd-bpf-names",
+        has_global_functions: false,
+    },
+    Program {
+        folder: "sockets",
+        package: "netd-bpf-sockets",
         has_global_functions: false,
     },
 ];

@@ -17,6 +17,7 @@ pub mod migration;
 pub mod names;
 pub mod options;
 pub mod port_ranges;
+pub mod sockets;
 pub mod underlay;
 
 /// Changes when a build cannot take over another's maps. A daemon that finds another number does not touch them.

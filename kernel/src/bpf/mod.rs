@@ -22,6 +22,7 @@ pub mod names;
 mod object;
 mod pinned_program;
 pub mod probe;
+pub mod socket_events;
 mod sys;
 mod tc_filter;
 #[cfg(test)]
@@ -305,6 +306,18 @@ impl DataPath {
             }
         }
         Ok(gone)
+    }
+
+    /// Whether a tcx link has lost its pin or its program. Unlike the loss of a filter, that raises no event.
+    pub fn has_broken_link(&self) -> bool {
+        let mut links = self
+            .devices
+            .iter()
+            .filter(|(_, kind)| **kind == hooks::AttachKind::Link);
+        links.any(|(&(hook, ifindex), &kind)| {
+            let state = |program| hooks::state(&self.dir, hook, ifindex, kind, program).ok();
+            self.programs.get(&hook).and_then(state) != Some(HookState::Current)
+        })
     }
 
     pub fn lut(&mut self) -> &mut Lut {

@@ -24,6 +24,7 @@ pub mod gossip;
 pub mod hardware;
 pub mod host;
 pub mod join_client;
+mod listener_watch;
 mod local_tasks;
 mod local_view;
 mod manager_outages;

@@ -1,30 +1,28 @@
 //! Keeps this node's gossip rows in step with its endpoints and their listening ports.
 
-use std::{
-    cell::OnceCell,
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{cell::OnceCell, collections::BTreeSet, time::Duration};
 
 use cluster::view::{Release, known_to_all, some_run_older};
 use model::{EndpointId, EndpointRow, EndpointState, NodeRow, RowBody, RowKey, row::EndpointExtras};
 use netd_rpc::NodeAddresses;
-use tokio::sync::watch;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
 
 use crate::{
     datapath_handle::DatapathHandle,
     endpoints::{Endpoint, LocalEndpoints, endpoint_mac, node_mac},
     gossip::Gossip,
     host::has_ipv6,
+    listener_watch::ListenerWatch,
     local_view::LocalView,
 };
 
-/// Poll interval for listening ports while an endpoint is starting.
-const POLL_STARTING: Duration = Duration::from_millis(100);
-/// Poll interval otherwise. A closed port may get new connections for this long.
-const POLL_STEADY: Duration = Duration::from_millis(500);
-/// For this long after endpoints change, one that is not listening counts as starting.
-const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+/// Delay from a change of the facts to a check of the rows, whose extras depend on the other nodes' releases.
+const FACTS_DELAY: Duration = Duration::from_millis(500);
+/// Interval of that check without a change. It retries a row that gossip has refused.
+const RESYNC: Duration = Duration::from_secs(30);
 
 /// Whether a row may keep its extras, or get its first. Each answer reads all nodes, so the rows of a pass share them.
 #[derive(Default)]
@@ -80,8 +78,8 @@ impl RowPublisher<'_> {
         self.publish_gated(id, &ExtrasGate::default())
     }
 
-    /// Publishes the rows of an endpoint and its secondary endpoints with the listening ports of the last poll. Names and
-    /// the reconciler see them without waiting for the next poll, or for gossip's tick.
+    /// Publishes the rows of an endpoint and its secondary endpoints with the listening ports as last read. Names and
+    /// the reconciler see them without waiting for the next reading, or for gossip's tick.
     pub(crate) fn publish_now(&self, id: &EndpointId) {
         // No endpoint counts as attached before the first pass. `keep_endpoint_rows` publishes all after it.
         if self.datapath.status().writes.runs == 0 {
@@ -181,30 +179,32 @@ impl RowPublisher<'_> {
         let mut intent = self.view.intent_changes();
         let mut endpoints = self.endpoints.changes();
         let mut attachments = self.datapath.attachment_changes();
-        let mut changed = Instant::now();
+        let mut facts = self.view.facts_changes();
+        let mut listeners = ListenerWatch::new();
         loop {
-            // Mark the intent as seen first, so that a change during the poll triggers another.
+            // Mark the inputs as seen first, so that a change during the reading triggers another round.
             let now = intent.borrow_and_update().clone();
             endpoints.mark_unchanged();
+            facts.mark_unchanged();
             self.endpoints.table().apply_intent(&now);
-            self.endpoints.refresh_listening_ports().await;
+            let status = self.datapath.status();
+            listeners.follow(&self.endpoints.table(), &status.attached);
+            listeners.read_due(self.endpoints, &now).await;
             self.endpoints.table().update_served(&now);
             self.publish_all();
-            let poll_interval = {
-                let table = self.endpoints.table();
-                let starting =
-                    changed.elapsed() < STARTUP_PERIOD && table.all().values().any(|e| e.lacks_listener(&now));
-                // Without endpoints there is nothing to poll.
-                (!table.all().is_empty()).then_some(if starting { POLL_STARTING } else { POLL_STEADY })
+            let mut check_at = Instant::now() + RESYNC;
+            let woken = loop {
+                tokio::select! {
+                    () = listeners.wait() => if listeners.read_due(self.endpoints, &now).await { break Ok(()) },
+                    Ok(()) = facts.changed() => check_at = check_at.min(Instant::now() + FACTS_DELAY),
+                    () = sleep_until(check_at) => break Ok(()),
+                    r = intent.changed() => break r,
+                    r = endpoints.changed() => break r,
+                    r = attachments.changed() => break r,
+                }
             };
-            tokio::select! {
-                () = tokio::time::sleep(poll_interval.unwrap_or_default()), if poll_interval.is_some() => {}
-                r = intent.changed() => if r.is_err() { return },
-                r = endpoints.changed() => match r {
-                    Ok(()) => changed = Instant::now(),
-                    Err(_) => return,
-                },
-                r = attachments.changed() => if r.is_err() { return },
+            if woken.is_err() {
+                return;
             }
         }
     }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use kernel::{
+    bpf::socket_events::{NetnsCookie, SocketEvents},
     netns::{self, Netns},
     sockdiag::{self, ListeningPorts},
 };
@@ -25,21 +26,38 @@ pub async fn refresh(endpoints: &Mutex<Endpoints>) {
     let scan = tokio::task::spawn_blocking(move || {
         by_path
             .into_iter()
-            .filter_map(|(path, ids)| Some((ids, read_namespace(&path)?)))
+            .filter_map(|(path, ids)| Some((ids, read_namespace(&path, None)?.0)))
             .collect::<Vec<_>>()
     });
     let Ok(found) = scan.await else { return };
     let mut table = table();
     for (ids, ports) in found {
         for id in ids {
-            table.update_volatile(&id, |e| {
-                (e.listening, e.loopback) = (ports.reachable.clone(), ports.loopback.clone())
-            });
+            table.set_listening(&id, &ports);
         }
     }
 }
 
-fn read_namespace(path: &Path) -> Option<ListeningPorts> {
-    let netns = Netns::open(path).ok()?;
-    netns::run_in(&netns, || sockdiag::listening_ports(ADDRESS)).ok()?.ok()
+/// Also returns the namespace's cookie if `events` will report the next change.
+pub(crate) fn read_namespace(
+    path: &Path,
+    events: Option<&SocketEvents>,
+) -> Option<(ListeningPorts, Option<NetnsCookie>)> {
+    let read = || {
+        let cookie = events.and_then(|events| events.arm().ok());
+        Some((sockdiag::listening_ports(ADDRESS).ok()?, cookie))
+    };
+    netns::run_in(&Netns::open(path).ok()?, read).ok()?
+}
+
+impl Endpoints {
+    /// Returns whether the endpoint had other ports.
+    pub(crate) fn set_listening(&mut self, id: &EndpointId, ports: &ListeningPorts) -> bool {
+        let mut changed = false;
+        self.update_volatile(id, |e| {
+            changed = e.listening != ports.reachable || e.loopback != ports.loopback;
+            (e.listening, e.loopback) = (ports.reachable.clone(), ports.loopback.clone());
+        });
+        changed
+    }
 }

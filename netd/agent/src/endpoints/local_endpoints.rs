@@ -8,7 +8,6 @@ use std::{
 use model::{ApiError, Code, EndpointId, Vni};
 use tokio::sync::watch;
 
-use super::listening_ports;
 use super::{Endpoint, Endpoints};
 
 type AskingLocks = BTreeMap<Vni, Arc<tokio::sync::Mutex<()>>>;
@@ -66,10 +65,6 @@ impl LocalEndpoints {
 
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
-    }
-
-    pub(crate) async fn refresh_listening_ports(&self) {
-        listening_ports::refresh(&self.table).await;
     }
 
     /// Looks an endpoint up. Refuses a secondary endpoint.

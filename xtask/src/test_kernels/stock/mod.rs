@@ -67,7 +67,8 @@ const SMOKE: [&str; 3] = ["mesh", "dns", "walks"];
 /// Stories that need both data paths.
 const BOTH: [&str; 2] = ["datapath_switch", "two_datapaths"];
 /// For each eBPF object, a test of `kernel` that loads all of its programs.
-const LOADS: [&str; 3] = [
+const LOADS: [&str; 4] = [
+    "kernel::bpf::socket_events::tests::the_verifier_takes_the_programs",
     "kernel::bpf::tests::programs::the_verifier_has_room_to_spare",
     "kernel::bpf::names::tests::lifecycle::without_a_listener_the_table_answers_and_other_names_fail_at_once",
     "kernel::fabric::tests::routed::tunnel_filters::each_ingress_node_has_its_own_flow",

@@ -1,0 +1,224 @@
+//! Keeps the endpoints' listening ports current: by the kernel's events, or by polling where it has none.
+
+mod schedule;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use kernel::{
+    bpf::socket_events::{NetnsCookie, SocketEvents},
+    sockdiag::ListeningPorts,
+};
+use model::{EndpointId, Intent, Proto, error::chain};
+use schedule::{Findings, Schedule};
+use tokio::{
+    io::{Interest, unix::AsyncFd},
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::endpoints::{Endpoints, LocalEndpoints, listening_ports::read_namespace};
+
+/// Wait after an event. It gathers a burst, and lets a close take effect.
+const GATHER: Duration = Duration::from_millis(5);
+
+enum EventSource {
+    /// The first endpoint loads the programs.
+    Unloaded,
+    Loading(JoinHandle<Option<SocketEvents>>),
+    Loaded(AsyncFd<Arc<SocketEvents>>),
+    Unavailable,
+}
+
+/// An endpoint, with the properties whose change suggests a new process or a new namespace.
+#[derive(PartialEq)]
+struct Member {
+    id: EndpointId,
+    device: Option<u32>,
+    running: Option<bool>,
+    healthy: Option<bool>,
+}
+
+#[derive(Default)]
+struct Namespace {
+    members: Vec<Member>,
+    cookie: Option<NetnsCookie>,
+    /// `None` until it could be read.
+    ports: Option<ListeningPorts>,
+    schedule: Schedule,
+}
+
+pub(crate) struct ListenerWatch {
+    started: Instant,
+    source: EventSource,
+    namespaces: BTreeMap<PathBuf, Namespace>,
+    /// The cookies in the kernel's map.
+    armed: BTreeSet<NetnsCookie>,
+}
+
+impl ListenerWatch {
+    pub(crate) fn new() -> Self {
+        ListenerWatch {
+            started: Instant::now(),
+            source: EventSource::Unloaded,
+            namespaces: BTreeMap::new(),
+            armed: BTreeSet::new(),
+        }
+    }
+
+    /// Watches exactly the namespaces of the table. Those with a changed endpoint become due.
+    pub(crate) fn follow(&mut self, table: &Endpoints, devices: &BTreeMap<EndpointId, u32>) {
+        let mut wanted: BTreeMap<&Path, Vec<Member>> = BTreeMap::new();
+        for (id, e) in table.all().iter().filter(|(_, e)| !e.ended) {
+            wanted.entry(&e.netns).or_default().push(Member {
+                id: id.clone(),
+                device: devices.get(id).copied(),
+                running: e.running,
+                healthy: e.healthy,
+            });
+        }
+        self.namespaces.retain(|path, _| wanted.contains_key(path.as_path()));
+        for (path, members) in wanted {
+            let namespace = self.namespaces.entry(path.to_owned()).or_default();
+            if namespace.members != members {
+                namespace.members = members;
+                namespace.schedule.handle_endpoint_change(self.started.elapsed());
+            }
+        }
+        self.forget_unused_cookies();
+        if matches!(self.source, EventSource::Unloaded) && !self.namespaces.is_empty() {
+            self.source = EventSource::Loading(spawn_blocking(open_events));
+        }
+    }
+
+    /// Waits until a namespace is due. Cancel safe.
+    pub(crate) async fn wait(&mut self) {
+        loop {
+            let due = self.namespaces.values().map(|n| n.schedule.due()).min();
+            tokio::select! {
+                biased;
+                () = sleep_until(self.started + due.unwrap_or_default()), if due.is_some() => return,
+                () = self.source.wait() => self.take_events(),
+            }
+        }
+    }
+
+    /// Reads the namespaces that are due. Returns whether an endpoint's ports have changed.
+    pub(crate) async fn read_due(&mut self, endpoints: &LocalEndpoints, intent: &Intent) -> bool {
+        self.take_events();
+        let (now, events) = (self.started.elapsed(), self.source.events());
+        let due = self.namespaces.iter().filter(|(_, n)| n.schedule.due() <= now);
+        let due: Vec<PathBuf> = due.map(|(path, _)| path.clone()).collect();
+        if due.is_empty() {
+            return false;
+        }
+        let read = move |path: PathBuf| (read_namespace(&path, events.as_deref()), path);
+        let readings = spawn_blocking(move || Vec::from_iter(due.into_iter().map(read))).await;
+        let (mut table, mut changed) = (endpoints.table(), false);
+        for (reading, path) in readings.unwrap_or_default() {
+            let Some(namespace) = self.namespaces.get_mut(&path) else {
+                continue;
+            };
+            // The endpoints of an unreadable namespace keep their last ports.
+            let mut found = Findings::default();
+            if let Some((ports, cookie)) = reading {
+                for member in &namespace.members {
+                    changed |= table.set_listening(&member.id, &ports);
+                }
+                self.armed.extend(cookie);
+                namespace.cookie = cookie;
+                found = namespace.findings(&ports, &table, intent);
+                namespace.ports = Some(ports);
+            }
+            namespace.schedule.handle_reading(self.started.elapsed(), found);
+        }
+        changed
+    }
+
+    fn take_events(&mut self) {
+        let mut by_cookie: BTreeMap<NetnsCookie, Vec<Proto>> = BTreeMap::new();
+        for (cookie, proto) in self.source.events().into_iter().flat_map(|events| events.take()) {
+            by_cookie.entry(cookie).or_default().push(proto);
+        }
+        // Several paths may lead to one namespace.
+        for namespace in self.namespaces.values_mut() {
+            for proto in namespace.cookie.and_then(|c| by_cookie.get(&c)).into_iter().flatten() {
+                namespace.schedule.handle_event(self.started.elapsed(), *proto);
+            }
+        }
+    }
+
+    fn forget_unused_cookies(&mut self) {
+        let Some(events) = self.source.events() else { return };
+        let used = self.namespaces.values().filter_map(|n| n.cookie).collect();
+        self.armed.difference(&used).for_each(|cookie| events.forget(*cookie));
+        self.armed = used;
+    }
+}
+
+impl Namespace {
+    fn findings(&self, ports: &ListeningPorts, table: &Endpoints, intent: &Intent) -> Findings {
+        let endpoints = || self.members.iter().filter_map(|member| table.get(&member.id));
+        let mut changes = self
+            .ports
+            .iter()
+            .flat_map(|last| last.reachable.symmetric_difference(&ports.reachable));
+        let published = endpoints().flat_map(|e| e.published(intent));
+        Findings {
+            armed: self.cookie.is_some(),
+            tcp_changed: changes.any(|(proto, _)| *proto == Proto::Tcp),
+            has_sctp: published
+                .chain(ports.reachable.iter().copied())
+                .any(|(proto, _)| proto == Proto::Sctp),
+            lacks_listener: endpoints().any(|e| e.lacks_listener(intent)),
+            awaited: endpoints().any(|e| !e.serves(intent)),
+        }
+    }
+}
+
+impl EventSource {
+    fn events(&self) -> Option<Arc<SocketEvents>> {
+        match self {
+            EventSource::Loaded(events) => Some(events.get_ref().clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns when events may wait; the caller must take them all. Cancel safe.
+    async fn wait(&mut self) {
+        match self {
+            EventSource::Loading(thread) => {
+                let events = thread.await.ok().flatten();
+                let events = events.and_then(|e| AsyncFd::with_interest(Arc::new(e), Interest::READABLE).ok());
+                *self = events.map_or(EventSource::Unavailable, EventSource::Loaded);
+            }
+            EventSource::Loaded(events) => {
+                // It fails only while the runtime stops.
+                let Ok(mut ready) = events.readable().await else {
+                    return pending().await;
+                };
+                sleep(GATHER).await;
+                ready.clear_ready();
+            }
+            EventSource::Unloaded | EventSource::Unavailable => pending().await,
+        }
+    }
+}
+
+fn open_events() -> Option<SocketEvents> {
+    let why = match SocketEvents::open() {
+        Ok(Some(events)) => {
+            tracing::info!("the kernel reports changes of listening ports");
+            return Some(events);
+        }
+        Ok(None) => "netd is in no mounted cgroup of version 2".to_owned(),
+        Err(e) => chain(&e),
+    };
+    tracing::info!("netd polls the listening ports of each task: {why}");
+    None
+}
