@@ -7,6 +7,7 @@
 //! [`reconcile`] runs the whole sequence. Every step is idempotent and safe to interrupt.
 
 mod apply;
+mod cache;
 mod carrier;
 mod observe;
 mod read_namespace;
@@ -21,7 +22,7 @@ use std::{
 
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
-pub use self::{apply::apply, observe::observe, tc_probe::Lack};
+pub use self::{apply::apply, cache::NamespaceCache, observe::observe, tc_probe::Lack};
 use crate::{
     firewall::FirewallError,
     netlink::{NetlinkError, Refusal},
@@ -216,6 +217,15 @@ pub fn reconcile_wanted(
     round(wanted, only, extent)
 }
 
+/// Like [`reconcile_wanted`], but enters only the tasks that have changed since the last round with this cache.
+pub fn reconcile_cached(
+    wanted: WantedObjects,
+    cache: &mut NamespaceCache,
+    extent: Extent,
+) -> Result<Round, ObserveError> {
+    round_with(wanted, None, Some(cache), extent)
+}
+
 /// How much of a plan is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
@@ -225,7 +235,16 @@ pub enum Extent {
 }
 
 fn round(wanted: WantedObjects, only: Option<&BTreeSet<PathBuf>>, extent: Extent) -> Result<Round, ObserveError> {
-    let survey = observe(&wanted, only)?;
+    round_with(wanted, only, None, extent)
+}
+
+fn round_with(
+    wanted: WantedObjects,
+    only: Option<&BTreeSet<PathBuf>>,
+    mut cache: Option<&mut NamespaceCache>,
+    extent: Extent,
+) -> Result<Round, ObserveError> {
+    let survey = observe::observe_with(&wanted, only, cache.as_deref_mut())?;
     let plan = overlay::plan(&wanted, &survey.observed);
     let plan = match extent {
         Extent::All => plan,
@@ -240,7 +259,10 @@ fn round(wanted: WantedObjects, only: Option<&BTreeSet<PathBuf>>, extent: Extent
         });
     }
     let report = apply(&plan);
-    let survey = observe(&wanted, only)?;
+    if let Some(cache) = &mut cache {
+        cache.invalidate(&plan);
+    }
+    let survey = observe::observe_with(&wanted, only, cache)?;
     Ok(Round {
         wanted,
         plan,

@@ -9,6 +9,7 @@ use overlay::{LinkKind, Ns, ObservedNamespace, ObservedObjects, WantedNamespace,
 
 use super::{
     ObserveError, StepError, Survey,
+    cache::{CachedTask, NamespaceCache, Subscription},
     read_namespace::{space, sysctls},
     sandbox,
 };
@@ -24,6 +25,17 @@ use crate::{
 /// Reads the host's (the calling thread's) namespace, the sandboxes, and the task namespaces in `wanted`. `only`
 /// restricts the tasks.
 pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Result<Survey, ObserveError> {
+    observe_with(wanted, only, None)
+}
+
+pub(super) fn observe_with(
+    wanted: &WantedObjects,
+    only: Option<&BTreeSet<PathBuf>>,
+    mut cache: Option<&mut NamespaceCache>,
+) -> Result<Survey, ObserveError> {
+    if let Some(cache) = &mut cache {
+        cache.begin_reading(wanted);
+    }
     let sandboxes = sandbox::observe(wanted, only)?;
     // The plan leaves the devices of other tasks alone, so their settings (most of the work) are not read.
     let passed_over = |device: &str| match wanted.host.links.get(device).map(|l| &l.kind) {
@@ -39,6 +51,9 @@ pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Resu
         sysctls: sysctls(&wanted.host, passed_over)?,
         ..space(&mut Rtnl::open()?)?
     };
+    if let Some(cache) = &mut cache {
+        cache.store_host(&wanted.host, &host);
+    }
     let mut observed = ObservedObjects {
         host,
         sandboxes: sandboxes.sandboxes,
@@ -61,7 +76,7 @@ pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Resu
         .iter()
         .filter(|(path, _)| only.is_none_or(|o| o.contains(*path)))
     {
-        match task(path, wanted) {
+        match task(path, wanted, cache.as_deref_mut()) {
             Ok(seen) => {
                 observed.tasks.insert(path.clone(), Some(seen));
             }
@@ -74,11 +89,32 @@ pub fn observe(wanted: &WantedObjects, only: Option<&BTreeSet<PathBuf>>) -> Resu
     Ok(Survey { observed, unreadable })
 }
 
-fn task(path: &Path, wanted: &WantedNamespace) -> Result<ObservedNamespace, StepError> {
-    netns::run_in(&Netns::open(path)?, || {
-        Ok(ObservedNamespace {
+fn task(
+    path: &Path,
+    wanted: &WantedNamespace,
+    cache: Option<&mut NamespaceCache>,
+) -> Result<ObservedNamespace, StepError> {
+    if let Some(seen) = cache.as_ref().and_then(|cache| cache.task(path)) {
+        return Ok(seen.clone());
+    }
+    let netns = Netns::open(path)?;
+    netns::run_in(&netns, || {
+        let subscribed = cache.and_then(|cache| Some((cache, Subscription::open(&netns)?)));
+        let seen = ObservedNamespace {
             sysctls: sysctls(wanted, |_| false)?,
             ..space(&mut Rtnl::open()?)?
-        })
+        };
+        if let Some((cache, subscription)) = subscribed {
+            let (wanted, seen) = (wanted.clone(), seen.clone());
+            cache.store_task(
+                path,
+                CachedTask {
+                    subscription,
+                    wanted,
+                    seen,
+                },
+            );
+        }
+        Ok(seen)
     })?
 }

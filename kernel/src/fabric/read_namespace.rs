@@ -72,8 +72,9 @@ pub(super) fn forwarding(rtnl: &mut Rtnl, out: &mut ObservedNamespace) -> Result
             .extend(tunnels.get(&f.index).map(|link| (link.clone(), f.mac, f.to)));
     }
     let device = |index: u32| tunnels.get(&index).or_else(|| veths.get(&index)).cloned();
+    let with_clsact = rtnl.clsact_devices()?;
     for (index, link) in tunnels.clone().into_iter().chain(veths.clone()) {
-        if !rtnl.has_clsact(index)? {
+        if !with_clsact.contains(&index) {
             continue;
         }
         out.clsact.insert(link.clone());

@@ -12,6 +12,7 @@ use mesh::lower::ipvs::rules::{
     nft::{Expression, Header, MetaKey, NftChain, SocketKey, Verdict},
 };
 use model::Proto;
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{
@@ -22,6 +23,7 @@ use super::{
         encode, read,
     },
 };
+pub use crate::netlink::Changes;
 
 const TABLE: &str = "netd-dns";
 const DNS: u16 = 53;
@@ -50,6 +52,11 @@ pub fn divert(server: Ipv4Addr) -> Result<(), FirewallError> {
         })
     });
     written.map(drop)
+}
+
+/// Subscribes to all changes of nf_tables in the calling thread's namespace.
+pub fn watch() -> io::Result<Changes> {
+    Changes::open(NETLINK_NETFILTER, &[super::watch::GROUP], |_, _| true)
 }
 
 /// Removes the rules from the calling thread's namespace, if it has them.

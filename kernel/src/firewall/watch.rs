@@ -17,7 +17,7 @@ use super::{
 use crate::netlink::{NetlinkError, Socket};
 
 /// `NFNLGRP_NFTABLES` of linux/netfilter/nfnetlink.h.
-const GROUP: u32 = 7;
+pub(super) const GROUP: u32 = 7;
 
 pub struct NftEvents(Socket);
 

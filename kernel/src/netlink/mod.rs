@@ -9,6 +9,7 @@
 //! dominate the cost.
 
 mod attrs;
+mod changes;
 mod error;
 pub(crate) mod generic;
 
@@ -25,6 +26,7 @@ use nix::sys::{
 };
 
 pub(crate) use attrs::{Attrs, Writer};
+pub use changes::Changes;
 pub use error::{NetlinkError, Refusal};
 
 /// Most requests in one send. With 256 the answers overflow the default receive buffer (ENOBUFS).

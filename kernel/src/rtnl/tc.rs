@@ -211,10 +211,14 @@ impl Rtnl {
     }
 
     pub fn has_clsact(&mut self, index: u32) -> Result<bool, RtnlError> {
-        let seen = self.tc(RTM_GETQDISC, index, 0)?;
-        Ok(seen
-            .iter()
-            .any(|a| word(&a.body, 4) == Some(index) && word(&a.body, 12) == Some(CLSACT)))
+        Ok(self.clsact_devices()?.contains(&index))
+    }
+
+    /// The devices that have a clsact qdisc. The kernel dumps the qdiscs of all devices, even if asked for one.
+    pub(crate) fn clsact_devices(&mut self) -> Result<Vec<u32>, RtnlError> {
+        let qdiscs = self.tc(RTM_GETQDISC, 0, 0)?;
+        let clsact = qdiscs.iter().filter(|a| word(&a.body, 12) == Some(CLSACT));
+        Ok(clsact.filter_map(|a| word(&a.body, 4)).collect())
     }
 
     /// Packets that filters have dropped, on all devices of the namespace.

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cluster::{port_set::PortSet, rows::Facts, view};
-use kernel::{firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
+use kernel::{fabric::NamespaceCache, firewall::foreign_chains::RequiredTraffic, rtnl::Rtnl};
 use mesh::ipvs::Family;
 use model::{EndpointId, Intent, encryption::EncryptionPhase, error::chain, row::Datapath};
 use netd_agent::{
@@ -50,6 +50,7 @@ pub struct KernelHandles {
     encryption: Encryption,
     foreign_chains: ForeignChains,
     address_grace: AddressGrace,
+    namespaces: NamespaceCache,
     /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
     cached_host: Option<(IpAddr, host::Host)>,
 }
@@ -120,6 +121,7 @@ impl KernelHandles {
             encryption: Encryption::open(config),
             foreign_chains: ForeignChains::default(),
             address_grace: AddressGrace::default(),
+            namespaces: NamespaceCache::default(),
             cached_host: None,
         })
     }
@@ -170,6 +172,21 @@ impl KernelHandles {
         }
     }
 
+    /// Requests a resync if anything has changed in the kernel since the last one.
+    pub(crate) fn resync_if_changed(&mut self) {
+        // WireGuard raises no events.
+        self.encryption.request_resync();
+        if self.namespaces.has_changes() || matches!(&self.datapath, DatapathHandles::Ebpf(e) if e.has_broken_link()) {
+            self.request_resync();
+        }
+    }
+
+    /// Requests a resync that also enters the tasks that have raised no event.
+    pub(crate) fn request_full_resync(&mut self) {
+        self.namespaces = NamespaceCache::default();
+        self.request_resync();
+    }
+
     /// Whether the data path detects changes to its own rules through `poll_for_changes`.
     pub fn polls_own_rules(&self) -> bool {
         matches!(self.datapath, DatapathHandles::Ipvs(_))
@@ -214,6 +231,7 @@ impl KernelHandles {
 
     /// Removes all of netd's kernel objects.
     pub fn unload(&mut self) -> Result<(), KernelError> {
+        self.namespaces = NamespaceCache::default();
         self.rtnl.remove_floating_addresses(|_| true)?;
         self.reserved_ports.sync(&PortSet::default())?;
         self.task_reserved_ports
@@ -356,6 +374,7 @@ impl KernelHandles {
             endpoints,
             observed_host,
             sysctl_restore: &mut self.sysctl_restore,
+            namespaces: &mut self.namespaces,
             host,
         };
         let result = match &mut self.datapath {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use cluster::rows::Facts;
-use kernel::fabric::{self, Extent, Round};
+use kernel::fabric::{self, Extent, NamespaceCache, Round};
 use model::{EndpointId, Intent};
 use netd_agent::{datapath::DatapathInputs, endpoints::Endpoint, host::Host};
 use overlay::WantedObjects;
@@ -22,6 +22,7 @@ pub(crate) struct PassInputs<'a> {
     pub(crate) endpoints: &'a BTreeMap<EndpointId, Endpoint>,
     pub(crate) observed_host: Host,
     pub(crate) sysctl_restore: &'a mut SysctlRestore,
+    pub(crate) namespaces: &'a mut NamespaceCache,
     /// Host facts for the view. The data path adds its own findings.
     pub(crate) host: HostFacts,
 }
@@ -39,7 +40,7 @@ impl PassInputs<'_> {
             Extent::All
         };
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
-        let round = fabric::reconcile_wanted(wanted, None, extent)?;
+        let round = fabric::reconcile_cached(wanted, self.namespaces, extent)?;
         outcome.record_round(&round, self.endpoints);
         if extent == Extent::All {
             outcome.writes += self.sysctl_restore.restore_unwanted(&round.wanted.host.sysctls)?;

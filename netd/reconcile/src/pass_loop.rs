@@ -29,6 +29,9 @@ const QUIET_PERIOD: Duration = Duration::from_millis(10);
 /// Resync interval of the maps. Longer, because only netd writes them, and reading them at each resync would double an
 /// idle daemon's work.
 const CACHE_LIFETIME: Duration = Duration::from_secs(60);
+/// A full resync enters every task. Its interval grows by this much with each, up to the limit.
+const FULL_RESYNC_PER_ENDPOINT: Duration = Duration::from_secs(2);
+const FULL_RESYNC_LIMIT: Duration = Duration::from_secs(300);
 /// Poll interval for outside changes to our rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// First and longest pause after a pass that failed in part.
@@ -47,8 +50,9 @@ pub(crate) struct PassLoop {
     runs: u64,
     /// Forces the next pass to resync all objects.
     resync_requested: Arc<AtomicBool>,
-    /// Time of the last full resync.
+    /// Time of the last resync, or of the check that made it needless.
     last_resync: Instant,
+    last_full_resync: Instant,
     /// Intent of the last pass, if that left no problem.
     applied_intent: Option<Arc<Intent>>,
     /// When the maps were read last.
@@ -115,6 +119,7 @@ impl PassLoop {
             runs: 0,
             resync_requested,
             last_resync: Instant::now(),
+            last_full_resync: Instant::now(),
             applied_intent: None,
             caches_read_at: Instant::now(),
         }
@@ -134,7 +139,7 @@ impl PassLoop {
             let pause = match end {
                 PassEnd::Clean => {
                     retry = RETRY.0;
-                    // Passes for changed facts do not postpone the full resync.
+                    // Passes for changed facts do not postpone the resync.
                     RESYNC_INTERVAL.saturating_sub(self.last_resync.elapsed())
                 }
                 PassEnd::Failed => {
@@ -179,7 +184,9 @@ impl PassLoop {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.resync_requested.store(true, Ordering::Release);
+                    // A retry trusts nothing that the failed pass has read of the host.
+                    self.resync_requested
+                        .fetch_or(self.applied_intent.is_none(), Ordering::AcqRel);
                     if self.caches_read_at.elapsed() >= CACHE_LIFETIME {
                         self.caches_read_at = Instant::now();
                         self.kernel.invalidate_caches();
@@ -251,12 +258,26 @@ impl PassLoop {
         }
     }
 
-    fn pass(&mut self) -> PassEnd {
+    /// Decides how much of the kernel the next pass reads.
+    fn choose_resync(&mut self) {
         let requested = self.resync_requested.swap(false, Ordering::AcqRel);
-        if requested || self.last_resync.elapsed() >= RESYNC_INTERVAL {
-            self.kernel.request_resync();
-            self.last_resync = Instant::now();
+        if !requested && self.last_resync.elapsed() < RESYNC_INTERVAL {
+            return;
         }
+        self.last_resync = Instant::now();
+        let interval = FULL_RESYNC_PER_ENDPOINT * self.status.borrow().attached.len() as u32;
+        if self.last_full_resync.elapsed() >= interval.clamp(RESYNC_INTERVAL, FULL_RESYNC_LIMIT) {
+            self.last_full_resync = self.last_resync;
+            self.kernel.request_full_resync();
+        } else if requested {
+            self.kernel.request_resync();
+        } else {
+            self.kernel.resync_if_changed();
+        }
+    }
+
+    fn pass(&mut self) -> PassEnd {
+        self.choose_resync();
         let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
         let facts = self.inputs.facts.borrow().clone();

@@ -3,12 +3,15 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddrV4},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use kernel::{
-    firewall::dns_port::{self, LISTENER_PORT},
+    firewall::dns_port::{self, Changes, LISTENER_PORT},
     netns::{Netns, run_in},
 };
 use model::error::chain;
@@ -31,12 +34,17 @@ pub(super) struct Diversion {
     netns: Arc<Netns>,
     address: Ipv4Addr,
     checked_at: Instant,
+    changes: Arc<Changes>,
+    /// Whether the last check has failed.
+    failed: Arc<AtomicBool>,
 }
 
 impl Diversion {
     /// Returns a copy for [`Diversion::restore`], if a check is due.
     pub(super) fn take_turn(&mut self) -> Option<Diversion> {
-        (self.checked_at.elapsed() >= CHECKS_APART).then(|| {
+        let due =
+            self.checked_at.elapsed() >= CHECKS_APART && (self.changes.take() || self.failed.load(Ordering::Relaxed));
+        due.then(|| {
             self.checked_at = Instant::now();
             self.clone()
         })
@@ -44,7 +52,9 @@ impl Diversion {
 
     /// Writes the rules again if the task has removed them, as `nft flush ruleset` does.
     pub(super) fn restore(&self) {
-        if let Ok(Err(e)) = run_in(&self.netns, || dns_port::divert(self.address)) {
+        let restored = run_in(&self.netns, || dns_port::divert(self.address));
+        self.failed.store(!matches!(restored, Ok(Ok(()))), Ordering::Relaxed);
+        if let Ok(Err(e)) = restored {
             tracing::warn!("cannot restore the DNS rules of a task: {}", chain(&e));
         }
     }
@@ -54,12 +64,15 @@ impl Diversion {
 pub(super) fn open(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Sockets> {
     if let Ok(mut sockets) = Sockets::open(SocketAddrV4::new(address, LISTENER_PORT), true) {
         sockets.receive_diverted()?;
+        let changes = dns_port::watch();
         match dns_port::divert(address) {
             Ok(()) => {
                 sockets.diversion = Some(Diversion {
                     netns: netns.clone(),
                     address,
                     checked_at: Instant::now(),
+                    changes: Arc::new(changes?),
+                    failed: Arc::default(),
                 });
                 return Ok(sockets);
             }

@@ -93,6 +93,10 @@ impl Ebpf {
         self.resync_due = true;
     }
 
+    pub(crate) fn has_broken_link(&self) -> bool {
+        self.datapath.as_ref().is_some_and(DataPath::has_broken_link)
+    }
+
     /// Counters that are not 0.
     pub(crate) fn counters(&self) -> Result<BTreeMap<String, u64>, KernelError> {
         let Some(dp) = &self.datapath else {
