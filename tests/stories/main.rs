@@ -63,6 +63,7 @@ mod placement;
 mod port_ranges;
 mod process_tasks;
 mod published_ports;
+mod quiet_node;
 mod quorum_recovery;
 mod real_packets;
 mod rolling_updates;

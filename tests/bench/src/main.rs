@@ -11,6 +11,7 @@ mod flows;
 mod gossip;
 mod growth;
 mod guest;
+mod idle;
 mod instructions;
 mod ipvs;
 mod joins;
@@ -140,6 +141,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
+        Name::Idle => idle::run(&programs, effort)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,
         Name::Joins => joins::run(&programs, effort, args.extra.joiners, old.as_ref())?,

@@ -5,7 +5,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -83,6 +83,8 @@ pub(crate) struct HostEntry {
     pub(crate) bin_dir: PathBuf,
     /// For logs of background processes.
     pub(crate) folder: PathBuf,
+    /// The cgroup of version 2 that its commands join.
+    pub(crate) cgroup: OnceLock<PathBuf>,
 }
 
 impl HostEntry {
@@ -98,6 +100,12 @@ impl HostEntry {
 
     fn command(&self, argv: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
+        if let Some(cgroup) = self.cgroup.get() {
+            command = Command::new("sh");
+            command
+                .args(["-c", r#"echo 0 >"$0/cgroup.procs" && exec nsenter "$@""#])
+                .arg(cgroup);
+        }
         command
             .args(["-t", &self.init.to_string(), "-m", "-u", "-i", "-n", "-p", "-w/", "--"])
             .args(argv)

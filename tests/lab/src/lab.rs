@@ -240,6 +240,7 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
                 init,
                 bin_dir: bin_dir.to_owned(),
                 folder: own,
+                cgroup: Default::default(),
             },
             daemons: Mutex::default(),
             docker: Mutex::default(),
@@ -280,6 +281,9 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
     fabric::build(switch.anchor.init(), &ports, (options.ipv4, options.ipv6))?;
     let kind = options.kind.map_or_else(HostKind::of_environment, Ok)?;
     for node in hosts.iter().take(options.nodes.into()) {
+        if std::env::var_os("NETD_LAB_CGROUP").is_some() {
+            node.enter_cgroup()?;
+        }
         kind.furnish(node)
             .with_context(|| format!("making {} a host of kind {kind:?}", node.name()))?;
     }

@@ -94,6 +94,21 @@ impl Host {
         self.sh("mount --make-rshared /")?.ok().map(drop)
     }
 
+    /// Puts all later commands below a mounted cgroup of version 2, as systemd does. netd's socket hooks need one.
+    pub fn enter_cgroup(&self) -> anyhow::Result<()> {
+        let unified = cgroups::hierarchies().into_iter().find(|h| h.filesystem == "cgroup2");
+        let unified = unified.context("this machine has no cgroup2 below /sys/fs/cgroup")?;
+        let own = unified.create(self.run_folder()?, self.name())?;
+        self.script(
+            OWN_CGROUP,
+            &["cgroup2", &unified.options, "/run/cgroup", &own.to_string_lossy()],
+        )?;
+        let leaf = Path::new(&unified.path).join(own).join("commands");
+        fs::create_dir_all(&leaf).with_context(|| format!("making {}", leaf.display()))?;
+        self.entry.cgroup.get_or_init(|| leaf);
+        Ok(())
+    }
+
     /// Mounts a subtree of the machine's cgroups as the host's `/sys/fs/cgroup`. It is removed with the lab.
     pub fn mount_cgroups(&self) -> anyhow::Result<()> {
         self.sh("mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup")?.ok()?;

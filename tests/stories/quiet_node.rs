@@ -1,0 +1,144 @@
+//! A node at rest enters no task's namespace, and still notices what changes there.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use lab::{Host, eventually};
+use model::Proto;
+use tests::{by_ipvs, create_app_network, in_lab, inspect_service, tunnel};
+
+/// Far below the intervals of the resyncs, which would hide a lost event.
+const NOTICED: Duration = Duration::from_secs(15);
+/// So many put the full resync off for 48 s.
+const ENDPOINTS: usize = 24;
+
+/// Takes its steps when the files `/run/open` and `/run/close` appear.
+const SERVER: &str = "
+import os, signal, sys, time
+from socket import *
+def step(name, code):
+    while not os.path.exists('/run/' + name): time.sleep(0.1)
+    exec(code, globals())
+at = ('', 80)
+exec(sys.argv[1])
+print('ready', flush=True)
+step('open', sys.argv[2])
+step('close', sys.argv[3])
+signal.pause()";
+
+/// Each in its own namespace: how a socket is made, opened and closed. The first is open before its endpoint exists.
+const SOCKETS: [(Proto, [&str; 3]); 6] = [
+    (Proto::Tcp, ["s = create_server(at)", "", "s.close()"]),
+    (
+        Proto::Tcp,
+        ["s = socket(); s.bind(at)", "s.listen()", "s.shutdown(SHUT_RD)"],
+    ),
+    (
+        Proto::Tcp,
+        ["s = socket(AF_INET6); s.bind(at)", "s.listen()", "os._exit(0)"],
+    ),
+    // Go's listeners try Multipath TCP first.
+    (
+        Proto::Tcp,
+        [
+            "try: s = socket(proto=262)\nexcept OSError: s = socket()",
+            "s.bind(at); s.listen()",
+            "s.close()",
+        ],
+    ),
+    (
+        Proto::Udp,
+        ["s = socket(AF_INET, SOCK_DGRAM)", "s.bind(at)", "s.close()"],
+    ),
+    (
+        Proto::Udp,
+        ["s = socket(AF_INET6, SOCK_DGRAM)", "s.bind(at)", "os._exit(0)"],
+    ),
+];
+
+#[test]
+fn events_replace_the_polls_of_listeners_and_objects() {
+    in_lab("quiet", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.enter_cgroup()?;
+        lab.form_cluster()?;
+        create_app_network(n1)?;
+        n1.netctl("service create web --network app")?.ok()?;
+        for n in 0..ENDPOINTS {
+            let name = format!("t{n}");
+            let netns = n1.make_netns(&name)?;
+            if let Some((_, [make, open, close])) = SOCKETS.get(n) {
+                n1.serve_in_netns(&name, &name, &["python3", "-c", SERVER, make, open, close])?;
+            }
+            n1.netctl(&format!(
+                "endpoint add {name} --netns {netns} --network app --service web"
+            ))?
+            .ok()?;
+        }
+        listeners_are_followed(n1)?;
+        objects_are_repaired(n1)
+    });
+}
+
+fn listeners_are_followed(host: &Host) -> Result<()> {
+    for (step, open) in [("open", true), ("close", false)] {
+        rests(host)?;
+        host.sh(&format!("touch /run/{step}"))?.ok()?;
+        for (n, (proto, code)) in SOCKETS.iter().enumerate() {
+            let took = eventually(&format!("the {step} of {code:?} to show"), NOTICED, || {
+                let backends = inspect_service(host, "web")?.backends;
+                let backend = backends.iter().find(|b| b.endpoint.to_string() == format!("t{n}"));
+                Ok(backend.is_some_and(|b| b.listening.contains(&(*proto, 80)) == open))
+            })?;
+            println!("--- {step} in t{n}: {} ms later", took.as_millis());
+        }
+    }
+    Ok(())
+}
+
+/// netd starts a thread to enter a namespace, and each takes a process id of the host.
+fn rests(host: &Host) -> Result<()> {
+    let count = "sleep 1; readlink /proc/self | { read last; echo $((last - $$)); }";
+    let rests = || Ok(host.script(count, &[])?.stdout.trim().parse::<usize>()? < SOCKETS.len());
+    eventually("netd to enter no namespace for a second", NOTICED * 4, rests).map(drop)
+}
+
+fn objects_are_repaired(host: &Host) -> Result<()> {
+    let mut in_tasks = vec![
+        ("ip -n t7 route flush default", "ip -n t7 route | grep default"),
+        (
+            "ip -n t8 neighbour flush nud permanent",
+            "ip -n t8 neighbour | grep PERMANENT",
+        ),
+    ];
+    let dns_rules = "ip netns exec t9 nft list table inet netd-dns";
+    if host.sh(dns_rules)?.success() {
+        in_tasks.push(("ip netns exec t9 nft flush ruleset", dns_rules));
+    }
+    repairs(host, &in_tasks)?;
+    let pins = "/sys/fs/bpf/netd/link_from_ep_*";
+    if by_ipvs() {
+        let (device, ip) = tunnel(host)?;
+        repairs(
+            host,
+            &[(&format!("{ip} link del {device}"), &format!("{ip} link show {device}"))],
+        )?;
+    } else if host.script(&format!("ls {pins}"), &[]).is_ok() {
+        repairs(host, &[(&format!("rm {pins}"), &format!("ls {pins}"))])?;
+    }
+    Ok(())
+}
+
+/// Takes pairs of scripts: one deletes an object, and one finds it.
+fn repairs(host: &Host, objects: &[(&str, &str)]) -> Result<()> {
+    for (delete, find) in objects {
+        host.script(&format!("{find}; {delete}"), &[])?;
+    }
+    for (delete, find) in objects {
+        let took = eventually(&format!("`{delete}` to be repaired"), NOTICED, || {
+            Ok(host.script(find, &[]).is_ok())
+        })?;
+        println!("--- {delete}: repaired {} ms later", took.as_millis());
+    }
+    Ok(())
+}
