@@ -52,6 +52,9 @@ field_set! {
         /// The leader moves it one step at a time.
         #[since(0, 3)]
         pub encryption_phase: EncryptionPhase,
+        /// Whether the setting `privileged-tasks` is `deny`.
+        #[since(0, 3)]
+        pub deny_privileged_tasks: bool,
         /// Release 0.3 or later has set `worker-access=read`. See [`crate::Intent::is_confined`].
         #[since(0, 3)]
         pub confines_workers: bool,

@@ -21,6 +21,7 @@ mod docker_addresses;
 mod docker_all_nodes;
 mod docker_api_tasks;
 mod docker_deployments;
+mod docker_devices;
 mod docker_exec;
 mod docker_failures;
 mod docker_fields;

@@ -51,7 +51,7 @@ impl Run {
         format!("{}.{slot}.{}", service_name(task), self.details.id)
     }
 
-    /// Puts the id into the task's templates, and adds Swarm's labels and variables.
+    /// Puts the id into the task's templates, and adds Swarm's labels and variables, and the chosen GPUs.
     pub(crate) fn complete(&self, task: &mut Assignment) {
         let (id, ids) = (&self.details.id, task.ids.clone().unwrap_or_default());
         let labels = [
@@ -74,6 +74,13 @@ impl Run {
         for (kind, values) in &self.resources {
             let name = format!("DOCKER_RESOURCE_{}", kind.to_uppercase());
             task.env.insert(name, values.join(","));
+        }
+        let gpus = task.details.gpu_kind.as_ref().and_then(|kind| self.resources.get(kind));
+        let mut gpus = gpus.into_iter().flatten().cloned();
+        for request in &mut task.details.host_access.gpus {
+            request
+                .ids
+                .extend(gpus.by_ref().take(request.count.unwrap_or(0).into()));
         }
     }
 }

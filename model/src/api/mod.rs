@@ -3,6 +3,7 @@
 mod addresses;
 mod cluster;
 mod datapath;
+mod device_list;
 mod docker_network;
 mod doctor;
 mod encryption;
@@ -30,6 +31,7 @@ pub use crate::caller_role::CallerRole;
 pub use addresses::*;
 pub use cluster::*;
 pub use datapath::*;
+pub use device_list::DeviceList;
 pub use docker_network::*;
 pub use doctor::*;
 pub use encryption::*;

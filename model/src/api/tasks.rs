@@ -8,7 +8,9 @@ use super::{DockerNetwork, GenericResource, TaskIds, TaskRun};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
-use crate::spec::{BindOptions, DockerHealth, DriverOptions, Health, Limits, PortSpec, Resources, Restart, RunSpec};
+use crate::spec::{
+    BindOptions, DockerHealth, DriverOptions, Health, HostAccess, Limits, PortSpec, Resources, Restart, RunSpec,
+};
 
 /// Most tasks in an answer to `GET /v1/tasks`.
 pub const MAX_TASKS: usize = 10_000;
@@ -323,6 +325,12 @@ pub struct TaskDetails {
     pub gateway_hosts: BTreeSet<String>,
     /// Reserved generic resources by kind. The runner chooses `count` of the `names` that no other task has.
     pub resources: BTreeMap<String, GenericResource>,
+    /// Devices and privileges.
+    #[serde(skip_serializing_if = "HostAccess::is_empty")]
+    pub host_access: HostAccess,
+    /// The kind of `resources` that has the GPUs which `host_access` counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpu_kind: Option<String>,
     /// Further options for each of `run.mounts`. Empty if none has any.
     pub bind_options: Vec<BindOptions>,
     /// Driver options of its overlays. netd names the interfaces, and the runner sets their sysctls.

@@ -126,7 +126,7 @@ impl FromStr for Key {
             SettingError {
                 message: format!("{shown:?} is no setting of the cluster"),
                 hint: format!(
-                    "one of: {}, encryption, encryption-port, {}",
+                    "one of: {}, encryption, encryption-port, privileged-tasks, {}",
                     all.join(", "),
                     super::WORKER_ACCESS
                 ),

@@ -178,6 +178,9 @@ json! {
         /// Whether each slot keeps the address that netd chooses, on the networks without `fixed_ips`.
         #[since(0, 3)]
         pub keep_ips: bool,
+        /// Devices and privileges of the containers.
+        #[since(0, 3)]
+        pub host_access: Box<super::HostAccess>,
     }
 }
 

@@ -174,6 +174,7 @@ impl ServiceSpec {
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
             || !self.run().runs_like(new.run())
             || self.fields.generic_resources != new.fields.generic_resources
+            || self.fields.host_access != new.fields.host_access
             || self.fields.gateway_hosts != new.fields.gateway_hosts
             || self.fields.unset_env != new.fields.unset_env
             || self.fields.bind_options != new.fields.bind_options

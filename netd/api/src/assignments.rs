@@ -244,15 +244,30 @@ fn details(task: &TaskContext<'_>) -> TaskDetails {
         .network_options
         .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
     details.invalid = task.check_settings().err().map(|e| e.message);
-    for (kind, &count) in &fields.generic_resources {
-        let engine = EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations);
-        let names = engine
-            .and_then(|mut engine| engine.resources.remove(kind))
-            .unwrap_or_default()
-            .names;
-        details.resources.insert(kind.clone(), GenericResource { count, names });
-    }
+    details.host_access.clone_from(&fields.host_access);
+    add_resources(task, &mut details);
     details
+}
+
+fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {
+    let fields = &task.spec.fields;
+    let counts_gpus = fields.host_access.counted_gpus() > 0;
+    if fields.generic_resources.is_empty() && !counts_gpus {
+        return;
+    }
+    let engine =
+        EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations).unwrap_or_default();
+    details.gpu_kind = counts_gpus.then(|| engine.gpu_kind().to_owned());
+    for (kind, count) in engine.reserved_by(fields) {
+        let GenericResource { count: all, mut names } = engine.resources.get(kind).cloned().unwrap_or_default();
+        if names.is_empty() && details.gpu_kind.as_deref() == Some(kind) {
+            // GPUs without names go by their indexes.
+            names.extend((0..all.min(u16::MAX.into())).map(|index| index.to_string()));
+        }
+        details
+            .resources
+            .insert(kind.to_owned(), GenericResource { count, names });
+    }
 }
 
 fn filled(env: &BTreeMap<String, String>, task: &TaskContext<'_>) -> BTreeMap<String, String> {
@@ -288,7 +303,8 @@ pub(crate) async fn describe_engine(
 ) -> Result<Answer<Done>, Fail> {
     let (bytes, most) = (engine.to_annotation().len(), EngineDescription::MAX_BYTES);
     if bytes > most {
-        let message = format!("the engine's labels, plug-ins and resources have {bytes} bytes, more than {most}");
+        let message =
+            format!("the engine's labels, plug-ins, resources and devices have {bytes} bytes, more than {most}");
         return Err(Fail::new(
             Code::Invalid,
             message,

@@ -15,6 +15,7 @@ use crate::{
     body::Body,
     change::commit,
     condition::IfMatch,
+    task_check,
 };
 
 pub(crate) async fn rebalance(
@@ -46,7 +47,10 @@ pub(crate) async fn preview(
 ) -> Result<Answer<PlacementView>, Fail> {
     let name: Name = segment(path)?;
     let proposal = match req {
-        Preview::Spec(spec) => Proposal::Spec(spec),
+        Preview::Spec(spec) => {
+            task_check::host_access(&*d.cluster()?, &name, &spec)?;
+            Proposal::Spec(spec)
+        }
         Preview::Replicas(n) => Proposal::Replicas(n),
         Preview::Rebalance(budget) => Proposal::Rebalance(budget),
     };

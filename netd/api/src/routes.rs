@@ -46,7 +46,7 @@ const FEATURES: &[&str] = &[
     "advertise", "addresses", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
     "further-subnets", "prefer",
-    "port-ranges",
+    "port-ranges", "devices",
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption",

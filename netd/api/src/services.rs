@@ -297,8 +297,14 @@ pub(crate) async fn rollback(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = segment(path)?;
     let c = d.cluster()?;
-    let command = Command::Rollback { name: name.clone() };
-    let Changed { revision, .. } = commit(&c, &condition, async { Ok(command) }).await?;
+    let prepare = async {
+        let intent = c.manager()?.store.intent().borrow().clone();
+        if let Some(previous) = intent.services.get(&name).and_then(|service| service.previous.as_ref()) {
+            task_check::host_access(&c, &name, previous)?;
+        }
+        Ok(Command::Rollback { name: name.clone() })
+    };
+    let Changed { revision, .. } = commit(&c, &condition, prepare).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name} is rolling back"),

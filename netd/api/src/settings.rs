@@ -3,7 +3,7 @@
 use axum::extract::State;
 use cluster::{
     encryption::settings::{self as encryption, EncryptionChange},
-    state::{Applied, Command, etag},
+    state::{Applied, Command, etag, privileged_tasks},
 };
 use ipnet::Ipv4Net;
 use model::{
@@ -56,6 +56,7 @@ pub(crate) async fn inspect(State(d): State<ApiState>) -> Result<Tagged<ClusterV
             nodes: count(intent.nodes.len()),
             table: table
                 .chain(encryption::views(&intent.fields))
+                .chain([privileged_tasks::view(&intent.fields.cluster)])
                 .chain(access.map(cap_setting::view))
                 .collect(),
             settings: intent.settings.clone(),
@@ -96,13 +97,14 @@ pub(crate) async fn update(
     }
     let encryption = EncryptionChange::take(&mut req.set)?;
     encryption.apply(&mut fields);
+    let privileges = privileged_tasks::take(&mut req.set, &mut fields)?;
     let changes = req.set.iter().map(|(k, v)| Change::parse(k, v));
     let changes: Vec<Change> = changes.collect::<Result<_, _>>().map_err(model::ApiError::from)?;
     let mut set: Vec<String> = changes
         .iter()
         .map(|change| with_pools(change.key, change.show(), &fields.further_addr_pools))
         .collect();
-    set.extend(encryption.show());
+    set.extend(encryption.show().chain(privileges));
     set.extend((!req.annotations.is_empty()).then(|| "annotations".to_owned()));
     let command = Command::UpdateSettings(changes)
         .with_fields(ObjectPatch::Cluster(Patch::between(&*before, &fields)))

@@ -1,6 +1,6 @@
 //! Checks how a service's tasks run before it enters the log, and pins its image.
 
-use cluster::state::{check_run, extended_syntax};
+use cluster::state::{check_host_access, check_run, extended_syntax};
 use model::{ApiError, Name, Release, ServiceSpec, api::TaskCheck};
 use netd_lifecycle::ClusterMember;
 use netd_manager::without_binds;
@@ -43,6 +43,7 @@ pub(crate) async fn before_update(
     had: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), Fail> {
+    host_access(c, name, spec)?;
     let mut task = question(spec);
     if !spec.has_tasks() || task == TaskCheck::default() || (had.has_tasks() && task == question(had)) {
         return Ok(());
@@ -69,6 +70,22 @@ pub(crate) async fn before_update(
         spec.fields.platforms = resolved.platforms;
     }
     Ok(())
+}
+
+/// Checks devices and privileges, unless the service has the same already.
+pub(crate) fn host_access(c: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), Fail> {
+    let (m, access) = (c.manager()?, &spec.fields.host_access);
+    let intent = m.store.intent().borrow().clone();
+    if access.is_empty()
+        || intent
+            .services
+            .get(name)
+            .is_some_and(|had| had.spec.fields.host_access == *access)
+    {
+        return Ok(());
+    }
+    m.require_fields(Release(0, 3), "a service with devices or privileges")?;
+    Ok(check_host_access(&intent, name, spec)?)
 }
 
 fn question(spec: &ServiceSpec) -> TaskCheck {

@@ -22,6 +22,22 @@ pub fn always_start_first(intent: &Intent, facts: &Facts) -> bool {
     some_run_older(intent, facts, Release(0, 3))
 }
 
+/// The order of a service's moves. While an update changes its devices, the new node may be unable to run the old task.
+pub fn order(service: &Service) -> Order {
+    let changes_devices = service.rollout.as_ref().filter(|r| r.is_open()).is_some_and(|rollout| {
+        let mut older = rollout
+            .pending
+            .iter()
+            .map(|pending| &pending.spec)
+            .chain(&service.previous);
+        older.any(|old| old.fields.host_access != service.spec.fields.host_access)
+    });
+    match changes_devices {
+        true => Order::StopFirst,
+        false => service.spec.policies().move_order,
+    }
+}
+
 /// A task that must end before another one starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Predecessor {
@@ -80,7 +96,7 @@ impl<'a> Moves<'a> {
             return false;
         }
         let policies = service.spec.policies();
-        let stops_first = policies.move_order == Order::StopFirst;
+        let stops_first = order(service) == Order::StopFirst;
         match is_placed(self.intent, name, slot) {
             true => stops_first && !self.always_start_first(),
             false => policies.unplaced == Unplaced::Stop && (stops_first || drained),
@@ -90,8 +106,9 @@ impl<'a> Moves<'a> {
     /// The task that a new one in this slot on `node` must wait for.
     pub fn predecessor(&mut self, name: &Name, node: NodeId, slot: u32) -> Option<Predecessor> {
         let (intent, facts) = (self.intent, self.facts);
-        let spec = &intent.services.get(name)?.spec;
-        if spec.mode == Mode::Global || spec.policies().move_order == Order::StartFirst {
+        let service = intent.services.get(name)?;
+        let spec = &service.spec;
+        if spec.mode == Mode::Global || order(service) == Order::StartFirst {
             return None;
         }
         let mut leaving = intent.leaving.get(name).into_iter().flat_map(|leaving| leaving.iter());
@@ -113,7 +130,10 @@ impl<'a> Moves<'a> {
 /// An update that changes the placement moves all slots at once in the log. They stop in its batches.
 fn awaits_its_batch(service: &Service, slot: u32) -> bool {
     let (old, new) = (service.template(slot).0, &service.spec);
-    old.placement != new.placement || old.publish != new.publish || old.fields.port_ranges != new.fields.port_ranges
+    old.placement != new.placement
+        || old.publish != new.publish
+        || old.fields.port_ranges != new.fields.port_ranges
+        || old.fields.host_access != new.fields.host_access
 }
 
 fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{encryption::settings::EncryptionChange, state::Command};
+use cluster::{
+    encryption::settings::EncryptionChange,
+    state::{Command, privileged_tasks},
+};
 use model::{
     ApiError, ClusterSettings,
     api::{CallerRole, ClusterInit, ClusterInitAnswer, worker_access},
@@ -54,6 +57,7 @@ impl Daemon {
         fields.further_addr_pools = further_pools;
         fields.confines_workers = access == CallerRole::Read;
         EncryptionChange::take(&mut req.settings)?.apply(&mut fields);
+        privileged_tasks::take(&mut req.settings, &mut fields)?;
         if fields.encryption {
             netd_agent::encryption::check_host(&self.hostname).await?;
             // A single node has nobody to keep in step with.

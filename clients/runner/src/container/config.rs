@@ -75,7 +75,8 @@ impl ContainerStart {
         if !run.host_network {
             // netd-runc reads and removes it. A second variable could come from an image, if a release did not set it.
             let netns = own_files::netns_link(folder).display().to_string();
-            let lines = [vec![netns.as_str()], info.default_runtime().unwrap_or_default()].concat();
+            let runtime = info.command_of(task.details.host_access.runtime.as_deref());
+            let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();
             env.insert("NETD_NETNS".into(), lines.join("\n"));
         }
         let mut labels = run.container_labels.clone();
@@ -115,6 +116,7 @@ impl ContainerStart {
         if run.host_network {
             self.use_host_network(&mut config);
         }
+        super::host_access::tell_docker(&task.details.host_access, &mut config["HostConfig"]);
         super::docker_networks::join_first(&mut config, task);
         config
     }
@@ -130,7 +132,7 @@ impl ContainerStart {
             .flat_map(|(name, all)| all.iter().map(move |address| format!("{name}:{address}")));
         let config = &mut config["HostConfig"];
         config["NetworkMode"] = json!("host");
-        config["Runtime"] = Value::Null;
+        config["Runtime"] = json!(task.details.host_access.runtime);
         config["ExtraHosts"] = hosts.collect();
         config["Dns"] = json!(run.dns);
         config["DnsSearch"] = json!(run.dns_search);

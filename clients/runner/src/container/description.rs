@@ -1,4 +1,4 @@
-//! Describes the engine to netd: its version, labels, plug-ins and generic resources.
+//! Describes the engine to netd: its version, labels, plug-ins, generic resources and runtimes, and the host's devices.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,9 +9,16 @@ use model::api::{Done, EngineDescription};
 use netd_client::Client;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::time::sleep;
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
-use super::engine::Engine;
+use super::{
+    engine::Engine,
+    host_devices::{self, DeviceWatch},
+    runtime::EngineInfo,
+};
 use crate::docker::within;
 
 /// As in Swarm. dockerd executes several programs for each answer.
@@ -23,16 +30,21 @@ const RETRY: Duration = Duration::from_secs(2);
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Info {
-    server_version: String,
+    #[serde(flatten)]
+    engine: EngineInfo,
+    #[serde(rename = "CDISpecDirs")]
+    cdi_folders: Option<Vec<String>>,
     labels: Option<Vec<String>>,
     plugins: BTreeMap<String, Option<BTreeSet<String>>>,
     generic_resources: Option<Vec<Value>>,
 }
 
 impl Info {
-    fn description(self) -> EngineDescription {
+    fn description(self) -> (EngineDescription, DeviceWatch) {
         let mut engine = EngineDescription::default();
-        engine.version = self.server_version;
+        engine.runtimes = self.engine.task_runtimes().cloned().collect();
+        engine.remaps_users = self.engine.remaps_users();
+        engine.version = self.engine.server_version;
         let labels = self.labels.iter().flatten().filter_map(|label| label.split_once('='));
         engine.labels = labels.map(|(key, value)| (key.into(), value.into())).collect();
         engine.plugins = self
@@ -51,26 +63,31 @@ impl Info {
                 .saturating_add(spec["Value"].as_u64().unwrap_or(u64::from(spec["Value"].is_string())));
             resource.names.extend(spec["Value"].as_str().map(str::to_owned));
         }
-        engine
+        let watch = host_devices::describe(&mut engine, &self.cdi_folders.unwrap_or_default());
+        (engine, watch)
     }
 }
 
 impl Engine {
+    async fn describe(&self) -> Option<(EngineDescription, DeviceWatch)> {
+        if !self.docker.is_installed() {
+            return None;
+        }
+        let info = within(INTERVAL, self.docker.get::<Info>("/info")).await.ok()?;
+        spawn_blocking(|| info.description()).await.ok()
+    }
+
     /// Runs for ever. It repeats an unchanged description, since a restarted netd has forgotten it.
     pub(crate) async fn report_description(self, netd: Client) {
         let mut refusal = None;
         loop {
-            let info = match self.docker.is_installed() {
-                true => within(INTERVAL, self.docker.get::<Info>("/info")).await.ok(),
-                false => None,
+            let Some((description, devices)) = self.describe().await else {
+                sleep(RETRY).await;
+                continue;
             };
-            let answer = match info {
-                Some(info) => Some(netd.put::<Done>("/v1/engine", &info.description()).await),
-                None => None,
-            };
-            let pause = match answer {
-                Some(Ok(_)) => INTERVAL,
-                Some(Err(e)) if !e.retryable => {
+            let pause = match netd.put::<Done>("/v1/engine", &description).await {
+                Ok(_) => INTERVAL,
+                Err(e) if !e.retryable => {
                     if refusal.replace(e.message.clone()).as_ref() != Some(&e.message) {
                         tracing::warn!("netd does not take the description of Docker's engine: {e}");
                     }
@@ -78,7 +95,7 @@ impl Engine {
                 }
                 _ => RETRY,
             };
-            sleep(pause).await;
+            let _ = timeout(pause, devices.changed()).await;
         }
     }
 }

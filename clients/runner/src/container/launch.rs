@@ -24,6 +24,8 @@ use crate::{docker::DockerError, files, process, task::CheckRules};
 
 pub(super) const NO_DOCKER: &str =
     "Docker is not installed on this node; hint: install it, or keep the service off this node with --constraint";
+const NO_RUNTIME: &str = "Docker lacks the service's --runtime on this node; hint: give it a path in daemon.json";
+const NO_GPU_DRIVER: &str = "Docker has no driver for the service's --gpus on this node; hint: install the GPU's container toolkit, and restart dockerd";
 const CANCELLED: &str = "the start was cancelled";
 /// Pause between two tries on a node that cannot run containers.
 const UNFIT_RETRY: Duration = Duration::from_secs(2);
@@ -80,6 +82,9 @@ impl From<DockerError> for StartError {
         match error {
             DockerError::Away(_) => StartError::Away(format!("{text}; try: systemctl status docker")),
             _ if lacks_wrapper(&text) => StartError::Unfit(NO_WRAPPER),
+            _ if text.contains("could not select device driver") && text.contains("gpu") => {
+                StartError::Failed(NO_GPU_DRIVER.into())
+            }
             _ if lacks_containerd(&text) => StartError::Away(format!("containerd does not answer: {text}")),
             _ => StartError::Failed(cause(&text).to_owned()),
         }
@@ -196,6 +201,12 @@ impl Engine {
     ) -> Result<(EngineInfo, Image), StartError> {
         let info = self.info().await?;
         info.runtime().map_err(StartError::Unfit)?;
+        if info
+            .command_of(start.order.task.details.host_access.runtime.as_deref())
+            .is_none()
+        {
+            return Err(StartError::Unfit(NO_RUNTIME));
+        }
         // An older engine would mount the whole volume.
         if info.major() < 26 && start.order.task.run.mounts.iter().any(|m| m.subpath.is_some()) {
             return Err(StartError::Unfit(

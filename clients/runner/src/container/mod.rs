@@ -17,6 +17,8 @@ mod exit;
 mod forgotten;
 mod health_file;
 mod history;
+mod host_access;
+mod host_devices;
 mod host_gateway;
 mod id_map;
 mod image;

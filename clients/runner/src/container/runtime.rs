@@ -17,7 +17,7 @@ pub(super) const NO_WRAPPER: &str = "Docker lacks netd's runtime on this node; t
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct EngineInfo {
-    server_version: String,
+    pub(super) server_version: String,
     runtimes: BTreeMap<String, Runtime>,
     default_runtime: String,
     security_options: Option<Vec<String>>,
@@ -70,17 +70,23 @@ impl EngineInfo {
         self.security_options.iter().flatten().any(|o| o == "name=selinux")
     }
 
-    /// The command of `default-runtime`, which netd-runc executes; empty for runc. `None` for a shim of containerd.
-    pub(super) fn default_runtime(&self) -> Option<Vec<&str>> {
-        if ["", "runc", "io.containerd.runc.v2", RUNTIME, SHIM].contains(&self.default_runtime.as_str()) {
+    /// The command of a runtime, or else of `default-runtime`, for netd-runc to execute; empty for runc. `None` for an
+    /// unknown one or a shim of containerd.
+    pub(super) fn command_of(&self, name: Option<&str>) -> Option<Vec<&str>> {
+        let name = name.unwrap_or(&self.default_runtime);
+        if ["", "runc", "io.containerd.runc.v2", RUNTIME, SHIM].contains(&name) {
             return Some(Vec::new());
         }
-        let runtime = self
-            .runtimes
-            .get(&self.default_runtime)
-            .filter(|r| !r.path.is_empty())?;
+        let runtime = self.runtimes.get(name).filter(|r| !r.path.is_empty())?;
         let words = [&runtime.path].into_iter().chain(runtime.runtime_args.iter().flatten());
         Some(words.map(String::as_str).collect())
+    }
+
+    /// The values that `--runtime` may have.
+    pub(super) fn task_runtimes(&self) -> impl Iterator<Item = &String> {
+        self.runtimes
+            .keys()
+            .filter(|name| *name != RUNTIME && self.command_of(Some(name)).is_some())
     }
 
     /// The runtime to ask for, or the reason why this engine cannot run tasks.
@@ -88,7 +94,7 @@ impl EngineInfo {
         let mut options = self.security_options.iter().flatten();
         if options.any(|o| o == "name=rootless") {
             Err("Docker runs rootless on this node, so containers cannot join netd's networks")
-        } else if self.default_runtime().is_none() {
+        } else if self.command_of(None).is_none() {
             Err(
                 "Docker's default-runtime is a shim of containerd, under which tasks cannot run; hint: give it a path in daemon.json",
             )

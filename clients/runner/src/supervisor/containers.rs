@@ -174,7 +174,7 @@ impl Supervisor {
         if let Some(probe) = slot.probe.take() {
             probe.abort();
         }
-        // The kernel ends a PID namespace's other processes before its first one.
+        // The kernel ends a PID namespace's other processes before its first one. With `--pid host`, containerd does.
         self.feed(id, TaskEvent::Empty);
     }
 }

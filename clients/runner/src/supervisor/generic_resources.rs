@@ -47,7 +47,7 @@ impl Supervisor {
         let runs = holders.filter_map(|slot| slot.run.as_ref());
         let mut chosen = BTreeMap::new();
         for (kind, wanted) in &task.details.resources {
-            if wanted.names.is_empty() {
+            if wanted.names.is_empty() && task.details.gpu_kind.as_ref() != Some(kind) {
                 chosen.insert(kind.clone(), vec![wanted.count.to_string()]);
                 continue;
             }

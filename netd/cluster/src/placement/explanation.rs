@@ -1,7 +1,7 @@
 //! Explains to the user why slots are unplaced.
 
 use super::{
-    PlacementPlan, PlacementRequest,
+    Need, PlacementPlan, PlacementRequest,
     filter::{Filter, FilterMessage},
 };
 use model::spec::Mode;
@@ -25,7 +25,13 @@ pub fn problem(plan: &PlacementPlan, ask: &PlacementRequest<'_>) -> Option<Strin
         }
     }
     // Base the hint on the filter that excluded the most nodes; the first wins a tie.
-    let most = plan.excluded.iter().rev().max_by_key(|(_, nodes)| *nodes);
+    // Few nodes may have a device, and then it matters what excluded those.
+    let past_needs = |filter: Filter| !ask.needs.is_empty() && filter > Filter::Need(usize::MAX);
+    let most = plan
+        .excluded
+        .iter()
+        .rev()
+        .max_by_key(|(filter, nodes)| (past_needs(*filter), *nodes));
     let hint = most.map_or("netctl node ls".to_owned(), |(filter, _)| hint(*filter, ask));
     Some(model::hint::inline(&text, &hint))
 }
@@ -59,6 +65,8 @@ fn hint(filter: Filter, ask: &PlacementRequest<'_>) -> String {
             None => "netctl service ls".into(),
         },
         Filter::Platform => "use an image for the nodes' architecture, or add a node of the image's".into(),
+        Filter::Need(at) => ask.needs.get(at).map_or("netctl node ls", Need::hint).into(),
+        Filter::Generic if ask.gpus > 0 => "use fewer tasks or more GPUs, or share them with --gpus all".into(),
         Filter::Generic => "use fewer tasks, or add node-generic-resources to daemon.json on more nodes".into(),
         Filter::Untold => "netctl node inspect NODE".into(),
         Filter::Limits => "use larger nodes, or a smaller --limit-cpu or --limit-memory".into(),

@@ -6,7 +6,7 @@ use model::NodeId;
 use model::intent::{Availability, Node};
 use model::spec::{Resources, image::runs_on};
 
-use super::{CandidateNode, PlacementRequest, constraint::Constraint};
+use super::{CandidateNode, Need, PlacementRequest, constraint::Constraint};
 use crate::fault_injection::{self, Mutant};
 
 /// Why a node is excluded, in evaluation order. The numbers index the request's lists.
@@ -22,6 +22,8 @@ pub enum Filter {
     Constraint(usize),
     /// The image does not run on its platform.
     Platform,
+    /// It lacks a device, GPUs or the runtime.
+    Need(usize),
     /// A service that it should be near is not there.
     Near(usize),
     /// A service that it should be apart from is there.
@@ -52,7 +54,7 @@ impl Filter {
     pub(super) fn is_meant(self) -> bool {
         matches!(
             self,
-            Filter::Health | Filter::Availability | Filter::Constraint(_) | Filter::Platform
+            Filter::Health | Filter::Availability | Filter::Constraint(_) | Filter::Platform | Filter::Need(_)
         )
     }
 }
@@ -107,16 +109,18 @@ impl<'a> Filters<'a> {
         self.broken(id, node).is_none()
     }
 
-    /// The first constraint that does not hold, or else the platform.
+    /// The first constraint that does not hold, or else the platform, or else the first unmet need.
     fn broken(&self, id: NodeId, node: &Node) -> Option<Filter> {
         let (engine, any_case) = (self.ask.engines.get(&id), self.ask.any_case);
         let fails = |c: &Option<Constraint>| c.as_ref().is_none_or(|c| !c.holds(id, node, engine, any_case));
+        let lacks = |need: &Need| !engine.is_some_and(|engine| need.is_met(engine));
         let platform = (self.ask.platforms_evict && !self.has_platform(node)).then_some(Filter::Platform);
         self.constraints
             .iter()
             .position(fails)
             .map(Filter::Constraint)
             .or(platform)
+            .or_else(|| self.ask.needs.iter().position(lacks).map(Filter::Need))
     }
 
     fn has_platform(&self, node: &Node) -> bool {
@@ -233,6 +237,10 @@ impl fmt::Display for FilterMessage<'_> {
             Filter::Platform => {
                 let platforms: Vec<&str> = ask.platforms.iter().map(String::as_str).collect();
                 write!(f, "unsupported platform (the image has {})", platforms.join(" "))
+            }
+            Filter::Need(at) => ask.needs.get(at).map_or(Ok(()), |need| write!(f, "lack of {need}")),
+            Filter::Generic if ask.gpus > 0 => {
+                write!(f, "lack of free GPUs or generic resources (--gpus {})", ask.gpus)
             }
             Filter::Generic => f.write_str("generic resources"),
             Filter::Near(at) => write!(f, "near {}", other(&ask.near, at)),

@@ -5,7 +5,8 @@
 //! 1. *health*: the node is not down. Otherwise its slots move.
 //! 2. *availability*: the node is active. Slots move off a drained node and stay on a paused one.
 //! 3. *avoid*: the service has not used up its restarts there. New slots only.
-//! 4. *constraints* and *platform*: all hold, and the image runs there. Otherwise the slots move.
+//! 4. *constraints*, *platform* and *needs*: all hold, the image runs there, and the node has the devices.
+//!    Otherwise the slots move.
 //! 5. *near* and *apart*: the named services are present, or absent. New slots only. A service that is apart from
 //!    itself gets one slot per node.
 //! 6. *host ports*: no other service holds them. Otherwise the slots move. One slot per node.
@@ -14,7 +15,7 @@
 //! 9. *reservations*: the node has reported its capacity and has enough left, counting slots that are moving away. New
 //!    slots only.
 //! 10. *limits*: the machine is at least as large as the limits of one task. New slots only.
-//! 11. *generic resources*: the node's engine has enough left. The excess moves.
+//! 11. *generic resources* and GPUs: the node's engine has enough left. The excess moves.
 //!
 //! Slots are first spread over the values of the labels in `spread`, in order. Nodes without a label form one more
 //! group. Then the **strategy** chooses:
@@ -31,6 +32,7 @@ mod engines;
 mod even_spread;
 mod explanation;
 mod filter;
+mod needs;
 mod rebalance;
 mod replace_lost_node;
 pub mod slots;
@@ -50,6 +52,7 @@ use model::{
 pub use engines::{GenericRoom, nodes_within_constraints, uses_engines};
 pub use explanation::problem;
 pub use filter::Filter;
+pub use needs::Need;
 pub use rebalance::rebalance;
 pub use replace_lost_node::{NodeBoard, Refill};
 
@@ -135,6 +138,10 @@ pub struct PlacementRequest<'a> {
     pub engines: BTreeMap<NodeId, EngineDescription>,
     /// Present if the service reserves generic resources. A missing node has no room.
     pub generic: Option<BTreeMap<NodeId, GenericRoom>>,
+    /// What a node must have.
+    pub needs: Vec<Need>,
+    /// GPUs that each task reserves. `generic` includes them.
+    pub gpus: u64,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -157,6 +164,8 @@ impl<'a> PlacementRequest<'a> {
             platforms_evict: false,
             engines: BTreeMap::new(),
             generic: None,
+            needs: Vec::new(),
+            gpus: 0,
         }
     }
 }

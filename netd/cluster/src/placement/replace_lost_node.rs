@@ -88,7 +88,7 @@ impl NodeBoard {
         let spec = ask.spec;
         let tied = !ask.near.is_empty() || !ask.apart.is_empty() || !ask.after.is_empty() || !ask.host_ports.is_empty();
         let even = spec.strategy == Strategy::Spread && spec.spread.is_empty();
-        if ask.mode != Mode::Replicated || tied || !even || ask.generic.is_some() {
+        if ask.mode != Mode::Replicated || tied || !even || ask.generic.is_some() || !ask.needs.is_empty() {
             return None;
         }
         let filters = Filters::new(ask);

@@ -145,7 +145,7 @@ impl Rollouts {
     /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node, including
     /// surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
-        let stops_first = service.spec.policies().move_order == Order::StopFirst && !self.always_start_first;
+        let stops_first = crate::moves::order(service) == Order::StopFirst && !self.always_start_first;
         let mut step = RolloutStep {
             commands: released(name, service, slot_nodes, stops_first),
             next: None,

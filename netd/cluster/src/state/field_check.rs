@@ -129,6 +129,7 @@ pub(super) fn places_otherwise(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     old.platforms != new.platforms
         || old.swarm_placement != new.swarm_placement
         || old.generic_resources != new.generic_resources
+        || old.host_access != new.host_access
 }
 
 #[cfg(test)]

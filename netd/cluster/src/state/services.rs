@@ -279,6 +279,7 @@ impl State {
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;
+        super::host_access::check(&self.intent, name, spec)?;
         crate::addresses::check_service(&self.intent, name, spec)?;
         self.check_placement(name, &spec.placement)?;
         self.check_job(name, spec)?;

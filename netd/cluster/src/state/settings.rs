@@ -15,6 +15,7 @@ impl State {
         }
         check(&new)?;
         check_pools(&self.intent.fields.cluster.further_addr_pools)?;
+        super::privileged_tasks::check_cluster(&self.intent)?;
         if new == *old {
             return Ok(Applied::Unchanged);
         }

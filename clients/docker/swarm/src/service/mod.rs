@@ -9,6 +9,7 @@ mod convert;
 mod credentials;
 mod defaults;
 mod doubts;
+mod host_access;
 mod merge;
 mod mounts;
 mod networks;

@@ -4,7 +4,7 @@ use model::{Name, ServiceSpec, api::NetworkInfo, intent::Service};
 use serde_json::Value;
 
 use super::{
-    check, container, convert, defaults, doubts,
+    check, container, convert, defaults, doubts, host_access,
     merge::merge,
     options::Options,
     placement::{self, Node},
@@ -96,6 +96,7 @@ pub(super) fn specification(
         }
     }
     port_addresses::apply(&mut spec, stored.map(|stored| &stored.spec))?;
+    host_access::follow_labels(&mut spec, stored.map(|stored| &stored.spec))?;
     // The leader refuses the latter while a node is older.
     if upgraded || Options::of(swarm).protect_host() {
         set_newer_fields(&mut spec, swarm, stored);

@@ -224,6 +224,7 @@ pub(super) fn gone(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
             ("allow-from", texts(&s.traffic.allow_from)),
             ("secret", texts(s.run().secrets.iter().map(|r| &r.source))),
             ("config", texts(s.run().configs.iter().map(|r| &r.source))),
+            ("device", texts(&s.fields.host_access.devices)),
             ("env", texts(s.env.keys())),
             ("label", texts(s.labels.keys())),
         ]

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::Path};
 use clap::Args;
 use model::{
     ApiError, Name, ServiceSpec,
-    spec::{Mount, RunSpec, Ulimit},
+    spec::{HostDevice, Mount, RunSpec, Ulimit},
 };
 
 use super::{
@@ -28,6 +28,12 @@ pub(super) struct RunListFlags {
     /// Remove a mount.
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
+    /// Add or replace a device.
+    #[arg(long, value_name = "DEVICE")]
+    device_add: Vec<HostDevice>,
+    /// Remove a device, by either of its paths or its CDI name.
+    #[arg(long, value_name = "DEVICE")]
+    device_rm: Vec<String>,
     /// Add or replace a ulimit.
     #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::ulimit)]
     ulimit_add: Vec<(String, Ulimit)>,
@@ -104,6 +110,13 @@ impl RunListFlags {
             .iter()
             .try_for_each(|entry| remove_host(name, spec, entry))?;
         add_hosts(spec, &self.host_add);
+        let access = &mut spec.fields.host_access;
+        self.device_rm
+            .iter()
+            .try_for_each(|text| remove_device(name, &mut access.devices, text))?;
+        self.device_add
+            .iter()
+            .for_each(|device| access.add_device(device.clone()));
         spec.run.take_if(|run| **run == RunSpec::default());
         Ok(())
     }
@@ -121,6 +134,21 @@ fn remove_mount(name: &Name, run: &mut RunSpec, target: &str) -> Result<(), ApiE
     let at = targets.iter().position(|has| Path::new(has) == Path::new(target));
     run.mounts
         .remove(at.ok_or_else(|| missing(name, "mount at", &target, targets))?);
+    Ok(())
+}
+
+fn remove_device(name: &Name, devices: &mut Vec<HostDevice>, text: &str) -> Result<(), ApiError> {
+    let whole = text.parse::<HostDevice>().ok();
+    let is_meant = |has: &HostDevice| Some(has) == whole.as_ref() || [has.source(), has.target()].contains(&text);
+    if !devices.iter().any(is_meant) {
+        return Err(missing(
+            name,
+            "device",
+            &text,
+            devices.iter().map(HostDevice::to_string).collect(),
+        ));
+    }
+    devices.retain(|has| !is_meant(has));
     Ok(())
 }
 

@@ -1,6 +1,11 @@
-//! Tests of placement by platforms, engine labels and generic resources.
+//! Tests of placement by platforms, engine labels, generic resources and devices, and of `privileged-tasks`.
 
-use model::{api::EngineDescription, intent::Machine, spec::Resources};
+use model::{
+    api::EngineDescription,
+    fields::{ClusterFields, ObjectPatch, Patch},
+    intent::Machine,
+    spec::Resources,
+};
 use serde_json::{Value, json};
 
 use super::*;
@@ -111,4 +116,119 @@ fn services_share_generic_resources() {
     assert_eq!(log.placed("one"), "n2=[(1, 1)]");
     let process = service_from("process", json!({"generic_resources": {"gpu": 1}}));
     assert!(log.no(process).message.contains("needs an image"));
+}
+
+#[test]
+fn tasks_follow_a_device() {
+    let mut log = Log::new(1);
+    let (stick, access) = (
+        json!({"devices": {"/dev": "ttyUSB0"}}),
+        json!({"devices": ["/dev/ttyUSB0"]}),
+    );
+    log.ok(engine(2, stick.clone()));
+    log.ok(container("one", json!({"host_access": access})));
+    log.ok(container("each", json!({"mode": "global", "host_access": access})));
+    assert_eq!(
+        [log.placed("one"), log.placed("each"), problem(&log, "each")],
+        ["n2=[(1, 1)]", "n2=[(2, 2)]", ""]
+    );
+    log.ok(engine(2, json!({})));
+    assert!(problem(&log, "one").contains("lack of the device /dev/ttyUSB0 excluded 2"));
+    log.ok(engine(1, stick));
+    assert_eq!([log.placed("one"), log.placed("each")], ["n1=[(1, 1)]"; 2]);
+}
+
+#[test]
+fn counted_gpus_are_the_generic_resource_of_each_engine() {
+    let mut log = Log::new(4);
+    log.ok(engine(1, json!({"resources": {"NVIDIA-GPU": {"count": 2}}})));
+    log.ok(engine(2, json!({"resources": {"gpu": {"count": 1}}})));
+    log.ok(container("old", json!({"generic_resources": {"NVIDIA-GPU": 1}})));
+    log.ok(container(
+        "new",
+        json!({"replicas": 3, "host_access": {"gpus": [{"count": 1}]}}),
+    ));
+    log.ok(container(
+        "shares",
+        json!({"replicas": 9, "host_access": {"gpus": [{}]}}),
+    ));
+    let text = problem(&log, "new");
+    assert!(
+        text.starts_with("1 of 3 tasks") && text.ends_with("--gpus all"),
+        "{text}"
+    );
+    assert_eq!(problem(&log, "shares"), "");
+    log.edit("old", |spec| spec.replicas = 0);
+    assert_eq!(problem(&log, "new"), "");
+}
+
+#[test]
+fn a_refusal_names_what_no_node_has() {
+    let mut log = Log::new(1);
+    log.ok(engine(
+        1,
+        json!({"devices": {"/dev/dri": "card0"}, "cdi_devices": ["a.b/c=d"], "remaps_users": true}),
+    ));
+    log.ok(engine(
+        2,
+        json!({"resources": {"gpu": {"count": 2}}, "gpu_uuids": ["GPU-aa", "GPU-bb"], "runtimes": ["crun"]}),
+    ));
+    for (access, lacking) in [
+        (json!({"devices": ["/dev/dri", "a.b/c=d"]}), None),
+        (
+            json!({"gpus": [{"ids": ["1:0", "GPU-a", "MIG-x"]}], "runtime": "crun"}),
+            None,
+        ),
+        (json!({"devices": ["a.b/c=e"]}), Some("the device a.b/c=e")),
+        (json!({"gpus": [{"count": 2}, {"count": 1}]}), Some("3 GPUs")),
+        (json!({"gpus": [{"ids": ["2"]}]}), Some("the GPU 2")),
+        (json!({"gpus": [{"ids": ["GPU-c"]}]}), Some("the GPU GPU-c")),
+        (json!({"runtime": "kata"}), Some("the runtime kata")),
+        (
+            json!({"devices": ["/dev/dri"], "privileged": true}),
+            Some("the device /dev/dri and Docker without userns-remap together"),
+        ),
+    ] {
+        let spec = serde_json::from_value(json!({"run": {"image": "web"}, "host_access": access})).unwrap();
+        let refusal = check_host_access(&log.state.intent(), &"web".parse().unwrap(), &spec).err();
+        assert_eq!(
+            refusal.map(|e| e.message),
+            lacking.map(|what| format!("no node has {what}"))
+        );
+    }
+}
+
+#[test]
+fn no_slot_has_privileges_while_they_are_denied() {
+    let mut fields = ClusterFields::default();
+    fields.deny_privileged_tasks = true;
+    let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
+    let deny = Command::UpdateSettings(Vec::new()).with_fields(patch);
+    let mut log = Log::new(0);
+    log.ok(engine(1, json!({})));
+    log.ok(container("web", json!({"host_access": {"privileged": true}})));
+    assert!(log.no(deny.clone()).message.ends_with("web (--privileged)"));
+    log.edit("web", |spec| spec.fields.host_access.privileged = false);
+    assert!(log.no(deny.clone()).message.contains("web"), "its old task still runs");
+    log.edit("web", |spec| spec.replicas = 0);
+    log.ok(deny);
+    let name = "web".parse().unwrap();
+    assert!(log.no(Command::Rollback { name }).message.contains("=deny"));
+    for access in [
+        json!({"devices": ["/dev/fuse"]}),
+        json!({"gpus": [{}]}),
+        json!({"host_pid": true}),
+        json!({"ipc": "host"}),
+        json!({"runtime": "runc"}),
+    ] {
+        assert!(
+            log.no(container("db", json!({"host_access": access})))
+                .message
+                .contains("=deny")
+        );
+    }
+    log.ok(container(
+        "db",
+        json!({"host_access": {"shm_size": 1024, "ipc": "private"}}),
+    ));
 }

@@ -5,6 +5,7 @@ pub(super) mod aliases;
 mod env_file;
 mod files;
 mod health;
+mod host_access;
 mod image;
 mod job;
 mod placement;
@@ -43,6 +44,8 @@ pub(super) struct SpecFlags {
     #[command(flatten)]
     image: image::ImageFlags,
     #[command(flatten)]
+    host_access: host_access::HostAccessFlags,
+    #[command(flatten)]
     placement: placement::PlacementFlags,
     #[command(flatten)]
     files: files::FileFlags,
@@ -55,6 +58,7 @@ pub(super) struct SpecFlags {
 impl SpecFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         self.image.apply(spec)?;
+        self.host_access.apply(&mut spec.fields.host_access)?;
         self.task.apply(spec)?;
         self.policies.apply(spec);
         self.publish.apply(spec)?;

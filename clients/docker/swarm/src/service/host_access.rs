@@ -1,0 +1,83 @@
+//! Labels for devices and privileges, which Swarm's API has no fields for.
+
+use model::{ServiceSpec, spec::HostAccess};
+
+use crate::{Error, Result};
+
+type Setter = fn(&mut HostAccess, &str) -> Result<(), String>;
+
+/// Each is spelt like the key of a Compose file, or like the flag.
+const LABELS: [(&[&str], Setter); 7] = [
+    (&["netd.devices", "netd.device"], HostAccess::set_devices),
+    (&["netd.gpus"], HostAccess::set_gpus),
+    (&["netd.privileged"], HostAccess::set_privileged),
+    (&["netd.shm-size", "netd.shm_size"], HostAccess::set_shm_size),
+    (&["netd.pid"], HostAccess::set_pid),
+    (&["netd.ipc"], HostAccess::set_ipc),
+    (&["netd.runtime"], HostAccess::set_runtime),
+];
+
+/// Acts only on labels that are new, changed or removed, so that a later change by netctl lasts.
+pub(super) fn follow_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) -> Result<()> {
+    for (keys, set) in LABELS {
+        let wanted = label(spec, keys);
+        if wanted != stored.and_then(|stored| label(stored, keys)) {
+            let (key, text) = wanted.unwrap_or_default();
+            set(&mut spec.fields.host_access, unquoted(text.trim()))
+                .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// A label of the service wins over one of its containers.
+fn label(spec: &ServiceSpec, keys: &[&'static str]) -> Option<(&'static str, String)> {
+    let mut places = [&spec.labels, &spec.run().container_labels].into_iter();
+    places.find_map(|labels| keys.iter().find_map(|key| Some((*key, labels.get(*key)?.clone()))))
+}
+
+/// In a list of labels, a stack file's quotes become part of the value.
+fn unquoted(text: &str) -> &str {
+    let within = |quote: char| {
+        text.strip_prefix(quote)?
+            .strip_suffix(quote)
+            .filter(|inner| !inner.contains(quote))
+    };
+    within('"').or_else(|| within('\'')).unwrap_or(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn labels_give_and_take_host_access_and_leave_netctls_alone() {
+        let mut spec: ServiceSpec = serde_json::from_value(json!({
+            "labels": {"netd.devices": "/dev/fuse,\r\n a.b/c=d\n", "netd.privileged": "\"True\"", "netd.ipc": "host"},
+            "run": {"container_labels": {"netd.shm_size": "1 kb", "netd.ipc": "none"}},
+            "host_access": {"runtime": "crun"},
+        }))
+        .unwrap();
+        follow_labels(&mut spec, None).unwrap();
+        assert_eq!(
+            json!(spec.fields.host_access),
+            json!({"devices": ["/dev/fuse", "a.b/c=d"], "privileged": true, "ipc": "host", "shm_size": 1024, "runtime": "crun"})
+        );
+        spec.fields.host_access.shm_size = 7;
+        let stored = spec.clone();
+        spec.labels.clear();
+        follow_labels(&mut spec, Some(&stored)).unwrap();
+        assert_eq!(
+            json!(spec.fields.host_access),
+            json!({"ipc": "none", "shm_size": 7, "runtime": "crun"})
+        );
+        spec.labels.insert("netd.pid".into(), "service:db".into());
+        let refusal = follow_labels(&mut spec, None).unwrap_err();
+        assert!(
+            refusal.message.contains("label netd.pid: a task cannot join"),
+            "{refusal:?}"
+        );
+    }
+}

@@ -1,0 +1,132 @@
+//! Lists the host's device nodes, CDI devices and GPUs, and notices when they change.
+
+use std::{
+    fs,
+    os::{fd::OwnedFd, unix::fs::FileTypeExt},
+    path::Path,
+    time::Duration,
+};
+
+use model::api::{DeviceList, EngineDescription, GenericResource};
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use serde_json::Value;
+use tokio::{io::unix::AsyncFd, time::sleep};
+use yaml_rust2::YamlLoader;
+
+/// These hold no devices of the host.
+const SKIPPED: [&str; 6] = [
+    "/dev/shm",
+    "/dev/mqueue",
+    "/dev/hugepages",
+    "/dev/stdin",
+    "/dev/stdout",
+    "/dev/stderr",
+];
+/// These are large or change often, and each change would be a write to the cluster's log.
+const UNLISTED: [&str; 5] = [
+    "/dev/pts",
+    "/dev/char",
+    "/dev/block",
+    "/dev/cpu",
+    "/dev/disk/by-diskseq",
+];
+/// Has a folder for each GPU, named after its PCI address. `/dev/nvidia0` may appear only at the first use.
+const NVIDIA_GPUS: &str = "/proc/driver/nvidia/gpus";
+/// Time for udev to add a new device's links.
+const SETTLE: Duration = Duration::from_millis(500);
+
+/// Watches the folders that were read. Without inotify, the next description finds the change.
+pub(super) struct DeviceWatch(Option<Inotify>);
+
+/// Adds the host's devices to `engine`. It blocks.
+pub(super) fn describe(engine: &mut EngineDescription, cdi_folders: &[String]) -> DeviceWatch {
+    let watch = DeviceWatch(Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok());
+    add_nodes(&mut engine.devices, "/dev", &watch);
+    engine.devices.shrink_to(EngineDescription::MAX_BYTES / 4);
+    for folder in cdi_folders {
+        watch.add(folder, AddWatchFlags::IN_CLOSE_WRITE);
+        let files = entries(folder).filter_map(|file| cdi_names(&file.path()));
+        engine.cdi_devices.extend(files.flatten());
+    }
+    add_gpus(engine);
+    watch
+}
+
+impl DeviceWatch {
+    fn add(&self, folder: &str, further: AddWatchFlags) {
+        let events = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE | further;
+        if let Some(inotify) = &self.0 {
+            // A folder of CDI need not exist.
+            let _ = inotify.add_watch(folder, events);
+        }
+    }
+
+    pub(super) async fn changed(self) {
+        match self.0.and_then(|inotify| AsyncFd::new(OwnedFd::from(inotify)).ok()) {
+            Some(events) if events.readable().await.is_ok() => sleep(SETTLE).await,
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+fn entries(folder: &str) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
+}
+
+fn add_nodes(list: &mut DeviceList, folder: &str, watch: &DeviceWatch) {
+    watch.add(folder, AddWatchFlags::empty());
+    let is_device = |file: fs::Metadata| file.file_type().is_char_device() || file.file_type().is_block_device();
+    let mut names = Vec::new();
+    for entry in entries(folder) {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        match format!("{folder}/{name}").as_str() {
+            path if SKIPPED.contains(&path) => {}
+            path if UNLISTED.contains(&path) => list.leave_unlisted(path),
+            path if entry.file_type().is_ok_and(|kind| kind.is_dir()) => add_nodes(list, path, watch),
+            path => names.extend(fs::metadata(path).is_ok_and(is_device).then_some(name)),
+        }
+    }
+    list.insert(folder, &names);
+}
+
+/// Engines before 28.2 use these files, but do not list their devices.
+fn cdi_names(file: &Path) -> Option<Vec<String>> {
+    file.extension()
+        .filter(|extension| *extension == "json" || *extension == "yaml")?;
+    let text = fs::read_to_string(file).ok()?;
+    let text = text.trim_start_matches('\u{feff}');
+    // JSON is YAML, except for its tabs.
+    let text = text
+        .parse::<Value>()
+        .map_or_else(|_| text.to_owned(), |json| format!("{json:#}"));
+    let spec = YamlLoader::load_from_str(&text).ok()?.into_iter().next()?;
+    let kind = spec["kind"].as_str()?;
+    let names = spec["devices"].as_vec()?.iter().map(|device| &device["name"]);
+    let names = names.filter_map(|name| {
+        name.as_str()
+            .map(str::to_owned)
+            .or(name.as_i64().map(|n| n.to_string()))
+    });
+    Some(names.map(|name| format!("{kind}={name}")).collect())
+}
+
+/// GPUs that daemon.json lists take the place of those of the driver.
+fn add_gpus(engine: &mut EngineDescription) {
+    let field = |text: &str, key: &str| Some(text.lines().find_map(|line| line.strip_prefix(key))?.trim().to_owned());
+    let gpus = entries(NVIDIA_GPUS).map(|gpu| fs::read_to_string(gpu.path().join("information")).unwrap_or_default());
+    let gpus: Vec<_> = gpus
+        .filter(|text| field(text, "GPU Excluded:").as_deref() != Some("Yes"))
+        .collect();
+    if gpus.is_empty() {
+        return;
+    }
+    // The driver writes question marks until a GPU is initialised.
+    let uuids = gpus
+        .iter()
+        .map(|text| field(text, "GPU UUID:").filter(|uuid| !uuid.contains('?')));
+    engine.gpu_uuids = uuids.collect::<Option<_>>().unwrap_or_default();
+    engine.gpu_uuids.sort();
+    let (kind, count) = (engine.gpu_kind().to_owned(), gpus.len() as u64);
+    let names = (0..count).map(|index| index.to_string()).collect();
+    engine.resources.entry(kind).or_insert(GenericResource { count, names });
+}

@@ -1,0 +1,100 @@
+//! The devices, GPUs and runtime that a node must have for a service.
+
+use std::fmt;
+
+use model::{
+    ServiceSpec,
+    api::EngineDescription,
+    spec::{HostDevice, IpcMode},
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Need {
+    Device(HostDevice),
+    /// At least so many, free or not.
+    Gpus(u64),
+    /// By index or UUID.
+    Gpu(String),
+    Runtime(String),
+    /// With `userns-remap`, Docker gives neither privileges nor the host's namespaces.
+    NoRemap,
+    /// A netd-run of 0.2 describes no engine, and would ignore the settings.
+    Engine,
+}
+
+impl Need {
+    /// Other runners describe no engine, so their users place tasks with constraints.
+    pub(crate) fn all_of(spec: &ServiceSpec) -> Vec<Need> {
+        let access = &spec.fields.host_access;
+        if access.is_empty() || spec.runner.is_some() {
+            return Vec::new();
+        }
+        let mut needs: Vec<_> = access.devices.iter().cloned().map(Need::Device).collect();
+        needs.extend((!access.gpus.is_empty()).then(|| Need::Gpus(access.counted_gpus().max(1))));
+        needs.extend(access.gpus.iter().flat_map(|gpus| &gpus.ids).cloned().map(Need::Gpu));
+        needs.extend(access.runtime.clone().map(Need::Runtime));
+        needs.push(Need::Engine);
+        let shares_host = access.privileged || access.host_pid || access.ipc == Some(IpcMode::Host);
+        needs.extend(shares_host.then_some(Need::NoRemap));
+        needs
+    }
+
+    pub(crate) fn is_met(&self, engine: &EngineDescription) -> bool {
+        match self {
+            Need::Device(HostDevice::Cdi(name)) => engine.cdi_devices.contains(name),
+            Need::Device(path) => engine.devices.contains(path.source()),
+            Need::Gpus(count) => engine
+                .resources
+                .get(engine.gpu_kind())
+                .is_some_and(|gpus| gpus.count >= *count),
+            Need::Gpu(id) => may_have_gpu(engine, id),
+            Need::Runtime(name) => engine.runtimes.contains(name),
+            Need::NoRemap => !engine.remaps_users,
+            Need::Engine => true,
+        }
+    }
+
+    pub(crate) fn hint(&self) -> &'static str {
+        match self {
+            Need::Device(HostDevice::Cdi(_)) => {
+                "put its file into /etc/cdi on a node whose docker info lists CDI spec directories"
+            }
+            Need::Device(_) => "plug it in or load its driver; netctl node inspect NODE lists a node's devices",
+            Need::Gpus(_) | Need::Gpu(_) => {
+                "load NVIDIA's driver on a node, or list its GPUs in daemon.json: \"node-generic-resources\": [\"gpu=2\"]"
+            }
+            Need::Runtime(_) => {
+                "add it to \"runtimes\" in daemon.json with a path, not a runtimeType, and reload dockerd"
+            }
+            Need::NoRemap => "leave out --privileged, --pid host and --ipc host, or add a node without userns-remap",
+            Need::Engine => "start Docker and the current netd-run on more nodes",
+        }
+    }
+}
+
+/// Ids that a node cannot list, such as those of MIG instances, are left to the driver.
+fn may_have_gpu(engine: &EngineDescription, id: &str) -> bool {
+    let (Some(gpus), uuids) = (engine.resources.get(engine.gpu_kind()), &engine.gpu_uuids) else {
+        return false;
+    };
+    let whole = id.split_once(':').map_or(id, |(gpu, _)| gpu);
+    match whole.parse::<u64>() {
+        _ if gpus.names.iter().any(|name| name == id) => true,
+        Ok(index) => index < gpus.count.max(uuids.len() as u64),
+        Err(_) => !id.starts_with("GPU-") || uuids.is_empty() || uuids.iter().any(|uuid| uuid.starts_with(whole)),
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Need::Device(device) => write!(f, "the device {}", device.source()),
+            Need::Gpus(1) => f.write_str("a GPU"),
+            Need::Gpus(count) => write!(f, "{count} GPUs"),
+            Need::Gpu(id) => write!(f, "the GPU {id:.80}"),
+            Need::Runtime(name) => write!(f, "the runtime {name:.80}"),
+            Need::NoRemap => f.write_str("Docker without userns-remap"),
+            Need::Engine => f.write_str("Docker"),
+        }
+    }
+}
