@@ -83,10 +83,10 @@ impl Driver {
                 GossipAction::Send { to, plain } => datagrams.push((to, plain)),
                 GossipAction::SaveView(view) => saving = Some(self.shared.disk.save_view(view)),
                 GossipAction::Left => left = true,
-                GossipAction::Ping { node, addr } => {
+                GossipAction::Ping { node, addr, limits } => {
                     let tls = self.shared.tls.clone();
                     self.pings
-                        .spawn(async move { (node, tcp::ping(&tls, addr, node).await) });
+                        .spawn(async move { (node, tcp::ping(&tls, addr, node, limits).await) });
                 }
                 GossipAction::ListConnections => self.start_comparison(),
                 // Performed by `start_comparison` and `perform_locked`.

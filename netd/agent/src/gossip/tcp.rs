@@ -12,7 +12,7 @@ use std::{
 
 use cluster::{
     gossip::{Comparison, GossipEvent, TcpMessage},
-    membership::{PROBE_TIMEOUT, PROBE_TRIES, PingOutcome},
+    membership::{PingLimits, PingOutcome},
 };
 use model::ids::NodeId;
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
@@ -42,8 +42,6 @@ const MAX_IDLE: usize = 64;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout of an inbound connection; longer than the dialling side's.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Ping timeout once connected. The host is then alive, and only its daemon is in doubt.
-const PONG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed accept, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -308,12 +306,12 @@ impl GossipShared {
 }
 
 /// Asks a node directly whether it lives.
-pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutcome {
-    for _ in 0..PROBE_TRIES {
-        match timeout(PROBE_TIMEOUT, TcpStream::connect(addr)).await {
+pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId, limits: PingLimits) -> PingOutcome {
+    for _ in 0..limits.tries {
+        match timeout(limits.connect, TcpStream::connect(addr)).await {
             // The host accepted the connection, so it is alive.
             Ok(Ok(tcp)) => {
-                return match timeout(PONG_TIMEOUT, exchange_ping(tls, tcp)).await {
+                return match timeout(limits.pong, exchange_ping(tls, tcp)).await {
                     Ok(Ok(who)) if who == node => PingOutcome::Pong,
                     // Another node has this address now.
                     Ok(Ok(_)) => PingOutcome::Silent,
@@ -324,7 +322,7 @@ pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId) -> PingOutco
                 return PingOutcome::Refused;
             }
             // No route. It may return within the probe timeout.
-            Ok(Err(_)) => sleep(PROBE_TIMEOUT).await,
+            Ok(Err(_)) => sleep(limits.connect).await,
             Err(_) => {}
         }
     }
@@ -409,6 +407,7 @@ mod tests {
         // The others go on.
         write(&mut all[0], &offer).await.unwrap();
         assert!(matches!(read(&mut all[0]).await, Ok(TcpMessage::Answer { .. })));
-        assert_eq!(ping(&tls, one.listen(), NodeId(1)).await, PingOutcome::Pong);
+        let limits = cluster::membership::Allowance::default().ping();
+        assert_eq!(ping(&tls, one.listen(), NodeId(1), limits).await, PingOutcome::Pong);
     }
 }

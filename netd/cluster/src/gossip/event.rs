@@ -6,7 +6,7 @@ use model::{ids::NodeId, intent::Intent};
 
 use super::{counters::Counters, saved_view::SavedView};
 use crate::{
-    membership::{Member, PingOutcome},
+    membership::{Member, PingLimits, PingOutcome},
     rows::{Facts, RowRejected},
 };
 
@@ -70,6 +70,7 @@ pub enum GossipAction {
     Ping {
         node: NodeId,
         addr: SocketAddr,
+        limits: PingLimits,
     },
     /// A comparison is due. Answer with [`GossipEvent::Connections`], which decides the partner.
     ListConnections,

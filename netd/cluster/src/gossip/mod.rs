@@ -255,7 +255,11 @@ impl GossipNode {
         }
         for node in self.health.due(now) {
             match self.signed_addr(node).or_else(|| self.addr(node)) {
-                Some(addr) => self.actions.push(GossipAction::Ping { node, addr }),
+                Some(addr) => self.actions.push(GossipAction::Ping {
+                    node,
+                    addr,
+                    limits: self.membership.ping_limits(node),
+                }),
                 None => self.health.skipped(now, node),
             }
         }

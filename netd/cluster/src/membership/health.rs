@@ -8,10 +8,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use model::{api::NodeHealth, ids::NodeId};
 
-/// How long one try of a direct ping may take.
-pub const PROBE_TIMEOUT: Duration = Duration::from_millis(450);
-/// Tries of a direct ping before it counts as silence.
-pub const PROBE_TRIES: u32 = 2;
 /// Interval between direct pings of a node that SWIM considers dead.
 const AGAIN: Duration = Duration::from_secs(1);
 /// A node that loses most peers within this time suspects its own link. It waits this long before declaring them down.
@@ -24,7 +20,7 @@ pub enum PingOutcome {
     Pong,
     /// The host answered, its daemon did not.
     Refused,
-    /// No answer within [`PROBE_TRIES`] times [`PROBE_TIMEOUT`].
+    /// No attempt to connect got an answer.
     Silent,
 }
 

@@ -6,6 +6,7 @@
 
 mod codec;
 mod health;
+mod patience;
 #[cfg(test)]
 mod tests;
 
@@ -16,15 +17,17 @@ use std::{
     time::Duration,
 };
 
-use foca::{Codec as _, Foca, NoCustomBroadcast, Notification, PeriodicParams, Runtime, State, Timer};
+use foca::{Codec as _, Foca, Message, NoCustomBroadcast, Notification, PeriodicParams, Runtime, State, Timer};
 use model::ids::NodeId;
 use rand::{SeedableRng, rngs::StdRng};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 pub use codec::Member;
-pub use health::{HealthTracker, PROBE_TIMEOUT, PROBE_TRIES, PingOutcome};
+pub use health::{HealthTracker, PingOutcome};
+pub use patience::{Allowance, PingLimits};
 
+use self::patience::Patience;
 use crate::seal::MAX_PLAIN;
 
 /// How often one member is probed.
@@ -95,6 +98,9 @@ struct FocaOutput {
     timers: BTreeMap<(Duration, u64), Timer<Member>>,
     count: u64,
     now: Duration,
+    patience: Patience,
+    /// That of the member which is being probed.
+    probing: Allowance,
 }
 
 impl Runtime<Member> for &mut FocaOutput {
@@ -109,6 +115,10 @@ impl Runtime<Member> for &mut FocaOutput {
     }
 
     fn send_to(&mut self, to: Member, data: &[u8]) {
+        if let Ok(Message::Ping(number)) = codec::Codec.decode_header(data).map(|header| header.message) {
+            self.patience.probed(to.node, number);
+            self.probing = self.patience.allowance(to.node);
+        }
         self.out.push_back(Output::Send {
             to,
             bytes: data.to_vec(),
@@ -116,8 +126,14 @@ impl Runtime<Member> for &mut FocaOutput {
     }
 
     fn submit_after(&mut self, event: Timer<Member>, after: Duration) {
+        let extra = match &event {
+            Timer::SendIndirectProbe { .. } => self.probing.direct_answer(),
+            Timer::ProbeRandomMember(_) => self.probing.probe(),
+            Timer::ChangeSuspectToDown { member_id, .. } => self.patience.allowance(member_id.node).suspicion(),
+            _ => Duration::ZERO,
+        };
         self.count += 1;
-        self.timers.insert((self.now + after, self.count), event);
+        self.timers.insert((self.now + after + extra, self.count), event);
     }
 }
 
@@ -182,6 +198,7 @@ impl Membership {
     /// cluster's key, and their rows and votes count only once the log lists them.
     pub fn refuse(&mut self, now: Duration, removed: impl Fn(NodeId) -> bool + Send + Sync + 'static) {
         self.at(now);
+        self.pending.patience.forget(&removed);
         self.removed = Box::new(removed);
         let gone: Vec<_> = self
             .foca
@@ -193,8 +210,22 @@ impl Membership {
         let _ = self.foca.apply_many(gone.into_iter(), true, &mut self.pending);
     }
 
+    /// Advances the clock. Discounts a stall longer than [`LAG`], so that it uses up no timer. The first event after a
+    /// stall is usually a datagram, not a tick.
     fn at(&mut self, now: Duration) {
+        let late = self.overdue(now);
+        if late > LAG {
+            self.stood_still += late;
+            self.pending.patience.was_late(late);
+        }
         self.pending.now = self.pending.now.max(now.saturating_sub(self.stood_still));
+        self.pending.patience.advance(self.pending.now);
+    }
+
+    /// The gossip timer may be late on purpose, which does not count.
+    fn overdue(&self, now: Duration) -> Duration {
+        let due = self.first(|t| !matches!(t, Timer::PeriodicGossip(_)));
+        now.saturating_sub(due.unwrap_or(now))
     }
 
     /// Takes a message that came in a sealed packet.
@@ -205,6 +236,9 @@ impl Membership {
             .map_err(|e| MembershipError::Message(foca::Error::Decode(Box::new(e))))?;
         if (self.removed)(header.src.node) {
             return Err(MembershipError::Removed(header.src.node));
+        }
+        if let Message::Ack(number) = header.message {
+            self.pending.patience.answered(header.src.node, number);
         }
         self.foca
             .handle_data(bytes, &mut self.pending)
@@ -224,23 +258,38 @@ impl Membership {
         Some(*at + self.stood_still)
     }
 
-    /// Runs due timers. Discounts a stall longer than [`LAG`], so that replies waiting in the socket are read before
-    /// anyone is suspected.
+    /// Runs due timers.
     pub fn tick(&mut self, now: Duration) {
-        // The gossip timer may be late on purpose, which is no stall.
-        if let Some(due) = self.first(|t| !matches!(t, Timer::PeriodicGossip(_)))
-            && now.saturating_sub(due) > LAG
-        {
-            self.stood_still += now - due;
-        }
         self.at(now);
+        let late = self.overdue(now);
+        self.pending.patience.was_late(late);
         while let Some(first) = self.pending.timers.first_entry()
             && first.key().0 <= self.pending.now
         {
             let event = first.remove();
+            if self.is_refuted(&event) {
+                continue;
+            }
             // An incomplete probe cycle (after a pause) heals itself; nothing else can fail here.
             let _ = self.foca.handle_timer(event, &mut self.pending);
         }
+    }
+
+    /// At the end of a suspicion foca tells the member that it is dead, even if the member has refuted it.
+    fn is_refuted(&self, timer: &Timer<Member>) -> bool {
+        let Timer::ChangeSuspectToDown {
+            member_id, incarnation, ..
+        } = timer
+        else {
+            return false;
+        };
+        self.foca
+            .iter_members()
+            .any(|m| m.id() == member_id && m.incarnation() != *incarnation)
+    }
+
+    pub fn ping_limits(&self, node: NodeId) -> PingLimits {
+        self.pending.patience.allowance(node).ping()
     }
 
     /// The next thing to do.

@@ -166,6 +166,19 @@ fn a_wrongly_accused_node_comes_back_with_a_new_generation() {
 }
 
 #[test]
+fn a_refuted_suspicion_has_no_consequence() {
+    let mut net = Net::new(2, 5);
+    net.run(3 * S);
+    net.log.clear();
+    net.paused.insert(2);
+    net.run(S);
+    assert_eq!(net.nodes[&1].unsuspected().count(), 0);
+    net.paused.clear();
+    net.run(10 * S);
+    assert_eq!(net.log, []);
+}
+
+#[test]
 fn states_tell_all_without_a_datagram() {
     let mut net = Net::new(4, 6);
     net.run(Duration::from_secs(3));

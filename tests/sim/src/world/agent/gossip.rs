@@ -7,7 +7,7 @@ use cluster::{
         Comparison, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, ROWS_TAG, Reservation,
         TcpMessage,
     },
-    membership::{PROBE_TIMEOUT, PROBE_TRIES, PingOutcome},
+    membership::{PingLimits, PingOutcome},
     rows::{RowSigner, SignedRow},
 };
 use model::{
@@ -113,7 +113,7 @@ impl World {
                 GossipAction::SaveView(view) => self.hosts[host].kept.gossip_view = view,
                 GossipAction::DeleteView => self.hosts[host].kept.gossip_view = Default::default(),
                 GossipAction::Send { to, plain } => self.packet(host, self.host_at(to), Packet::Datagram(plain.into())),
-                GossipAction::Ping { node, addr } => self.ping(host, self.host_at(addr), node),
+                GossipAction::Ping { node, addr, limits } => self.ping(host, self.host_at(addr), node, limits),
                 GossipAction::ListConnections => {
                     self.gossip_event(host, GossipEvent::Connections { idle: &[], busy: 0 })
                 }
@@ -129,11 +129,11 @@ impl World {
         host.unwrap_or_else(|| unreachable!("no host has the address {addr}"))
     }
 
-    fn ping(&mut self, host: usize, target: usize, node: NodeId) {
+    fn ping(&mut self, host: usize, target: usize, node: NodeId, limits: PingLimits) {
         let h = &self.hosts[target];
         let reachable = h.up && self.net.open(host, target) && self.net.open(target, host);
         let running = h.agent.is_some() && !h.removed && self.now >= h.stopped_until;
-        let timeout = (PROBE_TIMEOUT * PROBE_TRIES).as_micros() as u64;
+        let timeout = (limits.connect * limits.tries).as_micros() as u64;
         let (outcome, after) = match (reachable, running) {
             (true, true) => (PingOutcome::Pong, 2 * self.net.way(&mut self.rng)),
             (true, false) => (PingOutcome::Refused, timeout),
