@@ -106,6 +106,9 @@ field_set! {
         /// Replaces `worker-access` for this node.
         #[since(0, 3)]
         pub access: Option<CallerRole>,
+        /// No other node can open a connection to it, except through WireGuard.
+        #[since(0, 3)]
+        pub behind_nat: bool,
     }
 }
 
@@ -138,6 +141,17 @@ impl Fields {
 
     pub fn node(&self, id: NodeId) -> NodeFields {
         self.nodes.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub fn is_behind_nat(&self, id: NodeId) -> bool {
+        self.nodes.get(&id).is_some_and(|fields| fields.behind_nat)
+    }
+
+    pub fn nodes_behind_nat(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes
+            .iter()
+            .filter(|(_, fields)| fields.behind_nat)
+            .map(|(id, _)| *id)
     }
 
     pub fn encrypted_networks(&self) -> impl Iterator<Item = &Name> {

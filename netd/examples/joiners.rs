@@ -223,6 +223,7 @@ async fn let_in(n: u32, shared: &Shared, at: SocketAddr, key: &NodeKey) -> anyho
     let offer = JoinOffer {
         hostname: &hostname,
         rpc: NOWHERE,
+        behind_nat: false,
         availability: Availability::Active,
     };
     loop {

@@ -297,6 +297,7 @@ impl Load {
             health: rows.keys().map(|id| (*id, NodeHealth::Ready)).collect(),
             rows: rows.into_iter().map(|(id, rows)| (id, Arc::new(rows))).collect(),
             seq: 1,
+            ..Facts::default()
         })
     }
 

@@ -10,6 +10,9 @@ use std::{
 use ipnet::IpNet;
 use model::encryption::WireguardKey;
 
+/// UDP and TCP port of gossip inside the tunnel. It lies below every value of `data-path-port`.
+pub const GOSSIP_PORT: u16 = 946;
+
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WantedWireguard {
     /// All zeros: none.
@@ -26,6 +29,8 @@ pub struct WantedPeer {
     pub endpoint: Option<SocketAddr>,
     /// The peer answers, so an endpoint that WireGuard has learned stays.
     pub answers: bool,
+    /// Seconds between the packets that keep a NAT's mapping open; 0: none.
+    pub keepalive: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -41,6 +46,7 @@ pub struct ObservedPeer {
     pub endpoint: Option<SocketAddr>,
     /// In seconds since 1970; 0: never.
     pub last_handshake: u64,
+    pub keepalive: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +57,7 @@ pub enum WireguardStep {
     /// Creates the peer if needed, and makes this its only allowed address.
     SetAddress(WireguardKey, Ipv4Addr),
     SetEndpoint(WireguardKey, SocketAddr),
+    SetKeepalive(WireguardKey, u16),
 }
 
 /// Revocations come first, so that no other failure delays them.
@@ -71,6 +78,9 @@ pub fn plan(wanted: &WantedWireguard, observed: &ObservedWireguard) -> Vec<Wireg
         let current = seen.and_then(|seen| seen.endpoint);
         if current.is_none() || (current != peer.endpoint && !peer.answers) {
             steps.extend(peer.endpoint.map(|endpoint| WireguardStep::SetEndpoint(*key, endpoint)));
+        }
+        if seen.map_or(0, |seen| seen.keepalive) != peer.keepalive {
+            steps.push(WireguardStep::SetKeepalive(*key, peer.keepalive));
         }
     }
     steps
@@ -104,6 +114,7 @@ mod tests {
                     address,
                     endpoint: Some(endpoint),
                     answers,
+                    keepalive: 0,
                 },
             );
             assert_eq!(plan(&wanted, &observed), steps, "{allowed} at {current}");

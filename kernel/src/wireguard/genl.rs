@@ -26,6 +26,7 @@ const DEVICE_PEERS: u16 = 8;
 const PEER_KEY: u16 = 1;
 const PEER_FLAGS: u16 = 3;
 const PEER_ENDPOINT: u16 = 4;
+const PEER_KEEPALIVE: u16 = 5;
 const PEER_LAST_HANDSHAKE: u16 = 6;
 const PEER_ALLOWED: u16 = 9;
 const FLAG_REMOVE: u32 = 1;
@@ -101,6 +102,7 @@ fn list(attributes: Attrs<'_>, kind: u16) -> impl Iterator<Item = Attrs<'_>> {
 
 fn read_peer(peer: Attrs<'_>, out: &mut ObservedPeer) {
     out.endpoint = peer.get(PEER_ENDPOINT).and_then(read_sockaddr).or(out.endpoint);
+    out.keepalive = peer.u16(PEER_KEEPALIVE).unwrap_or(out.keepalive);
     if let Some(seconds) = peer.get(PEER_LAST_HANDSHAKE).and_then(|time| time.first_chunk()) {
         out.last_handshake = u64::from_ne_bytes(*seconds);
     }
@@ -143,6 +145,10 @@ fn write_step(w: &mut Writer, step: &WireguardStep) {
         }),
         WireguardStep::SetEndpoint(key, endpoint) => write_item(w, DEVICE_PEERS, |peer| {
             peer.bytes(PEER_KEY, &key.0).bytes(PEER_ENDPOINT, &sockaddr(endpoint));
+        }),
+        WireguardStep::SetKeepalive(key, seconds) => write_item(w, DEVICE_PEERS, |peer| {
+            peer.bytes(PEER_KEY, &key.0)
+                .bytes(PEER_KEEPALIVE, &seconds.to_ne_bytes());
         }),
         WireguardStep::SetAddress(key, address) => write_item(w, DEVICE_PEERS, |peer| {
             peer.bytes(PEER_KEY, &key.0)

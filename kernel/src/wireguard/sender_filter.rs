@@ -7,11 +7,12 @@ use libc::{
     BPF_ABS, BPF_ALU, BPF_AND, BPF_B, BPF_H, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET, BPF_LD, BPF_MISC, BPF_RET, BPF_W,
     BPF_X,
 };
+use overlay::wireguard::GOSSIP_PORT;
 
 /// Positions of the last instructions.
-const ICMP: u8 = 14;
-const DROP: u8 = 17;
-const PASS: u8 = 18;
+const ICMP: u8 = 18;
+const DROP: u8 = 21;
+const PASS: u8 = 22;
 
 /// Offset of the id in the source MAC: IPv4 20, UDP 8, VXLAN 8, destination MAC 6, prefix 2.
 const ID_IN_MAC: u32 = 44;
@@ -26,21 +27,26 @@ pub(super) const CODE: &[[u8; 8]] = &[
     // A later fragment is of no use without its first.
     load(BPF_H, 6),
     jump(3, BPF_JSET, 0x1fff, PASS, 4),
-    load(BPF_H, 2),
-    jump(5, BPF_JGE, MIN_LENGTH, 6, DROP),
+    // Only gossip has TCP sockets in the namespace, and it checks certificates.
     load(BPF_B, 9),
-    jump(7, BPF_JEQ, libc::IPPROTO_ICMP as u32, ICMP, 8),
-    jump(8, BPF_JEQ, libc::IPPROTO_UDP as u32, 9, DROP),
+    jump(5, BPF_JEQ, libc::IPPROTO_TCP as u32, PASS, 6),
+    load(BPF_H, 2),
+    jump(7, BPF_JGE, MIN_LENGTH, 8, DROP),
+    load(BPF_B, 9),
+    jump(9, BPF_JEQ, libc::IPPROTO_ICMP as u32, ICMP, 10),
+    jump(10, BPF_JEQ, libc::IPPROTO_UDP as u32, 11, DROP),
+    load(BPF_H, 22),
+    jump(12, BPF_JEQ, GOSSIP_PORT as u32, PASS, 13),
     // The id in the source address goes to the register X.
     load(BPF_W, 12),
     instruction(BPF_ALU | BPF_AND, 0, 0, 0x00ff_ffff),
     instruction(BPF_MISC, 0, 0, 0),
     load(BPF_W, ID_IN_MAC),
-    jump(13, BPF_JEQ | BPF_X, 0, PASS, DROP),
+    jump(17, BPF_JEQ | BPF_X, 0, PASS, DROP),
     // Only echo and its reply: an ICMP error could lower the MTU towards a third node.
     load(BPF_B, 20),
-    jump(15, BPF_JEQ, 8, PASS, 16),
-    jump(16, BPF_JEQ, 0, PASS, DROP),
+    jump(19, BPF_JEQ, 8, PASS, 20),
+    jump(20, BPF_JEQ, 0, PASS, DROP),
     // `TC_ACT_SHOT`, `TC_ACT_OK`.
     instruction(BPF_RET, 0, 0, 2),
     instruction(BPF_RET, 0, 0, 0),

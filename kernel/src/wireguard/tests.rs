@@ -39,6 +39,7 @@ fn wanted(node: u8, loopback: &str) -> WantedWireguard {
         address: address(other),
         endpoint: Some(SocketAddr::new(loopback.parse().unwrap(), 7000 + u16::from(other))),
         answers: false,
+        keepalive: 0,
     };
     WantedWireguard {
         private_key: KEYS[usize::from(node)][0].parse().unwrap(),
@@ -117,6 +118,7 @@ fn a_held_port_is_named_and_many_peers_come_and_go() {
                     address: address(n),
                     endpoint: None,
                     answers: false,
+                    keepalive: 25,
                 },
             );
         }

@@ -39,6 +39,10 @@ fn lines(step: WireguardStep) -> String {
         WireguardStep::SetPort(port) => format!("listen_port={port}"),
         WireguardStep::RemovePeer(key) => format!("public_key={}\nremove=true", String::from(key)),
         WireguardStep::SetEndpoint(key, at) => format!("public_key={}\nendpoint={at}", String::from(key)),
+        WireguardStep::SetKeepalive(key, seconds) => format!(
+            "public_key={}\npersistent_keepalive_interval={seconds}",
+            String::from(key)
+        ),
         WireguardStep::SetAddress(key, address) => {
             format!(
                 "public_key={}\nreplace_allowed_ips=true\nallowed_ip={address}/32",
@@ -73,6 +77,7 @@ pub fn read_answer(answer: impl BufRead) -> io::Result<ObservedWireguard> {
             ("listen_port", _) => out.port = parse(value)?,
             ("public_key", _) => current = Some(parse(value)?),
             ("endpoint", Some(peer)) => peer.endpoint = value.parse().ok(),
+            ("persistent_keepalive_interval", Some(peer)) => peer.keepalive = parse(value)?,
             ("allowed_ip", Some(peer)) => peer.allowed.push(parse(value)?),
             ("last_handshake_time_sec", Some(peer)) => peer.last_handshake = parse(value)?,
             _ => {}

@@ -120,6 +120,18 @@ pub struct ClusterJoinAnswer {
     pub role: Role,
 }
 
+/// The whole answer to `POST /v1/cluster/join`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ClusterJoined {
+    /// The new member.
+    #[serde(flatten)]
+    pub member: ClusterJoinAnswer,
+    /// Set if the other nodes seem unable to reach this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
 /// `POST /v1/cluster/advertise`: gives this node another address. It keeps its identity and its tasks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

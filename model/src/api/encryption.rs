@@ -42,6 +42,9 @@ pub struct EncryptionView {
     pub fragmented: bool,
     /// The networks that require encryption.
     pub networks: Vec<Name>,
+    /// Whether this node has joined from behind NAT.
+    #[serde(default)]
+    pub behind_nat: bool,
     /// The other nodes; empty before the phase `receive`.
     pub peers: Vec<EncryptedPeer>,
 }
@@ -56,6 +59,12 @@ pub struct EncryptedPeer {
     pub hostname: String,
     /// Whether it answers probes of full size.
     pub reached: bool,
+    /// Whether it has joined from behind NAT.
+    #[serde(default)]
+    pub behind_nat: bool,
+    /// Whether this node leaves the peer's tasks out of balancing and names, because packets to them would be lost.
+    #[serde(default)]
+    pub withheld: bool,
     /// Seconds since the last handshake; null: there was none. WireGuard repeats it every two minutes.
     pub handshake_age_s: Option<u64>,
 }
@@ -85,6 +94,9 @@ impl EncryptionView {
         line += &format!(", {}/udp, MTU {}", self.port, self.mtu);
         if self.fragmented {
             line += " (for IPv6; the underlay fragments full packets)";
+        }
+        if self.behind_nat {
+            line += ", behind NAT";
         }
         if !self.peers.is_empty() {
             let reached = self.peers.iter().filter(|peer| peer.reached).count();

@@ -22,8 +22,7 @@ pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, 
         .rows
         .keys()
         .filter(|id| **id != me)
-        .filter_map(|id| view::node_row(facts, *id))
-        .map(|r| r.gossip);
+        .filter_map(|id| Some(gossip.way_to(*id, view::node_row(facts, *id)?.gossip)));
     let all: BTreeSet<SocketAddr> = seeds.iter().copied().chain(known).collect();
     let mut attempts: FuturesUnordered<_> = all
         .iter()

@@ -66,10 +66,14 @@ pub struct EncryptionStatus {
     pub fragmented: bool,
     /// The peers that answer probes.
     pub reached: BTreeSet<NodeId>,
+    /// The peers that have missed many probes. A new peer is in neither set.
+    pub silent: BTreeSet<NodeId>,
     /// The last handshake with each peer, in seconds since 1970.
     pub handshakes: BTreeMap<NodeId, u64>,
     /// Those of the pass's problems that concern WireGuard.
     pub problems: Vec<String>,
+    /// Those that name a peer behind another NAT.
+    pub apart: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! What this node tells users about encryption between nodes.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -51,6 +52,26 @@ pub(crate) async fn follow_switch(agent: Arc<Agent>) {
     }
 }
 
+/// Tells gossip which peers answer through WireGuard. Balancing and names follow its facts.
+pub(crate) async fn follow_probes(agent: Arc<Agent>) {
+    let mut passes = agent.reconcile_changes();
+    let mut told = BTreeMap::new();
+    loop {
+        let mut verdicts = BTreeMap::new();
+        if let Some(status) = &passes.borrow_and_update().encryption {
+            verdicts.extend(status.reached.iter().map(|id| (*id, true)));
+            verdicts.extend(status.silent.iter().map(|id| (*id, false)));
+        }
+        if verdicts != told {
+            agent.gossip.set_probed(&verdicts);
+            told = verdicts;
+        }
+        if passes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 async fn ask_leader(agent: &Agent) -> Option<String> {
     let (_, body) = agent.to_manager.query("/v1/cluster/encryption").await.ok()?;
     let progress: EncryptionProgress = serde_json::from_str(&body).ok()?;
@@ -63,6 +84,7 @@ impl Agent {
         let reconciled = self.reconciled();
         let status = reconciled.encryption.as_ref()?;
         let intent = self.intent();
+        let facts = self.facts();
         let phase = status.report.phase;
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -76,6 +98,8 @@ impl Agent {
             node: *id,
             hostname: node.hostname.clone(),
             reached: status.reached.contains(id),
+            behind_nat: intent.fields.is_behind_nat(*id),
+            withheld: facts.unreached.contains(id),
             handshake_age_s: status.handshakes.get(id).map(|at| now.saturating_sub(*at)),
         });
         Some(EncryptionView {
@@ -84,6 +108,7 @@ impl Agent {
             mtu: reconciled.mtu,
             fragmented: status.fragmented,
             networks: intent.fields.encrypted_networks().cloned().collect(),
+            behind_nat: intent.fields.is_behind_nat(self.me),
             peers: peers.collect(),
         })
     }

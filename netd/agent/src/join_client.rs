@@ -74,6 +74,7 @@ pub struct JoinOffer<'a> {
     pub rpc: SocketAddr,
     /// Applies only to a new node.
     pub availability: Availability,
+    pub behind_nat: bool,
 }
 
 /// Joins the cluster of a manager. Trying again with the same key gives the same node.
@@ -117,6 +118,7 @@ pub async fn request_certificate(
         hostname: offer.hostname.to_owned(),
         rpc: Some(offer.rpc.to_string()),
         availability: offer.availability,
+        behind_nat: offer.behind_nat,
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
     });
     let exchange = async {

@@ -167,6 +167,7 @@ impl Agent {
                 keys: credentials.gossip.clone(),
                 tls: tls.clone(),
                 state_dir: state.clone(),
+                tunnel: config.tunnel_namespace(),
             },
             intent.clone(),
         )
@@ -250,6 +251,7 @@ impl Agent {
         self.spawn_with(process_watch::watch_processes);
         self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(encryption::follow_switch);
+        self.spawn_with(encryption::follow_probes);
         self.spawn_with(|a| async move { a.datapath.wake_on_changes(&a.view, &a.endpoints).await });
         self.spawn_with(|a| async move { node_report::send_reports(&a).await });
         self.spawn_with(|a| async move { a.names.keep_table(&a.config, &a.view, &a.datapath, &a.rows()).await });

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
 use cluster::{
     rows::Facts,
-    view::{self, EndpointIndex, endpoints, endpoints_at, forwards},
+    view::{self, EndpointIndex, endpoints, endpoints_at, is_reached},
 };
 use model::{EndpointId, EndpointRow, Intent, Row, RowBody};
 
@@ -40,18 +40,18 @@ impl NameTableUpdater {
         let old = &self.intent;
         let new = &intent;
         let same_nodes = old.nodes.keys().eq(new.nodes.keys()) && self.facts.rows.keys().eq(facts.rows.keys());
-        if !same_nodes || old.networks != new.networks || self.facts.health != facts.health {
+        if !same_nodes || old.networks != new.networks || !self.facts.has_same_peers(&facts) {
             *self = NameTableUpdater::new(intent, facts);
             return;
         }
         let services = view::changed_services((old, &self.facts), (new, &facts));
         if !services.is_empty() {
             let changed = self.index.follow(&self.facts, &facts, services);
-            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| forwards(&facts, e.node));
+            let alive = endpoints_at(&intent, &facts, &changed.rows).filter(|e| is_reached(&facts, e.node));
             Arc::make_mut(&mut self.table).follow(&intent, &changed.services, alive.map(|e| e.row));
         }
         view::each_row(&self.facts, &facts, |node, _, before, now| {
-            if !intent.nodes.contains_key(&node) || !forwards(&facts, node) {
+            if !intent.nodes.contains_key(&node) || !is_reached(&facts, node) {
                 return;
             }
             if let Some(row) = before.and_then(with_aliases) {
@@ -73,12 +73,12 @@ fn with_aliases(row: &Row) -> Option<&EndpointRow> {
     }
 }
 
-/// Builds the whole table. Omits endpoints of dead nodes, to avoid stale answers.
+/// Builds the whole table. Omits endpoints of dead and unreached nodes, to avoid stale answers.
 pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
     dns::NameTable::new(
         intent,
         endpoints(intent, facts)
-            .filter(|e| forwards(facts, e.node))
+            .filter(|e| is_reached(facts, e.node))
             .map(|e| e.row),
     )
 }

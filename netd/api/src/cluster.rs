@@ -4,8 +4,8 @@ use axum::extract::State;
 use model::{
     api::{
         AdvertiseAnswer, AloneAnswer, Backup, BackupAnswer, CaRotate, ClusterAdvertise, ClusterInit, ClusterInitAnswer,
-        ClusterJoin, ClusterJoinAnswer, ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered,
-        Done, MemberView, NodeHealth, QuorumView, Restore, TokenAnswer, TokenRotate, Transfer, TransferAnswer,
+        ClusterJoin, ClusterJoined, ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered, Done,
+        MemberView, NodeHealth, QuorumView, Restore, TokenAnswer, TokenRotate, Transfer, TransferAnswer,
         UnlockKeyAnswer, Vote,
     },
     intent::Role,
@@ -31,11 +31,20 @@ pub(crate) async fn init(
     Ok(Answer(d.init(req).await?))
 }
 
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct JoinQuery {
+    /// Join as a worker without open ports. The cluster must be encrypted.
+    #[serde(default)]
+    behind_nat: bool,
+}
+
 pub(crate) async fn join(
     State(d): State<ApiState>,
+    Query(query): Query<JoinQuery>,
     Body(req): Body<ClusterJoin>,
-) -> Result<Answer<ClusterJoinAnswer>, Fail> {
-    Ok(Answer(d.join(req).await?))
+) -> Result<Answer<ClusterJoined>, Fail> {
+    Ok(Answer(d.join(req, query.behind_nat).await?))
 }
 
 pub(crate) async fn advertise(

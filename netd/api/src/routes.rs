@@ -49,7 +49,7 @@ const FEATURES: &[&str] = &[
     "port-ranges", "devices",
     "node-access",
     "fixed-addresses", "small-subnets",
-    "encryption",
+    "encryption", "behind-nat",
 ];
 
 #[rustfmt::skip]

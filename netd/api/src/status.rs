@@ -104,6 +104,7 @@ pub(crate) fn local_problems(d: &Daemon, c: &ClusterMember) -> Vec<String> {
     problems.extend(c.addresses().problem);
     problems.extend(c.floating().failure());
     problems.extend(c.encryption_switch_problem());
+    problems.extend(c.gossip.tunnel_problem());
     problems.extend(d.problems());
     problems.extend(c.credentials().renewal_problem());
     problems.extend(c.names().problems());

@@ -16,6 +16,7 @@ pub mod key_rotation;
 pub mod log;
 pub mod membership;
 pub mod moves;
+pub mod nat;
 pub mod node_monitor;
 pub mod placement;
 pub mod port_set;

@@ -13,6 +13,7 @@ const HELP: &[(&str, &str)] = &[
         "cluster.advertise",
         "an address or a device of this host, such as \"eth0\"",
     ),
+    ("cluster.behind_nat", "true or false"),
     ("cluster.gossip_port", "a port, such as 7946"),
     ("cluster.join", "a list of managers, such as [\"198.51.100.1:2377\"]"),
     (

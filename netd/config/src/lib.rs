@@ -92,6 +92,8 @@ pub struct ClusterSection {
     pub advertise: Option<AddressName>,
     /// UDP and TCP port of gossip. Default 7946.
     pub gossip_port: u16,
+    /// Makes every join one with `--behind-nat`. Default false.
+    pub behind_nat: bool,
     /// Managers to join at first boot, using `token_file`: addresses, or URLs as for `netctl discover`. netd keeps
     /// retrying all of them. Ignored once the node is in a cluster. Default: none.
     pub join: Vec<String>,
@@ -185,6 +187,7 @@ impl Default for ClusterSection {
             token_file: None,
             announce: None,
             gossip_port: 7946,
+            behind_nat: false,
             log_dir: None,
             node_grace: Duration::from_secs(10),
             daemon_grace: Duration::from_secs(600),

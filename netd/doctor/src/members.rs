@@ -20,6 +20,7 @@ pub struct Member {
     pub id: NodeId,
     pub name: String,
     pub manager: bool,
+    pub behind_nat: bool,
     pub health: NodeHealth,
     pub row: Option<NodeRow>,
     pub answer: Result<HostNetwork, ApiError>,
@@ -93,14 +94,16 @@ impl Member {
 
 /// Returns each node whose address another one holds or advertises, with a finding about that other node.
 pub fn contested_addresses(members: &Members) -> Vec<(NodeId, Finding)> {
+    // Private networks may have the same addresses. The check of each host finds a rival on its own link.
+    let public = || members.values().filter(|member| !member.behind_nat);
     let mut owners = BTreeMap::new();
-    for member in members.values() {
+    for member in public() {
         for address in member.advertised() {
             owners.entry(address).or_insert(member);
         }
     }
     let mut out = Vec::new();
-    for member in members.values() {
+    for member in public() {
         let mut held = member.advertised();
         held.extend(member.answer.iter().flat_map(|host| &host.addresses));
         for address in held {
@@ -146,6 +149,7 @@ pub(crate) mod tests {
                     id,
                     name: row.hostname.clone(),
                     manager: n == 1,
+                    behind_nat: false,
                     health: NodeHealth::Ready,
                     row: Some(row),
                     answer,

@@ -84,7 +84,7 @@ impl ClusterMember {
         let (intent, facts) = (self.intent(), self.facts());
         let mut silent = (*intent.nodes).clone();
         silent.remove(&self.me);
-        let row_of = |id: &NodeId| Some((*id, node_row(&facts, *id)?.gossip));
+        let row_of = |id: &NodeId| Some((*id, self.gossip.way_to(*id, node_row(&facts, *id)?.gossip)));
         let peers: Vec<(NodeId, SocketAddr)> = silent.keys().filter_map(row_of).collect();
         let mut answers = stream::iter(peers)
             .map(|(id, at)| async move { (id, self.gossip.join(&[at]).await) })

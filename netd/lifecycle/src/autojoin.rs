@@ -75,7 +75,7 @@ async fn try_each_address(d: &Arc<Daemon>) -> Result<(), ApiError> {
             announce: None,
             availability: Availability::Active,
         };
-        match d.join(request).await {
+        match d.join(request, false).await.map(|joined| joined.member) {
             Ok(joined) => {
                 tracing::info!(node = %joined.node, cluster = %joined.cluster, at = %target, "joined");
                 return Ok(());

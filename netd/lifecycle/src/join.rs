@@ -2,11 +2,11 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use cluster::view;
+use cluster::{nat, view};
 use futures_util::StreamExt;
 use model::{
     ApiError, Code, Intent,
-    api::{ClusterJoin, ClusterJoinAnswer},
+    api::{ClusterJoin, ClusterJoinAnswer, ClusterJoined},
 };
 use netd_agent::{
     address::AddressFlags,
@@ -15,7 +15,7 @@ use netd_agent::{
 use netd_identity::{Credentials, JoinToken, NodeKey};
 use netd_rpc::NodeAddresses;
 
-use crate::{Daemon, discover, resolve};
+use crate::{Daemon, discover, reachability, resolve};
 
 /// Refuses a node address inside an overlay network. Members would treat it as a task's address and never reach the
 /// node. Also refuses a floating address.
@@ -70,9 +70,10 @@ fn explain_failure(to: SocketAddr, error: JoinError) -> ApiError {
 
 impl Daemon {
     /// Joins through the given manager, or through the first discovered one that admits this node.
-    pub async fn join(self: &Arc<Self>, req: ClusterJoin) -> Result<ClusterJoinAnswer, ApiError> {
+    pub async fn join(self: &Arc<Self>, req: ClusterJoin, behind_nat: bool) -> Result<ClusterJoined, ApiError> {
         let _guard = self.membership_lock.lock().await;
         self.ensure_no_cluster()?;
+        let behind_nat = behind_nat || self.config.cluster.behind_nat;
         let token = req.token.parse()?;
         let port = self.config.cluster.listen.port();
         let named = match (&req.discover, req.addr.as_str()) {
@@ -88,13 +89,16 @@ impl Daemon {
         };
         let all = resolve::resolve(&named, port).await?;
         if let [one] = all.as_slice() {
-            return self.join_at(&req, &token, *one).await;
+            return self.join_at(&req, &token, *one, behind_nat).await;
         }
         let mut probes = resolve::probe(all);
         let mut why = Vec::new();
         while let Some((addr, reached)) = probes.next().await {
             let tried = match reached {
-                Ok(()) => self.join_at(&req, &token, addr).await.map_err(|e| e.message),
+                Ok(()) => self
+                    .join_at(&req, &token, addr, behind_nat)
+                    .await
+                    .map_err(|e| e.message),
                 Err(e) => Err(e),
             };
             match tried {
@@ -110,7 +114,8 @@ impl Daemon {
         req: &ClusterJoin,
         token: &JoinToken,
         to: SocketAddr,
-    ) -> Result<ClusterJoinAnswer, ApiError> {
+        behind_nat: bool,
+    ) -> Result<ClusterJoined, ApiError> {
         let flags = AddressFlags {
             advertise: req.advertise_addr.as_deref(),
             listen: req.listen_addr.as_deref(),
@@ -129,18 +134,22 @@ impl Daemon {
             hostname: &self.hostname,
             rpc: now.rpc,
             availability: req.availability,
+            behind_nat,
         };
         let Joined {
             credentials,
             intent,
             gossip,
-            ..
+            seen,
         } = join_client::join(token, to, &key, &offer)
             .await
             .map_err(|e| explain_failure(to, e))?;
         addressing.seeds = gossip;
         let port = intent.settings.data_path_port;
         let entered = async {
+            if behind_nat {
+                nat::check_join(&intent.fields, &self.hostname, credentials.role)?;
+            }
             self.ensure_ports_free(None, &config, Some(port)).await?;
             ensure_outside_networks(&intent, &now)?;
             if intent.fields.cluster.encryption_phase.receives_encrypted() {
@@ -149,6 +158,9 @@ impl Daemon {
             addressing.save(&self.config)?;
             let c = self.start_member(credentials.clone(), None, Some(intent)).await?;
             self.save_credentials(&credentials)?;
+            if behind_nat {
+                reachability::wait_for_tunnel(&c, to.ip()).await?;
+            }
             Ok::<_, ApiError>(c)
         };
         let c = match entered.await {
@@ -160,11 +172,20 @@ impl Daemon {
             }
         };
         c.wait_for_first_intent().await?;
-        Ok(ClusterJoinAnswer {
+        let warning = if behind_nat {
+            None
+        } else {
+            reachability::undeclared_nat(&c, seen).await
+        };
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
+        let member = ClusterJoinAnswer {
             cluster: credentials.cluster,
             node: credentials.node,
             role: credentials.role,
-        })
+        };
+        Ok(ClusterJoined { member, warning })
     }
 
     /// Asks the managers to remove this node again after a failed join.

@@ -19,6 +19,7 @@ mod leave;
 mod locked;
 mod log_dir;
 mod member;
+mod reachability;
 mod recover;
 mod renew;
 mod resolve;

@@ -24,6 +24,7 @@ impl Daemon {
         let offer = JoinOffer {
             hostname: &self.hostname,
             rpc: c.rpc_addr(),
+            behind_nat: false,
             availability: Availability::default(),
         };
         let (new, ..) = join_client::request_certificate(&token, to, c.credentials().key(), &offer).await?;

@@ -8,6 +8,7 @@ use std::{
 
 use cluster::{
     addresses::AddressRequest,
+    nat,
     raft::Message,
     state::{Applied, Command, NewNode, State},
     view::fields_known_to_newcomer,
@@ -60,6 +61,16 @@ impl ManagerBackend {
             .about("cluster", "self"))
     }
 
+    /// Encryption has passed the gate of releases. It may have been turned off since `before`, which undoes the join.
+    async fn mark_behind_nat(&self, node: NodeId, before: &Intent) -> Result<(), ApiError> {
+        let patch = nat::mark(node);
+        let marked = self.propose(Command::SetFields { patch, command: None }).await;
+        if marked.is_err() && !before.nodes.contains_key(&node) {
+            self.propose(Command::RemoveNode { node }).await?;
+        }
+        marked.map(drop)
+    }
+
     async fn propose(&self, command: Command) -> Result<Applied, ApiError> {
         Ok(self.manager()?.propose(command).await?.1)
     }
@@ -98,6 +109,10 @@ impl DispatcherBackend for ManagerBackend {
             if node.version.is_none() {
                 self.manager()?.store.with(|state| admit_first_release(state, &node))?;
             }
+            let before = self.manager()?.store.with(State::intent);
+            if node.behind_nat {
+                nat::check_join(&before.fields, &node.hostname, node.role)?;
+            }
             let command = Command::Join {
                 node: NewNode {
                     hostname: node.hostname,
@@ -109,6 +124,7 @@ impl DispatcherBackend for ManagerBackend {
                 availability: node.availability,
             };
             match self.propose(command).await? {
+                Applied::Node(id) if node.behind_nat => self.mark_behind_nat(id, &before).await.map(|()| id),
                 Applied::Node(id) => Ok(id),
                 other => Err(ApiError::internal("joining", format!("the log answered {other:?}"))),
             }

@@ -79,6 +79,7 @@ impl Manager {
         if n.role == Role::Manager {
             return Ok(intent.revision);
         }
+        cluster::nat::check_promotion(&intent, node)?;
         if self.node.facts().health.get(&node) != Some(&NodeHealth::Ready) {
             return Err(ApiError::new(
                 Code::Conflict,

@@ -63,6 +63,9 @@ pub struct JoinRequest {
     /// Its release. Release 0.1 sends none.
     #[serde(default)]
     pub version: Option<String>,
+    /// Managers before 0.3 ignore it, so the node checks the intent too.
+    #[serde(default)]
+    pub behind_nat: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -318,6 +318,14 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
                 seen.owners = host_addresses::owners(self.view, self.nodes).await;
                 hops = explain(&seen).0;
             }
+            (None, Some(Crossing { from, to })) if cluster::nat::is_between(self.view.intent, from, to) => {
+                let tunnels = seen
+                    .reports
+                    .get(&from)
+                    .and_then(|report| report.as_ref().ok()?.encryption.as_ref());
+                let reached = tunnels.and_then(|view| view.peer(to)).is_some_and(|peer| peer.reached);
+                hops.push(mtu::across_nat(&self.view.name(from), &self.view.name(to), reached));
+            }
             (None, Some(Crossing { from, to })) => {
                 let reachable = [from, to]
                     .iter()

@@ -34,7 +34,13 @@ pub(crate) async fn owner(
         .keys()
         .copied()
         .filter(has)
-        .max_by_key(|node| view::forwards(facts, *node));
+        // Nodes behind different NATs may have the same address.
+        .max_by_key(|node| {
+            (
+                view::forwards(facts, *node),
+                intent.fields.is_behind_nat(*node) && Some(*node) == source.node(),
+            )
+        });
     if known.is_some() || view::inside(intent, address).is_some() {
         return known;
     }
@@ -71,6 +77,7 @@ pub(crate) async fn owners(view: View<'_>, nodes: &impl Nodes) -> BTreeMap<IpAdd
             .iter()
             .filter_map(|node| Some((*node, view::node_row(view.facts, *node)?.datapath_addr))),
     );
+    all.retain(|(node, _)| !view.intent.fields.is_behind_nat(*node));
     all.sort_unstable();
     all.dedup();
     let mut owners: BTreeMap<_, Vec<_>> = BTreeMap::new();

@@ -38,3 +38,20 @@ pub(crate) fn hop(near: &str, far: &str, findings: &[Finding]) -> Hop {
         ),
     }
 }
+
+/// The doctor's datagrams do not pass a NAT. But the probes inside WireGuard have full size too.
+pub(crate) fn across_nat(near: &str, far: &str, reached: bool) -> Hop {
+    if reached {
+        passed(
+            HopKind::Mtu,
+            near,
+            format!("packets of full size pass to {far} and back"),
+        )
+    } else {
+        unknown(
+            HopKind::Mtu,
+            near,
+            format!("{far} has not answered a probe of full size lately"),
+        )
+    }
+}

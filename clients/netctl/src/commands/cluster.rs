@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 use clap::Subcommand;
 use ipnet::Ipv4Net;
 use model::api::{
-    AdvertiseAnswer, ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoinAnswer, ClusterLeave,
+    AdvertiseAnswer, ClusterAdvertise, ClusterInit, ClusterInitAnswer, ClusterJoin, ClusterJoined, ClusterLeave,
     Discover, Discovered,
 };
 use model::intent::Availability;
@@ -69,6 +69,9 @@ pub(crate) enum Verb {
         discover: Option<String>,
         #[command(flatten)]
         addresses: AddressArgs,
+        /// Join as a worker without open ports, such as a machine at home. The cluster must be encrypted.
+        #[arg(long)]
+        behind_nat: bool,
         /// Initial availability: active, pause or drain. A node that the cluster already knows keeps its own.
         #[arg(long, default_value = "active", hide_default_value = true, value_parser = crate::commands::availability::word)]
         availability: Availability,
@@ -265,6 +268,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
             addr,
             discover,
             addresses,
+            behind_nat,
             availability,
             timeout,
         } => {
@@ -292,14 +296,23 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> Run {
                 gossip_port: addresses.gossip_port,
                 availability,
             };
-            let answer: ClusterJoinAnswer = slow(cx, timeout, &what, "/v1/cluster/join", &body).await?;
+            let path = if behind_nat {
+                "/v1/cluster/join?behind_nat=true"
+            } else {
+                "/v1/cluster/join"
+            };
+            let joined: ClusterJoined = slow(cx, timeout, &what, path, &body).await?;
+            if let Some((warning, hint)) = joined.warning.as_deref().map(model::hint::split) {
+                crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
+            }
+            let answer = &joined.member;
             let sentence = format!(
                 "this node is {}, a {} of cluster {}",
                 answer.node,
                 crate::words::role_word(answer.role),
                 answer.cluster
             );
-            cx.out.done(&sentence, &answer.node.to_string(), &answer)
+            cx.out.done(&sentence, &answer.node.to_string(), &joined)
         }
         Verb::Advertise {
             addr,

@@ -35,6 +35,13 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
     }
 }
 
+fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
+    let (view, rest) = postcard::take_from_bytes(bytes)?;
+    // The file of an older release ends here.
+    let tunnels = postcard::from_bytes(rest).unwrap_or_default();
+    Ok(SavedView { tunnels, ..view })
+}
+
 impl GossipDisk {
     /// Opens the directory, starts a new generation and reads the last view. An unreadable view counts as empty.
     pub(super) fn open(state_dir: &Path) -> Result<(GossipDisk, Reservation, SavedView), GossipError> {
@@ -52,7 +59,7 @@ impl GossipDisk {
         };
         let view = match read(&dir.join(VIEW))? {
             None => SavedView::default(),
-            Some(b) => postcard::from_bytes(&b).unwrap_or_else(|_| {
+            Some(b) => decode_view(&b).unwrap_or_else(|_| {
                 warn_corrupt("last view");
                 SavedView::default()
             }),
@@ -76,7 +83,7 @@ impl GossipDisk {
         let path = self.dir.join(VIEW);
         let disk_error = disk_error(&path);
         let writing = tokio::task::spawn_blocking(move || {
-            let bytes = postcard::to_allocvec(&view).map_err(std::io::Error::other)?;
+            let bytes = postcard::to_allocvec(&(&view, &view.tunnels)).map_err(std::io::Error::other)?;
             write_atomic(&path, &bytes, 0o600)
         });
         async move { writing.await.unwrap_or_else(|e| Err(e.into())).map_err(disk_error) }

@@ -8,6 +8,7 @@ use std::{
 use cluster::{
     gossip::{GossipAction, GossipEvent, GossipLog, GossipNode},
     membership::PingOutcome,
+    nat,
     seal::{MAX_PACKET, NONCE},
 };
 use model::ids::NodeId;
@@ -37,10 +38,13 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
     };
     loop {
         let next_tick = driver.tick().await;
+        let tunnel = shared.tunnel.load_full();
+        let tunnel_udp = tunnel.as_ref().map(|sockets| &sockets.udp);
         tokio::select! {
             got = driver.udp.recv_from(&mut buf) => if let Ok((len, _)) = got {
                 receive(&shared, &buf[..len]);
             },
+            Some(()) = async { tunnel_udp?.readable().await.ok() } => {}
             () = sleep_until(next_tick) => {}
             () = shared.wake.notified() => {}
             Ok(()) = intent.changed() => {
@@ -55,11 +59,13 @@ pub(super) async fn run(shared: Arc<GossipShared>, udp: UdpSocket) {
             }
         }
         // Read before the tick, so that SWIM suspects no member whose answer waits in the socket.
-        for _ in 0..READ_BURST {
-            let Ok((len, _)) = driver.udp.try_recv_from(&mut buf) else {
-                break;
-            };
-            receive(&shared, &buf[..len]);
+        for udp in tunnel_udp.into_iter().chain([&driver.udp]) {
+            for _ in 0..READ_BURST {
+                let Ok((len, _)) = udp.try_recv_from(&mut buf) else {
+                    break;
+                };
+                receive(&shared, &buf[..len]);
+            }
         }
     }
 }
@@ -84,9 +90,9 @@ impl Driver {
                 GossipAction::SaveView(view) => saving = Some(self.shared.disk.save_view(view)),
                 GossipAction::Left => left = true,
                 GossipAction::Ping { node, addr, limits } => {
-                    let tls = self.shared.tls.clone();
+                    let shared = self.shared.clone();
                     self.pings
-                        .spawn(async move { (node, tcp::ping(&tls, addr, node, limits).await) });
+                        .spawn(async move { (node, tcp::ping(&shared, addr, node, limits).await) });
                 }
                 GossipAction::ListConnections => self.start_comparison(),
                 // Performed by `start_comparison` and `perform_locked`.
@@ -190,6 +196,13 @@ fn destination_for(listen: SocketAddr, to: SocketAddr) -> SocketAddr {
     }
 }
 
+async fn send_packet(shared: &GossipShared, udp: &UdpSocket, packet: &[u8], to: SocketAddr) -> std::io::Result<usize> {
+    match nat::tunnel_peer(to) {
+        Some(node) => shared.tunnel()?.send_to(packet, node).await,
+        None => udp.send_to(packet, destination_for(shared.listen, to)).await,
+    }
+}
+
 async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<(SocketAddr, Vec<u8>)>) {
     for (addr, plain) in out {
         let sealed = random::<NONCE>()
@@ -198,7 +211,7 @@ async fn send(shared: &GossipShared, udp: &UdpSocket, out: Vec<(SocketAddr, Vec<
         match sealed {
             Some(Ok(packet)) => {
                 // Treat this as packet loss. Probes detect an unreachable peer.
-                if let Err(e) = udp.send_to(&packet, destination_for(shared.listen, addr)).await {
+                if let Err(e) = send_packet(shared, udp, &packet, addr).await {
                     tracing::trace!(%addr, error = %e, "a datagram was not sent");
                 }
             }

@@ -196,7 +196,7 @@ pub fn view_seeds() -> Vec<Vec<u8>> {
             liveness: Liveness::Alive,
         }],
         health: [(NodeId(2), model::api::NodeHealth::Ready)].into(),
-        rows: Vec::new(),
+        ..SavedView::default()
     };
     let row = Row {
         owner: NodeId(2),

@@ -5,7 +5,7 @@
 //! (anti-entropy), and a death that SWIM reports is confirmed by a direct ping before it counts.
 //!
 //! [`cluster::gossip`] decides and `driver` performs. `tcp` carries comparisons and pings, on connections from `conn_pool`.
-//! `disk` saves the last view, so that a restarted daemon withdraws nothing.
+//! `disk` saves the last view, so that a restarted daemon withdraws nothing. `tunnel` is the way across NAT.
 
 mod conn_pool;
 mod disk;
@@ -15,9 +15,10 @@ mod streams;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod tunnel;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
@@ -27,6 +28,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use cluster::{
     gossip::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
+    nat,
     rows::{Facts, RowError, RowSigner},
     seal::{GossipKey, Keyring, SealError},
 };
@@ -64,6 +66,8 @@ pub struct GossipConfig {
     pub tls: Arc<Tls>,
     /// The last view is saved in its `gossip` subdirectory.
     pub state_dir: PathBuf,
+    /// The namespace of WireGuard.
+    pub tunnel: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +86,10 @@ pub enum GossipError {
 type Connections = conn_pool::ConnPool<TlsStream<TcpStream>>;
 
 struct GossipShared {
+    me: NodeId,
     core: Mutex<GossipNode>,
+    tunnel: ArcSwapOption<tunnel::TunnelSockets>,
+    tunnel_problem: ArcSwapOption<String>,
     disk: GossipDisk,
     pool: Mutex<Connections>,
     streams: ArcSwapOption<mpsc::Sender<IncomingStream>>,
@@ -182,7 +189,10 @@ impl Gossip {
         let first = intent.borrow().clone();
         let core = GossipNode::new(Duration::ZERO, options, reservation, last, first);
         let shared = Arc::new(GossipShared {
+            me: config.me,
             core: Mutex::new(core),
+            tunnel: ArcSwapOption::empty(),
+            tunnel_problem: ArcSwapOption::empty(),
             disk,
             pool: Mutex::default(),
             streams: ArcSwapOption::empty(),
@@ -197,9 +207,13 @@ impl Gossip {
             started: Instant::now(),
         });
         shared.handle(GossipEvent::PublishNow);
+        // The caller asks its peers next.
+        shared.open_tunnel(&config.tunnel);
+        let serving = shared.clone();
         let tasks = vec![
             tokio::spawn(driver::run(shared.clone(), udp)),
-            tokio::spawn(tcp::serve(shared.clone(), tcp)),
+            tokio::spawn(async move { tcp::serve(&serving, &tcp).await }),
+            tokio::spawn(tunnel::run(shared.clone(), config.tunnel)),
         ];
         Ok(Gossip {
             shared,
@@ -254,7 +268,12 @@ impl Gossip {
     pub async fn join(&self, seeds: &[SocketAddr]) -> bool {
         self.shared.handle(GossipEvent::Seeds(seeds));
         let mut answered = false;
-        for seed in seeds.iter().filter(|s| **s != self.shared.listen) {
+        // A node that entered SWIM before its tunnel is up would suspect every member.
+        let is_behind_nat = self.shared.intent.borrow().fields.is_behind_nat(self.shared.me);
+        for seed in seeds {
+            if *seed == self.shared.listen || (is_behind_nat && nat::tunnel_peer(*seed).is_none()) {
+                continue;
+            }
             match tcp::sync(&self.shared, *seed, None).await {
                 Ok(()) => {
                     answered = true;
@@ -265,6 +284,21 @@ impl Gossip {
             }
         }
         answered
+    }
+
+    /// The address to give [`Gossip::join`] or [`Gossip::dial_stream`] for a node.
+    pub fn way_to(&self, node: NodeId, advertised: SocketAddr) -> SocketAddr {
+        nat::gossip_address(&self.shared.intent.borrow(), self.shared.me, node, advertised)
+    }
+
+    /// See [`GossipEvent::Probed`].
+    pub(crate) fn set_probed(&self, verdicts: &BTreeMap<NodeId, bool>) {
+        self.shared.handle(GossipEvent::Probed(verdicts));
+        self.shared.wake.notify_one();
+    }
+
+    pub fn tunnel_problem(&self) -> Option<String> {
+        self.shared.tunnel_problem.load().as_deref().cloned()
     }
 
     /// Changes this node's advertised address.
@@ -300,6 +334,7 @@ impl Gossip {
             let _ = t.await;
         }
         self.shared.with_pool(|pool, _| pool.clear());
+        self.shared.tunnel.store(None);
         self.flush().await
     }
 

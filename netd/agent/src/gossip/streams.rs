@@ -4,10 +4,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use netd_identity::PeerId;
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    sync::mpsc,
-};
+use tokio::{net::TcpStream, sync::mpsc};
 use tokio_rustls::{client, server};
 
 use super::Gossip;
@@ -38,10 +35,7 @@ impl Gossip {
         addr: SocketAddr,
         mss: Option<u32>,
     ) -> io::Result<(client::TlsStream<TcpStream>, PeerId)> {
-        let socket = match addr {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
+        let (socket, addr) = self.shared.socket_for(addr)?;
         if let Some(mss) = mss {
             setsockopt(&socket, sockopt::TcpMaxSeg, &mss)?;
         }

@@ -124,7 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Conversation<'_, S> {
 }
 
 /// Accepts connections until aborted, which closes them all.
-pub(super) async fn serve(shared: Arc<GossipShared>, tcp: TcpListener) {
+pub(super) async fn serve(shared: &Arc<GossipShared>, tcp: &TcpListener) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let idle_permits = Arc::new(Semaphore::new(MAX_IDLE));
     let mut open = JoinSet::new();
@@ -272,7 +272,7 @@ async fn compare_on(shared: &GossipShared, mut conn: Conn<TlsStream<TcpStream>>)
 async fn dial(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> Result<Conn<TlsStream<TcpStream>>> {
     let cert_generation = *shared.tls.replaced().borrow();
     let connect = async {
-        let tcp = TcpStream::connect(addr).await?;
+        let tcp = shared.connect(addr).await?;
         tcp.set_nodelay(true)?;
         shared.tls.connect(tcp).await
     };
@@ -292,6 +292,11 @@ async fn dial(shared: &GossipShared, addr: SocketAddr, node: Option<NodeId>) -> 
 }
 
 impl GossipShared {
+    async fn connect(&self, addr: SocketAddr) -> Result<TcpStream> {
+        let (socket, addr) = self.socket_for(addr)?;
+        socket.connect(addr).await
+    }
+
     /// Runs `f` on the pool, with the current validation context.
     pub(super) fn with_pool<T>(&self, f: impl FnOnce(&mut Connections, PoolContext<'_>) -> T) -> T {
         let intent = self.intent.borrow().clone();
@@ -306,12 +311,12 @@ impl GossipShared {
 }
 
 /// Asks a node directly whether it lives.
-pub(super) async fn ping(tls: &Tls, addr: SocketAddr, node: NodeId, limits: PingLimits) -> PingOutcome {
+pub(super) async fn ping(shared: &GossipShared, addr: SocketAddr, node: NodeId, limits: PingLimits) -> PingOutcome {
     for _ in 0..limits.tries {
-        match timeout(limits.connect, TcpStream::connect(addr)).await {
+        match timeout(limits.connect, shared.connect(addr)).await {
             // The host accepted the connection, so it is alive.
             Ok(Ok(tcp)) => {
-                return match timeout(limits.pong, exchange_ping(tls, tcp)).await {
+                return match timeout(limits.pong, exchange_ping(&shared.tls, tcp)).await {
                     Ok(Ok(who)) if who == node => PingOutcome::Pong,
                     // Another node has this address now.
                     Ok(Ok(_)) => PingOutcome::Silent,
@@ -408,6 +413,9 @@ mod tests {
         write(&mut all[0], &offer).await.unwrap();
         assert!(matches!(read(&mut all[0]).await, Ok(TcpMessage::Answer { .. })));
         let limits = cluster::membership::Allowance::default().ping();
-        assert_eq!(ping(&tls, one.listen(), NodeId(1), limits).await, PingOutcome::Pong);
+        assert_eq!(
+            ping(&one.shared, one.listen(), NodeId(1), limits).await,
+            PingOutcome::Pong
+        );
     }
 }

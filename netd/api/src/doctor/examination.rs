@@ -69,6 +69,7 @@ impl Examination {
                 id,
                 name: node.hostname.clone(),
                 manager: node.role == Role::Manager,
+                behind_nat: intent.fields.is_behind_nat(id),
                 health: facts.health.get(&id).copied().unwrap_or(NodeHealth::Unknown),
                 row: probed_row(&intent, &facts, id),
                 answer: answer.map(|(network, _)| network),
@@ -142,7 +143,8 @@ impl Examination {
             .filter(|m| !m.has_lost_address());
         let nodes: Vec<NodeId> = living.map(|m| m.id).filter(|id| !self.contested.contains(id)).collect();
         let mut pairs = links::pairs(&nodes, self.me);
-        pairs.retain(|(from, _)| self.members[from].answer.is_ok());
+        // Only WireGuard reaches a node behind NAT. The check `encryption` covers that direction.
+        pairs.retain(|(from, to)| self.members[from].answer.is_ok() && !self.members[to].behind_nat);
         pairs
     }
 

@@ -109,7 +109,9 @@ fn as_member(d: &Daemon, c: &ClusterMember) -> Vec<Finding> {
     let of_runners = c.tasks().runner_problems();
     problems.retain(|text| !reconciled.obstacles.contains(text) && !of_runners.contains(text));
     if let Some((status, view)) = reconciled.encryption.as_ref().zip(c.encryption()) {
-        problems.retain(|text| !status.problems.contains(text));
+        problems.retain(|text| !status.problems.contains(text) && !status.apart.contains(text));
+        let apart = status.apart.iter().map(|text| model::hint::split(text));
+        findings.extend(apart.map(|(reason, fix)| Check::ENCRYPTION.warning(reason, fix)));
         findings.extend(Check::ENCRYPTION.problems(&status.problems, Check::ENCRYPTION.ok(view.summary())));
     }
     findings.extend(status(&problems));
@@ -135,7 +137,10 @@ fn limits_of_ebpf(c: &ClusterMember) -> Vec<Finding> {
     let unguarded = intent.services.iter();
     let unguarded = unguarded.filter(|(_, s)| !s.published().is_empty() && s.spec.traffic.allow_from.is_empty());
     let bypassed = firewall::bypassed_rules(&Vec::from_iter(unguarded.map(|(name, _)| name)));
-    let peers = intent.nodes.keys().filter(|id| **id != c.me);
+    let peers = intent
+        .nodes
+        .keys()
+        .filter(|id| **id != c.me && !cluster::nat::is_between(&intent, c.me, **id));
     let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
     let wrong_source = tunnel_source::examine(c.addresses().source, &peers);
     bypassed.into_iter().chain(wrong_source).collect()
@@ -151,10 +156,15 @@ fn control_problems(c: &ClusterMember) -> Vec<String> {
         None if *c.to_manager.connected().borrow() => None,
         None => Some("this worker reaches no manager; try: netctl node ls".to_owned()),
     };
-    [managers, c.credentials().renewal_problem(), c.role_problem()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        managers,
+        c.credentials().renewal_problem(),
+        c.role_problem(),
+        c.gossip.tunnel_problem(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn runner(d: &Daemon) -> Finding {

@@ -140,9 +140,15 @@ async fn send(
 ) -> Result<Vec<(NodeId, Sent)>, ApiError> {
     let (intent, facts) = (c.intent(), c.facts());
     let (mut rows, mut ports) = (Vec::new(), Vec::new());
-    for id in peers {
-        if let Some((node, row)) = intent.nodes.get(&id).zip(probed_row(&intent, &facts, id)) {
-            ports.extend(tcp_ports(node, &row).map(|at| (id, at)));
+    let behind_nat = intent.fields.is_behind_nat(c.me);
+    for id in peers.into_iter().filter(|id| !intent.fields.is_behind_nat(*id)) {
+        if let Some((node, mut row)) = intent.nodes.get(&id).zip(probed_row(&intent, &facts, id)) {
+            // From behind NAT, WireGuard goes to the advertised address, and gossip runs inside it.
+            if behind_nat {
+                row.datapath_addr = row.gossip.ip();
+            }
+            let needed = tcp_ports(node, &row).filter(|at| !behind_nat || *at != row.gossip);
+            ports.extend(needed.map(|at| (id, at)));
             rows.push((id, row));
         }
     }

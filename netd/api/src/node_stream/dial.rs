@@ -2,7 +2,10 @@
 
 use std::{fmt::Display, time::Duration};
 
-use cluster::view::{Release, forwards, known_to_node, node_row};
+use cluster::{
+    nat,
+    view::{Release, forwards, known_to_node, node_row},
+};
 use model::{ApiError, Code, NodeId, api::NodeHealth, intent::Role};
 use netd_identity::{PeerId, admit_manager, admit_node};
 use netd_lifecycle::ClusterMember;
@@ -42,7 +45,13 @@ fn next_hops(c: &ClusterMember, to: NodeId) -> Vec<NodeId> {
         return vec![to];
     }
     let leader = c.leader();
-    managers.sort_by_key(|id| (facts.health.get(id) != Some(&NodeHealth::Ready), Some(*id) == leader));
+    managers.sort_by_key(|id| {
+        (
+            facts.health.get(id) != Some(&NodeHealth::Ready),
+            facts.unreached.contains(id),
+            Some(*id) == leader,
+        )
+    });
     managers
 }
 
@@ -55,13 +64,15 @@ async fn connect(c: &ClusterMember, node: NodeId, request: &StreamRequest) -> Re
     let facts = c.facts();
     let row = node_row(&facts, node).filter(|_| forwards(&facts, node));
     let addr = row.ok_or_else(|| unreachable(c, node, "it is down"))?.gossip;
+    let addr = c.gossip.way_to(node, addr);
+    let way = nat::tunnel_peer(addr).map_or_else(|| addr.to_string(), |_| "its address inside WireGuard".to_owned());
     let mss = matches!(request.socket, LocalSocket::Api(_)).then_some(CALL_MSS);
     let dialled = timeout(HANDSHAKE, c.gossip.dial_stream(addr, mss)).await;
     let (io, peer) = dialled
         .unwrap_or_else(|e| Err(e.into()))
-        .map_err(|e| unreachable(c, node, format!("{addr}: {e}")))?;
+        .map_err(|e| unreachable(c, node, format!("{way}: {e}")))?;
     if peer.node != node {
-        return Err(unreachable(c, node, format!("node {} answers at {addr}", peer.node)));
+        return Err(unreachable(c, node, format!("node {} answers at {way}", peer.node)));
     }
     let admit = if node == request.to { admit_node } else { admit_manager };
     admit(&c.intent(), &peer)?;

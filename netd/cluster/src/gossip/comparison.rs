@@ -13,13 +13,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use model::{ids::NodeId, row::RowKey};
+use model::{ids::NodeId, intent::Role, row::RowKey};
 use rand::{RngExt, seq::IteratorRandom};
 use serde::{Deserialize, Serialize};
 
 use super::{GossipAction, GossipNode};
 use crate::{
     membership::MemberState,
+    nat,
     rows::{Diff, Page, RowError, Summary},
 };
 
@@ -139,6 +140,7 @@ impl GossipNode {
         if busy < MAX_SYNCS
             && let Some((node, addr)) = self.partner(self.schedule.is_far_turn(), idle)
         {
+            let addr = node.map_or(addr, |node| self.way_to(node, addr));
             self.actions.push(GossipAction::Compare { node, addr });
         }
     }
@@ -149,13 +151,27 @@ impl GossipNode {
     pub fn partner(&mut self, far: bool, idle: &[NodeId]) -> Option<(Option<NodeId>, SocketAddr)> {
         let living: BTreeMap<NodeId, SocketAddr> = self.membership.living().map(|m| (m.node, m.addr)).collect();
         let idle = idle.iter().filter_map(|n| living.get_key_value(n));
-        let near: Vec<(&NodeId, &SocketAddr)> = match idle.clone().count() >= POOL_SIZE {
+        let mut near: Vec<(&NodeId, &SocketAddr)> = match idle.clone().count() >= POOL_SIZE {
             true => idle.collect(),
             false => living.iter().collect(),
         };
+        // Without WireGuard, gossip's own port may still be open.
+        if near.iter().any(|(n, _)| !self.reach.unreached.contains(n)) {
+            near.retain(|(n, _)| !self.reach.unreached.contains(n));
+        }
+        near.retain(|(n, _)| !self.is_apart(**n));
         let near = near.into_iter().choose(&mut self.rng).map(|(n, a)| (Some(*n), *a));
         if !far && near.is_some() {
             return near;
+        }
+        if self.intent.fields.is_behind_nat(self.me) {
+            // Seeds are outside the tunnel. Only the managers' addresses are in the log.
+            let missing = self.intent.nodes.iter().filter(|(id, node)| {
+                let is_known = node.role == Role::Manager || self.addrs.contains_key(id);
+                is_known && !living.contains_key(id) && !self.intent.fields.is_behind_nat(**id)
+            });
+            let missing = missing.map(|(id, _)| (Some(*id), nat::tunnel_address(*id)));
+            return missing.choose(&mut self.rng).or(near);
         }
         let known = self
             .addrs

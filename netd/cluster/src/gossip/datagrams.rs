@@ -2,13 +2,25 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use model::NodeId;
+
 use super::{GossipAction, GossipLog, GossipNode};
-use crate::{membership::Output, seal::MAX_PLAIN};
+use crate::{
+    membership::{Output, shorten},
+    nat,
+    rows::{MAX_ROW, SIGNATURE},
+    seal::MAX_PLAIN,
+};
 
 /// First byte of a datagram that holds a SWIM message.
 const SWIM_TAG: u8 = 1;
 /// First byte of a datagram that holds rows.
 pub const ROWS_TAG: u8 = 2;
+/// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it, so no
+/// node of 0.2 gets one.
+const RELAY_TAG: u8 = 3;
+/// Bytes after the tag, inside the tunnel and through a relay. The longest row just fits.
+const SHORT_ROOM: usize = 2 + MAX_ROW + SIGNATURE;
 
 impl GossipNode {
     pub(super) fn on_datagram(&mut self, now: Duration, plain: &[u8]) {
@@ -19,6 +31,7 @@ impl GossipNode {
                 self.stats.rows_refused += u64::from(!decoded);
                 decoded
             }
+            Some((&RELAY_TAG, rest)) => self.pass_on(rest).is_some(),
             _ => false,
         };
         match accepted {
@@ -32,7 +45,7 @@ impl GossipNode {
         let mut datagrams = Vec::new();
         while let Some(output) = self.membership.poll() {
             match output {
-                Output::Send { to, bytes } => datagrams.push((to.addr, bytes)),
+                Output::Send { to, bytes } => datagrams.push((to, bytes)),
                 Output::Up(m) => {
                     self.log(GossipLog::MemberUp(m));
                     self.addrs.insert(m.node, m.addr);
@@ -51,8 +64,9 @@ impl GossipNode {
                 }
             }
         }
-        for (to, bytes) in datagrams {
-            self.send(to, SWIM_TAG, &bytes);
+        for (to, mut bytes) in datagrams {
+            shorten(&mut bytes, self.room(to.node));
+            self.send(to.node, to.addr, SWIM_TAG, &bytes);
         }
     }
 
@@ -62,24 +76,59 @@ impl GossipNode {
             let Some(addr) = self.addr(peer) else {
                 continue;
             };
+            let room = self.room(peer);
             for i in 0.. {
                 if i == self.limits.burst {
                     more = true;
                     break;
                 }
-                let rows = self.deltas.take(peer, &self.table, MAX_PLAIN - 1);
+                let rows = self.deltas.take(peer, &self.table, room);
                 if rows.is_empty() {
                     break;
                 }
-                self.send(addr, ROWS_TAG, &rows);
+                self.send(peer, addr, ROWS_TAG, &rows);
             }
         }
         self.schedule.sent_burst(now, more);
     }
 
-    fn send(&mut self, to: SocketAddr, tag: u8, bytes: &[u8]) {
-        self.stats.sent += 1;
+    fn room(&self, node: NodeId) -> usize {
+        if nat::is_between(&self.intent, self.me, node) || self.reach.unreached.contains(&node) {
+            SHORT_ROOM
+        } else {
+            MAX_PLAIN - 1
+        }
+    }
+
+    fn send(&mut self, node: NodeId, advertised: SocketAddr, tag: u8, bytes: &[u8]) {
         let plain = [&[tag], bytes].concat();
+        if let Some((relay, at)) = self.relay_for(node) {
+            self.send_directly(relay, at, [&[RELAY_TAG][..], &node.0.to_be_bytes(), &plain].concat());
+            // WireGuard may lack the peer's address yet, and would then put off its handshake by 5 s.
+            if self.intent.fields.is_behind_nat(self.me) {
+                return;
+            }
+        }
+        self.send_directly(node, advertised, plain);
+    }
+
+    /// A datagram takes one relay at most, and goes only to a member's own address.
+    fn pass_on(&mut self, relayed: &[u8]) -> Option<()> {
+        let (id, plain) = relayed.split_first_chunk()?;
+        let node = NodeId(u64::from_be_bytes(*id));
+        let advertised = self.signed_addr(node)?;
+        matches!(plain, [SWIM_TAG | ROWS_TAG, ..]).then(|| self.relayed.push((node, advertised, plain.to_vec())))
+    }
+
+    pub(super) fn send_relayed(&mut self) {
+        for (node, advertised, plain) in std::mem::take(&mut self.relayed) {
+            self.send_directly(node, advertised, plain);
+        }
+    }
+
+    fn send_directly(&mut self, node: NodeId, advertised: SocketAddr, plain: Vec<u8>) {
+        self.stats.sent += 1;
+        let to = self.way_to(node, advertised);
         self.actions.push(GossipAction::Send { to, plain });
     }
 }

@@ -1,6 +1,6 @@
 //! The inputs and outputs of gossip.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use model::{ids::NodeId, intent::Intent};
 
@@ -26,6 +26,8 @@ pub enum GossipEvent<'a> {
         node: NodeId,
         outcome: PingOutcome,
     },
+    /// Whether these peers answer probes through WireGuard.
+    Probed(&'a BTreeMap<NodeId, bool>),
     /// Further addresses at which to look for other nodes.
     Seeds(&'a [SocketAddr]),
     /// Answers [`GossipAction::ListConnections`].
@@ -54,6 +56,7 @@ pub enum GossipEvent<'a> {
     SaveNow,
 }
 
+/// An address may be a [`crate::nat::tunnel_address`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GossipAction {
     /// Must reach the disk before any later action or input. Otherwise a restart could reuse a version that peers hold.

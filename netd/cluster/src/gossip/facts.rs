@@ -36,13 +36,14 @@ impl GossipNode {
         }
         let dirty = std::mem::take(&mut self.health_dirty);
         let health = dirty.then(|| self.health()).filter(|h| *h != self.facts.health);
-        if rows.is_none() && health.is_none() {
+        if rows.is_none() && health.is_none() && self.facts.unreached == self.reach.unreached {
             return;
         }
         self.unsaved = true;
         self.facts = Arc::new(Facts {
             rows: rows.unwrap_or_else(|| self.facts.rows.clone()),
             health: health.unwrap_or_else(|| self.facts.health.clone()),
+            unreached: self.reach.unreached.clone(),
             seq: self.facts.seq + 1,
         });
         self.actions.push(GossipAction::Publish(self.facts.clone()));
@@ -57,6 +58,7 @@ impl GossipNode {
             members: self.membership.state(),
             health: self.health(),
             rows: Vec::new(),
+            tunnels: self.reach.verdicts.clone(),
         };
         view.members.retain(|m| living.contains(&m.member.node));
         for row in self.table.iter().chain(&self.pending) {

@@ -23,6 +23,7 @@ impl GossipNode {
         let new: BTreeSet<NodeId> = ids.difference(&before).copied().collect();
         self.highest = self.highest.max(ids.last().copied().unwrap_or(NodeId(0)));
         let owners_to_recheck = self.owners_to_recheck(&intent);
+        self.reach.follow(now, self.me, &self.intent, &intent);
         self.intent = intent;
         self.names = NameCheck::default();
         if self.intent.revision > 0 && changed {

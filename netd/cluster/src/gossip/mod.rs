@@ -10,10 +10,13 @@ mod event;
 mod facts;
 mod intent;
 mod merge;
+mod reach;
 mod saved_view;
 mod schedule;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod wide_area_tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +38,7 @@ pub use datagrams::ROWS_TAG;
 pub use event::{GossipAction, GossipEvent, GossipLog, GossipStats};
 pub use saved_view::SavedView;
 
-use self::schedule::Schedule;
+use self::{reach::Reach, schedule::Schedule};
 use crate::{
     membership::{HealthTracker, Member, MemberState, Membership},
     rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, names::NameCheck},
@@ -90,6 +93,9 @@ pub struct GossipNode {
     table: RowTable,
     membership: Membership,
     health: HealthTracker,
+    reach: Reach,
+    /// Other nodes' datagrams, which the next tick passes on.
+    relayed: Vec<(NodeId, SocketAddr, Vec<u8>)>,
     deltas: Deltas,
     intent: Arc<Intent>,
     names: NameCheck,
@@ -145,6 +151,8 @@ impl GossipNode {
             table: RowTable::new(me.node),
             membership: Membership::new(me, seed),
             health: HealthTracker::new(me.node, &last.health),
+            reach: Reach::new(last.tunnels),
+            relayed: Vec::new(),
             deltas: Deltas::new(limits.queue),
             intent: Arc::default(),
             names: NameCheck::default(),
@@ -179,10 +187,8 @@ impl GossipNode {
             GossipEvent::DatagramRefused => self.stats.refused += 1,
             GossipEvent::ConnectionRefused => self.stats.strangers += 1,
             GossipEvent::Intent(intent) => self.on_intent(now, intent),
-            GossipEvent::Pinged { node, outcome } => {
-                self.health.pinged(now, node, outcome);
-                self.health_dirty = true;
-            }
+            GossipEvent::Pinged { node, outcome } => self.on_pinged(now, node, outcome),
+            GossipEvent::Probed(verdicts) => self.on_probed(verdicts),
             GossipEvent::Seeds(seeds) => {
                 for seed in seeds {
                     self.seeds.entry(*seed).or_insert(None);
@@ -250,18 +256,12 @@ impl GossipNode {
         }
         self.poll_membership(now);
         self.send_rows(now);
+        self.send_relayed();
         if self.leaving {
             self.actions.push(GossipAction::Left);
         }
         for node in self.health.due(now) {
-            match self.signed_addr(node).or_else(|| self.addr(node)) {
-                Some(addr) => self.actions.push(GossipAction::Ping {
-                    node,
-                    addr,
-                    limits: self.membership.ping_limits(node),
-                }),
-                None => self.health.skipped(now, node),
-            }
+            self.start_ping(now, node);
         }
         self.publish();
         if self.schedule.take_comparison(now, &mut self.rng) {

@@ -15,4 +15,7 @@ pub struct SavedView {
     pub health: BTreeMap<NodeId, NodeHealth>,
     /// Encoded rows, tombstones included.
     pub rows: Vec<u8>,
+    /// Whether each peer answered through WireGuard. Stored after the rest, where older releases do not read.
+    #[serde(skip)]
+    pub tunnels: BTreeMap<NodeId, bool>,
 }

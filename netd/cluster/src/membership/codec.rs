@@ -96,6 +96,28 @@ fn get_member(buf: &mut impl Buf) -> Result<Member, CodecError> {
     })
 }
 
+/// Drops a message's last updates until it has at most `room` bytes. SWIM repeats each update.
+///
+/// foca's own limit cannot do that: it is the same for all peers, and also refuses longer messages from older nodes.
+pub(crate) fn shorten(message: &mut Vec<u8>, room: usize) {
+    use foca::Codec as _;
+    if message.len() <= room {
+        return;
+    }
+    let mut rest = &message[..room];
+    if Codec.decode_header(&mut rest).is_err() || take::<2>(&mut rest).is_err() {
+        return;
+    }
+    let first = room - rest.len();
+    let (mut count, mut end) = (0u16, first);
+    while Codec.decode_member(&mut rest).is_ok() {
+        count += 1;
+        end = room - rest.len();
+    }
+    message.truncate(end);
+    message[first - 2..first].copy_from_slice(&count.to_be_bytes());
+}
+
 /// Writes all or nothing.
 fn flush(bytes: &[u8], mut buf: impl BufMut) -> Result<(), CodecError> {
     if buf.remaining_mut() < bytes.len() {

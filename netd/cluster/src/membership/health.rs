@@ -99,12 +99,25 @@ impl HealthTracker {
         out
     }
 
-    /// A node cannot be pinged now, because its address is not known yet.
+    /// A ping cannot tell now, because the address of the node or the way to it is still missing.
     pub fn skipped(&mut self, now: Duration, node: NodeId) {
         if let Some(p) = self.peers.get_mut(&node)
             && p.doubt.is_some()
         {
             p.doubt = Some(Some(now + AGAIN));
+        }
+    }
+
+    /// Takes the log's word for a node that no ping from here can reach.
+    pub fn out_of_reach(&mut self, now: Duration, node: NodeId, down_in_log: bool) {
+        self.skipped(now, node);
+        if let Some(p) = self.peers.get_mut(&node).filter(|p| p.health != NodeHealth::Down) {
+            p.silent = None;
+            p.health = if down_in_log {
+                NodeHealth::Down
+            } else {
+                NodeHealth::Unknown
+            };
         }
     }
 

@@ -24,6 +24,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 pub use codec::Member;
+pub(crate) use codec::shorten;
 pub use health::{HealthTracker, PingOutcome};
 pub use patience::{Allowance, PingLimits};
 

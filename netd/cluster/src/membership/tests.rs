@@ -179,6 +179,29 @@ fn a_refuted_suspicion_has_no_consequence() {
 }
 
 #[test]
+fn a_shortened_message_has_fewer_members_and_is_whole() {
+    let [mut old, mut new] = [1, 2].map(|n| Membership::new(member(n, 1), n));
+    let alive = |n| MemberState {
+        member: member(n, 1),
+        incarnation: 0,
+        liveness: Liveness::Alive,
+    };
+    old.apply(S, &Vec::from_iter((3..200).map(alive)));
+    let sent = |from: &mut Membership| loop {
+        if let Output::Send { bytes, .. } = from.poll().unwrap() {
+            break bytes;
+        }
+    };
+    new.announce(S, old.me());
+    old.handle_data(S, &sent(&mut new)).unwrap();
+    let mut feed = sent(&mut old);
+    shorten(&mut feed, 330);
+    new.handle_data(S, &feed).unwrap();
+    // The header and the count have 51 bytes, and a member 26.
+    assert_eq!((feed.len(), new.living().count()), (311, 11));
+}
+
+#[test]
 fn states_tell_all_without_a_datagram() {
     let mut net = Net::new(4, 6);
     net.run(Duration::from_secs(3));

@@ -64,6 +64,7 @@ impl State {
         let mut fields = before.fields.clone();
         fields.apply(patch);
         check_size(&key, fields.json(&key))?;
+        crate::nat::check_fields(&before, &fields)?;
         let changed = fields != before.fields;
         // The command runs second, so that it can check and use the new values.
         if changed {

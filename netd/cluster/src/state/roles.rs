@@ -134,6 +134,7 @@ impl State {
                 ));
             }
             (Role::Manager, Some(rpc)) => {
+                crate::nat::check_promotion(&self.intent, id)?;
                 check_rpc(rpc)?;
                 match node.raft {
                     Some(raft) if node.rpc.as_deref() == Some(rpc) => return Ok(Applied::Raft(raft)),

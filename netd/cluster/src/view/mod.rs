@@ -85,6 +85,11 @@ pub fn forwards(facts: &Facts, node: NodeId) -> bool {
     !matches!(facts.health.get(&node), Some(NodeHealth::Down))
 }
 
+/// Like [`forwards`], for the connections that begin on this node.
+pub fn is_reached(facts: &Facts, node: NodeId) -> bool {
+    forwards(facts, node) && !facts.unreached.contains(&node)
+}
+
 /// Why an endpoint gets no new connections, or `None` if it does.
 pub fn out_because(intent: &Intent, facts: &Facts, e: EndpointFact<'_>) -> Option<String> {
     if !forwards(facts, e.node) {

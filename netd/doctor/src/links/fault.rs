@@ -59,6 +59,7 @@ impl Link {
     pub(super) fn faults(&self, from: &Member, to: &Member) -> Vec<Fault> {
         let closed = self.sent.closed.clone().into_iter();
         let mut faults: Vec<Fault> = closed.map(|(port, error)| Fault::Tcp { port, error }).collect();
+        let behind_nat = from.behind_nat;
         let (Some(received), Ok(host), Some(from), Some(to)) = (&self.received, &from.answer, &from.row, &to.row)
         else {
             return faults;
@@ -67,12 +68,12 @@ impl Link {
             self.drop_point(received, probe)
                 .map(|at| Fault::Udp { port, purpose, at })
         };
-        faults.extend(lost(Probe::Gossip, to.gossip.port(), "gossip"));
+        faults.extend(lost(Probe::Gossip, to.gossip.port(), "gossip").filter(|_| !behind_nat));
         // The check `status` reports tunnels of two families.
         if from.datapath_addr.is_ipv4() == to.datapath_addr.is_ipv4() {
             let translated = received
                 .source
-                .filter(|source| *source != from.datapath_addr)
+                .filter(|source| !behind_nat && *source != from.datapath_addr)
                 .map(Fault::Translated);
             let closed = lost(Probe::Tunnel(SMALL), to.datapath_port, "tunnel");
             faults.extend(translated.or(closed).or(too_narrow(received, host.largest_packet)));

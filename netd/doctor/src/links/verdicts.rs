@@ -144,7 +144,9 @@ fn describe(fault: &Fault, node: &Member, way: &str) -> Finding {
         ),
         Fault::Translated(source) => Check::PORTS.failed(
             format!("tunnel packets {way} arrive with the source {source}, which is not the address of {name}"),
-            format!("exempt the tunnel from NAT, or set datapath.address = \"{source}\""),
+            format!(
+                "exempt the tunnel from NAT, or set datapath.address = \"{source}\", or join again with --behind-nat"
+            ),
         ),
         Fault::Mtu {
             needed,

@@ -30,6 +30,7 @@ pub struct Newcomer {
     pub availability: Availability,
     /// Its release; `None` for 0.1.
     pub version: Option<String>,
+    pub behind_nat: bool,
 }
 
 /// A connection whose peer showed its certificate.

@@ -185,6 +185,7 @@ impl Dispatcher {
             rpc: r.rpc.filter(|_| role == Role::Manager),
             availability: r.availability,
             version: r.version,
+            behind_nat: r.behind_nat,
         };
         let node = self.port.add_node(newcomer).await?;
         let intent = self.port.intent().borrow().clone();

@@ -103,7 +103,7 @@ pub(super) fn desired_mesh_for(
             (Some(_), EndpointState::Draining) if forwards(facts, e.node) => BackendState::Draining,
             _ => continue,
         };
-        let Some(location) = backend_location(facts, host, e) else {
+        let Some(location) = backend_location(intent, facts, host, e) else {
             continue;
         };
         let backend = Backend {
@@ -300,12 +300,12 @@ fn selected_addresses(on: PublishAddress, host: &HostFacts) -> Option<BTreeSet<I
 
 /// Locates an endpoint. Returns `None` if it is unreachable, e.g. because its interface or its node's row is still
 /// missing.
-fn backend_location(facts: &Facts, host: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
+fn backend_location(intent: &Intent, facts: &Facts, host: &HostFacts, e: EndpointFact<'_>) -> Option<BackendLocation> {
     if e.node == host.me {
         return host.ifindex.get(e.id).map(|i| BackendLocation::Local { ifindex: *i });
     }
-    let row = node_row(facts, e.node)?;
-    let mut vtep = underlay::tunnel_destination(host, row).ok()?;
+    let row = node_row(facts, e.node).filter(|_| !facts.unreached.contains(&e.node))?;
+    let mut vtep = underlay::tunnel_destination(intent, host, e.node, row).ok()?;
     // The lowering must still recognise this node's own address.
     if host.datapath == model::row::Datapath::Ebpf && vtep != host.vtep {
         vtep = overlay::vtep_in_maps(e.node, vtep).into();

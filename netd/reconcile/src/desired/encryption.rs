@@ -1,8 +1,14 @@
 //! Derives WireGuard's peers and the MTU of the encrypted tunnel from the view.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
-use cluster::{rows::Facts, view::node_row};
+use cluster::{
+    rows::Facts,
+    view::{forwards, node_row},
+};
 use model::{Intent, NodeId, encryption::WireguardKey};
 
 /// In bytes, over either family: IPv6 40, UDP 8, header and tag 32.
@@ -11,22 +17,54 @@ const WIREGUARD_OVERHEAD: u32 = 80;
 const VXLAN_OVERHEAD: u32 = 50;
 const IPV4_MIN_MTU: u32 = 576;
 const IPV6_MIN_MTU: u32 = 1280;
+/// In seconds. Many NATs forget an idle UDP flow after 30.
+const KEEPALIVE: u16 = 25;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub key: WireguardKey,
     pub endpoint: Option<SocketAddr>,
+    pub keepalive: u16,
 }
 
 /// The other members whose keys are in the log.
 pub(crate) fn peers(intent: &Intent, facts: &Facts, me: NodeId) -> BTreeMap<NodeId, Peer> {
+    let own = intent.fields.node(me);
+    // Peers would ignore its handshake, and the next follows only after 5 s.
+    if own.behind_nat && own.wireguard.is_none() {
+        return BTreeMap::new();
+    }
     let peer = |id: &NodeId| {
-        let key = intent.fields.nodes.get(id)?.wireguard?.public_key;
-        let endpoint =
-            node_row(facts, *id).map(|row| SocketAddr::new(row.datapath_addr, intent.fields.encryption_port()));
-        Some((*id, Peer { key, endpoint }))
+        let fields = intent.fields.nodes.get(id)?;
+        let address = match (own.behind_nat, fields.behind_nat) {
+            (false, true) => None,
+            (true, false) => public_address(intent, facts, *id),
+            // Two nodes behind NAT may share a private network.
+            _ => node_row(facts, *id).map(|row| row.datapath_addr),
+        };
+        let crosses_nat = own.behind_nat && !fields.behind_nat && address.is_some();
+        let peer = Peer {
+            key: fields.wireguard?.public_key,
+            endpoint: address.map(|ip| SocketAddr::new(ip, intent.fields.encryption_port())),
+            keepalive: if crosses_nat { KEEPALIVE } else { 0 },
+        };
+        Some((*id, peer))
     };
     intent.nodes.keys().filter(|id| **id != me).filter_map(peer).collect()
+}
+
+/// The advertised address, since a separate data path is usually a private one.
+///
+/// Behind NAT, rows arrive through the tunnel. So the log must tell where a manager is at first, and after it has moved.
+fn public_address(intent: &Intent, facts: &Facts, node: NodeId) -> Option<IpAddr> {
+    let in_row = node_row(facts, node).map(|row| row.gossip.ip());
+    let rpc = intent.nodes.get(&node)?.rpc.as_ref();
+    let in_log = rpc.and_then(|rpc| rpc.parse().ok()).map(|at: SocketAddr| at.ip());
+    if forwards(facts, node) {
+        in_row.or(in_log)
+    } else {
+        in_log.or(in_row)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -76,7 +76,7 @@ pub fn desired_overlay(
     }
     let remotes = intent.nodes.keys().filter(|id| **id != host.me).filter_map(|id| {
         let row = node_row(facts, *id)?;
-        let vtep = underlay::tunnel_destination(host, row).ok()?;
+        let vtep = underlay::tunnel_destination(intent, host, *id, row).ok()?;
         let blocks = blocks.get(id).cloned().unwrap_or_default();
         Some((
             *id,

@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use cluster::{rows::Facts, view::node_row};
-use model::{Intent, NodeRow};
+use cluster::{nat, rows::Facts, view::node_row};
+use model::{Intent, NodeId, NodeRow};
 
 use super::HostFacts;
 
@@ -12,7 +12,16 @@ use super::HostFacts;
 const MAX_LISTED: usize = 3;
 
 /// The VXLAN destination for a node. If it is unreachable, returns the reason and a hint.
-pub(super) fn tunnel_destination(host: &HostFacts, to: &NodeRow) -> Result<IpAddr, (String, &'static str)> {
+pub(super) fn tunnel_destination(
+    intent: &Intent,
+    host: &HostFacts,
+    id: NodeId,
+    to: &NodeRow,
+) -> Result<IpAddr, (String, &'static str)> {
+    // Private addresses repeat. The encrypted tunnel needs only a name for the node.
+    if nat::is_between(intent, host.me, id) {
+        return Ok(nat::handle(id));
+    }
     let remote = to.datapath_addr;
     if host.vtep.is_ipv4() == remote.is_ipv4() {
         return Ok(remote);
@@ -29,7 +38,7 @@ pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts
     let others = intent.nodes.iter().filter(|(id, _)| **id != host.me);
     let mut all: Vec<(String, &'static str)> = others
         .filter_map(|(id, node)| {
-            let (why, hint) = tunnel_destination(host, node_row(facts, *id)?).err()?;
+            let (why, hint) = tunnel_destination(intent, host, *id, node_row(facts, *id)?).err()?;
             Some((
                 format!("node {} ({id}) is not reached through networks: {why}", node.hostname),
                 hint,
@@ -79,7 +88,7 @@ mod tests {
 
     use std::collections::BTreeMap;
 
-    use model::{NodeId, row::Datapath};
+    use model::row::Datapath;
 
     use super::*;
 

@@ -93,7 +93,9 @@ impl Device {
         let last = self.last.as_ref().filter(|_| probe);
         self.probes
             .retain(|id| last.is_some_and(|last| desired.has_same_path(last, id)));
-        for id in desired.peers.keys().filter(|_| probe) {
+        // Behind NAT, a probe before the peer's address is known would put off the handshake by 5 s.
+        let is_due = |peer: &Peer| probe && (peer.endpoint.is_some() || !desired.own.behind_nat);
+        for (id, _) in desired.peers.iter().filter(|(_, peer)| is_due(peer)) {
             self.probes.add(desired.me, *id, Instant::now());
         }
         self.last = Some(desired);
@@ -151,6 +153,7 @@ impl Device {
             let wanted = WantedPeer {
                 address: inner_address(*id),
                 endpoint: peer.endpoint,
+                keepalive: peer.keepalive,
                 answers: !has_moved && !silent.contains(id),
             };
             (peer.key, wanted)

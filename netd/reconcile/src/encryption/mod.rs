@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use cluster::{
     encryption::{EncryptionReport, unreached},
+    nat,
     rows::Facts,
     view,
 };
@@ -98,7 +99,8 @@ impl Encryption {
             probe,
             stale: inputs.only_add || newer.is_some(),
         });
-        let problems = problems(device, intent, facts, me);
+        let (problems, apart) = problems(device, intent, facts, me);
+        outcome.warnings.extend_from_slice(&apart);
         // While tasks use the plain tunnel, a node without WireGuard still applies every other change.
         if device.problem.is_some() && phase.sends_encrypted() {
             outcome.problems.extend_from_slice(&problems);
@@ -116,14 +118,16 @@ impl Encryption {
                 .nodes
                 .keys()
                 .copied()
-                .find(|id| probe && *id != me && !reached.contains(id)),
+                .find(|id| probe && *id != me && !reached.contains(id) && !nat::hides_both(intent, me, *id)),
         };
         outcome.encryption = Some(EncryptionStatus {
             report,
             fragmented: probe && mtu.fragmented,
             reached,
+            silent: device.probes.silent(),
             handshakes: device.handshakes.clone(),
             problems,
+            apart,
         });
         Protection {
             phase,
@@ -134,14 +138,21 @@ impl Encryption {
     }
 }
 
-/// The device's failure, or the living peers that do not answer.
-fn problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
+/// The device's failure, or the living peers that do not answer. Those behind another NAT come second.
+fn problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> (Vec<String>, Vec<String>) {
     let name = |id: NodeId| intent.nodes.get(&id).map_or("this node", |node| node.hostname.as_str());
     let silent = device
         .probes
         .silent()
         .into_iter()
         .filter(|id| view::forwards(facts, *id));
-    let silent = silent.map(|id| unreached(name(me), name(id), intent.fields.encryption_port()));
-    device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect()
+    let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::hides_both(intent, me, *id));
+    let silent = silent
+        .into_iter()
+        .map(|id| unreached(name(me), name(id), intent.fields.encryption_port()));
+    let apart = apart.into_iter().map(|id| nat::apart(name(me), name(id)));
+    (
+        device.problem.iter().cloned().chain(silent.take(MAX_LISTED)).collect(),
+        apart.take(MAX_LISTED).collect(),
+    )
 }

@@ -30,7 +30,9 @@ impl<'a> Walk<'a> {
             return Break(());
         };
         self.service(node, service)?;
-        let usable = candidates.iter().filter(|c| c.out.is_none() && c.vni == backend.vni);
+        let usable = candidates
+            .iter()
+            .filter(|c| self.out(node, c).is_none() && c.vni == backend.vni);
         let Candidate { id, address, .. } = backend;
         let mut detail = format!(
             "{} chose {id} on {}, {address}, of {} in use",
@@ -109,9 +111,9 @@ impl<'a> Walk<'a> {
             let hint = format!("netctl service inspect {}", service.name);
             return self.missing(node, failed(kind, name, "not_allowed", detail, hint));
         }
-        if self.plan.candidates.iter().all(|c| c.out.is_some()) {
+        if self.plan.candidates.iter().all(|c| self.out(node, c).is_some()) {
             self.service(node, service)?;
-            return self.missing(node, self.no_backend(name, service));
+            return self.missing(node, self.no_backend(node, service));
         }
         let sandbox = |place: &Place| matches!(place, Place::Sandbox(_));
         if report.tapped.iter().any(sandbox) && self.request(node, |s| sandbox(&s.place)).is_none() {
@@ -121,12 +123,17 @@ impl<'a> Walk<'a> {
         self.missing(node, failed(kind, name, "not_programmed", detail, "netctl doctor"))
     }
 
-    fn no_backend(&self, node: &str, service: &Balanced) -> Hop {
+    /// Why `node` gives the endpoint no new connections.
+    fn out(&self, node: NodeId, endpoint: &Candidate) -> Option<String> {
+        endpoint.out.clone().or_else(|| self.withheld(node, endpoint.node))
+    }
+
+    fn no_backend(&self, node: NodeId, service: &Balanced) -> Hop {
         let out = self
             .plan
             .candidates
             .iter()
-            .filter_map(|c| Some(format!("{}: {}", c.id, c.out.as_ref()?)));
+            .filter_map(|c| Some(format!("{}: {}", c.id, self.out(node, c)?)));
         let mut why: Vec<String> = out.take(3).chain(service.problem.clone()).collect();
         if why.is_empty() {
             why.push(
@@ -141,7 +148,7 @@ impl<'a> Walk<'a> {
         let detail = format!("{} has no backend in use: {}", service.name, why.join("; "));
         failed(
             HopKind::Backend,
-            node,
+            self.name(node),
             "no_backend",
             detail,
             format!("netctl service ps {}", service.name),

@@ -78,13 +78,26 @@ impl<'a> Walk<'a> {
     }
 
     pub(super) fn lost_in_wireguard(&self, what: &str, from: NodeId, to: NodeId) -> Hop {
-        let detail = format!(
+        let mut detail = format!(
             "{what} enters {} on {} and never reaches {}",
             self.wireguard(from, to),
             self.name(from),
             self.name(to)
         );
+        detail.extend(self.withheld(from, to).map(|why| format!(": {why}")));
         failed(Tunnel, self.name(to), "lost", detail, "netctl doctor")
+    }
+
+    /// Set if `from` has found that its tunnel does not reach `to`.
+    pub(super) fn withheld(&self, from: NodeId, to: NodeId) -> Option<String> {
+        let view = self.report(from)?.encryption.as_ref()?;
+        let peer = view.peer(to).filter(|peer| peer.withheld)?;
+        let (from, to) = (self.name(from), self.name(to));
+        Some(if view.behind_nat && peer.behind_nat {
+            format!("{from} and {to} are both behind NAT")
+        } else {
+            format!("{to} does not answer the probes of {from}")
+        })
     }
 
     fn wireguard(&self, from: NodeId, to: NodeId) -> String {

@@ -42,6 +42,7 @@ pub(crate) fn stranger_seeds() -> Vec<Vec<u8>> {
     let csr = NodeKey::generate().and_then(|k| k.csr("host1")).unwrap_or_default();
     let all = [
         Opening::Join(JoinRequest {
+            behind_nat: false,
             version: None,
             secret: vec![7; 16],
             csr: csr.clone(),

@@ -126,6 +126,7 @@ impl World {
             signer: key.signer("c1").unwrap(),
             tls: Arc::new(Tls::new(c, key).unwrap()),
             state_dir: self.dir.join(format!("n{i}")),
+            tunnel: self.dir.join("tunnel"),
         };
         Gossip::start(config, intent).await.unwrap()
     }

@@ -36,6 +36,7 @@ const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4A
 const OFFER: JoinOffer<'static> = JoinOffer {
     hostname: "w",
     rpc: NOWHERE,
+    behind_nat: false,
     availability: model::intent::Availability::Active,
 };
 

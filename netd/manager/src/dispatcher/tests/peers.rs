@@ -145,6 +145,7 @@ async fn said(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, says:
             let mut secret = m.token().secret.to_vec();
             secret[0] ^= u8::from(says == Says::BadToken);
             let opening = Opening::Join(JoinRequest {
+                behind_nat: false,
                 version: None,
                 secret,
                 csr: key.csr("p").unwrap(),

@@ -54,13 +54,13 @@ impl ViewInputs {
             ..host.clone()
         };
         stripped(&self.host) == stripped(&before.host)
-            && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks)
+            && (Arc::ptr_eq(a, b) || a.nodes == b.nodes && a.networks == b.networks && a.fields.nodes == b.fields.nodes)
     }
 
     /// The services whose mesh state may have changed. `None` means any of them.
     pub(crate) fn services_changed(&self, before: &ViewInputs) -> Option<BTreeSet<Name>> {
         if !self.has_same_host(before)
-            || self.facts.health != before.facts.health
+            || !self.facts.has_same_peers(&before.facts)
             || !same_node_rows(&before.facts, &self.facts)
         {
             return None;

@@ -94,6 +94,7 @@ fn view() -> ViewInputs {
             rows: rows.into_iter().map(|(n, rows)| (n, Arc::new(rows))).collect(),
             health: [(NodeId(2), NodeHealth::Ready)].into(),
             seq: 1,
+            ..Facts::default()
         }),
         host: HostFacts {
             me: NodeId(1),

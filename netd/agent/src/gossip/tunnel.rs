@@ -1,0 +1,124 @@
+//! Gossip's sockets in the namespace of WireGuard, which exist while the cluster has a node behind NAT.
+
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use cluster::nat;
+use kernel::netns::{self, Netns};
+use model::{Intent, NodeId};
+use overlay::{inner_address, wireguard::GOSSIP_PORT};
+use tokio::{
+    net::{TcpListener, TcpSocket, UdpSocket},
+    time::sleep,
+};
+
+use super::{GossipShared, tcp};
+
+/// The reconciler may create or replace the namespace at any time.
+const RECHECK: Duration = Duration::from_millis(500);
+
+pub(super) struct TunnelSockets {
+    netns: Netns,
+    pub(super) udp: UdpSocket,
+    tcp: TcpListener,
+}
+
+impl TunnelSockets {
+    fn open(netns: Netns) -> io::Result<TunnelSockets> {
+        let at = (Ipv4Addr::UNSPECIFIED, GOSSIP_PORT);
+        let bind = || io::Result::Ok((std::net::UdpSocket::bind(at)?, std::net::TcpListener::bind(at)?));
+        let (udp, tcp) = netns::run_in(&netns, bind).map_err(io::Error::other)??;
+        udp.set_nonblocking(true)?;
+        tcp.set_nonblocking(true)?;
+        Ok(TunnelSockets {
+            netns,
+            udp: UdpSocket::from_std(udp)?,
+            tcp: TcpListener::from_std(tcp)?,
+        })
+    }
+
+    pub(super) async fn send_to(&self, packet: &[u8], node: NodeId) -> io::Result<usize> {
+        self.udp.send_to(packet, inside(node)).await
+    }
+}
+
+fn inside(node: NodeId) -> SocketAddr {
+    (inner_address(node), GOSSIP_PORT).into()
+}
+
+fn is_needed(intent: &Intent) -> bool {
+    intent.fields.nodes_behind_nat().next().is_some()
+}
+
+impl GossipShared {
+    pub(super) fn tunnel(&self) -> io::Result<Arc<TunnelSockets>> {
+        self.tunnel
+            .load_full()
+            .ok_or_else(|| io::Error::other("this node's encrypted tunnel is not up"))
+    }
+
+    /// A socket in the namespace that leads to `addr`, and the address to connect it to.
+    pub(super) fn socket_for(&self, addr: SocketAddr) -> io::Result<(TcpSocket, SocketAddr)> {
+        Ok(match nat::tunnel_peer(addr) {
+            Some(node) => {
+                let socket = netns::run_in(&self.tunnel()?.netns, TcpSocket::new_v4);
+                (socket.map_err(io::Error::other)??, inside(node))
+            }
+            None if addr.is_ipv4() => (TcpSocket::new_v4()?, addr),
+            None => (TcpSocket::new_v6()?, addr),
+        })
+    }
+
+    fn wanted_namespace(&self, path: &Path) -> Option<Netns> {
+        let is_needed = is_needed(&self.intent.borrow());
+        is_needed.then(|| Netns::open(path).ok())?
+    }
+
+    pub(super) fn open_tunnel(&self, path: &Path) {
+        let opened = self.wanted_namespace(path).map(TunnelSockets::open).transpose();
+        let problem = opened.as_ref().err().map(|e| {
+            format!(
+                "gossip across NAT cannot listen on port {GOSSIP_PORT} in {}: {e}; try: journalctl -u netd",
+                path.display()
+            )
+        });
+        self.tunnel_problem.store(problem.map(Arc::new));
+        self.tunnel.store(opened.ok().flatten().map(Arc::new));
+        self.wake.notify_one();
+    }
+}
+
+/// Accepts connections, and follows the namespace. Runs until it is aborted.
+pub(super) async fn run(shared: Arc<GossipShared>, path: PathBuf) {
+    let mut intent = shared.intent.clone();
+    loop {
+        if let Ok(sockets) = shared.tunnel() {
+            let outdated = async {
+                while shared
+                    .wanted_namespace(&path)
+                    .is_some_and(|netns| netns.id() == sockets.netns.id())
+                {
+                    sleep(RECHECK).await;
+                }
+            };
+            tokio::select! {
+                () = tcp::serve(&shared, &sockets.tcp) => {}
+                () = outdated => {}
+            }
+            // Any socket would keep the former namespace alive, and so WireGuard's port.
+            shared.tunnel.store(None);
+            shared.with_pool(|pool, _| pool.clear());
+            shared.wake.notify_one();
+        }
+        sleep(RECHECK).await;
+        if intent.wait_for(|intent| is_needed(intent)).await.is_err() {
+            return;
+        }
+        shared.open_tunnel(&path);
+    }
+}

@@ -1,0 +1,157 @@
+//! The rules for nodes behind NAT, and the way to them (docs/design/nat.md).
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use model::{
+    ApiError, Code, Intent, NodeId,
+    encryption::EncryptionPhase,
+    fields::{Fields, NodeFields, ObjectPatch, Patch},
+    intent::Role,
+};
+
+/// Whether only WireGuard connects the pair, so that its gossip and its streams run inside the tunnel.
+pub fn is_between(intent: &Intent, a: NodeId, b: NodeId) -> bool {
+    intent.fields.is_behind_nat(a) || intent.fields.is_behind_nat(b)
+}
+
+/// Such a pair reaches each other only on one private network.
+pub fn hides_both(intent: &Intent, a: NodeId, b: NodeId) -> bool {
+    intent.fields.is_behind_nat(a) && intent.fields.is_behind_nat(b)
+}
+
+/// Stands for a node where its address names no single host: its id in 0.0.0.0/8, which no packet is sent to.
+pub fn handle(node: NodeId) -> IpAddr {
+    Ipv4Addr::from(node.0 as u32 & 0x00ff_ffff).into()
+}
+
+/// The gossip address that means "this node, inside the tunnel".
+pub fn tunnel_address(node: NodeId) -> SocketAddr {
+    SocketAddr::new(handle(node), 0)
+}
+
+/// The inverse of [`tunnel_address`].
+pub fn tunnel_peer(address: SocketAddr) -> Option<NodeId> {
+    let IpAddr::V4(ip) = address.ip() else { return None };
+    Some(NodeId(u32::from(ip).into())).filter(|node| tunnel_address(*node) == address)
+}
+
+/// Where `me` reaches the gossip of `node`.
+pub fn gossip_address(intent: &Intent, me: NodeId, node: NodeId, advertised: SocketAddr) -> SocketAddr {
+    if is_between(intent, me, node) {
+        tunnel_address(node)
+    } else {
+        advertised
+    }
+}
+
+/// The patch that records a node as behind NAT.
+pub fn mark(node: NodeId) -> ObjectPatch {
+    let marked = NodeFields {
+        behind_nat: true,
+        ..NodeFields::default()
+    };
+    ObjectPatch::Node(node, Patch::between(&NodeFields::default(), &marked))
+}
+
+fn is_encrypted(fields: &Fields) -> bool {
+    fields.cluster.encryption_phase == EncryptionPhase::On && fields.wants_encryption()
+}
+
+fn refusal(name: &str, message: String, hint: impl Into<String>) -> ApiError {
+    ApiError::new(Code::Conflict, message, hint)
+        .because("wrong_state")
+        .about("node", name)
+}
+
+/// Whether a node may join from behind NAT.
+pub fn check_join(fields: &Fields, name: &str, role: Role) -> Result<(), ApiError> {
+    let (why, hint) = if role == Role::Manager {
+        (
+            "this is a manager's token, and every node must reach a manager",
+            "netctl cluster token worker",
+        )
+    } else if is_encrypted(fields) {
+        return Ok(());
+    } else if fields.wants_encryption() {
+        ("the cluster is still turning encryption on", "netctl status")
+    } else {
+        (
+            "that needs an encrypted cluster, with netd 0.3 on every node",
+            "netctl cluster update encryption=on",
+        )
+    };
+    Err(refusal(
+        name,
+        format!("{name} cannot join from behind NAT: {why}"),
+        format!("on a manager: {hint}"),
+    ))
+}
+
+pub fn check_promotion(intent: &Intent, id: NodeId) -> Result<(), ApiError> {
+    let Some(node) = intent.nodes.get(&id).filter(|_| intent.fields.is_behind_nat(id)) else {
+        return Ok(());
+    };
+    let message = format!("{} is behind NAT, and every node must reach a manager", node.hostname);
+    Err(refusal(&node.hostname, message, "promote a node that has open ports"))
+}
+
+/// Refuses new `fields` under which a node behind NAT would be cut off.
+pub(crate) fn check_fields(intent: &Intent, fields: &Fields) -> Result<(), ApiError> {
+    for (id, node) in fields
+        .nodes_behind_nat()
+        .filter_map(|id| Some((id, intent.nodes.get(&id)?)))
+    {
+        let name = &node.hostname;
+        if !intent.fields.is_behind_nat(id) {
+            check_join(fields, name, node.role)?;
+        } else if !is_encrypted(fields) {
+            let message = format!("{name} is behind NAT, and only the encrypted tunnel reaches it");
+            return Err(refusal(name, message, "on that node: netctl cluster leave"));
+        }
+    }
+    Ok(())
+}
+
+/// The message for two nodes behind NAT whose probes are lost.
+pub fn apart(from: &str, to: &str) -> String {
+    format!(
+        "{from} does not reach {to}, and uses none of its tasks: both are behind NAT; hint: run the tasks that both need on a node with open ports"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use EncryptionPhase::{Off, On, Send};
+
+    use super::*;
+
+    #[test]
+    fn only_a_worker_of_an_encrypted_cluster_is_behind_nat() {
+        for (node, wanted, phase, refusal) in [
+            (2, true, On, None),
+            (1, true, On, Some("a manager's token")),
+            (2, true, Send, Some("still turning")),
+            (2, false, On, Some("needs an encrypted cluster")),
+            (2, false, Off, Some("needs an encrypted cluster")),
+        ] {
+            let mut intent = crate::testing::example_intent();
+            intent.fields.cluster.encryption = wanted;
+            intent.fields.cluster.encryption_phase = phase;
+            let mut fields = intent.fields.clone();
+            fields.apply(&mark(NodeId(node)));
+            match (check_fields(&intent, &fields), refusal) {
+                (Ok(()), None) => {}
+                (Err(e), Some(text)) if e.message.contains(text) => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn no_address_of_a_host_leads_into_the_tunnel() {
+        assert_eq!(tunnel_peer(tunnel_address(NodeId(70_000))), Some(NodeId(70_000)));
+        for address in ["10.0.0.2:0", "0.0.0.2:7946", "[::2]:0"] {
+            assert_eq!(tunnel_peer(address.parse().unwrap()), None);
+        }
+    }
+}
