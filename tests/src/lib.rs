@@ -13,6 +13,7 @@ pub mod managers;
 mod networks;
 mod nodes;
 mod services;
+pub mod sites;
 mod story;
 pub mod swarm;
 mod trace;

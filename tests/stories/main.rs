@@ -74,6 +74,7 @@ mod services;
 mod settings;
 mod several_networks;
 mod several_subnets;
+mod slow_nodes;
 mod socket_access;
 mod stock_host;
 mod stolen_worker;

@@ -25,8 +25,17 @@ impl Work {
     pub(super) fn of(suite: &Suite, options: &str, keep: impl FnMut(&str) -> bool) -> Option<Work> {
         let suite = suite.select(keep)?;
         let mut options = options.to_owned();
-        // Their long tests need what only a guest may have: IPVS, SCTP, WireGuard.
-        if ["cluster_address", "encryption", "real_packets", "trace", "walks"].contains(&suite.name.as_str()) {
+        // Their long tests need what only a guest may have: IPVS, SCTP, WireGuard, netem.
+        if [
+            "cluster_address",
+            "encryption",
+            "real_packets",
+            "slow_nodes",
+            "trace",
+            "walks",
+        ]
+        .contains(&suite.name.as_str())
+        {
             options.push_str(" --include-ignored --show-output");
         }
         if !options.contains("--include-ignored") && suite.tests.iter().all(|test| test.ignored) {
