@@ -1,6 +1,7 @@
 //! Requests and answers on `/run/netd/netd.sock`: HTTP/1.1 with JSON below `/v1`. Each type names its path.
 
 mod addresses;
+mod attachments;
 mod cluster;
 mod datapath;
 mod device_list;
@@ -29,6 +30,7 @@ pub mod worker_access;
 
 pub use crate::caller_role::CallerRole;
 pub use addresses::*;
+pub use attachments::*;
 pub use cluster::*;
 pub use datapath::*;
 pub use device_list::DeviceList;

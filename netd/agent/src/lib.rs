@@ -249,6 +249,7 @@ impl Agent {
         self.spawn_with(|a| async move { a.rows().keep_node_row().await });
         self.spawn_with(|a| async move { a.rows().keep_endpoint_rows().await });
         self.spawn_with(process_watch::watch_processes);
+        self.spawn_with(attach::reap_attachments);
         self.spawn_with(|a| async move { a.floating.keep(&a.gossip, &a.datapath).await });
         self.spawn_with(encryption::follow_switch);
         self.spawn_with(encryption::follow_probes);
@@ -278,7 +279,7 @@ impl Agent {
         queries: ManagerQueries,
         manager_address: impl Fn() -> F,
     ) {
-        manager_queries::answer(&self.config, &self.tasks, queries, manager_address).await;
+        manager_queries::answer(&self.config, &self.tasks, &self.endpoints, queries, manager_address).await;
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {

@@ -8,6 +8,7 @@
 mod addresses;
 mod answer;
 mod assignments;
+mod attachments;
 mod audit;
 mod body;
 mod caller;

@@ -17,7 +17,7 @@ use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 use crate::{
     ApiState, addresses,
     answer::{self, Answer, MAX_RESTORE},
-    assignments, audit, cluster, doctor, encryption, endpoints, exec, feed,
+    assignments, attachments, audit, cluster, doctor, encryption, endpoints, exec, feed,
     files::{self, Configs, Secrets},
     flows, internal,
     leader_route::{
@@ -46,7 +46,7 @@ const FEATURES: &[&str] = &[
     "advertise", "addresses", "docker-networks", "ca-key",
     "endpoint-dns", "literal-aliases",
     "further-subnets", "prefer",
-    "port-ranges", "devices",
+    "port-ranges", "attachments", "devices",
     "node-access",
     "fixed-addresses", "small-subnets",
     "encryption", "behind-nat",
@@ -170,6 +170,9 @@ fn on_socket() -> Vec<Route> {
         route("PUT /v1/endpoints/{id}/aliases", Here, Operate, endpoints::aliases, "Set its DNS names"),
         route("PUT /v1/endpoints/{id}/dns", Here, Operate, endpoints::dns, "Set its servers for foreign names"),
         route("POST /v1/networks/{name}/reservations", Here, Operate, endpoints::reserve, "Hold an address"),
+        route("GET /v1/attachments", Here, Read, attachments::list, "List this node's attachments"),
+        route("PUT /v1/attachments/{id}", Here, Operate, attachments::create, "Attach a container with names and ports"),
+        route("GET /v1/attachments/{id}", Here, Read, attachments::check, "Check one attachment"),
     ]
 }
 

@@ -353,7 +353,9 @@ impl KernelHandles {
                 "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
             ));
         }
-        let published = self.published_ports.update(&intent.services);
+        let mapped = endpoints.values().flat_map(Endpoint::mapped_ports);
+        let mapped: PortSet = mapped.map(|(_, port)| port.published..=port.published).collect();
+        let published = &self.published_ports.update(&intent.services).union(&mapped);
         let reserved = if inputs.only_add {
             self.reserved_ports.sync(&published.union(&self.reserved_ports.owned()))
         } else {
@@ -388,9 +390,7 @@ impl KernelHandles {
             devices.extend(outcome.attached.get(id));
         }
         let problems = &mut outcome.problems;
-        outcome.writes += self
-            .task_reserved_ports
-            .sync(self.published_ports.ports(), &tasks, problems);
+        outcome.writes += self.task_reserved_ports.sync(published, &tasks, problems);
         let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
             DatapathHandles::Ipvs(i) => i.uses_shared_chains(),

@@ -314,6 +314,7 @@ impl PassLoop {
             .pass(&self.inputs, &intent, &facts, &endpoints, &publish_addresses);
         for text in outcome.problems.iter_mut().chain(&mut outcome.warnings) {
             problem_names::name_services(&intent, text);
+            problem_names::name_endpoints(&endpoints, text);
         }
         if let Some(left) = outcome.postponed_for {
             // The previous status still holds.

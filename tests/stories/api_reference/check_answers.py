@@ -116,6 +116,11 @@ def run_service():
     call("POST /v1/trace", {"from": "web.1", "to": "n1", "port": 9})
     call("POST /v1/trace/steps", {"content": {"addresses": {}}})
     call("POST /v1/networks/app/reservations")
+    mapped = [{"published": 81, "target": 80, "proto": "tcp"}]
+    call("PUT /v1/attachments/box", {"network": "app", "netns": "/run/netns/box", "interface": "eth0", "ports": mapped})
+    call("GET /v1/attachments/box")
+    call("GET /v1/attachments")
+    call("DELETE /v1/endpoints/box")
     call("POST /v1/endpoints/web.1/drain", {"timeout_ms": 1})
     call("DELETE /v1/endpoints/web.1/drain")
     wait("GET /v1/tasks/web.1", lambda tasks: tasks[0]["state"] == "running")

@@ -209,11 +209,15 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
     }
 }
 
-/// The ports of [`PortSpec::AUTO`] that local sockets use. Blocking.
-pub(crate) fn auto_ports_in_use() -> NodeAnswer {
+/// The ports of [`PortSpec::AUTO`] that local sockets use, or that are `mapped`. Blocking.
+pub(crate) fn auto_ports_in_use(mapped: Vec<u16>) -> NodeAnswer {
     match sockdiag::ports_in_use() {
         Ok(all) => {
-            let ports: BTreeSet<u16> = all.into_iter().filter(|p| PortSpec::AUTO.contains(p)).collect();
+            let ports: BTreeSet<u16> = all
+                .into_iter()
+                .chain(mapped)
+                .filter(|p| PortSpec::AUTO.contains(p))
+                .collect();
             NodeAnswer::Ports {
                 ports: ports.into_iter().collect(),
             }

@@ -1,6 +1,9 @@
 //! Attaches and detaches endpoints of this node.
 
 mod address;
+mod attachments;
+mod port_mappings;
+mod reaper;
 mod request;
 
 use std::{
@@ -14,7 +17,7 @@ use cluster::addresses::Want;
 use kernel::netns::{self, Netns};
 use model::{
     ApiError, Code, EndpointId, Name,
-    api::{EndpointCreate, EndpointView, Reservation},
+    api::{AttachmentCreate, EndpointCreate, EndpointView, Reservation},
     row::EndpointExtras,
 };
 
@@ -25,6 +28,7 @@ use crate::{
 use address::Addresses;
 use request::RequestedEndpoint;
 
+pub(crate) use reaper::reap_attachments;
 pub(crate) use request::check_membership;
 
 /// Longest wait for the kernel to hold a new endpoint.
@@ -46,6 +50,15 @@ impl Agent {
 
     /// Attaches a namespace to its networks, and returns once the kernel is programmed. Idempotent, and all-or-nothing.
     pub async fn attach(&self, id: EndpointId, req: EndpointCreate) -> Result<EndpointView, ApiError> {
+        self.attach_with(id, req, None).await
+    }
+
+    async fn attach_with(
+        &self,
+        id: EndpointId,
+        req: EndpointCreate,
+        attachment: Option<&AttachmentCreate>,
+    ) -> Result<EndpointView, ApiError> {
         self.wait_for_encryption(&req.network).await?;
         for network in &req.further {
             self.wait_for_encryption(network).await?;
@@ -55,11 +68,15 @@ impl Agent {
         let process = request::identify_process(&req)?;
         self.remove_if_ended(&id).await?;
         let addresses = self.endpoint_addresses();
-        let want = req
+        let mut want = req
             .service
             .clone()
             .zip(req.slot)
             .map_or(Want::Any, |(service, slot)| Want::Task(service, slot));
+        if let Some(attachment) = attachment {
+            want = attachments::fixed_offset(&self.intent(), attachment)?.map_or(want, Want::At);
+            self.make_way(&id, attachment).await?;
+        }
         if self.endpoints().get(&id).is_none() {
             let unaddressed = wanted.iter().skip(usize::from(req.address.is_some()));
             let wants: Vec<_> = unaddressed.map(|w| (w.vni, want.clone())).collect();
@@ -69,6 +86,7 @@ impl Agent {
         let known = self.endpoints().group(&id);
         if let Some(e) = known.get(&id) {
             request::check_repeated((&id, e), &known, &req, &wanted, &self.intent())?;
+            attachment.map_or(Ok(()), |a| attachments::check_repeated(&self.intent(), &id, e, a))?;
             request::check_addresses_kept(&known, &self.intent(), self.me)?;
             if let Some(weight) = req.weight {
                 self.set_weight(&id, weight)?;
@@ -103,17 +121,16 @@ impl Agent {
         let offsets = wanted.iter().map(choose).collect::<Result<Vec<_>, _>>()?;
         let (path, owns_netns) = self.open_namespace(&req, &id).await?;
         let added = async {
-            let chosen = Vec::from_iter(
-                wanted
-                    .iter()
-                    .map(|w| request::chosen_interface(&self.intent(), &req, &w.network)),
-            );
+            let chosen = Vec::from_iter(wanted.iter().map(|w| match attachment {
+                Some(attachment) => Some(attachment.interface.clone()),
+                None => request::chosen_interface(&self.intent(), &req, &w.network),
+            }));
             let interfaces = self
                 .free_interface_names(&path, if req.docker { "netd" } else { "eth" }, &chosen)
                 .await?;
             let mut group = BTreeMap::new();
             for ((w, interface), (offset, chosen_at)) in wanted.iter().zip(interfaces).zip(offsets) {
-                let endpoint = Endpoint {
+                let mut endpoint = Endpoint {
                     vni: w.vni,
                     network: w.network.clone(),
                     netns: path.clone(),
@@ -132,6 +149,7 @@ impl Agent {
                     ended: false,
                     draining: false,
                     cancelled_drains: 0,
+                    attachment: None,
                     healthy: None,
                     running: self.tasks.is_running(&id),
                     origin: TaskOrigin::now(&self.intent(), req.service.as_ref(), req.slot),
@@ -143,6 +161,9 @@ impl Agent {
                     attached: false,
                     problem: None,
                 };
+                if let Some(attachment) = attachment {
+                    self.complete_attachment(&mut endpoint, attachment).await?;
+                }
                 group.insert(w.id.clone(), endpoint);
             }
             self.endpoints()
@@ -232,6 +253,9 @@ impl Agent {
         prefix: &str,
         chosen: &[Option<String>],
     ) -> Result<Vec<String>, ApiError> {
+        if let Some(all) = chosen.iter().cloned().collect() {
+            return Ok(all);
+        }
         let existing = {
             let path = path.to_owned();
             tokio::task::spawn_blocking(move || -> Result<Vec<String>, String> {

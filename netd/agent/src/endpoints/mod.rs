@@ -1,6 +1,7 @@
 //! The persistent table of this node's endpoints. Allocates their addresses from the node's blocks, without a manager
 //! as long as a block has room.
 
+pub mod attachment;
 mod extras_log;
 pub mod listening_ports;
 mod local_endpoints;
@@ -24,7 +25,7 @@ pub use cluster::rows::{endpoint_mac, node_mac};
 use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
     EndpointId, EndpointState, Intent, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
-    api::{TaskState, TaskStatus},
+    api::{PortMapping, TaskState, TaskStatus},
     intent::{PublishedPort, Service},
     row::{Aliases, EndpointExtras},
 };
@@ -73,6 +74,9 @@ pub struct Endpoint {
     /// Whether Docker configures the namespace too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
+    /// Set if a container runtime attached it through netd-cni.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attachment: Option<Box<attachment::Attachment>>,
     /// Its task's servers for foreign names.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
@@ -431,6 +435,14 @@ impl Endpoint {
     pub fn all_names(&self) -> Aliases {
         let all = [self.names.names(), self.extras.aliases.names()].concat();
         all.try_into().unwrap_or_else(|_| self.extras.aliases.clone())
+    }
+
+    /// Its port mappings, with their numbers.
+    pub fn mapped_ports(&self) -> impl Iterator<Item = (u16, PortMapping)> {
+        self.attachment
+            .iter()
+            .flat_map(|a| &a.ports)
+            .map(|(number, port)| (*number, *port))
     }
 
     /// Whether its slot should run another generation by now.

@@ -47,6 +47,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         dns: Vec::new(),
         ended: false,
         cancelled_drains: 0,
+        attachment: None,
     }
 }
 

@@ -21,7 +21,7 @@ use model::{
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
-use super::{HostFacts, routed_addresses, underlay};
+use super::{HostFacts, port_mappings, routed_addresses, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -177,6 +177,9 @@ pub(super) fn desired_mesh_for(
                 .map(|node| (node, distance(intent, prefer, host.me, node)))
                 .collect();
         }
+    }
+    if only.is_none() {
+        port_mappings::add_services(&mut services, intent, host, own);
     }
     let node = mesh::MeshNode {
         id: host.me,
@@ -374,6 +377,7 @@ mod tests {
             dns: Vec::new(),
             ended: false,
             cancelled_drains: 0,
+            attachment: None,
         };
         let own = BTreeMap::from([(id.clone(), endpoint)]);
         let mut host = HostFacts {

@@ -99,8 +99,8 @@ pub fn desired_overlay(
             v4: Some(network.v4(e.offset)),
             v6: network.v6(e.offset),
             extra: BTreeSet::new(),
-            backend: e.service.is_some(),
-            shared: e.docker,
+            backend: e.service.is_some() || e.mapped_ports().next().is_some(),
+            shared: e.docker || e.attachment.is_some(),
             via_host: e.follows_swarm && !e.docker && underlay::holds_ipv4(host),
         };
         Some((id.clone(), wanted))

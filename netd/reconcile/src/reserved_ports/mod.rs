@@ -59,11 +59,6 @@ impl PublishedPortNumbers {
         }
         &self.ports
     }
-
-    /// The result of the last `update`.
-    pub(crate) fn ports(&self) -> &PortSet {
-        &self.ports
-    }
 }
 
 /// The ports that netd reserved. Saved in the state directory, to distinguish them from the operator's after a restart.

@@ -81,7 +81,22 @@ impl ViewInputs {
             let row = rows.and_then(|rows| rows.get(&RowKey::Endpoint(id.clone())));
             out.extend(row.and_then(service_of).cloned());
         });
-        Some(out)
+        (!self.affects_port_mappings(before, &out)).then_some(out)
+    }
+
+    /// Only a full pass writes port mappings. They share their backend with the endpoint's service.
+    fn affects_port_mappings(&self, before: &ViewInputs, changed: &BTreeSet<Name>) -> bool {
+        [(self, before), (before, self)].into_iter().any(|(one, other)| {
+            let mut mapped = one.endpoints.iter().filter(|(_, e)| e.mapped_ports().next().is_some());
+            mapped.any(|(id, e)| {
+                other
+                    .endpoints
+                    .get(id)
+                    .is_none_or(|o| (o.offset, &o.attachment) != (e.offset, &e.attachment))
+                    || one.host.ifindex.get(id) != other.host.ifindex.get(id)
+                    || e.service.as_ref().is_some_and(|name| changed.contains(name))
+            })
+        })
     }
 }
 

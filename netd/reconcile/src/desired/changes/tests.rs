@@ -218,6 +218,7 @@ fn the_health_of_an_own_endpoint_changes_its_service_and_no_object() {
         ended: false,
         draining: false,
         cancelled_drains: 0,
+        attachment: None,
         healthy: None,
         running: None,
         origin: None,

@@ -1,0 +1,86 @@
+//! Removes the attachments whose namespaces are gone, and those that a client detached while netd was down.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use kernel::netns::{Netns, boot_id};
+use model::{
+    ApiError, EndpointId,
+    api::{AttachmentCreate, DETACH_FOLDER},
+};
+
+use crate::{
+    Agent,
+    endpoints::{Endpoint, attachment::NamespaceIdentity},
+};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Sweeps at the start, and then as long as there are attachments.
+pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
+    let mut changes = agent.endpoints.changes();
+    loop {
+        let turn = agent.endpoints.lock_attach().await;
+        if let Err(e) = agent.sweep(|_, _| true).await {
+            tracing::warn!("cannot remove the endpoints of ended containers: {}", e.message);
+        }
+        drop(turn);
+        while agent.endpoints().all().values().all(|e| e.attachment.is_none()) {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+impl Agent {
+    /// Removes the ended attachments that could hold what a request asks for. The caller holds the attach lock.
+    pub(super) async fn make_way(&self, id: &EndpointId, req: &AttachmentCreate) -> Result<(), ApiError> {
+        let path = Path::new(&req.netns);
+        let asks_for_more = !req.ports.is_empty() || !req.addresses.is_empty();
+        self.sweep(|other, e| asks_for_more || other == id || e.netns == path)
+            .await?;
+        // A container that restarts keeps its id.
+        let former = self.endpoints().get(id).and_then(|e| e.attachment.clone());
+        let present = || NamespaceIdentity::of(&Netns::open(path).ok()?).ok();
+        if former.is_some_and(|former| present().is_some_and(|present| present != former.namespace)) {
+            self.remove_endpoint(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the namespaces of the attachments that `examine` selects. The caller holds the attach lock.
+    async fn sweep(&self, examine: impl Fn(&EndpointId, &Endpoint) -> bool) -> Result<(), ApiError> {
+        let folder = self.config.socket().with_file_name(DETACH_FOLDER);
+        let notes: BTreeSet<PathBuf> = fs::read_dir(&folder)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|note| note.path())
+            .collect();
+        let boot = boot_id().map_err(|e| ApiError::internal("the boot's id", e))?;
+        let mut ended = Vec::new();
+        for (id, e) in self.endpoints().all() {
+            if let Some(attachment) = &e.attachment
+                && (notes.contains(&folder.join(id.as_str()))
+                    || examine(id, e) && attachment.namespace.is_gone_from(&e.netns, &boot))
+            {
+                ended.push(id.clone());
+            }
+        }
+        for id in ended {
+            tracing::info!(endpoint = %id, "removing it, since its container has gone");
+            self.remove_endpoint(&id).await?;
+        }
+        for note in notes {
+            fs::remove_file(&note).map_err(|e| ApiError::internal(&format!("cannot remove {}", note.display()), e))?;
+        }
+        Ok(())
+    }
+}
