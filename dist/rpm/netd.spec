@@ -13,7 +13,7 @@ Requires(post,preun,postun): systemd
 %description
 netd joins Linux hosts into a cluster with overlay networks, DNS, virtual
 addresses and published ports. This package holds the daemon, the command
-netctl, the task runner and the programs for Docker.
+netctl, the task runner, the CNI plug-in and the programs for Docker.
 
 %install
 mkdir -p "%{buildroot}"
@@ -42,6 +42,8 @@ cd /usr/lib/systemd/system && systemctl --quiet disable netd.service netd-* || t
 %dir /etc/netd
 %config(noreplace) /etc/netd/config.toml
 /usr/bin/*
+/usr/lib/cni/*
+/usr/lib/netavark/*
 /usr/lib/firewalld/*/*
 /usr/lib/netd
 /usr/lib/*.d/*

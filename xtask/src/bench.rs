@@ -38,6 +38,8 @@ pub enum Name {
     Containers,
     /// The same `docker` commands against netd and against a real Swarm.
     Swarm,
+    /// ADD and DEL of netd-cni, beside the plug-ins bridge and host-local.
+    Cni,
     /// The CPU time of a node with 100 and 1,000 quiet tasks, and of Traefik's poll of 2,000 services.
     Idle,
 }
@@ -182,6 +184,7 @@ fn needs(args: &Args) -> (&'static [&'static str], &'static [&'static str]) {
         Name::Joins => (build::WITHOUT_DOCKER, &["joiners"]),
         Name::Placement => (build::WITHOUT_DOCKER, &["joiners", "placement"]),
         Name::Maps => (build::WITHOUT_DOCKER, &["passes"]),
+        Name::Cni => (&["netd", "netctl", "netd-run", "netd-cni"], &[]),
         Name::Mesh | Name::Ipvs if args.baseline => (build::LAB, &[]),
         Name::Ipvs if !args.extra.loads && !args.extra.restart => (build::WITHOUT_DOCKER, &["ipvs_load", "passes"]),
         Name::Containers | Name::Swarm | Name::Idle => (build::ALL, &[]),

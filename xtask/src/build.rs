@@ -18,6 +18,7 @@ pub const ALL: &[&str] = &[
     "lab-anchor",
     "lab-tool",
     "netd",
+    "netd-cni",
     "netd-docker-api",
     "netd-docker-driver",
     "netctl",

@@ -1,11 +1,11 @@
-//! Unpacks Docker from Debian's packages into the lab's cache. Installing them would start a daemon on this machine.
+//! Unpacks Docker and Podman from Debian's packages into the lab's cache. Installing them would start a daemon on this machine.
 
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
-use lab::Engine;
+use lab::{Engine, Podman};
 
 use crate::packages::{self, Apt};
 use crate::process::output;
@@ -25,42 +25,78 @@ const PROGRAMS: &[&str] = &[
     "runc",
 ];
 
-/// An engine's suite, and its additions to [`PACKAGES`] and [`PROGRAMS`].
+const PODMAN_PACKAGES: &[&str] = &["podman", "conmon", "runc", "libgpg-error0", "libpcre2-8-0"];
+const PODMAN_PROGRAMS: &[&str] = &["podman", "conmon", "runc"];
+
 struct Source {
     suite: &'static str,
-    packages: &'static [&'static str],
-    programs: &'static [&'static str],
+    packages: Vec<&'static str>,
+    programs: Vec<&'static str>,
 }
 
 fn source(engine: Engine) -> Source {
     match engine {
         Engine::V20 => Source {
             suite: "bookworm",
-            packages: &["tini", "docker-registry", "libdevmapper1.02.1"],
-            programs: &["containerd-shim", "docker-registry"],
+            packages: [PACKAGES, &["tini", "docker-registry", "libdevmapper1.02.1"]].concat(),
+            programs: [PROGRAMS, &["containerd-shim", "docker-registry"]].concat(),
         },
         Engine::V28 => Source {
             suite: "sid",
-            packages: &["tini-static", "docker-cli", "docker-compose"],
-            programs: &["docker-compose"],
+            packages: [PACKAGES, &["tini-static", "docker-cli", "docker-compose"]].concat(),
+            programs: [PROGRAMS, &["docker-compose"]].concat(),
+        },
+    }
+}
+
+fn podman_source(podman: Podman) -> Source {
+    match podman {
+        Podman::V4 => Source {
+            suite: "bookworm",
+            packages: [
+                PODMAN_PACKAGES,
+                &["containernetworking-plugins", "libdevmapper1.02.1"],
+                &["libgpgme11", "libassuan0", "libsubid4", "libglib2.0-0"],
+            ]
+            .concat(),
+            programs: PODMAN_PROGRAMS.to_vec(),
+        },
+        Podman::V5 => Source {
+            suite: "trixie",
+            packages: [
+                PODMAN_PACKAGES,
+                &["netavark", "libsqlite3-0", "libatomic1"],
+                &["libgpgme11t64", "libassuan9", "libsubid5", "libglib2.0-0t64"],
+            ]
+            .concat(),
+            programs: [PODMAN_PROGRAMS, &["netavark"]].concat(),
         },
     }
 }
 
 /// Fetches the engines that the cache lacks.
 pub fn ensure(engines: &[Engine]) -> anyhow::Result<()> {
-    for &engine in engines {
-        let folder = engine.folder();
-        fs::create_dir_all(&folder).with_context(|| format!("making {}; try: as root", folder.display()))?;
-        // Another checkout may be fetching the same engine.
-        let lock = File::open(&folder)?;
-        lock.lock()?;
-        if engine.programs().is_err() {
-            eprintln!("unpacking Docker {} into {}", engine.name(), folder.display());
-            fetch(&source(engine), &folder).with_context(|| format!("fetching Docker {}", engine.name()))?;
-        }
+    engines
+        .iter()
+        .try_for_each(|&engine| ensure_unpacked(&source(engine), &engine.folder()))
+}
+
+pub fn ensure_podman(releases: &[Podman]) -> anyhow::Result<()> {
+    releases
+        .iter()
+        .try_for_each(|&podman| ensure_unpacked(&podman_source(podman), &podman.folder()))
+}
+
+fn ensure_unpacked(source: &Source, folder: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(folder).with_context(|| format!("making {}; try: as root", folder.display()))?;
+    // Another checkout may be fetching the same engine.
+    let lock = File::open(folder)?;
+    lock.lock()?;
+    if folder.join("bin").is_dir() {
+        return Ok(());
     }
-    Ok(())
+    eprintln!("unpacking {}", folder.display());
+    fetch(source, folder).with_context(|| format!("fetching the packages for {}", folder.display()))
 }
 
 fn fetch(source: &Source, folder: &Path) -> anyhow::Result<()> {
@@ -70,9 +106,12 @@ fn fetch(source: &Source, folder: &Path) -> anyhow::Result<()> {
     }
     let links = scratch.join("bin");
     fs::create_dir_all(&links)?;
-    Apt::of(source.suite, &scratch)?.unpack(&[PACKAGES, LIBRARIES, source.packages].concat(), &root)?;
-    for name in PROGRAMS.iter().chain(source.programs) {
-        let places = ["usr/sbin", "usr/bin", "bin"].map(|place| root.join(place).join(name));
+    // Without the suite, apt would ask for a newer version that this machine has installed.
+    let names = source.packages.iter().chain(LIBRARIES);
+    let names = Vec::from_iter(names.map(|name| format!("{name}/{}", source.suite)));
+    Apt::of(source.suite, &scratch)?.unpack(&Vec::from_iter(names.iter().map(String::as_str)), &root)?;
+    for name in &source.programs {
+        let places = ["usr/sbin", "usr/bin", "bin", "usr/lib/podman"].map(|place| root.join(place).join(name));
         let program = places.iter().find(|file| file.is_file());
         let program = program.with_context(|| format!("the packages of {} have no {name}", source.suite))?;
         if lacks_libraries(program)? {

@@ -61,6 +61,7 @@ fn install(docker: bool) -> anyhow::Result<()> {
     packages::ensure(&[packages::STORIES, packages::REGISTRIES].concat())?;
     if docker {
         engines::ensure(&lab::Engine::ALL)?;
+        engines::ensure_podman(&lab::Podman::ALL)?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! that was measured in the same run, in turns.
 #![allow(clippy::disallowed_methods, reason = "tooling around the daemon: it measures time")]
 
+mod cni;
 mod containers;
 mod delivery;
 mod direct;
@@ -141,6 +142,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
+        Name::Cni => cni::run(&programs, effort)?,
         Name::Idle => idle::run(&programs, effort)?,
         Name::Socket => watches::run(&programs, effort)?,
         Name::Gossip => gossip::run(&programs, effort, &args.extra)?,

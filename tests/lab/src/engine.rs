@@ -7,6 +7,10 @@ use anyhow::{bail, ensure};
 /// Shared by all checkouts; `NETD_LAB_CACHE` chooses another place.
 const CACHE: &str = "/var/cache/netd-lab";
 
+pub(crate) fn cache() -> PathBuf {
+    std::env::var_os("NETD_LAB_CACHE").map_or(CACHE.into(), PathBuf::from)
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Engine {
     /// 20.10, from Debian 12.
@@ -42,8 +46,7 @@ impl Engine {
 
     /// Holds the unpacked packages in `root`, and links to their programs in `bin`.
     pub fn folder(self) -> PathBuf {
-        let cache = std::env::var_os("NETD_LAB_CACHE").unwrap_or_else(|| CACHE.into());
-        PathBuf::from(cache).join("docker").join(self.name())
+        cache().join("docker").join(self.name())
     }
 
     /// The folder of the programs. Fails unless the engine is completely unpacked.

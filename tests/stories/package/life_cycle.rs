@@ -121,11 +121,20 @@ fn the_deb_replaces_an_installation_by_hand() {
     });
 }
 
+/// An installation by hand has no netd-cni.
+const PLUGINS: &str = r#"
+    cd "$(dirname "$(command -v netd)")/.."
+    [ -d share/doc/netd ] || exit 0
+    lib/netavark/netd info | grep api_version
+    CNI_COMMAND=VERSION lib/cni/netd-cni < share/netd/cni/netd.conflist | grep supportedVersions
+    fails test -e /etc/cni"#;
+
 fn serve_after<'a>(lab: &'a Lab, install: &str) -> anyhow::Result<&'a Host> {
     let n1 = lab.host("n1")?;
     sh(n1, install)?;
     n1.init_cluster_with("")?;
     publish_web(n1, 1)?;
+    sh(n1, PLUGINS)?;
     Ok(n1)
 }
 

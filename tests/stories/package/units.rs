@@ -109,7 +109,7 @@ const MANUAL: &str = "
     man netctl-service-create | grep -e --replicas
     man netctl | grep -E '^ +netctl network create app$'
     man 8 netd | grep -e --check
-    man -w netd-run netd-run-setup-docker netd-docker-api netd-docker-driver";
+    man -w netd-cni netd-run netd-run-setup-docker netd-docker-api netd-docker-driver";
 
 const COMPLETION: &str = r#"
     set +ex; . /usr/share/bash-completion/bash_completion; __load_completion netctl; set -ex

@@ -1,7 +1,7 @@
 //! Lays out the files of an installation.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,11 +10,12 @@ use anyhow::Context;
 use crate::build;
 use crate::process::output;
 
-pub(super) const PROGRAMS: [&str; 6] = [
+pub(super) const PROGRAMS: [&str; 7] = [
     "netd",
     "netctl",
     "netd-run",
     "netd-runc",
+    "netd-cni",
     "netd-docker-api",
     "netd-docker-driver",
 ];
@@ -28,6 +29,8 @@ const COPIES: &[(&str, &str)] = &[
     ("dist/sysctl.conf", "lib/sysctl.d/60-netd.conf"),
     ("dist/sysusers.conf", "lib/sysusers.d/netd.conf"),
     ("dist/config.toml", "share/netd/config.toml"),
+    // Not in /etc/cni/net.d, where containerd would take it for the default network.
+    ("dist/cni", "share/netd/cni"),
     ("dist/monitoring", "share/netd/monitoring"),
     ("docs", "share/doc/netd/docs"),
     ("README.md", "share/doc/netd/README.md"),
@@ -36,6 +39,9 @@ const COPIES: &[(&str, &str)] = &[
     ("LICENSE-APACHE", "share/doc/netd/LICENSE-APACHE"),
     ("LICENSE-MIT", "share/doc/netd/LICENSE-MIT"),
 ];
+
+/// The folders below the prefix in which runtimes look for netd-cni, and its name there.
+const PLUGIN_LINKS: [(&str, &str); 2] = [("lib/cni", "netd-cni"), ("lib/netavark", "netd")];
 
 /// A shell, its file below `share`, and lines to append. zsh runs the file at the first Tab, which must complete too.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
@@ -59,6 +65,10 @@ pub(super) fn fill(prefix: &Path, programs: &Path) -> anyhow::Result<()> {
         if name != "netd-runc" {
             output(Command::new(bin.join(name)).arg("--write-man").arg(&man))?;
         }
+    }
+    for (folder, name) in PLUGIN_LINKS {
+        fs::create_dir_all(prefix.join(folder))?;
+        symlink("../../bin/netd-cni", prefix.join(folder).join(name))?;
     }
     output(Command::new("gzip").arg("-9nr").arg(man))?;
     for (shell, file, more) in COMPLETIONS {

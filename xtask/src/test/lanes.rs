@@ -80,7 +80,10 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
         Some(_) => vec![Engine::of_environment()?],
         None => Engine::ALL.to_vec(),
     };
-    let not_run = report.prepare("install", || install(&[packages::MMDEBSTRAP]))?;
+    let not_run = report.prepare("install", || {
+        engines::ensure_podman(&lab::Podman::ALL)?;
+        install(&[packages::MMDEBSTRAP])
+    })?;
     let all = report.prepare("build", suite::stories)?;
     let mut runs = Vec::new();
     for story in whole(&all, filter).into_iter().filter(Suite::needs_docker) {

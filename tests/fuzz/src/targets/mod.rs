@@ -1,6 +1,7 @@
 //! The fuzz targets of the cores and the daemon.
 
 mod api;
+mod cni;
 mod daemon;
 mod dns;
 mod encryption;
@@ -73,6 +74,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "exec-stream",
             seeds: exec::seeds,
             open: exec::open,
+        },
+        FuzzTarget {
+            name: "cni",
+            seeds: cni::seeds,
+            open: cni::open,
         },
         FuzzTarget {
             name: "trace",

@@ -146,6 +146,24 @@ impl Host {
         Ok(())
     }
 
+    /// Sends SIGSTOP to netd.
+    pub fn pause_netd(&self) -> anyhow::Result<()> {
+        self.daemons()?
+            .netd
+            .as_ref()
+            .context("netd does not run")?
+            .signal(Signal::SIGSTOP)
+    }
+
+    /// Undoes [`Host::pause_netd`].
+    pub fn resume_netd(&self) -> anyhow::Result<()> {
+        self.daemons()?
+            .netd
+            .as_ref()
+            .map(Process::resume)
+            .context("netd does not run")
+    }
+
     /// Sends SIGTERM to netd, waits up to 10 s, and returns its exit code.
     pub fn stop_netd(&self) -> anyhow::Result<i32> {
         let mut netd = self

@@ -1,0 +1,100 @@
+//! Reads what the calls of both protocols have in common.
+
+use std::net::IpAddr;
+
+use model::{ApiError, Code, EndpointId, api::PortMapping, row::Aliases};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> ApiError {
+    ApiError::new(Code::Invalid, message, hint)
+}
+
+/// Reads a JSON object, without the nulls that Go writes for empty lists and maps.
+pub fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
+    let refusal = |why: String| invalid(format!("the network's configuration {why}"), "a JSON object in UTF-8");
+    if bytes.contains(&0) {
+        return Err(refusal("is UTF-16 or binary".into()));
+    }
+    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    let mut value = Value::Object(serde_json::from_slice(text).map_err(|e| refusal(format!("cannot be read: {e}")))?);
+    remove_nulls(&mut value);
+    Ok(value)
+}
+
+fn remove_nulls(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        fields.retain(|_, field| !field.is_null());
+        fields.values_mut().for_each(remove_nulls);
+    }
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(value: &Value) -> Result<T, ApiError> {
+    serde_path_to_error::deserialize(value)
+        .map_err(|e| invalid(format!("the network's configuration is invalid: {e}"), ""))
+}
+
+/// The same for ADD and DEL, in every release. `owner` is the runtime's name for the network.
+pub(crate) fn endpoint_id(owner: &str, container: &str, interface: &str) -> Result<EndpointId, ApiError> {
+    let fnv1a = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    let hash = [owner, container, interface]
+        .join("\0")
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325, fnv1a);
+    let shown = if container.len() == 64 { 12 } else { 36 };
+    let readable = container
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || "-_".contains(*c));
+    Ok(format!("cni-{}-{hash:016x}", String::from_iter(readable.take(shown))).parse()?)
+}
+
+/// A container's name and its aliases. A name that DNS cannot carry is left out, since the runtime allows it.
+pub(crate) fn names<'a>(container: &str, aliases: impl IntoIterator<Item = &'a str>) -> Result<Aliases, ApiError> {
+    let mut names = Aliases::try_from(vec![container.to_owned()]).unwrap_or_default();
+    aliases.into_iter().try_for_each(|alias| names.add(alias))?;
+    Ok(names)
+}
+
+/// The items of a list with commas.
+pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// An address, perhaps with the length of its subnet.
+pub(crate) fn address(text: &str) -> Result<IpAddr, ApiError> {
+    let bare = text.split_once('/').map_or(text, |(address, _)| address);
+    let parsed = bare.trim_matches(['[', ']', ' ']).parse::<IpAddr>();
+    parsed
+        .map(|address| address.to_canonical())
+        .map_err(|_| invalid(format!("{text:?} is not an IP address"), "10.77.0.9 or fd77::9"))
+}
+
+pub(crate) fn port_mapping(
+    host_ip: &str,
+    published: u16,
+    target: u16,
+    protocol: &str,
+) -> Result<PortMapping, ApiError> {
+    Ok(PortMapping {
+        published,
+        target,
+        proto: if protocol.is_empty() { "tcp" } else { protocol }.parse()?,
+        address: (!host_ip.is_empty()).then(|| address(host_ip)).transpose()?,
+    })
+}
+
+pub(crate) fn refuse_mac(mac: Option<&str>) -> Result<(), ApiError> {
+    mac.filter(|mac| !mac.is_empty()).map_or(Ok(()), |mac| {
+        let message = format!("a container cannot choose the MAC {mac}: netd derives it from the IPv4 address");
+        Err(invalid(message, "a fixed address gives a constant MAC"))
+    })
+}
+
+/// The words of the lines of a resolv.conf(5) that begin with `key`.
+pub(crate) fn resolver_values<'a>(resolv_conf: &'a str, key: &str) -> Vec<&'a str> {
+    resolv_conf
+        .lines()
+        .filter_map(|line| line.strip_prefix(key))
+        .flat_map(str::split_whitespace)
+        .collect()
+}

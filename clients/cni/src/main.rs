@@ -1,0 +1,142 @@
+//! netd-cni: a CNI plug-in if `CNI_COMMAND` is set, else a plug-in of netavark.
+
+mod daemon;
+
+use std::{
+    env,
+    io::{self, Read, Write},
+    process::ExitCode,
+};
+
+use clap::Parser;
+use model::{ApiError, Code, Name, hint};
+use netd_cni::{
+    cni::{self, Call, ErrorCode, Failure},
+    input::parse_json,
+    netavark::{self, Container, Network},
+};
+use serde_json::{Value, json};
+
+use crate::daemon::Daemon;
+
+/// In bytes. All 65,535 ports of both protocols fit.
+const MAX_INPUT: u64 = 16 << 20;
+
+/// Connects the containers of Podman, containerd and Nomad to netd's networks
+///
+/// The runtime starts this program. With CNI_COMMAND set, it speaks CNI 0.3 to 1.1. The commands are those of netavark.
+/// See /usr/share/doc/netd/docs/cni.md.
+#[derive(Parser)]
+#[command(name = "netd-cni", version)]
+enum Cli {
+    /// Check and complete a network's configuration
+    Create,
+    /// Attach a container
+    Setup {
+        /// Path of its network namespace
+        netns: String,
+    },
+    /// Detach a container
+    Teardown {
+        /// Path of its network namespace, which may be gone
+        netns: Option<String>,
+    },
+    /// Print the versions of the plug-in and of its protocol
+    Info,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let answer = if env::var_os("CNI_COMMAND").is_some() {
+        let input = read_input();
+        let config = input.clone().unwrap_or_default();
+        serve_cni(input).await.map_err(|failure| failure.to_json(&config))
+    } else {
+        netd_startup::man::answer::<Cli>("8");
+        serve_netavark(Cli::parse())
+            .await
+            .map_err(|e| json!({"error": hint::inline(&e.message, &e.hint)}))
+    };
+    let (Ok(output) | Err(output)) = &answer;
+    let printed = output.is_null() || writeln!(io::stdout(), "{output}").is_ok();
+    if printed && answer.is_ok() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+fn read_input() -> Result<Value, ApiError> {
+    let mut bytes = Vec::new();
+    let read = io::stdin().take(MAX_INPUT).read_to_end(&mut bytes);
+    read.map_err(|e| ApiError::new(Code::Invalid, format!("cannot read standard input: {e}"), ""))?;
+    parse_json(if bytes.trim_ascii().is_empty() { b"{}" } else { &bytes })
+}
+
+/// Null stands for no output.
+async fn serve_cni(input: Result<Value, ApiError>) -> Result<Value, Failure> {
+    let config = input.map_err(|e| Failure(ErrorCode::Undecodable, e))?;
+    let environment = env::vars_os().map(|(key, value)| (key.display().to_string(), value.display().to_string()));
+    let netd = Daemon::at(config["socket"].as_str());
+    match cni::parse(&environment.collect(), &config)? {
+        Call::Version => {
+            return Ok(json!({"cniVersion": cni::version_of(&config), "supportedVersions": cni::VERSIONS}));
+        }
+        Call::Add(id, request) => return Ok(cni::result(&config, &netd.attach(&id, &request).await?)),
+        Call::Del(id) => netd.detach(&id).await?,
+        Call::Check(id) => cni::check(&config, &netd.attachment(&id).await?)?,
+        Call::Gc {
+            owner,
+            valid: Some(valid),
+        } => netd.detach_others(&owner, &valid).await?,
+        Call::Gc { valid: None, .. } => {}
+        Call::Status(network) => check_ready(&netd, &network).await?,
+    }
+    Ok(Value::Null)
+}
+
+async fn check_ready(netd: &Daemon, name: &Name) -> Result<(), Failure> {
+    let network = netd.network(name).await.map_err(|e| match e.code {
+        // Running containers resolve no foreign names meanwhile.
+        Code::Unreachable => Failure(ErrorCode::Limited, e),
+        _ => Failure(ErrorCode::NotAvailable, e),
+    })?;
+    if network
+        .addresses
+        .is_some_and(|addresses| addresses.used >= addresses.capacity)
+    {
+        let full = ApiError::new(
+            Code::Conflict,
+            format!("network {name} has no free address"),
+            format!("netctl network inspect {name}"),
+        );
+        return Err(Failure(ErrorCode::NotAvailable, full));
+    }
+    Ok(())
+}
+
+async fn serve_netavark(command: Cli) -> Result<Value, ApiError> {
+    match command {
+        Cli::Info => Ok(json!({"version": env!("CARGO_PKG_VERSION"), "api_version": netavark::API_VERSION})),
+        Cli::Create => {
+            let input = read_input()?;
+            let network = Network::parse(&input)?;
+            let view = Daemon::at(network.socket()).network(&network.name_in_netd()?).await?;
+            netavark::created(input, &view.name, &view.network)
+        }
+        Cli::Setup { netns } => {
+            let container = Container::parse(&read_input()?)?;
+            let netd = Daemon::at(container.network.socket());
+            Ok(netavark::status(
+                &netd.attach(&container.endpoint()?, &container.request(&netns)?).await?,
+            ))
+        }
+        Cli::Teardown { .. } => {
+            let container = Container::parse(&read_input()?)?;
+            Daemon::at(container.network.socket())
+                .detach(&container.endpoint()?)
+                .await?;
+            Ok(Value::Null)
+        }
+    }
+}
