@@ -46,6 +46,22 @@ fn two_stacks_come_and_go() {
     });
 }
 
+#[test]
+fn annotations_have_a_limit_for_the_cluster() {
+    in_lab("annotations", 1, |lab| {
+        lab.form_cluster()?;
+        let n1 = lab.host("n1")?;
+        let service = json!({"replicas": 0, "annotations": {"a": "x".repeat(520_000)}});
+        let create = |number: u32| call(n1, "PUT", &format!("services/s{number}"), &service).map(drop);
+        (0..32).try_for_each(create)?;
+        let refusal = create(32).err().context("more than 16 MiB were accepted")?;
+        ensure!(refusal.to_string().contains("the limit is 16777216"), "{refusal}");
+        n1.netctl("service update s0 --label-add a=b")?.ok()?;
+        n1.netctl("service rm s0")?.ok()?;
+        create(32)
+    });
+}
+
 fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
     let body = if body.is_null() {
         String::new()

@@ -164,11 +164,14 @@ impl Manager {
         let checked = async {
             let command = prepare.await?;
             self.check_releases(&command)?;
+            let reservation = self
+                .annotation_quota
+                .reserve(&command, || self.store.with(State::intent))?;
             self.allow_syntax(&command).await?;
             let room = self.make_room(&command, crate::addresses::CLIENT_PATIENCE).await?;
-            Ok::<_, E>((command, room))
+            Ok::<_, E>((command, room, reservation))
         };
-        let (command, room) = match checked.await {
+        let (command, room, _reservation) = match checked.await {
             Ok(checked) => checked,
             // A concurrent try of this request may have overtaken the checks.
             Err(e) => return Ok(remembered().ok_or(e)??),

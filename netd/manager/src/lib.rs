@@ -5,6 +5,7 @@
 
 mod address_check;
 mod addresses;
+mod annotation_quota;
 pub mod backup;
 mod bootstrap;
 mod change;
@@ -108,6 +109,7 @@ pub struct Manager {
     members: Mutex<Members>,
     /// Serialises the commands that compete for scarce addresses.
     address_turn: tokio::sync::Mutex<()>,
+    annotation_quota: annotation_quota::AnnotationQuota,
     open_requests: request_id::OpenRequests,
     running: Mutex<JoinSet<()>>,
 }
@@ -174,6 +176,7 @@ impl Manager {
             secrets: LastRead::default(),
             members: Mutex::default(),
             address_turn: tokio::sync::Mutex::default(),
+            annotation_quota: annotation_quota::AnnotationQuota::default(),
             open_requests: request_id::OpenRequests::default(),
             running: Mutex::default(),
             node: node.clone(),

@@ -1,0 +1,155 @@
+//! Limits the annotations of the whole cluster.
+//!
+//! The leader checks before it proposes. `State::apply` cannot, because managers of 0.2 would decide otherwise.
+
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use cluster::state::Command;
+use model::{
+    Annotations, ApiError, Code, Intent, ServiceSpec,
+    intent::{ObjectRecord, Service},
+};
+
+/// In bytes of JSON. A node gets the whole intent in one message, and a service in an update is in it three times.
+const LIMIT: usize = netd_rpc::MAX_DOWN / 4;
+
+#[derive(Default)]
+pub(crate) struct AnnotationQuota {
+    stored: Mutex<Stored>,
+    /// Bytes of the commands that are on their way into the log.
+    reserved: AtomicUsize,
+}
+
+/// The bytes in an intent. The next count reads only the objects that have changed since.
+#[derive(Default)]
+struct Stored {
+    intent: Arc<Intent>,
+    bytes: usize,
+}
+
+/// Keep it until the command is applied or refused.
+pub(crate) struct Reservation<'q> {
+    quota: &'q AnnotationQuota,
+    bytes: usize,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.quota.reserved.fetch_sub(self.bytes, Ordering::SeqCst);
+    }
+}
+
+impl AnnotationQuota {
+    /// A command that adds nothing always passes, also in a cluster that is above the limit.
+    pub(crate) fn reserve(
+        &self,
+        command: &Command,
+        newest: impl Fn() -> Arc<Intent>,
+    ) -> Result<Option<Reservation<'_>>, ApiError> {
+        let bytes = growth(&newest(), command);
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        // In this order, a command that ends meanwhile is in at least one of the two.
+        let taken = self.reserved.load(Ordering::SeqCst) + stored.count(newest());
+        if taken + bytes > LIMIT {
+            let message = format!(
+                "the cluster holds {taken} bytes of annotations, and this change adds {bytes}; the limit is {LIMIT}"
+            );
+            let error = ApiError::new(
+                Code::Conflict,
+                message,
+                "remove unused services, or keep large texts in configs",
+            );
+            return Err(error.because("exhausted").about("cluster", "self"));
+        }
+        self.reserved.fetch_add(bytes, Ordering::SeqCst);
+        Ok(Some(Reservation { quota: self, bytes }))
+    }
+}
+
+impl Stored {
+    fn count(&mut self, intent: Arc<Intent>) -> usize {
+        for (_, old, new) in self.intent.services.diff(&intent.services) {
+            self.bytes = self.bytes + new.map_or(0, service_size) - old.map_or(0, service_size);
+        }
+        let record_size = |record: &ObjectRecord| size(&record.annotations);
+        for (_, old, new) in self.intent.records.diff(&intent.records) {
+            self.bytes = self.bytes + new.map_or(0, record_size) - old.map_or(0, record_size);
+        }
+        self.intent = intent;
+        self.bytes
+    }
+}
+
+fn growth(intent: &Intent, command: &Command) -> usize {
+    match command {
+        Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
+            size(&spec.annotations).saturating_sub(intent.services.get(name).map_or(0, service_size))
+        }
+        Command::Annotated { annotations, .. } => command.object().map_or(0, |object| {
+            let old = &intent.record(&object).annotations;
+            let added = annotations
+                .iter()
+                .filter_map(|(key, value)| Some((key, value.as_ref()?)));
+            let removed = annotations.keys().filter_map(|key| old.get_key_value(key));
+            added
+                .map(entry_size)
+                .sum::<usize>()
+                .saturating_sub(removed.map(entry_size).sum())
+        }),
+        _ => 0,
+    }
+}
+
+/// The larger of its two specifications counts, so that a rollback always has room.
+fn service_size(service: &Service) -> usize {
+    let spec_size = |spec: &ServiceSpec| size(&spec.annotations);
+    spec_size(&service.spec).max(service.previous.as_deref().map_or(0, spec_size))
+}
+
+fn size(annotations: &Annotations) -> usize {
+    annotations.iter().map(entry_size).sum()
+}
+
+fn entry_size(entry: (&String, &String)) -> usize {
+    serde_json::to_vec(&entry).map_or(0, |json| json.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holding(bytes: usize) -> Arc<Intent> {
+        let mut intent = Intent::default();
+        intent.records.or_default("cluster/self".into()).annotations = [("old".into(), "x".repeat(bytes))].into();
+        Arc::new(intent)
+    }
+
+    fn set(key: &str, value: String) -> Command {
+        Command::UpdateSettings(Default::default()).annotated([(key.into(), Some(value))].into())
+    }
+
+    #[test]
+    fn commands_in_flight_share_the_room() {
+        let (quota, intent) = (AnnotationQuota::default(), holding(LIMIT - 1000));
+        // Each takes six bytes in JSON.
+        let reserve = |key| quota.reserve(&set(key, "\u{1}".repeat(100)), || intent.clone());
+        let first = reserve("a").unwrap();
+        assert!(reserve("b").is_err());
+        drop(first);
+        assert!(reserve("b").is_ok());
+    }
+
+    #[test]
+    fn a_cluster_above_the_limit_may_only_shrink() {
+        let (quota, intent) = (AnnotationQuota::default(), holding(LIMIT + 9));
+        assert!(quota.reserve(&set("new", String::new()), || intent.clone()).is_err());
+        assert!(quota.reserve(&set("old", "y".repeat(LIMIT)), || intent.clone()).is_ok());
+        assert!(quota.reserve(&set("new", String::new()), || holding(9)).is_ok());
+    }
+}
