@@ -14,7 +14,6 @@ mod event_log;
 mod events;
 mod files;
 mod health_files;
-mod http;
 mod listen;
 mod logs;
 mod membership;
@@ -40,6 +39,7 @@ use std::path::{PathBuf, absolute};
 use anyhow::ensure;
 use clap::Parser;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
+use netd_docker_http as http;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::{

@@ -5,14 +5,14 @@ use std::io;
 use bytes::Bytes;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
-use super::head::{Headers, MAX_HEADERS, is_empty, malformed, read_line};
+use crate::head::{Headers, MAX_HEADERS, is_empty, malformed, read_line};
 
 /// Longest line with a chunk's size or a trailer, bytes.
 const MAX_LINE: usize = 4096;
 
 /// A reader's place in a body. The numbers count the bytes that are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Framing {
+pub(crate) enum Framing {
     Length(u64),
     BeforeChunk,
     InChunk(u64),
@@ -20,7 +20,7 @@ pub(super) enum Framing {
 
 impl Framing {
     /// `None` if the headers name no framing.
-    pub(super) fn of(headers: &Headers) -> io::Result<Option<Framing>> {
+    pub(crate) fn of(headers: &Headers) -> io::Result<Option<Framing>> {
         match (
             &headers.all("Transfer-Encoding")[..],
             &headers.all("Content-Length")[..],
@@ -35,7 +35,7 @@ impl Framing {
         }
     }
 
-    pub(super) fn length(self) -> Option<u64> {
+    pub(crate) fn length(self) -> Option<u64> {
         match self {
             Framing::Length(length) => Some(length),
             _ => None,
@@ -43,7 +43,7 @@ impl Framing {
     }
 
     /// Returns data as soon as any has arrived, and `None` at the end of the body.
-    pub(super) async fn next(&mut self, reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Bytes>> {
+    pub(crate) async fn next(&mut self, reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Bytes>> {
         loop {
             *self = match self {
                 Framing::Length(0) => return Ok(None),

@@ -5,43 +5,43 @@ use std::io;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 /// Go's limit, in bytes. dockerode repeats a service's whole specification in the URL.
-pub(super) const MAX_HEAD: usize = (1 << 20) + 4096;
-pub(super) const MAX_HEADERS: usize = 128;
+pub(crate) const MAX_HEAD: usize = (1 << 20) + 4096;
+pub(crate) const MAX_HEADERS: usize = 128;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Headers(Vec<(String, String)>);
+pub struct Headers(Vec<(String, String)>);
 
 impl Headers {
-    pub(super) fn parsed(headers: &[httparse::Header<'_>]) -> Headers {
+    pub(crate) fn parsed(headers: &[httparse::Header<'_>]) -> Headers {
         let owned = |h: &httparse::Header<'_>| (h.name.to_owned(), String::from_utf8_lossy(h.value).into_owned());
         Headers(headers.iter().map(owned).collect())
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.all(name).first().copied()
     }
 
-    pub(super) fn all(&self, name: &str) -> Vec<&str> {
+    pub(crate) fn all(&self, name: &str) -> Vec<&str> {
         let named = self.0.iter().filter(|(has, _)| has.eq_ignore_ascii_case(name));
         named.map(|(_, value)| value.as_str()).collect()
     }
 
-    pub(super) fn has_word(&self, name: &str, word: &str) -> bool {
+    pub(crate) fn has_word(&self, name: &str, word: &str) -> bool {
         let mut words = self.all(name).into_iter().flat_map(|value| value.split(','));
         words.any(|has| has.trim().eq_ignore_ascii_case(word))
     }
 
-    pub(crate) fn set(&mut self, name: &str, value: impl ToString) {
+    pub fn set(&mut self, name: &str, value: impl ToString) {
         self.remove(name);
         self.0
             .push((name.to_owned(), value.to_string().replace(['\r', '\n'], " ")));
     }
 
-    pub(crate) fn remove(&mut self, name: &str) {
+    pub fn remove(&mut self, name: &str) {
         self.0.retain(|(has, _)| !has.eq_ignore_ascii_case(name));
     }
 
-    pub(super) fn encode(&self, first_line: &str) -> Vec<u8> {
+    pub(crate) fn encode(&self, first_line: &str) -> Vec<u8> {
         let mut head = format!("{first_line}\r\n");
         for (name, value) in &self.0 {
             head.extend([name, ": ", value, "\r\n"]);
@@ -51,7 +51,7 @@ impl Headers {
 }
 
 /// Reads up to the empty line, and no byte further.
-pub(super) async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<u8>> {
+pub(crate) async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     loop {
         let line = read_line(reader, MAX_HEAD - head.len()).await?;
@@ -64,7 +64,7 @@ pub(super) async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result
     }
 }
 
-pub(super) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     reader.take(limit as u64).read_until(b'\n', &mut line).await?;
     match line.last() {
@@ -74,14 +74,14 @@ pub(super) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin), limit: u
     }
 }
 
-pub(super) fn is_empty(line: &[u8]) -> bool {
+pub(crate) fn is_empty(line: &[u8]) -> bool {
     matches!(line, b"\r\n" | b"\n")
 }
 
-pub(super) fn too_large(limit: usize) -> io::Error {
+pub(crate) fn too_large(limit: usize) -> io::Error {
     io::Error::new(io::ErrorKind::FileTooLarge, format!("more than {limit} bytes"))
 }
 
-pub(super) fn malformed(why: impl ToString) -> io::Error {
+pub(crate) fn malformed(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }

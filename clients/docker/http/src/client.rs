@@ -8,7 +8,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{
+use crate::{
     body::{BUFFER, Body, Io},
     framing::Framing,
     head,
@@ -20,7 +20,7 @@ use super::{
 const DELIVERY: Duration = Duration::from_millis(500);
 
 /// Returns with the head of the response. Dropping the response closes `stream`.
-pub(crate) async fn exchange(stream: impl Io, request: Request) -> io::Result<Response> {
+pub async fn exchange(stream: impl Io, request: Request) -> io::Result<Response> {
     let hangup = request.hangup.clone();
     hangup.limit(DELIVERY, converse(Box::new(stream), request)).await?
 }

@@ -19,7 +19,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
+use crate::{
     body::{BUFFER, Body, Io, unlocked},
     framing::Framing,
     hangup::Hangup,
@@ -33,14 +33,14 @@ const MAX_CONNECTIONS: usize = 2048;
 /// From the first byte of a head to its last. Idle connections and bodies have no limit, as in dockerd.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a container to take the input that its client left behind.
-pub(super) const LINGER: Duration = Duration::from_secs(30);
+pub(crate) const LINGER: Duration = Duration::from_secs(30);
 /// Pause after `accept` has failed, as it does without free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
 type Reader = BufReader<OwnedReadHalf>;
 
 /// Calls `accept` for each connection to get its handler. Never returns.
-pub(crate) async fn serve<H, F>(listener: UnixListener, accept: impl Fn(&UnixStream) -> H)
+pub async fn serve<H, F>(listener: UnixListener, accept: impl Fn(&UnixStream) -> H)
 where
     H: Fn(Request) -> F + Send + Sync + 'static,
     F: Future<Output = Answer> + Send + 'static,
@@ -84,7 +84,7 @@ enum Next {
     Hijack(Box<dyn Io>),
 }
 
-pub(super) async fn serve_connection<F>(stream: UnixStream, handler: impl Fn(Request) -> F) -> io::Result<()>
+pub(crate) async fn serve_connection<F>(stream: UnixStream, handler: impl Fn(Request) -> F) -> io::Result<()>
 where
     F: Future<Output = Answer>,
 {
@@ -204,7 +204,7 @@ async fn splice(reader: Reader, writer: OwnedWriteHalf, upstream: impl Io, hangu
     sent?.and(received?)
 }
 
-pub(super) async fn copy(mut from: impl AsyncBufRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+pub(crate) async fn copy(mut from: impl AsyncBufRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let copied = tokio::io::copy_buf(&mut from, &mut to).await;
     copied.and(to.shutdown().await)
 }

@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Request, Response, Version, exchange, framing::Framing, head, server::serve_connection};
+use crate::{Request, Response, Version, exchange, framing::Framing, head, server::serve_connection};
 
 const LIMIT: Duration = Duration::from_secs(25);
 const UPLOAD: &[u8] = b"POST /v1.41/build?t=a%2Fb HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n\

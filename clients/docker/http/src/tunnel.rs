@@ -11,7 +11,7 @@ use tokio::{
     net::UnixStream,
 };
 
-use super::{
+use crate::{
     body::{BUFFER, Io},
     hangup::Hangup,
     request::Request,
@@ -20,7 +20,7 @@ use super::{
 };
 
 /// Returns the client's end. Dropping it closes `stream`.
-pub(crate) fn connect(stream: impl Io) -> io::Result<UnixStream> {
+pub fn connect(stream: impl Io) -> io::Result<UnixStream> {
     let (client, mut inner) = UnixStream::pair()?;
     let hangup = Hangup::of(&inner)?;
     tokio::spawn(async move {
@@ -37,7 +37,7 @@ pub(crate) fn connect(stream: impl Io) -> io::Result<UnixStream> {
 }
 
 /// Serves the requests of a client that used [`connect`].
-pub(crate) async fn serve<F>(stream: impl Io, handler: impl Fn(Request) -> F) -> io::Result<()>
+pub async fn serve<F>(stream: impl Io, handler: impl Fn(Request) -> F) -> io::Result<()>
 where
     F: Future<Output = Answer>,
 {

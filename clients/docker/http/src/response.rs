@@ -8,7 +8,7 @@ use netd_swarm::{Error, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     body::Body,
     head::{Headers, MAX_HEADERS, malformed},
 };
@@ -16,12 +16,12 @@ use super::{
 /// Largest answer of dockerd that is read into memory, bytes.
 const MAX_JSON: usize = 64 << 20;
 
-pub(crate) type Answer = Result<Response>;
+pub type Answer = Result<Response>;
 
-pub(crate) struct Response {
-    pub(crate) status: u16,
-    pub(crate) headers: Headers,
-    pub(crate) body: Body,
+pub struct Response {
+    pub status: u16,
+    pub headers: Headers,
+    pub body: Body,
 }
 
 impl Response {
@@ -33,15 +33,15 @@ impl Response {
         Response { status, headers, body }
     }
 
-    pub(crate) fn empty(status: u16) -> Response {
+    pub fn empty(status: u16) -> Response {
         Response::new(status, "", Body::default())
     }
 
-    pub(crate) fn bytes(status: u16, content_type: &str, bytes: impl Into<Bytes>) -> Response {
+    pub fn bytes(status: u16, content_type: &str, bytes: impl Into<Bytes>) -> Response {
         Response::new(status, content_type, Body::Full(bytes.into()))
     }
 
-    pub(crate) fn json(status: u16, value: &impl Serialize) -> Response {
+    pub fn json(status: u16, value: &impl Serialize) -> Response {
         match serde_json::to_string(value) {
             // With a charset in the type, the docker command would print errors as raw JSON.
             Ok(text) => Response::bytes(status, "application/json", text + "\n"),
@@ -49,20 +49,17 @@ impl Response {
         }
     }
 
-    pub(crate) fn ok(value: &impl Serialize) -> Response {
+    pub fn ok(value: &impl Serialize) -> Response {
         Response::json(200, value)
     }
 
     /// The head and each piece are sent at once. The stream is dropped when the client goes.
-    pub(crate) fn stream(
-        content_type: &str,
-        pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
-    ) -> Response {
+    pub fn stream(content_type: &str, pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Response {
         Response::new(200, content_type, Body::stream(None, pieces))
     }
 
     /// A refusal becomes an error with its status and message. An empty body is null.
-    pub(crate) async fn into_json(self) -> Result<Value> {
+    pub async fn into_json(self) -> Result<Value> {
         let bytes = self.body.collect(MAX_JSON).await;
         let bytes = bytes.map_err(|e| Error::new(502, format!("cannot read dockerd's answer: {e}")))?;
         let value = serde_json::from_slice::<Value>(if bytes.is_empty() { b"null" } else { &bytes });
@@ -76,7 +73,7 @@ impl Response {
         ))
     }
 
-    pub(super) fn parse(head: &[u8]) -> io::Result<Response> {
+    pub(crate) fn parse(head: &[u8]) -> io::Result<Response> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut parsed = httparse::Response::new(&mut headers);
         match (parsed.parse(head).map_err(malformed)?.is_complete(), parsed.code) {
@@ -88,7 +85,7 @@ impl Response {
         }
     }
 
-    pub(super) fn encode_head(&self) -> Vec<u8> {
+    pub(crate) fn encode_head(&self) -> Vec<u8> {
         let known = hyper::StatusCode::from_u16(self.status).ok();
         let reason = match self.status {
             101 if self.headers.has_word("Upgrade", "tcp") => "UPGRADED",
@@ -97,7 +94,7 @@ impl Response {
         self.headers.encode(&format!("HTTP/1.1 {} {reason}", self.status))
     }
 
-    pub(super) fn has_body(&self, method: &str) -> bool {
+    pub(crate) fn has_body(&self, method: &str) -> bool {
         method != "HEAD" && !matches!(self.status, 204 | 304)
     }
 }

@@ -12,21 +12,21 @@ use futures_util::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::head::{Headers, too_large};
+use crate::head::{Headers, too_large};
 
 /// Size of a connection's read buffer, and so of the largest piece, bytes.
-pub(super) const BUFFER: usize = 32 << 10;
+pub(crate) const BUFFER: usize = 32 << 10;
 /// Longest line of [`Body::lines`], bytes.
 const MAX_LINE: usize = 4 << 20;
 
-pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
 type Pieces = BoxStream<'static, io::Result<Bytes>>;
 
 /// The mutexes only make it `Sync`, so that handlers can lend a request across an await.
-pub(crate) enum Body {
+pub enum Body {
     Full(Bytes),
     Stream {
         length: Option<u64>,
@@ -36,7 +36,7 @@ pub(crate) enum Body {
     Raw(Mutex<Box<dyn Io>>),
 }
 
-pub(super) fn unlocked<T>(mutex: Mutex<T>) -> T {
+pub(crate) fn unlocked<T>(mutex: Mutex<T>) -> T {
     mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -47,12 +47,12 @@ impl Default for Body {
 }
 
 impl Body {
-    pub(super) fn stream(length: Option<u64>, pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
+    pub(crate) fn stream(length: Option<u64>, pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
         let pieces = Mutex::new(pieces.boxed());
         Body::Stream { length, pieces }
     }
 
-    pub(crate) fn into_stream(self) -> Pieces {
+    pub fn into_stream(self) -> Pieces {
         match self {
             Body::Full(bytes) => stream::iter([Ok(bytes)]).boxed(),
             Body::Stream { pieces, .. } => unlocked(pieces),
@@ -65,7 +65,7 @@ impl Body {
     }
 
     /// Each line keeps its line feed.
-    pub(crate) fn lines(self) -> Pieces {
+    pub fn lines(self) -> Pieces {
         let start = (self.into_stream().fuse(), BytesMut::new());
         Box::pin(stream::try_unfold(start, |(mut pieces, mut rest)| async move {
             let length = loop {
@@ -82,7 +82,7 @@ impl Body {
         }))
     }
 
-    pub(crate) async fn collect(self, limit: usize) -> io::Result<Bytes> {
+    pub async fn collect(self, limit: usize) -> io::Result<Bytes> {
         let (mut pieces, mut all) = (self.into_stream(), BytesMut::new());
         while let Some(piece) = pieces.try_next().await? {
             if all.len() + piece.len() > limit {
@@ -94,7 +94,7 @@ impl Body {
     }
 
     /// Replaces the framing in `headers` by this body's. Returns whether it is chunked.
-    pub(super) fn announce(&self, headers: &mut Headers, may_chunk: bool) -> bool {
+    pub(crate) fn announce(&self, headers: &mut Headers, may_chunk: bool) -> bool {
         headers.remove("Content-Length");
         headers.remove("Transfer-Encoding");
         match self {
@@ -107,7 +107,7 @@ impl Body {
     }
 
     /// A stream that fails gets no last chunk, so its reader sees that it was cut.
-    pub(super) async fn write(self, writer: &mut (impl AsyncWrite + Unpin), chunked: bool) -> io::Result<()> {
+    pub(crate) async fn write(self, writer: &mut (impl AsyncWrite + Unpin), chunked: bool) -> io::Result<()> {
         let mut pieces = self.into_stream();
         while let Some(mut piece) = pieces.try_next().await? {
             if chunked && !piece.is_empty() {

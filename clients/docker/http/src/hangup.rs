@@ -6,17 +6,17 @@ use tokio::{io::Interest, net::UnixStream};
 
 /// The default has no client and never fires.
 #[derive(Clone, Default)]
-pub(super) struct Hangup(Option<Arc<UnixStream>>);
+pub(crate) struct Hangup(Option<Arc<UnixStream>>);
 
 impl Hangup {
-    pub(super) fn of(stream: &UnixStream) -> io::Result<Hangup> {
+    pub(crate) fn of(stream: &UnixStream) -> io::Result<Hangup> {
         // A second descriptor has its own readiness, which can be cleared without stalling the writer.
         let socket = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
         Ok(Hangup(Some(Arc::new(socket))))
     }
 
     /// Runs `work` until the client has been gone for `grace`.
-    pub(super) async fn limit<T>(&self, grace: Duration, work: impl Future<Output = T>) -> io::Result<T> {
+    pub(crate) async fn limit<T>(&self, grace: Duration, work: impl Future<Output = T>) -> io::Result<T> {
         let Some(socket) = &self.0 else {
             return Ok(work.await);
         };

@@ -12,10 +12,11 @@ mod response;
 mod server;
 #[cfg(test)]
 mod tests;
-pub(crate) mod tunnel;
+pub mod tunnel;
 
-pub(crate) use body::Body;
-pub(crate) use client::exchange;
-pub(crate) use request::{Query, Request, Version, escape};
-pub(crate) use response::{Answer, Response};
-pub(crate) use server::serve;
+pub use body::{Body, Io};
+pub use client::exchange;
+pub use head::Headers;
+pub use request::{Query, Request, Version, escape};
+pub use response::{Answer, Response};
+pub use server::serve;

@@ -7,7 +7,7 @@ use netd_swarm::{Error, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
 
-use super::{
+use crate::{
     body::Body,
     hangup::Hangup,
     head::{Headers, MAX_HEADERS, malformed},
@@ -18,13 +18,13 @@ const MAX_BODY: usize = 8 << 20;
 
 /// The version 1.N of Docker's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Version(pub(crate) u32);
+pub struct Version(pub(crate) u32);
 
 impl Version {
-    pub(crate) const OLDEST: Version = Version(24);
-    pub(crate) const NEWEST: Version = Version(51);
+    pub const OLDEST: Version = Version(24);
+    pub const NEWEST: Version = Version(51);
 
-    pub(crate) fn parse(text: &str) -> Option<Version> {
+    pub fn parse(text: &str) -> Option<Version> {
         let minor = text.strip_prefix("1.")?;
         minor.strip_suffix(".0").unwrap_or(minor).parse().ok().map(Version)
     }
@@ -36,20 +36,20 @@ impl fmt::Display for Version {
     }
 }
 
-pub(crate) struct Request {
-    pub(crate) method: String,
+pub struct Request {
+    pub method: String,
     /// As sent, without the version.
-    pub(crate) path: String,
-    pub(crate) version: Option<Version>,
-    pub(crate) query: Query,
-    pub(crate) headers: Headers,
-    pub(crate) body: Body,
-    pub(super) http_1_0: bool,
-    pub(super) hangup: Hangup,
+    pub path: String,
+    pub version: Option<Version>,
+    pub query: Query,
+    pub headers: Headers,
+    pub body: Body,
+    pub(crate) http_1_0: bool,
+    pub(crate) hangup: Hangup,
 }
 
 impl Request {
-    pub(crate) fn new(method: &str, target: &str) -> Request {
+    pub fn new(method: &str, target: &str) -> Request {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let path = match path.strip_prefix("http://") {
             Some(rest) => rest.find('/').map_or("/", |start| &rest[start..]),
@@ -71,7 +71,7 @@ impl Request {
         }
     }
 
-    pub(super) fn parse(head: &[u8]) -> io::Result<Request> {
+    pub(crate) fn parse(head: &[u8]) -> io::Result<Request> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut parsed = httparse::Request::new(&mut headers);
         let complete = parsed.parse(head).map_err(malformed)?.is_complete();
@@ -87,7 +87,7 @@ impl Request {
         Ok(request)
     }
 
-    pub(super) fn first_line(&self) -> String {
+    pub(crate) fn first_line(&self) -> String {
         let version = self.version.map(|version| format!("/v{version}")).unwrap_or_default();
         let joint = if self.query.raw.is_empty() { "" } else { "?" };
         format!(
@@ -96,13 +96,13 @@ impl Request {
         )
     }
 
-    pub(crate) fn with_json(mut self, body: &Value) -> Request {
+    pub fn with_json(mut self, body: &Value) -> Request {
         self.headers.set("Content-Type", "application/json");
         self.body = Body::Full(body.to_string().into());
         self
     }
 
-    pub(crate) fn without_body(&self) -> Request {
+    pub fn without_body(&self) -> Request {
         Request {
             method: self.method.clone(),
             path: self.path.clone(),
@@ -115,17 +115,17 @@ impl Request {
     }
 
     /// Decodes before it splits, as dockerd's router does.
-    pub(crate) fn segments(&self) -> Vec<String> {
+    pub fn segments(&self) -> Vec<String> {
         let path = percent_decode_str(&self.path).decode_utf8_lossy();
         path.split('/').filter(|s| !s.is_empty()).map(str::to_owned).collect()
     }
 
-    pub(crate) fn minor(&self) -> u32 {
+    pub fn minor(&self) -> u32 {
         self.version.unwrap_or(Version::NEWEST).0
     }
 
     /// Reads the whole body. The request can still be forwarded.
-    pub(crate) async fn bytes(&mut self) -> Result<Bytes> {
+    pub async fn bytes(&mut self) -> Result<Bytes> {
         let bytes = mem::take(&mut self.body).collect(MAX_BODY).await;
         let bytes = bytes.map_err(|e| Error::invalid(format!("cannot read the request's body: {e}")))?;
         self.body = Body::Full(bytes.clone());
@@ -133,7 +133,7 @@ impl Request {
     }
 
     /// An empty body is null.
-    pub(crate) async fn json(&mut self) -> Result<Value> {
+    pub async fn json(&mut self) -> Result<Value> {
         let kind = self
             .headers
             .get("content-type")
@@ -150,7 +150,7 @@ impl Request {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Query {
+pub struct Query {
     /// dockerd gets these bytes, which need not decode to UTF-8.
     raw: String,
     pairs: Vec<(String, String)>,
@@ -164,35 +164,35 @@ impl Query {
         }
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<&str> {
+    pub fn get(&self, key: &str) -> Option<&str> {
         self.pairs.iter().find(|(has, _)| has == key).map(|(_, value)| &**value)
     }
 
-    pub(crate) fn text(&self, key: &str) -> &str {
+    pub fn text(&self, key: &str) -> &str {
         self.get(key).unwrap_or_default()
     }
 
-    pub(crate) fn flag(&self, key: &str) -> bool {
+    pub fn flag(&self, key: &str) -> bool {
         !matches!(
             &*self.text(key).trim().to_lowercase(),
             "" | "0" | "no" | "false" | "none"
         )
     }
 
-    pub(crate) fn set(&mut self, key: &str, value: impl ToString) {
+    pub fn set(&mut self, key: &str, value: impl ToString) {
         self.remove(key);
         let joint = if self.raw.is_empty() { "" } else { "&" };
         *self = Query::parse(&format!("{}{joint}{key}={}", self.raw, escape(&value.to_string())));
     }
 
-    pub(crate) fn remove(&mut self, key: &str) {
+    pub fn remove(&mut self, key: &str) {
         let other = |pair: &&str| form_urlencoded::parse(pair.as_bytes()).any(|(has, _)| has != key);
         *self = Query::parse(&self.raw.split('&').filter(other).collect::<Vec<_>>().join("&"));
     }
 }
 
 /// Escapes a segment of a path, or a value in a query.
-pub(crate) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
     utf8_percent_encode(text, RESERVED).to_string()
 }
