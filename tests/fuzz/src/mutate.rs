@@ -1,6 +1,7 @@
 //! Mutations that tend to break parsers: wrong lengths, boundary values, and missing, repeated or spliced parts.
 
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
+use serde_json::Value;
 
 /// Longest input in bytes. Inputs of full frame size cost more time than they are worth.
 const MAX: usize = 64 << 10;
@@ -75,11 +76,48 @@ const WORDS: &[&str] = &[
 /// A changed copy of one of `seeds`.
 pub(crate) fn mutated(seeds: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
     let mut out = seeds.choose(rng).cloned().unwrap_or_default();
-    for _ in 0..rng.random_range(1..=6) {
-        change(&mut out, seeds, rng);
+    let changes = 0..rng.random_range(1..=6);
+    match serde_json::from_slice::<Value>(&out) {
+        // Changed bytes rarely leave JSON valid, and so rarely reach the code behind its parser.
+        Ok(mut json) if rng.random() => {
+            changes.step_by(2).for_each(|_| change_value(&mut json, rng));
+            out = json.to_string().into_bytes();
+        }
+        _ => changes.for_each(|_| change(&mut out, seeds, rng)),
     }
     out.truncate(MAX);
     out
+}
+
+/// Changes one value, mostly within its type.
+fn change_value(json: &mut Value, rng: &mut StdRng) {
+    let mut all = leaves(json);
+    let leaf = all.swap_remove(rng.random_range(0..all.len()));
+    let edge = EDGES.choose(rng).copied().unwrap_or(0);
+    let word = WORDS.choose(rng).copied().unwrap_or_default();
+    *leaf = match (leaf.take(), rng.random_range(0..4)) {
+        (Value::String(text), 1..) => {
+            let mut bytes = text.into_bytes();
+            change(&mut bytes, &[], rng);
+            String::from_utf8_lossy(&bytes).into()
+        }
+        (Value::Number(_), 1) => edge.cast_signed().into(),
+        (Value::Number(_), 2..) => edge.into(),
+        (Value::Bool(flag), 1..) => (!flag).into(),
+        _ => serde_json::from_str(word).unwrap_or_else(|_| word.into()),
+    };
+}
+
+/// Never empty: an empty list or object is a leaf itself.
+fn leaves(json: &mut Value) -> Vec<&mut Value> {
+    if json.as_array().is_some_and(Vec::is_empty) || json.as_object().is_some_and(|map| map.is_empty()) {
+        return vec![json];
+    }
+    match json {
+        Value::Array(items) => items.iter_mut().flat_map(leaves).collect(),
+        Value::Object(map) => map.values_mut().flat_map(leaves).collect(),
+        leaf => vec![leaf],
+    }
 }
 
 /// A position in `0..=len`, biased towards the start, where headers are.

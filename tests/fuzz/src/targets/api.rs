@@ -104,6 +104,13 @@ pub(super) fn open_text(octets: &[u8]) {
     let _ = text.parse::<u32>().map(model::Vni::try_from);
     let _ = text.parse::<PortSpec>().map(|p| p.to_string());
     let _ = text.parse::<model::spec::PortList>().map(|list| list.texts());
+    let _ = text.parse::<model::encryption::WireguardKey>();
+    let _ = model::spec::Locality::parse_list(&text);
+    let _ = model::Release::read(&text);
+    let _ = model::units::parse_size(&text);
+    let _ = model::text::decode(octets);
+    let _ = cluster::placement::constraint::Constraint::parse(&text);
+    let _ = netd_swarm::time::parse(&text).map(netd_swarm::time::format_nanos);
     let _ = model::settings::parse_time(&text).map(model::settings::show_time);
     if let Some((key, value)) = text.split_once('=')
         && let Ok(change) = model::settings::Change::parse(key, value)
@@ -123,6 +130,13 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "4096",
         "80:8080/tcp",
         "53/udp",
+        "10000-30000:10000-30000/udp",
+        "[fd00::1]:80-82:90-92",
+        "node,label:zone",
+        "0.3.0",
+        "1.5GiB",
+        "node.labels.zone!=/^a.*/",
+        "2001-09-09T03:46:40.5+02:00",
         "1h30m",
         "90d",
         "250ms",

@@ -1,17 +1,22 @@
-//! The fuzz targets of the cores and the daemon.
+//! The fuzz targets of the cores, the daemon and its clients.
 
 mod api;
 mod cni;
 mod daemon;
 mod dns;
+mod docker_http;
+mod docker_json;
 mod encryption;
 mod exec;
 mod gossip;
+mod host_files;
 mod neighbours;
 mod raft;
 mod raft_log;
 mod rpc;
+mod stack_file;
 mod state;
+mod template;
 mod trace;
 
 pub use raft::raft_kinds;
@@ -104,6 +109,36 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "api-text",
             seeds: api::text_seeds,
             open: api::open_text,
+        },
+        FuzzTarget {
+            name: "template",
+            seeds: template::seeds,
+            open: template::open,
+        },
+        FuzzTarget {
+            name: "host-files",
+            seeds: host_files::seeds,
+            open: host_files::open,
+        },
+        FuzzTarget {
+            name: "docker-request",
+            seeds: docker_http::request_seeds,
+            open: docker_http::open_requests,
+        },
+        FuzzTarget {
+            name: "docker-response",
+            seeds: docker_http::response_seeds,
+            open: docker_http::open_response,
+        },
+        FuzzTarget {
+            name: "docker-json",
+            seeds: docker_json::seeds,
+            open: docker_json::open,
+        },
+        FuzzTarget {
+            name: "stack-file",
+            seeds: stack_file::seeds,
+            open: stack_file::open,
         },
     ];
     out.extend(daemon::all());

@@ -1,0 +1,25 @@
+//! The fuzz target for files that people edit: netd's configuration, resolv.conf, and a stack's `env_file`.
+
+use std::{fs::File, io::Write, os::fd::AsRawFd, path::Path};
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+
+use super::{stack_file, sure};
+
+pub(super) fn open(bytes: &[u8]) {
+    let mut file = File::from(sure(memfd_create("input", MFdFlags::MFD_CLOEXEC)));
+    sure(file.write_all(bytes));
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let _ = netd_config::Config::load(Some(Path::new(&path)), std::iter::empty()).map_err(|e| e.to_string());
+    netd_agent::dns_server::read_resolv_conf(Path::new(&path)).candidates("web");
+    let _ = stack_file::parse(&[format!("services:\n  a:\n    env_file: {path}\n").as_bytes()]);
+}
+
+pub(super) fn seeds() -> Vec<Vec<u8>> {
+    let examples = [
+        "[node]\nname = \"n1\"\n[cluster]\nlisten = \"[::]:2377\"\n[datapath]\nmode = \"ebpf\"\naddress = \"eth0\"\nport = 4789\n",
+        "nameserver 192.0.2.1\nnameserver fe80::1%1\nsearch a.example b.\noptions ndots:2 timeout:1 # why\n",
+        "\u{feff}# why\r\nA=1=2\r\nBARE\r\n",
+    ];
+    examples.map(Vec::from).into()
+}
