@@ -3,6 +3,7 @@
 mod api;
 mod cni;
 mod daemon;
+mod devices;
 mod dns;
 mod docker_http;
 mod docker_json;
@@ -139,6 +140,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "stack-file",
             seeds: stack_file::seeds,
             open: stack_file::open,
+        },
+        FuzzTarget {
+            name: "devices",
+            seeds: devices::seeds,
+            open: devices::open,
         },
     ];
     out.extend(daemon::all());
