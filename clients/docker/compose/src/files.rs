@@ -23,7 +23,9 @@ fn body(namespace: Namespace, key: &str, file: &Value) -> Result<Value> {
         "Labels": namespace.labels(file),
         "Templating": omit_empty(&[], json!({"Name": file["template_driver"]})),
     });
-    if is_empty(&file["driver"]) {
+    if let Some(content) = file["content"].as_str() {
+        body["Data"] = STANDARD.encode(content).into();
+    } else if is_empty(&file["driver"]) {
         body["Data"] = STANDARD.encode(paths::read(Path::new(text(&file["file"])))?).into();
     } else {
         body["Driver"] = omit_empty(&[], json!({"Name": file["driver"], "Options": file["driver_opts"]}));

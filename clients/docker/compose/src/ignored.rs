@@ -72,3 +72,8 @@ pub(crate) fn without_notice(document: &Value) -> Vec<&'static str> {
         .filter(|key| uses(document, key) || on_network(key))
         .collect()
 }
+
+pub(crate) fn with_labels(document: &Value) -> Vec<&'static str> {
+    let keys = ["devices", "ipc", "pid", "privileged", "shm_size"];
+    keys.into_iter().filter(|key| uses(document, key)).collect()
+}

@@ -4,6 +4,8 @@
 //! files. [`StackFile::requests`] returns the bodies that Docker's client 28 sends for the result.
 //!
 //! The client's oddities are kept: if the bodies differed, changing from one command to the other would restart tasks.
+//!
+//! [`Project`] makes such bodies from the output of `docker compose config`.
 
 mod environment;
 mod error;
@@ -18,6 +20,7 @@ mod namespace;
 mod paths;
 mod port_addresses;
 mod ports;
+mod project;
 mod requests;
 mod schema;
 mod service;
@@ -30,8 +33,9 @@ mod yaml;
 pub use error::Error;
 pub use interpolation::Variables;
 pub use namespace::{IMAGE_LABEL, STACK_LABEL};
+pub use project::{Condition, Conversion, DataGroup, Dependency, Project};
 pub use requests::Requests;
-pub use stack_file::{Options, StackFile};
+pub use stack_file::{Options, StackFile, folder_of};
 pub use yaml::parse as parse_yaml;
 
 #[cfg(test)]

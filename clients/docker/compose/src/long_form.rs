@@ -230,7 +230,7 @@ fn file_reference(reference: &Value) -> Value {
 }
 
 /// A list of `NAME:ADDRESS`. Entries without an address are dropped.
-fn extra_hosts(hosts: &Value) -> Value {
+pub(crate) fn extra_hosts(hosts: &Value) -> Value {
     let entry = |(name, address): (&str, &str)| format!("{name}:{}", unbracket(address));
     let mut all: Vec<String> = entries(hosts)
         .filter_map(|(name, address)| Some(entry((name, address.as_str()?))))

@@ -42,3 +42,12 @@ impl<'a> Namespace<'a> {
 pub(crate) fn is_predefined(network: &str) -> bool {
     matches!(network, "host" | "bridge" | "none" | "default") || network.starts_with("container:")
 }
+
+/// Compose allows dots and any length in a service's key, but a service's name is one DNS label.
+pub(crate) fn service_name(stack: &str, key: &str) -> String {
+    let name = format!("{stack}_{}", key.replace('.', "-"));
+    match name.len() {
+        ..=63 => name,
+        _ => format!("{name:.54}-{:08x}", crc32c::crc32c(name.as_bytes())),
+    }
+}

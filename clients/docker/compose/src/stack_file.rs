@@ -86,6 +86,11 @@ impl StackFile {
         ignored::without_notice(&self.document)
     }
 
+    /// Ignored keys for which netd has a label.
+    pub fn keys_with_labels(&self) -> Vec<&'static str> {
+        ignored::with_labels(&self.document)
+    }
+
     /// A single stack file with the same meaning.
     pub fn to_json(&self) -> Value {
         let mut document = self.document.clone();
@@ -107,6 +112,11 @@ impl StackFile {
             document: &self.document,
         })
     }
+}
+
+/// The absolute folder of a file, without `..` and with its links.
+pub fn folder_of(file: &Path, variables: &Variables) -> Result<PathBuf> {
+    Ok(paths::resolve(&working_directory(variables)?.join(file), "..").into())
 }
 
 /// Prefers `$PWD`, as Go does, so that bind sources keep the links by which the user reached the folder.

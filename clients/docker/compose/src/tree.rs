@@ -80,3 +80,15 @@ pub(crate) fn pairs(value: &Value, unset: &Value) -> Map<String, Value> {
     });
     listed.chain(mapped).collect()
 }
+
+pub(crate) fn items_mut<'a>(value: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> {
+    value.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+/// Appends to a list that may be absent.
+pub(crate) fn push(list: &mut Value, item: impl Into<Value>) {
+    match list {
+        Value::Array(list) => list.push(item.into()),
+        absent => *absent = Value::Array(vec![item.into()]),
+    }
+}

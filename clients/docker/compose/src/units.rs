@@ -90,3 +90,7 @@ pub(crate) fn nano_cpus(text: &str) -> Result<i64> {
         .try_into()
         .map_err(|_| invalid())
 }
+
+pub(crate) fn file_mode(text: &str) -> Result<u32> {
+    u32::from_str_radix(text, 8).map_err(|_| Error(format!("the mode {text:?} is not an octal number such as 0440")))
+}

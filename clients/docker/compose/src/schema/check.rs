@@ -26,13 +26,17 @@ pub(crate) fn check(document: &Value, version: &str) -> Result<u8> {
     let Some(minor) = (0..=NEWEST).find(|minor| version == format!("3.{minor}")) else {
         refuse!("unsupported Compose file version: {version}");
     };
+    check_rule(document, &FILE, minor).map(|()| minor)
+}
+
+pub(super) fn check_rule(document: &Value, rule: &Rule, minor: u8) -> Result<()> {
     let mut checker = Checker {
         minor,
         path: Vec::new(),
         worst: None,
     };
-    checker.value(document, &FILE);
-    checker.worst.map_or(Ok(minor), |(_, error)| Err(error))
+    checker.value(document, rule);
+    checker.worst.map_or(Ok(()), |(_, error)| Err(error))
 }
 
 struct Checker {
@@ -121,7 +125,7 @@ impl Checker {
     }
 }
 
-fn rule_of(keys: Keys, key: &str, minor: u8) -> Option<&'static Rule> {
+pub(super) fn rule_of(keys: Keys, key: &str, minor: u8) -> Option<&'static Rule> {
     let matches = |name: &str| {
         name.strip_suffix('*')
             .map_or(name == key, |prefix| key.starts_with(prefix))

@@ -64,7 +64,7 @@ const BUILD: Rule = Fields(&[
     ("*", 11, Any),
 ]);
 
-const CREDENTIAL_SPEC: Rule = Fields(&[("file registry", 0, Text), ("config", 8, Text)]);
+pub(super) const CREDENTIAL_SPEC: Rule = Fields(&[("file registry", 0, Text), ("config", 8, Text)]);
 const FILE_REFERENCE: Rule = Fields(&[("source target uid gid", 0, Text), ("mode", 0, Number), ("*", 0, Any)]);
 const ULIMIT: Rule = Requires(&["soft", "hard"], &Fields(&[("soft hard", 0, Integer)]));
 
@@ -77,7 +77,7 @@ const HEALTHCHECK: Rule = Fields(&[
     ("start_interval", 12, Duration),
 ]);
 
-const ATTACHMENT: Rule = Fields(&[
+pub(super) const ATTACHMENT: Rule = Fields(&[
     ("aliases", 0, Set(&Text)),
     ("ipv4_address ipv6_address", 0, Text),
     ("driver_opts", 13, DRIVER_OPTIONS),
@@ -114,7 +114,7 @@ const DEPLOY: Rule = Fields(&[
     ("placement", 0, PLACEMENT),
 ]);
 
-const ROLLOUT: Rule = Fields(&[
+pub(super) const ROLLOUT: Rule = Fields(&[
     ("parallelism", 0, Integer),
     ("delay monitor", 0, Duration),
     ("failure_action", 0, Text),
@@ -125,16 +125,16 @@ const ROLLOUT: Rule = Fields(&[
 const RESOURCES: Rule = Fields(&[("limits", 0, LIMITS), ("reservations", 0, RESERVATIONS)]);
 const LIMITS: Rule = Fields(&[("cpus memory", 0, Text), ("pids", 9, Integer)]);
 const RESERVATIONS: Rule = Fields(&[("cpus memory", 0, Text), ("generic_resources", 5, List(&GENERIC))]);
-const GENERIC: Rule = Fields(&[("discrete_resource_spec", 0, DISCRETE)]);
+pub(super) const GENERIC: Rule = Fields(&[("discrete_resource_spec", 0, DISCRETE)]);
 const DISCRETE: Rule = Fields(&[("kind", 0, Text), ("value", 0, Number)]);
 
-const RESTART_POLICY: Rule = Fields(&[
+pub(super) const RESTART_POLICY: Rule = Fields(&[
     ("condition", 0, Text),
     ("delay window", 0, Duration),
     ("max_attempts", 0, Integer),
 ]);
 
-const PLACEMENT: Rule = Fields(&[
+pub(super) const PLACEMENT: Rule = Fields(&[
     ("constraints", 0, List(&Text)),
     ("preferences", 3, List(&Fields(&[("spread", 0, Text)]))),
     ("max_replicas_per_node", 8, Integer),
@@ -155,7 +155,7 @@ const NETWORK: Rule = Fields(&[
     ("x-*", 7, Any),
 ]);
 /// Docker's client knows only `subnet`. The other keys are those of Compose.
-const POOL: Rule = Fields(&[
+pub(super) const POOL: Rule = Fields(&[
     ("subnet ip_range gateway", 0, Text),
     ("aux_addresses", 0, Fields(&[("*", 0, Text)])),
 ]);

@@ -2,6 +2,8 @@
 
 mod check;
 mod keys;
+mod project;
 mod rule;
 
 pub(crate) use check::{NEWEST, check, version};
+pub(crate) use project::check_project;

@@ -6,5 +6,6 @@ mod read;
 mod scalar;
 mod write;
 
+pub(crate) use encoding::decode;
 pub use read::parse;
 pub(crate) use write::write;

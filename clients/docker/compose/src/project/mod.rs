@@ -1,0 +1,157 @@
+//! Converts the output of `docker compose config --format json`. Compose has done all the reading and merging.
+//!
+//! Each module first rewrites its keys into those of a stack file, for [`requests::of`]. Its `complete` then adds the
+//! fields that Swarm's API has and stack files lack.
+
+mod container;
+mod dependencies;
+mod deploy;
+mod devices;
+mod files;
+mod local_data;
+mod mounts;
+mod networks;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde_json::Value;
+
+pub use self::dependencies::{Condition, Dependency};
+pub use self::local_data::DataGroup;
+use crate::error::{Error, Result, refuse};
+use crate::interpolation::Variables;
+use crate::namespace::{Namespace, service_name};
+use crate::requests::{self, Requests};
+use crate::tree::{entries, entries_mut, is_empty, text};
+use crate::{paths, port_addresses, schema, yaml};
+
+/// A Compose project with the keys that netd follows.
+pub struct Project {
+    document: Value,
+    without_effect: Vec<String>,
+}
+
+/// A project under a stack's name. Services go by their names in the cluster.
+#[derive(Default)]
+pub struct Conversion {
+    /// Each service comes after those that it depends on.
+    pub requests: Requests,
+    pub dependencies: Vec<Dependency>,
+    pub data_groups: Vec<DataGroup>,
+    /// Keys without effect, and those whose effect differs on a cluster.
+    pub notes: Vec<String>,
+}
+
+impl Project {
+    /// Returns standard input as UTF-8.
+    pub fn read_stdin() -> Result<String> {
+        let bytes = paths::read_from(std::io::stdin(), Path::new("standard input"))?;
+        yaml::decode(&bytes).map_err(|e| Error(e.0.replacen("yaml", "standard input", 1)))
+    }
+
+    pub fn parse(json: &str) -> Result<Project> {
+        let foreign = |e: Error| e.within("this is not the output of `docker compose config --format json`");
+        // Compose doubles each dollar sign of the finished text, so that its output is a valid input.
+        let document = serde_json::from_str(&json.replace("$$", "$"));
+        let mut document = document.map_err(|e| foreign(Error(e.to_string())))?;
+        let without_effect = schema::check_project(&mut document).map_err(foreign)?;
+        if is_empty(&document["services"]) {
+            refuse!("the project has no services; if all have profiles, choose one with --profile");
+        }
+        Ok(Project {
+            document,
+            without_effect,
+        })
+    }
+
+    pub fn name(&self) -> &str {
+        text(&self.document["name"])
+    }
+
+    /// The `image` of each service with `build`. It may be empty.
+    pub fn built_images(&self) -> BTreeMap<&str, &str> {
+        let built = entries(&self.document["services"]).filter(|(_, service)| !service["build"].is_null());
+        built
+            .map(|(key, service)| (key.as_str(), text(&service["image"])))
+            .collect()
+    }
+
+    /// The variables that hold secrets and configs. Compose does not print their values.
+    pub fn needed_variables(&self) -> BTreeSet<&str> {
+        let files = entries(&self.document["secrets"]).chain(entries(&self.document["configs"]));
+        files.filter_map(|(_, file)| file["environment"].as_str()).collect()
+    }
+
+    pub fn environment(&self, service: &str) -> Variables {
+        let variables = entries(&self.document["services"][service]["environment"]);
+        variables
+            .map(|(name, value)| (name.clone(), text(value).to_owned()))
+            .collect()
+    }
+
+    /// Reads the files of secrets, configs and seccomp profiles. `folder` is the project's, and absolute.
+    pub fn convert(&self, stack: &str, folder: &Path, variables: &Variables) -> Result<Conversion> {
+        let mut document = self.document.clone();
+        let mut notes = Vec::from_iter(self.without_effect.iter().map(|key| format!("{key} has no effect")));
+        self.rename(&mut document, stack);
+        let dependencies = dependencies::of(&document)?;
+        let order = dependencies::order(&document, &dependencies)?;
+        files::rewrite(&mut document, variables)?;
+        networks::rewrite(&mut document, &mut notes)?;
+        mounts::rewrite(&mut document, &order, &mut notes)?;
+        for (key, service) in entries_mut(&mut document, "services") {
+            let must_end = |d: &Dependency| service["name"] == d.on && d.condition == Condition::Completed;
+            let is_job = dependencies.iter().any(must_end);
+            deploy::rewrite(key, service, is_job, &mut notes)
+                .and_then(|()| container::rewrite(key, service))
+                .and_then(|()| devices::rewrite(service))
+                .map_err(|e| e.within(format!("service {key}")))?;
+        }
+        port_addresses::move_to_labels(&mut document, &mut notes);
+        let namespace = Namespace {
+            stack,
+            document: &document,
+        };
+        let requests = complete_requests(namespace, &order, folder)?;
+        let data_groups = local_data::groups(namespace, folder, &mut notes);
+        notes.sort();
+        notes.dedup();
+        Ok(Conversion {
+            requests,
+            dependencies,
+            data_groups,
+            notes,
+        })
+    }
+
+    /// Replaces the project's name with the stack's, in the names that Compose has derived from it.
+    fn rename(&self, document: &mut Value, stack: &str) {
+        for section in ["networks", "volumes", "secrets", "configs"] {
+            for (key, object) in entries_mut(document, section) {
+                if object["external"] != true && object["name"] == format!("{}_{key}", self.name()) {
+                    object["name"] = format!("{stack}_{key}").into();
+                }
+            }
+        }
+        for (key, service) in entries_mut(document, "services") {
+            service["name"] = service_name(stack, key).into();
+        }
+    }
+}
+
+fn complete_requests(namespace: Namespace, order: &[String], folder: &Path) -> Result<Requests> {
+    let mut requests = requests::of(namespace)?;
+    networks::complete(namespace, &mut requests.networks);
+    let mut bodies = BTreeMap::new();
+    for ((key, service), mut body) in entries(&namespace.document["services"]).zip(requests.services) {
+        let spec = &mut body["TaskTemplate"]["ContainerSpec"];
+        mounts::complete(service, spec);
+        container::complete(service, spec, folder).map_err(|e| e.within(format!("service {key}")))?;
+        bodies.insert(key, body);
+    }
+    requests.services = order.iter().filter_map(|key| bodies.remove(key)).collect();
+    Ok(requests)
+}

@@ -1,0 +1,125 @@
+//! `volumes`, `volumes_from`, `tmpfs` and `use_api_socket`.
+
+use serde_json::{Value, json};
+
+use crate::error::{Result, refuse};
+use crate::tree::{entries, is_empty, items, items_mut, push, text};
+use crate::units;
+
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+
+/// In `order`, each service comes after those whose volumes it takes.
+pub(super) fn rewrite(document: &mut Value, order: &[String], notes: &mut Vec<String>) -> Result<()> {
+    // Compose 2 prints `create_host_path` only if it is true, Compose 5 only if it is false.
+    let creates_by_default = entries(&document["services"])
+        .flat_map(|(_, service)| items(&service["volumes"]))
+        .all(|mount| mount["bind"]["create_host_path"] != true);
+    for key in order {
+        let mounts = all_mounts(&document["services"], key, notes).map_err(|e| e.within(format!("service {key}")))?;
+        let service = &mut document["services"][key];
+        service["volumes"] = mounts.into();
+        for bind in items_mut(service, "volumes").filter_map(|mount| mount.get_mut("bind")) {
+            bind["create_host_path"] = bind["create_host_path"].as_bool().unwrap_or(creates_by_default).into();
+        }
+    }
+    Ok(())
+}
+
+fn all_mounts(services: &Value, key: &str, notes: &mut Vec<String>) -> Result<Vec<Value>> {
+    let service = &services[key];
+    let mut mounts = items(&service["volumes"]).to_vec();
+    for line in items(&service["tmpfs"]) {
+        let (mount, dropped) = tmpfs(text(line));
+        notes.extend(
+            dropped
+                .iter()
+                .map(|option| format!("services.{key}.tmpfs: {option} has no effect")),
+        );
+        mounts.push(mount);
+    }
+    for options in mounts.iter_mut().filter_map(|mount| mount.get_mut("tmpfs")) {
+        if let Some(size) = options["size"].as_str() {
+            options["size"] = units::bytes(size).map_err(|e| e.within("tmpfs"))?.into();
+        }
+        if let Some(mode) = options["mode"].as_str() {
+            options["mode"] = units::file_mode(mode).map_err(|e| e.within("tmpfs"))?.into();
+        }
+    }
+    let mut implied = Vec::new();
+    for source in items(&service["volumes_from"]) {
+        implied.extend(volumes_from(services, text(source))?);
+        notes.push(format!(
+            "services.{key}.volumes_from shares only named volumes and binds"
+        ));
+    }
+    if service["use_api_socket"] == true {
+        implied.push(json!({"type": "bind", "source": DOCKER_SOCKET, "target": DOCKER_SOCKET}));
+        notes.push(format!(
+            "services.{key}.use_api_socket mounts Docker's socket, but no credentials"
+        ));
+    }
+    for mount in implied {
+        if mounts.iter().all(|own| own["target"] != mount["target"]) {
+            mounts.push(mount);
+        }
+    }
+    Ok(mounts)
+}
+
+/// Expands `TARGET[:OPTIONS]`. Also returns the options that a task's mount cannot have.
+fn tmpfs(line: &str) -> (Value, Vec<&str>) {
+    let (target, options) = line.split_once(':').unwrap_or((line, ""));
+    // The mount belongs to root, so its mode could lock out the intended owner.
+    let has_owner = options.contains("uid=") || options.contains("gid=");
+    let mut mount = json!({"type": "tmpfs", "target": target});
+    let mut dropped = Vec::new();
+    for option in options.split(',').map(str::trim) {
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("" | "nosuid" | "nodev", _) => {}
+            ("ro" | "rw", _) => mount["read_only"] = (option == "ro").into(),
+            ("exec" | "noexec", _) => mount["tmpfs"]["exec"] = (option == "exec").into(),
+            ("size", size) if !size.ends_with('%') => mount["tmpfs"]["size"] = size.into(),
+            ("mode", mode) if !has_owner => mount["tmpfs"]["mode"] = mode.into(),
+            _ => dropped.push(option),
+        }
+    }
+    if has_owner {
+        mount["tmpfs"]["mode"] = "1777".into();
+    }
+    (mount, dropped)
+}
+
+fn volumes_from(services: &Value, source: &str) -> Result<Vec<Value>> {
+    let (other, access) = source.split_once(':').unwrap_or((source, ""));
+    let mut mounts = items(&services[other]["volumes"]).to_vec();
+    mounts.retain(|mount| !is_empty(&mount["source"]));
+    if mounts.is_empty() {
+        refuse!("volumes_from: {source} is no service with named volumes or binds; mount a named volume in both");
+    }
+    if access == "ro" {
+        mounts.iter_mut().for_each(|mount| mount["read_only"] = true.into());
+    }
+    Ok(mounts)
+}
+
+pub(super) fn complete(service: &Value, spec: &mut Value) {
+    for (mount, body) in items(&service["volumes"]).iter().zip(items_mut(spec, "Mounts")) {
+        let bind = &mount["bind"];
+        for (field, is_set) in [
+            ("CreateMountpoint", bind["create_host_path"] == true),
+            ("NonRecursive", bind["recursive"] == "disabled"),
+            ("ReadOnlyNonRecursive", bind["recursive"] == "writable"),
+            ("ReadOnlyForceRecursive", bind["recursive"] == "readonly"),
+        ] {
+            if is_set {
+                body["BindOptions"][field] = true.into();
+            }
+        }
+        if let Some(mode) = mount["tmpfs"].get("mode") {
+            body["TmpfsOptions"]["Mode"] = mode.clone();
+        }
+        if mount["tmpfs"]["exec"] == true {
+            push(&mut body["TmpfsOptions"]["Options"], json!(["exec"]));
+        }
+    }
+}

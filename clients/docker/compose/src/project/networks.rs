@@ -1,0 +1,165 @@
+//! Networks, and a service's names, addresses and ports on them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use serde_json::{Value, json};
+
+use crate::error::{Result, refuse};
+use crate::namespace::{Namespace, is_predefined};
+use crate::ports::unbracket;
+use crate::tree::{entries, entries_mut, is_empty, items, items_mut, printed, push, text};
+
+pub(super) fn rewrite(document: &mut Value, notes: &mut Vec<String>) -> Result<()> {
+    let original = document.clone();
+    for (key, network) in entries_mut(document, "networks").filter(|(_, network)| network["external"] != true) {
+        bridge_to_overlay(key, network, notes);
+        let fixed = entries(&original["services"]).map(|(_, service)| &service["networks"][key]["ipv4_address"]);
+        let fixed = Vec::from_iter(fixed.filter_map(|address| text(address).parse().ok()));
+        items_mut(&mut network["ipam"], "config").for_each(|pool| spare_addresses(pool, &fixed));
+    }
+    let mut networks = document["networks"].take();
+    for (key, service) in entries_mut(document, "services") {
+        add_aliases(&original, key, service);
+        fix_addresses(&networks, service)
+            .and_then(|()| network_mode(&mut networks, key, service, notes))
+            .and_then(|()| ports(key, service, notes))
+            .map_err(|e| e.within(format!("service {key}")))?;
+    }
+    document["networks"] = networks;
+    Ok(())
+}
+
+fn bridge_to_overlay(key: &str, network: &mut Value, notes: &mut Vec<String>) {
+    if !matches!(text(&network["driver"]), "" | "bridge") {
+        return;
+    }
+    network["driver"] = "overlay".into();
+    // Any container can join a bridge.
+    network["attachable"] = true.into();
+    if let Some(options) = network["driver_opts"].as_object_mut() {
+        let is_followed = |name: &str| name == "encrypted" || name.starts_with("com.docker.network.driver.");
+        let others = options.keys().filter(|name| !is_followed(name));
+        notes.extend(others.map(|name| format!("networks.{key}.driver_opts.{name} has no effect")));
+        options.retain(|name, _| is_followed(name));
+    }
+}
+
+/// Gives netd the largest range without a fixed address. Otherwise an earlier service could get that of a later one.
+fn spare_addresses(pool: &mut Value, fixed: &[Ipv4Addr]) {
+    let Ok(subnet) = text(&pool["subnet"]).parse::<Ipv4Net>() else {
+        return;
+    };
+    let is_free = |range: &Ipv4Net| !fixed.iter().any(|address| range.contains(address));
+    if is_empty(&pool["ip_range"]) && !is_free(&subnet) {
+        let mut ranges = (subnet.prefix_len()..=30)
+            .flat_map(|length| subnet.subnets(length))
+            .flatten();
+        pool["ip_range"] = ranges.find(is_free).map(|range| range.to_string()).into();
+    }
+}
+
+fn add_aliases(document: &Value, key: &str, service: &mut Value) {
+    let original = &document["services"][key];
+    for (network, attachment) in entries_mut(service, "networks") {
+        if is_predefined(text(&document["networks"][network]["name"])) {
+            continue;
+        }
+        let peers = entries(&document["services"]).filter(|(_, peer)| peer["networks"].get(network).is_some());
+        let links = peers.flat_map(|(_, peer)| items(&peer["links"]));
+        let links = links.filter_map(|link| text(link).strip_prefix(key)?.strip_prefix(':'));
+        for alias in links.chain(original["container_name"].as_str()) {
+            if alias != key && items(&attachment["aliases"]).iter().all(|known| known != alias) {
+                push(&mut attachment["aliases"], alias);
+            }
+        }
+    }
+}
+
+fn fix_addresses(networks: &Value, service: &mut Value) -> Result<()> {
+    let mut fixed = Vec::new();
+    for (key, attachment) in entries(&service["networks"]) {
+        let pools = items(&networks[key]["ipam"]["config"]).iter();
+        let subnets: Vec<IpNet> = pools.filter_map(|pool| text(&pool["subnet"]).parse().ok()).collect();
+        let fits = |ip: IpAddr| networks[key]["external"] == true || subnets.iter().any(|net| net.contains(&ip));
+        for address in ["ipv4_address", "ipv6_address"]
+            .iter()
+            .filter_map(|kind| attachment[kind].as_str())
+        {
+            if !address.parse().is_ok_and(fits) {
+                refuse!("{address} is in no subnet of the network {key}; list its subnet under ipam.config");
+            }
+            fixed.push(address);
+        }
+    }
+    if !fixed.is_empty() {
+        service["deploy"]["labels"]["netd.ip"] = fixed.join(",").into();
+    }
+    Ok(())
+}
+
+fn network_mode(networks: &mut Value, key: &str, service: &mut Value, notes: &mut Vec<String>) -> Result<()> {
+    let mode = printed(&service["network_mode"]);
+    let definition = match mode.as_str() {
+        "" => return Ok(()),
+        // Each task has a network. Nobody else is on this one.
+        "none" => json!({"name": service["name"], "internal": true}),
+        "default" => json!({"name": "bridge", "external": true}),
+        shared if shared.contains(':') => refuse!(
+            "network_mode: {shared} is not possible, since each task has its own network namespace; \
+             connect the two by a network, or run both programs in one container"
+        ),
+        name => json!({"name": name, "external": true}),
+    };
+    if matches!(mode.as_str(), "host" | "none") && !is_empty(&service["ports"].take()) {
+        notes.push(format!("services.{key}.ports has no effect with network_mode: {mode}"));
+    }
+    // No file can refer to a key with a space.
+    let network = format!("of {key}");
+    service["networks"] = json!({&network: null});
+    networks[network] = definition;
+    Ok(())
+}
+
+fn ports(key: &str, service: &mut Value, notes: &mut Vec<String>) -> Result<()> {
+    for port in items_mut(service, "ports") {
+        let published = printed(&port["published"]);
+        // Docker takes any free port of a range, for each replica. Here all replicas share one.
+        let first = published.split('-').next().unwrap_or_default();
+        if first != published {
+            notes.push(format!(
+                "services.{key}.ports: of {published}, only {first} is published"
+            ));
+        }
+        port["published"] = match first.parse::<u16>() {
+            Err(_) if !first.is_empty() => refuse!("ports: {published:?} is not a port from 0 to 65535"),
+            number => number.ok().filter(|number| *number > 0).into(),
+        };
+        let address = unbracket(text(&port["host_ip"]));
+        port["host_ip"] = match address.parse::<IpAddr>() {
+            Err(_) if !address.is_empty() => refuse!("ports: {address:?} is not an IP address"),
+            ip => ip
+                .ok()
+                .filter(|ip| !ip.is_unspecified())
+                .map(|ip| ip.to_string())
+                .into(),
+        };
+    }
+    // 0.0.0.0 and [::] have become the same port.
+    if let Some(Value::Array(ports)) = service.get_mut("ports") {
+        let mut seen = BTreeSet::new();
+        ports.retain(|port| seen.insert(port.to_string()));
+    }
+    Ok(())
+}
+
+pub(super) fn complete(namespace: Namespace, bodies: &mut [Value]) {
+    for (key, network) in entries(&namespace.document["networks"]) {
+        let name = namespace.name(key, network);
+        if let Some(body) = bodies.iter_mut().find(|body| body["Name"] == name) {
+            body["EnableIPv4"] = (network["enable_ipv4"] != false).into();
+            body["EnableIPv6"] = (network["enable_ipv6"] == true).into();
+        }
+    }
+}
